@@ -1,1 +1,1 @@
-"""Finding out whether Leveret keeps its promises: faults, histories, checkers. Not shipped."""
+"""Fault injection tests that check Leveret's guarantees. Not part of the installed package."""

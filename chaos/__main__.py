@@ -1,4 +1,4 @@
-"""`python -m chaos`: faults against Leveret, and whether its promises hold."""
+"""`python -m chaos`: injects faults into Leveret and checks its guarantees."""
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
-"""What the machine lets us break, and a world of the run's own to break it in.
+"""Detects which faults this machine supports, and isolates a run in namespaces.
 
-Faults of the network need hosts of their own. So the run is started again in network, mount and
-process namespaces of its own, by root or as root of a user namespace: nothing outside is touched,
-and nothing is left behind, however the run ends.
+Network faults need separate hosts. So the run restarts itself in new network, mount and PID
+namespaces, which leave nothing behind however the run ends.
 """
 
 from __future__ import annotations
@@ -18,138 +17,145 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Final
 
-from chaos.machine.delayed_wire import TUN, open_tap
+from chaos.machine.delayed_wire import TUN_DEVICE, open_tap
 from chaos.machine.hosts import CommandFailed, run_command
-from chaos.nemesis.kinds import KINDS, Need
+from chaos.nemesis.kinds import FAULT_KINDS, Capability
 
-OWN_WORLD: Final = "LEVERET_CHAOS_WORLD"
-"""In the environment of a run that is in its own world: the folder to work in."""
-LIFE: Final = "LEVERET_CHAOS_LIFE"
-"""Likewise: the descriptor of a pipe that ends with the process outside."""
-SPACES: Final = ("--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc")
-FAKETIME: Final = "faketime/libfaketime.so.1"
-LIBRARIES: Final = ("/usr/lib", "/usr/local/lib", "/usr/lib64")
+SANDBOX_DIR_VARIABLE: Final = "LEVERET_CHAOS_WORLD"
+"""The name of the environment variable that holds a sandboxed run's working folder."""
+PARENT_PIPE_VARIABLE: Final = "LEVERET_CHAOS_LIFE"
+"""The name of the environment variable that holds the file descriptor of a pipe.
+
+The pipe closes when the parent process exits."""
+UNSHARE_FLAGS: Final = ("--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc")
+FAKETIME_LIBRARY: Final = "faketime/libfaketime.so.1"
+LIBRARY_DIRS: Final = ("/usr/lib", "/usr/local/lib", "/usr/lib64")
 
 
-def run_in_own_world(arguments: Sequence[str], work: Path) -> str:
-    """Run this program in a world of its own, and exit with its code.
+def run_in_sandbox(arguments: Sequence[str], work_dir: Path) -> str:
+    """Rerun this program in new namespaces, and exit with its exit code.
 
-    It ends with this process, also if this one is killed: it hears that by a pipe.
-
-    work: the folder for it, which belongs to this process.
-
-    Returns:
-        Why that cannot be, if it cannot.
+    The child stops when this process does, even if it is killed. If namespaces aren't available,
+    return the reason.
     """
-    into, reason = into_namespaces()
-    if into:
-        sys.exit(_ended([*into, sys.executable, "-m", "chaos", *arguments], work))
+    prefix, reason = unshare_prefix()
+    if prefix:
+        sys.exit(_run_sandboxed([*prefix, sys.executable, "-m", "chaos", *arguments], work_dir))
     return reason
 
 
-def into_namespaces() -> tuple[list[str], str]:
-    """Return what stands before a command that is to run in namespaces of its own.
+def unshare_prefix() -> tuple[list[str], str]:
+    """Return the command prefix that runs a program in new namespaces, and an empty string.
 
-    It ends, with all that it started, when the first process of it does. If that cannot be, the
-    list is empty, and the text says why.
+    If namespaces aren't available, return an empty list and the reason.
     """
     reason = "unshare is not installed"
     if shutil.which("unshare") is None:
         return [], reason
-    for who in ((), ("--user", "--map-root-user")):
-        command = ["unshare", *who, *SPACES]
-        tried = subprocess.run(  # noqa: S603 - put together here
+    for user_flags in ((), ("--user", "--map-root-user")):
+        command = ["unshare", *user_flags, *UNSHARE_FLAGS]
+        result = subprocess.run(  # noqa: S603 - put together here
             [*command, "ip", "link", "set", "lo", "up"],
             capture_output=True,
             text=True,
             check=False,
             timeout=20,
         )
-        if tried.returncode == 0:
+        if result.returncode == 0:
             return command, ""
-        reason = tried.stderr.strip().replace("\n", "; ")
+        reason = result.stderr.strip().replace("\n", "; ")
     return [], f"no namespaces of our own: {reason}"
 
 
-def _ended(command: Sequence[str], work: Path) -> int:
-    """Run a command to its end in the world that it makes; return its exit code."""
+def _run_sandboxed(command: Sequence[str], work_dir: Path) -> int:
+    """Run the sandboxed command, and return its exit code."""
     sys.stdout.flush()
-    life, ours = os.pipe()
+    parent_pipe, write_end = os.pipe()
     try:
-        world = subprocess.Popen(  # noqa: S603 - put together by the caller
+        sandbox = subprocess.Popen(  # noqa: S603 - put together by the caller
             command,
-            env={**os.environ, OWN_WORLD: str(work), LIFE: str(life)},
-            pass_fds=[life],
+            env={
+                **os.environ,
+                SANDBOX_DIR_VARIABLE: str(work_dir),
+                PARENT_PIPE_VARIABLE: str(parent_pipe),
+            },
+            pass_fds=[parent_pipe],
         )
         try:
-            return world.wait()
+            return sandbox.wait()
         finally:
-            # It takes its whole world along. A signal for it to end would be lost on its way.
-            world.kill()
-            world.wait()
+            # Killing `unshare` also kills every process in its namespaces. It wouldn't forward a
+            # gentler signal to them.
+            sandbox.kill()
+            sandbox.wait()
     finally:
-        os.close(life)
-        os.close(ours)
+        os.close(parent_pipe)
+        os.close(write_end)
 
 
-def settle_in() -> None:
-    """Make the own world a place for hosts: what names them is not seen outside.
+def prepare_sandbox() -> None:
+    """Mount a private /run, enable loopback, and arrange to exit when the parent does.
 
-    Raises:
-        CommandFailed: the system does not let us.
+    Raises `CommandFailed` if the system doesn't allow it.
     """
     run_command("mount", "-t", "tmpfs", "tmpfs", "/run")
     run_command("ip", "link", "set", "lo", "up")
-    threading.Thread(target=_end_with, args=[int(os.environ[LIFE])], daemon=True).start()
+    threading.Thread(
+        target=_exit_with_parent, args=[int(os.environ[PARENT_PIPE_VARIABLE])], daemon=True
+    ).start()
 
 
-def _end_with(life: int) -> None:
-    """End this world when the process outside that it is for has ended."""
-    os.read(life, 1)
+def _exit_with_parent(parent_pipe: int) -> None:
+    """Exit as soon as the parent process has exited."""
+    os.read(parent_pipe, 1)
     os._exit(1)
 
 
-def own_world() -> Path | None:
-    """Return the folder to work in if this run is in a world of its own; else None."""
-    work = os.environ.get(OWN_WORLD)
-    return None if work is None else Path(work)
+def sandbox_dir() -> Path | None:
+    """Return the working folder if this run is sandboxed, or else None."""
+    work_dir = os.environ.get(SANDBOX_DIR_VARIABLE)
+    return None if work_dir is None else Path(work_dir)
 
 
-def possible(kinds: Iterable[str], *, why_no_hosts: str) -> tuple[list[str], dict[str, str]]:
-    """Return the kinds of faults that can be injected here, and why the others cannot.
+def supported_faults(
+    kinds: Iterable[str], *, no_sandbox_reason: str
+) -> tuple[list[str], dict[str, str]]:
+    """Split fault kinds into those that this machine supports and those that it doesn't.
 
-    why_no_hosts: if there is no world of our own.
+    Return a list of the supported kinds, and a dict with the reason for each unsupported kind.
+
+    no_sandbox_reason: why the run isn't sandboxed, or "" if it is.
     """
-    reasons: dict[Need, str] = {}
-    can: list[str] = []
-    cannot: dict[str, str] = {}
+    reasons: dict[Capability, str] = {}
+    supported: list[str] = []
+    unsupported: dict[str, str] = {}
     for kind in kinds:
-        lacks = ""
-        for need in KINDS[kind].needs:
-            if need not in reasons:
-                is_outside = why_no_hosts and need != "faketime"
-                reasons[need] = why_no_hosts if is_outside else _TESTS[need]()
-            lacks = lacks or reasons[need]
-        if lacks:
-            cannot[kind] = lacks
+        missing = ""
+        for capability in FAULT_KINDS[kind].requires:
+            if capability not in reasons:
+                lacks_sandbox = no_sandbox_reason and capability != "faketime"
+                reasons[capability] = no_sandbox_reason if lacks_sandbox else _PROBES[capability]()
+            missing = missing or reasons[capability]
+        if missing:
+            unsupported[kind] = missing
         else:
-            can.append(kind)
-    return can, cannot
+            supported.append(kind)
+    return supported, unsupported
 
 
-def faketime() -> Path | None:
-    """Return the library that makes a process see another time; None if it is not installed."""
-    for folder in LIBRARIES:
-        for path in (Path(folder) / FAKETIME, *Path(folder).glob(f"*/{FAKETIME}")):
+def find_faketime() -> Path | None:
+    """Return the path of libfaketime, or None if it isn't installed."""
+    for folder in LIBRARY_DIRS:
+        for path in (Path(folder) / FAKETIME_LIBRARY, *Path(folder).glob(f"*/{FAKETIME_LIBRARY}")):
             if path.is_file():
                 return path
     return None
 
 
-def _commands(*commands: tuple[str, ...]) -> Callable[[], str]:
-    """Return a test that is passed if all the commands succeed."""
+def _make_command_probe(*commands: tuple[str, ...]) -> Callable[[], str]:
+    """Return a probe that runs the commands and returns the first error, or ""."""
 
-    def test() -> str:
+    def probe() -> str:
         try:
             for command in commands:
                 run_command(*command)
@@ -157,54 +163,54 @@ def _commands(*commands: tuple[str, ...]) -> Callable[[], str]:
             return str(failure)
         return ""
 
-    return test
+    return probe
 
 
-def _no_ss() -> str:
-    """Return why connections cannot be ended from outside; tries it with one of its own."""
+def _probe_ss() -> str:
+    """Return why `ss -K` can't kill connections here, or "" if it can."""
     with (
         socket.create_server(("127.0.0.1", 0)) as listener,
-        socket.create_connection(listener.getsockname()) as ours,
+        socket.create_connection(listener.getsockname()) as client,
     ):
-        port = str(ours.getsockname()[1])
+        port = str(client.getsockname()[1])
         try:
-            printed = run_command("ss", "-K", "src", "127.0.0.1", "sport", "=", port)
+            output = run_command("ss", "-K", "src", "127.0.0.1", "sport", "=", port)
         except CommandFailed as failure:
             return str(failure)
-    return "" if port in printed else "ss -K: the kernel ends no connections on demand"
+    return "" if port in output else "ss -K: the kernel ends no connections on demand"
 
 
-def _no_tap() -> str:
+def _probe_tap() -> str:
     try:
         os.close(open_tap("try"))
     except OSError as error:
-        return f"no TAP device by {TUN}: {error.strerror}"
+        return f"no TAP device by {TUN_DEVICE}: {error.strerror}"
     return ""
 
 
-def _no_fuse() -> str:
+def _probe_fuse() -> str:
     if importlib.util.find_spec("pyfuse3") is None:
         return "pyfuse3 is not installed (apt-get install libfuse3-dev; pip install -e '.[chaos]')"
     return "" if os.access("/dev/fuse", os.R_OK | os.W_OK) else "/dev/fuse may not be used"
 
 
-_TESTS: Final[dict[Need, Callable[[], str]]] = {
-    "hosts": _commands(("ip", "-V"), ("setsid", "true")),
-    "iptables": _commands(
+_PROBES: Final[dict[Capability, Callable[[], str]]] = {
+    "hosts": _make_command_probe(("ip", "-V"), ("setsid", "true")),
+    "iptables": _make_command_probe(
         ("iptables", "-A", "INPUT", "-s", "192.0.2.1", "-j", "DROP"),
         ("iptables", "-F", "INPUT"),
     ),
-    "tc": _commands(
+    "tc": _make_command_probe(
         ("tc", "qdisc", "add", "dev", "lo", "root", "tbf", "rate", "1gbit", "burst", "1mb",
          "latency", "50ms"),
         ("tc", "qdisc", "del", "dev", "lo", "root"),
     ),
-    "tun": _no_tap,
-    "ss": _no_ss,
+    "tun": _probe_tap,
+    "ss": _probe_ss,
     "faketime": lambda: (
-        "" if faketime() else "libfaketime is not installed (apt-get install libfaketime)"
+        "" if find_faketime() else "libfaketime is not installed (apt-get install libfaketime)"
     ),
-    # `settle_in` has mounted one.
+    # No probe is needed: `prepare_sandbox` has already mounted a tmpfs successfully.
     "tmpfs": lambda: "",
-    "fuse": _no_fuse,
+    "fuse": _probe_fuse,
 }  # fmt: skip

@@ -1,7 +1,7 @@
-"""A cluster of real processes, to which anything may be done.
+"""A cluster of real Leveret processes, into which faults are injected.
 
-Each node is a session of its own on a host (`machine/hosts.py`). Off loopback the nodes speak TLS
-with each other. Whoever takes a node down says so, then its end is expected.
+Each node runs in its own Unix session, on a loopback address or in its own network namespace
+(`machine/hosts.py`). Nodes in separate namespaces use TLS for their peer connections.
 """
 
 from __future__ import annotations
@@ -12,19 +12,19 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
-from chaos.checkers.silence import COPIES
-from chaos.machine.hosts import Host, Loopback, Namespaces, run_command
+from chaos.checkers.confirm_gaps import REPLICA_COUNT
+from chaos.machine.hosts import Host, LoopbackHosts, NamespaceHosts, run_command
 from chaos.machine.lossy_mount import LossyMount
-from chaos.members import USER, Members, Node
-from leveret.catalog.copies import wanted_copies
-from leveret.management.operations.replies import GroupHere
+from chaos.process_cluster import USER, NodeProcess, ProcessCluster
+from leveret.catalog.placement import target_replica_count
+from leveret.management.operations.replies import LocalGroupStatus
 from leveret.transport import CertificateAuthority, NodeId
 from leveret.transport.security import new_token, write_private
 
-NAME: Final = "chaos"
+CLUSTER_NAME: Final = "chaos"
 SETTINGS: Final = (
-    f"node.cluster_name={NAME}",
-    # Small, so that files go and snapshots are made and fetched within a run.
+    f"node.cluster_name={CLUSTER_NAME}",
+    # These values are small, so that even a short run deletes log segments and transfers snapshots.
     "storage.segment_bytes=4MiB",
     "storage.reserve_bytes=8MiB",
     "consensus.snapshot_entries=2000",
@@ -33,114 +33,121 @@ SETTINGS: Final = (
 DISK_BYTES: Final = 1 << 30
 
 
-class Cluster(Members):
-    """A cluster of Leveret's."""
+class LeveretCluster(ProcessCluster):
+    """A cluster of Leveret nodes, each in its own process."""
 
     def __init__(
         self,
         folder: Path,
-        hosts: Loopback | Namespaces,
+        hosts: LoopbackHosts | NamespaceHosts,
         *,
         count: int,
         settings: Iterable[str] = (),
-        tools: Callable[[int], list[str]] = lambda _: [],
+        command_prefix: Callable[[int], list[str]] = lambda _: [],
         has_small_disks: bool = False,
         has_lossy_disks: bool = False,
-        mistake: str = "",
-        has_all_doors: bool = False,
+        mutation: str = "",
+        has_all_listeners: bool = False,
         host_count: int | None = None,
     ) -> None:
-        """Prepare `count` nodes below a folder, without starting them.
+        """Prepare `count` nodes below `folder`, without starting them.
 
-        tools: programs before the command line of a node, by its number.
-        has_small_disks: each node has a file system of its own, in memory.
-        has_lossy_disks: each has one that can forget what was not synced.
-        mistake: the name of one of `chaos/simulation/mutations.py`, planted into all nodes.
-        has_all_doors: each node serves its management and MQTT, too.
-        host_count: how many hosts the nodes share, in turns, as they say by `node.host`; each has a
-            network of its own nevertheless. None: they share none.
+        command_prefix: returns the wrapper programs for a node's command line, given its number.
+        has_small_disks: give each node its own small tmpfs.
+        has_lossy_disks: give each node a file system that can lose unsynced data.
+        mutation: a bug from `chaos/simulation/mutations.py` to plant in all nodes.
+        has_all_listeners: also serve the management API and MQTT.
+        host_count: the number of hosts to spread the nodes over; None gives each node its own.
         """
         super().__init__()
         self._folder = folder
         self._hosts = hosts
-        self._tools = tools
-        self._mistake = mistake
-        self._has_all_doors = has_all_doors
+        self._command_prefix = command_prefix
+        self._mutation = mutation
+        self._has_all_listeners = has_all_listeners
         self._has_lossy_disks = has_lossy_disks
         self._has_small_disks = has_small_disks
         self._settings = [part for setting in (*SETTINGS, *settings) for part in ("--set", setting)]
         self._token = new_token().hex().encode()
-        self._authority = CertificateAuthority.create(NAME, now=datetime.now(UTC))
-        self._made = count
+        self._authority = CertificateAuthority.create(CLUSTER_NAME, now=datetime.now(UTC))
+        self._created_node_count = count
         self._host_count = host_count or count
-        places = [hosts.new() for _ in range(count)]
+        node_hosts = [hosts.new_host() for _ in range(count)]
         members = ",".join(
-            f"{number}@{host.address}:{host.peer_port}" for number, host in enumerate(places, 1)
+            f"{number}@{host.address}:{host.peer_port}" for number, host in enumerate(node_hosts, 1)
         )
         self.nodes = [
-            self._node(
+            self._make_node(
                 number,
                 host,
-                ["--id", str(number), "--cluster", members, *self._certificates(number)],
+                ["--id", str(number), "--cluster", members, *self._certificate_flags(number)],
                 host_number=(number - 1) % self._host_count + 1,
             )
-            for number, host in enumerate(places, 1)
+            for number, host in enumerate(node_hosts, 1)
         ]
 
-    def _node(self, number: int, host: Host, arguments: Sequence[str], *, host_number: int) -> Node:
-        secrets = self._secrets(number)
+    def _make_node(
+        self, node_number: int, host: Host, arguments: Sequence[str], *, host_number: int
+    ) -> NodeProcess:
+        secrets = self._secrets_dir(node_number)
         write_private(secrets / "token", self._token)
         definitions = secrets / "definitions.json"
         definitions.write_text(json.dumps(_DEFINITIONS))
-        self._make_disk(number)
-        page = f"{host.address}:{host.http_port}" if self._has_all_doors else ""
-        mqtt = f"{host.address}:{host.mqtt_port}" if self._has_all_doors else ""
-        return Node(
-            number,
+        self._make_disk(node_number)
+        http_address = f"{host.address}:{host.http_port}" if self._has_all_listeners else ""
+        mqtt_address = f"{host.address}:{host.mqtt_port}" if self._has_all_listeners else ""
+        return NodeProcess(
+            node_number,
             host,
             self._folder,
             arguments=[
                 *arguments,
                 *("--token-file", str(secrets / "token")),
                 *("--set", f"node.definitions={definitions}"),
-                *("--set", f"management.listen={page}"),
-                *("--set", f"mqtt.listen={mqtt}"),
+                *("--set", f"management.listen={http_address}"),
+                *("--set", f"mqtt.listen={mqtt_address}"),
                 *("--set", f"node.host=host-{host_number}"),
                 *self._settings,
             ],
-            tools=self._tools(number),
-            mistake=self._mistake,
+            command_prefix=self._command_prefix(node_number),
+            mutation=self._mutation,
             host_number=host_number,
         )
 
-    def _make_disk(self, number: int) -> None:
-        """Give a node the file systems that it is to have, one over the other."""
-        data = self._folder / f"node-{number}"
+    def _make_disk(self, node_number: int) -> None:
+        """Mount the file systems for a node's data: a small tmpfs, a lossy one, or both."""
+        data = self._folder / f"node-{node_number}"
         data.mkdir()
-        bottom = self._folder / f"disk-{number}" if self._has_lossy_disks else data
-        bottom.mkdir(exist_ok=True)
+        backing_dir = self._folder / f"disk-{node_number}" if self._has_lossy_disks else data
+        backing_dir.mkdir(exist_ok=True)
         if self._has_small_disks:
-            run_command("mount", "-t", "tmpfs", "-o", f"size={DISK_BYTES}", "tmpfs", str(bottom))
-            self.small_disks[number] = bottom
+            run_command(
+                "mount", "-t", "tmpfs", "-o", f"size={DISK_BYTES}", "tmpfs", str(backing_dir)
+            )
+            self.small_disks[node_number] = backing_dir
         if self._has_lossy_disks:
-            # One level down: the lossy disk links to deleted files from a folder next to this one.
-            below = bottom / "data"
-            below.mkdir()
-            self.disks[number] = LossyMount(below, data)
-            self.disks[number].mount()
+            # Use a subfolder, because the lossy disk needs a sibling folder for its links to
+            # deleted files.
+            backing_data_dir = backing_dir / "data"
+            backing_data_dir.mkdir()
+            self.lossy_disks[node_number] = LossyMount(backing_data_dir, data)
+            self.lossy_disks[node_number].mount()
 
-    def _secrets(self, number: int) -> Path:
-        folder = self._folder / f"secrets-{number}"
+    def _secrets_dir(self, node_number: int) -> Path:
+        folder = self._folder / f"secrets-{node_number}"
         folder.mkdir(exist_ok=True)
         return folder
 
-    def _certificates(self, number: int) -> list[str]:
-        """Return the flags of a founder's certificates, which nodes on loopback do not need."""
-        if not self._hosts.is_separate:
+    def _certificate_flags(self, node_number: int) -> list[str]:
+        """Issue an initial member's TLS certificate, and return the flags that configure it.
+
+        Nodes on loopback don't use TLS, so they get no flags.
+        """
+        if not self._hosts.uses_namespaces:
             return []
-        folder = self._secrets(number)
-        self._authority.issue(NodeId(number), folder, now=datetime.now(UTC))
-        # With its key beside it, each member can admit others.
+        folder = self._secrets_dir(node_number)
+        self._authority.issue(NodeId(node_number), folder, now=datetime.now(UTC))
+        # Each member needs the certificate authority's key to admit new nodes.
         self._authority.save(folder)
         files = {"ca": "ca.pem", "certificate": "node.pem", "key": "node.key"}
         return [
@@ -149,45 +156,47 @@ class Cluster(Members):
             for part in ("--set", f"peers.tls_{setting}={folder / name}")
         ]
 
-    def newcomer(self, by: Node, *, host_number: int | None = None) -> Node:
-        """Return a node, not yet started, that joins by a member.
+    def make_joining_node(
+        self, seed_node: NodeProcess, *, host_number: int | None = None
+    ) -> NodeProcess:
+        """Return a new, unstarted node that joins through `seed_node`.
 
-        host_number: of the host on which others are, too; None: it has one of its own.
+        host_number: the host to put the node on, or None to give it a new host.
         """
-        self._made += 1
-        host = self._hosts.new()
-        node = self._node(
-            self._made,
+        self._created_node_count += 1
+        host = self._hosts.new_host()
+        node = self._make_node(
+            self._created_node_count,
             host,
             [
-                *("--join", f"{by.host.address}:{by.host.peer_port}"),
+                *("--join", f"{seed_node.host.address}:{seed_node.host.peer_port}"),
                 *("--peer-listen", f"{host.address}:{host.peer_port}"),
             ],
-            host_number=self._made if host_number is None else host_number,
+            host_number=self._created_node_count if host_number is None else host_number,
         )
-        node.is_founder = False
+        node.is_initial_member = False
         return node
 
     def close(self) -> None:
-        """End all processes, and take the disks away."""
+        """Kill all nodes and unmount their disks."""
         super().close()
-        for disk in self.disks.values():
+        for disk in self.lossy_disks.values():
             disk.unmount()
         for mount_point in self.small_disks.values():
             run_command("umount", str(mount_point))
 
-    async def why_not_safe(self, nodes: Sequence[Node]) -> str | None:
-        """Return which queues have not all their copies on these nodes; None if all have."""
+    async def find_replication_problem(self, nodes: Sequence[NodeProcess]) -> str | None:
+        """Describe a shard that isn't fully replicated on `nodes`, or return None."""
         for node in nodes:
             status = await node.status()
             if status is None:
                 return f"{node} does not answer"
-            for group in status.groups[1:]:  # the catalog has copies on lost nodes, too
-                if not _has_its_copies(group, nodes):
+            for group in status.groups[1:]:  # the catalog may still list lost nodes
+                if not _is_fully_replicated(group, nodes):
                     return f"group {group.group} has copies on {group.voters}"
         return None
 
-    async def why_not_well(self) -> str | None:
+    async def find_health_problem(self) -> str | None:
         numbers = sorted(node.number for node in self.nodes)
         for node in self.nodes:
             status = await node.status()
@@ -200,27 +209,29 @@ class Cluster(Members):
             for group in status.groups:
                 if group.leader is None:
                     return f"{node} knows no leader of group {group.group}"
-                # All nodes have the catalog, and no more than five of them vote on it.
-                others = 0 if group.group else len(numbers) - len(group.voters)
-                if len(group.learners) != others or not _has_its_copies(group, self.nodes):
+                # All nodes have the catalog, but at most five of them are voters.
+                expected_learners = 0 if group.group else len(numbers) - len(group.voters)
+                if len(group.learners) != expected_learners or not _is_fully_replicated(
+                    group, self.nodes
+                ):
                     return (
                         f"{node} has voters {group.voters} and learners {group.learners} in"
                         f" group {group.group}"
                     )
-            if not await node.answers():
+            if not await node.accepts_clients():
                 return f"{node} does not greet clients"
         return None
 
 
-def _has_its_copies(group: GroupHere, nodes: Sequence[Node]) -> bool:
-    """Whether a group has as many copies as it is to have, on as many hosts as can be."""
+def _is_fully_replicated(group: LocalGroupStatus, nodes: Sequence[NodeProcess]) -> bool:
+    """Return whether a group has all its replicas, spread over as many hosts as possible."""
     hosts = {node.number: node.host_number for node in nodes}
-    wanted = wanted_copies(group.group, len(nodes), COPIES)
-    there = {hosts[voter] for voter in group.voters if voter in hosts}
+    wanted = target_replica_count(group.group, len(nodes), REPLICA_COUNT)
+    voter_hosts = {hosts[voter] for voter in group.voters if voter in hosts}
     return (
         len(group.voters) == wanted
         and hosts.keys() >= set(group.voters)
-        and len(there) == min(wanted, len(set(hosts.values())))
+        and len(voter_hosts) == min(wanted, len(set(hosts.values())))
     )
 
 

@@ -1,4 +1,4 @@
-"""`python -m chaos run | replay | check`: faults against real processes."""
+"""`python -m chaos run | replay | check`: injects faults into real processes."""
 
 from __future__ import annotations
 
@@ -15,33 +15,45 @@ import click
 import trio
 
 from chaos import rabbitmq
-from chaos.capabilities import faketime, own_world, possible, run_in_own_world, settle_in
-from chaos.cluster import Cluster
+from chaos.capabilities import (
+    find_faketime,
+    prepare_sandbox,
+    run_in_sandbox,
+    sandbox_dir,
+    supported_faults,
+)
+from chaos.cluster import LeveretCluster
 from chaos.history import Event
-from chaos.machine.hosts import CommandFailed, Loopback, Namespaces
-from chaos.members import Members
-from chaos.nemesis.kinds import KINDS
-from chaos.nemesis.resources import clock_file, clock_tools
-from chaos.profiles import PROFILES, PROMISED
-from chaos.recorder import read
-from chaos.report import saving as kept
-from chaos.report.screen import Screen
-from chaos.runner import HISTORY, Plan, Run, verdict_of
+from chaos.machine.hosts import CommandFailed, LoopbackHosts, NamespaceHosts
+from chaos.nemesis.kinds import FAULT_KINDS
+from chaos.nemesis.resources import clock_file, faketime_prefix
+from chaos.process_cluster import ProcessCluster
+from chaos.profiles import PROFILES, STRICT_LIMITS
+from chaos.recorder import read_history
+from chaos.report import run_folder as kept
+from chaos.report.progress_display import ProgressDisplay
+from chaos.runner import HISTORY_FILE, ChaosRun, RunPlan, check_run
 from chaos.simulation.mutations import MUTATIONS
 from chaos.workspace import workspace
 
-REPLACED_SOON: Final = "consensus.replace_after_s=10s"
-"""Where hosts are lost for good; a node that was killed is back before that, as a rule."""
-WRITTEN: Final = "storage.durability=written"
+FAST_REPLACE_SETTING: Final = "consensus.replace_after_s=10s"
+"""Makes the cluster replace lost nodes quickly, for runs that lose hosts permanently.
+
+A node that is only killed normally restarts before this timeout."""
+WRITTEN_DURABILITY_SETTING: Final = "storage.durability=written"
 
 
-def _kinds(_: click.Context, __: click.Parameter, value: str | None) -> tuple[str, ...] | None:
+def _parse_fault_kinds(
+    _: click.Context, __: click.Parameter, value: str | None
+) -> tuple[str, ...] | None:
     if value is None:
         return None
     kinds = tuple(kind.strip() for kind in value.split(",") if kind.strip())
-    unknown = sorted(set(kinds) - set(KINDS))
+    unknown = sorted(set(kinds) - set(FAULT_KINDS))
     if unknown or not kinds:
-        raise click.BadParameter(f"{', '.join(unknown) or 'nothing'}: there are {', '.join(KINDS)}")
+        raise click.BadParameter(
+            f"{', '.join(unknown) or 'nothing'}: there are {', '.join(FAULT_KINDS)}"
+        )
     return kinds
 
 
@@ -54,7 +66,9 @@ def _kinds(_: click.Context, __: click.Parameter, value: str | None) -> tuple[st
     type=click.IntRange(3),
     help="How many hosts the nodes share, of which one or more die whole [default: one each].",
 )
-@click.option("--faults", "kinds", callback=_kinds, metavar="KIND,…", help="Only these kinds.")
+@click.option(
+    "--faults", "kinds", callback=_parse_fault_kinds, metavar="KIND,…", help="Only these kinds."
+)
 @click.option("--rate", type=click.FloatRange(1), help="Messages/s of each of 2 publishers.")
 @click.option("--profile", type=click.Choice(list(PROFILES)), default="default", show_default=True)
 @click.option(
@@ -104,28 +118,30 @@ def run(
       python -m chaos run --profile nightly
       python -m chaos run --broker rabbitmq --faults kill,stop
     """  # noqa: D301 - click's mark for lines that are kept as they are
-    chosen = PROFILES[profile]
-    drawn = chosen.kinds if kinds is None else kinds
+    preset = PROFILES[profile]
+    fault_kinds = preset.kinds if kinds is None else kinds
     if broker == "rabbitmq":
-        drawn = tuple(kind for kind in drawn if kind in rabbitmq.KINDS)
-        if not drawn:
-            raise click.BadParameter(f"of RabbitMQ there are {', '.join(rabbitmq.KINDS)}")
+        fault_kinds = tuple(kind for kind in fault_kinds if kind in rabbitmq.SUPPORTED_FAULTS)
+        if not fault_kinds:
+            raise click.BadParameter(
+                f"of RabbitMQ there are {', '.join(rabbitmq.SUPPORTED_FAULTS)}"
+            )
     if hosts is not None and hosts > int(nodes):
         raise click.BadParameter(f"{nodes} nodes have {nodes} hosts at most", param_hint="--hosts")
-    _play(
-        Plan(
+    _execute_plan(
+        RunPlan(
             secrets.randbelow(10_000) if seed is None else seed,
             int(nodes),
-            chosen.seconds if seconds is None else seconds,
-            drawn,
-            chosen.rate if rate is None else rate,
-            PROMISED if strict else chosen.limits,
-            mistake=mistake or "",
+            preset.seconds if seconds is None else seconds,
+            fault_kinds,
+            preset.rate if rate is None else rate,
+            STRICT_LIMITS if strict else preset.limits,
+            mutation=mistake or "",
             broker=broker,
-            calm_s=chosen.calm_s,
-            is_soak=chosen.is_soak,
+            pause_range_s=preset.pause_range_s,
+            is_soak=preset.is_soak,
             hosts=hosts,
-            is_written=chosen.is_written,
+            is_written=preset.is_written,
         ),
         keep,
     )
@@ -135,113 +151,128 @@ def run(
 @click.argument("folder", type=click.Path(path_type=Path, exists=True, file_okay=False))
 def replay(*, folder: Path) -> None:
     """Do again what a run did: the same faults on the same nodes, not at the same microsecond."""
-    _play(_load(folder)[0], None)
+    _execute_plan(_load_run(folder)[0], None)
 
 
 @click.command()
 @click.argument("folder", type=click.Path(path_type=Path, exists=True, file_okay=False))
 def check(*, folder: Path) -> None:
     """Judge the history of a run again, and write its verdict and pictures anew."""
-    plan, failures, events = _load(folder)
-    verdict = verdict_of(plan, events, failures)
+    plan, failures, events = _load_run(folder)
+    verdict = check_run(plan, events, failures)
     kept.write_verdict(folder, plan, verdict, events)
-    for complaint in verdict.complaints:
-        print(f"✗ {complaint}")
-    print(verdict.line(plan.seed))
+    for violation in verdict.violations:
+        print(f"✗ {violation}")
+    print(verdict.summary_line(plan.seed))
     if not verdict.is_pass:
         sys.exit(1)
 
 
-def _load(folder: Path) -> tuple[Plan, list[str], list[Event]]:
+def _load_run(folder: Path) -> tuple[RunPlan, list[str], list[Event]]:
     try:
-        return kept.load(folder)
-    except kept.NoRun as error:
+        return kept.load_run(folder)
+    except kept.NotARunFolder as error:
         raise click.ClickException(str(error)) from None
 
 
-def _play(plan: Plan, keep: Path | None) -> None:
-    """Play a plan on this machine as far as that lets us, show and keep it; exit 1 on a FAIL."""
-    work = own_world()
-    if work is not None:
-        _play_in(work, plan, keep, why_no_hosts=_settled_in())
+def _execute_plan(plan: RunPlan, save_dir: Path | None) -> None:
+    """Run the supported faults of `plan`, then show and save the result.
+
+    Exit with code 1 if the run fails.
+    """
+    work_dir = sandbox_dir()
+    if work_dir is not None:
+        _execute_plan_in(work_dir, plan, save_dir, no_sandbox_reason=_try_prepare_sandbox())
         return
-    with workspace() as work:
-        why_no_hosts = "no fault that was asked for needs it"
-        if any({"hosts", "tmpfs", "fuse"} & set(KINDS[kind].needs) for kind in plan.kinds):
-            # Without arguments this is the last of the round that `python -m chaos` does.
-            why_no_hosts = run_in_own_world(sys.argv[1:] or ["run"], work)
-        _play_in(work, plan, keep, why_no_hosts=why_no_hosts)
+    with workspace() as work_dir:
+        no_sandbox_reason = "no fault that was asked for needs it"
+        if any({"hosts", "tmpfs", "fuse"} & set(FAULT_KINDS[kind].requires) for kind in plan.kinds):
+            # A plain `python -m chaos` has no arguments, and its sandbox should run only the `run`
+            # command.
+            no_sandbox_reason = run_in_sandbox(sys.argv[1:] or ["run"], work_dir)
+        _execute_plan_in(work_dir, plan, save_dir, no_sandbox_reason=no_sandbox_reason)
 
 
-def _settled_in() -> str:
-    """Make the own world a place for hosts; return why it cannot be one, if so."""
+def _try_prepare_sandbox() -> str:
+    """Set up the sandbox's namespaces. Return the error message, or "" on success."""
     try:
-        settle_in()
+        prepare_sandbox()
     except CommandFailed as failure:
         return str(failure)
     return ""
 
 
-def _play_in(work: Path, plan: Plan, keep: Path | None, *, why_no_hosts: str) -> None:
-    can, cannot = possible(plan.kinds, why_no_hosts=why_no_hosts)
-    for kind, reason in cannot.items():
+def _execute_plan_in(
+    work_dir: Path, plan: RunPlan, save_dir: Path | None, *, no_sandbox_reason: str
+) -> None:
+    supported, unsupported = supported_faults(plan.kinds, no_sandbox_reason=no_sandbox_reason)
+    for kind, reason in unsupported.items():
         print(f"not injected here: {kind:13} {reason}")
-    if not can:
+    if not supported:
         raise click.ClickException("nothing that was asked for can be broken on this machine")
     if plan.steps is None:
-        plan = replace(plan, kinds=tuple(can))
+        plan = replace(plan, kinds=tuple(supported))
     else:
         plan = replace(plan, steps=tuple(
-            step for step in plan.steps if all(fault.kind in can for fault in step.faults)
+            step for step in plan.steps if all(fault.kind in supported for fault in step.faults)
         ))  # fmt: skip
-    print(f"seed {plan.seed}, {plan.nodes} nodes, {plan.seconds:g} s: {', '.join(can)}", flush=True)
-    # What the clients' libraries say of lost connections is no news here.
-    logging.basicConfig(filename=work / "clients.log", level=logging.WARNING)
-    screen = Screen()
-    played = Run(plan, work, screen.tell)
+    print(
+        f"seed {plan.seed}, {plan.nodes} nodes, {plan.seconds:g} s: {', '.join(supported)}",
+        flush=True,
+    )
+    # Lost connections are expected, so send the client libraries' logs to a file.
+    logging.basicConfig(filename=work_dir / "clients.log", level=logging.WARNING)
+    screen = ProgressDisplay()
+    chaos_run = ChaosRun(plan, work_dir, screen.print_line)
     try:
-        trio.run(_watched, played, _cluster(work, plan, can, why_no_hosts=why_no_hosts), screen)
+        trio.run(
+            _run_with_screen,
+            chaos_run,
+            _make_cluster(work_dir, plan, supported, no_sandbox_reason=no_sandbox_reason),
+            screen,
+        )
     except CommandFailed as failure:
         raise click.ClickException(str(failure)) from None
-    events = kept.ordered(read(work / HISTORY))
-    verdict = verdict_of(plan, events, played.failures)
-    screen.finish(played, verdict)
-    print(f"kept: {kept.save(played, verdict, events, below=keep)}")
-    print(verdict.line(plan.seed))
+    events = kept.sort_by_time(read_history(work_dir / HISTORY_FILE))
+    verdict = check_run(plan, events, chaos_run.failures)
+    screen.print_summary(chaos_run, verdict)
+    print(f"kept: {kept.save_run(chaos_run, verdict, events, parent=save_dir)}")
+    print(verdict.summary_line(plan.seed))
     if not verdict.is_pass:
         sys.exit(1)
 
 
-def _cluster(work: Path, plan: Plan, can: Sequence[str], *, why_no_hosts: str) -> Members:
-    """Return the cluster that is to be broken, not started.
-
-    Raises:
-        CommandFailed: the system does not let us.
-    """
+def _make_cluster(
+    work_dir: Path, plan: RunPlan, supported: Sequence[str], *, no_sandbox_reason: str
+) -> ProcessCluster:
+    """Return the unstarted cluster for `plan`. Raise `CommandFailed` if its setup fails."""
     if plan.broker == "rabbitmq":
-        return rabbitmq.RabbitCluster(work, count=plan.nodes)
-    return Cluster(
-        work,
-        Loopback(plan.nodes) if why_no_hosts else Namespaces(),
+        return rabbitmq.RabbitCluster(work_dir, count=plan.nodes)
+    return LeveretCluster(
+        work_dir,
+        LoopbackHosts(plan.nodes) if no_sandbox_reason else NamespaceHosts(),
         count=plan.nodes,
-        tools=partial(_tools, work, has_clocks="clock" in can),
-        has_small_disks="full-disk" in can,
-        has_lossy_disks=any("fuse" in KINDS[kind].needs for kind in can),
-        mistake=plan.mistake,
-        has_all_doors=plan.is_soak,
+        command_prefix=partial(_command_prefix, work_dir, has_clock_faults="clock" in supported),
+        has_small_disks="full-disk" in supported,
+        has_lossy_disks=any("fuse" in FAULT_KINDS[kind].requires for kind in supported),
+        mutation=plan.mutation,
+        has_all_listeners=plan.is_soak,
         host_count=plan.hosts,
-        settings=[REPLACED_SOON] * ("lost-host" in can) + [WRITTEN] * plan.is_written,
+        settings=[FAST_REPLACE_SETTING] * ("lost-host" in supported)
+        + [WRITTEN_DURABILITY_SETTING] * plan.is_written,
     )
 
 
-def _tools(work: Path, number: int, *, has_clocks: bool) -> list[str]:
-    """Return the programs before the command line of a node."""
-    library = faketime() if has_clocks else None
-    return [] if library is None else clock_tools(library, clock_file(work, number))
+def _command_prefix(work_dir: Path, node_number: int, *, has_clock_faults: bool) -> list[str]:
+    """Return the wrapper programs for a node's command line."""
+    library = find_faketime() if has_clock_faults else None
+    return [] if library is None else faketime_prefix(library, clock_file(work_dir, node_number))
 
 
-async def _watched(played: Run, cluster: Members, screen: Screen) -> None:
+async def _run_with_screen(
+    chaos_run: ChaosRun, cluster: ProcessCluster, screen: ProgressDisplay
+) -> None:
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(screen.watch, played)
-        await played.play(cluster)
+        nursery.start_soon(screen.watch, chaos_run)
+        await chaos_run.execute(cluster)
         nursery.cancel_scope.cancel()

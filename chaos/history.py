@@ -1,7 +1,7 @@
-"""What happened in a run, as data: the one thing that the checkers read. Pure.
+"""The events of a chaos run, which are the checkers' only input.
 
-Each message is published once and never again, so that its id says all about it. A body carries
-all that a checker wants to compare: run, publisher, connection, number, queue and a checksum.
+Each message is published only once, so its ID is unique. Its body contains everything that a
+checker compares: the run, publisher, connection, sequence number, queues and a checksum.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import msgspec
 
 
 class MessageId(NamedTuple):
-    """One publish: who, in which of its connections (`epoch`, rising), its how-manieth."""
+    """Identifies a publish by its publisher, connection (`epoch`) and sequence number."""
 
     publisher: str
     epoch: int
@@ -26,10 +26,7 @@ class MessageId(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Publish:
-    """A publish was sent, to these queues.
-
-    node: through which; 0 if that is not known.
-    """
+    """Records that a message was published to `queues`, through `node` (0 if unknown)."""
 
     t: float
     id: MessageId
@@ -39,7 +36,7 @@ class Publish:
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """What became of a publish: "ok" confirmed, "nack", "returned"; without one it is unknown."""
+    """The broker's response to a publish: "ok", "nack" or "returned"."""
 
     t: float
     id: MessageId
@@ -48,10 +45,10 @@ class Outcome:
 
 @dataclass(frozen=True, slots=True)
 class Deliver:
-    """A consumer got a message.
+    """A consumer received a message.
 
-    session: the consumer, anew for each time that it began to consume.
-    id: None if the body is not one of ours or damaged.
+    session: identifies one subscription of the consumer.
+    id: None if the body is damaged, or belongs to another run or queue.
     """
 
     t: float
@@ -64,7 +61,7 @@ class Deliver:
 
 @dataclass(frozen=True, slots=True)
 class Settle:
-    """A consumer sent an acknowledgement ("ack") or gave back ("requeue")."""
+    """A consumer acknowledged ("ack") or requeued ("requeue") a delivery."""
 
     t: float
     queue: str
@@ -75,7 +72,7 @@ class Settle:
 
 @dataclass(frozen=True, slots=True)
 class Ended:
-    """A consumer ended in order, on its first connection: its acknowledgements have been taken."""
+    """Records that a consumer closed cleanly, so the broker got all its acknowledgements."""
 
     t: float
     queue: str
@@ -84,10 +81,7 @@ class Ended:
 
 @dataclass(frozen=True, slots=True)
 class StreamDeclared:
-    """A queue is a stream.
-
-    max_bytes: what it keeps at most; None: all.
-    """
+    """A queue was declared as a stream. `max_bytes` is its size limit, or None."""
 
     t: float
     queue: str
@@ -96,11 +90,11 @@ class StreamDeclared:
 
 @dataclass(frozen=True, slots=True)
 class Following:
-    """A reader of a stream was told that it reads from now on.
+    """The broker confirmed a stream reader's subscription.
 
-    session: the reader, anew for each time that it began.
+    session: identifies one subscription of the reader.
     start: "first", "next", "last" or an offset.
-    asked: when it asked for that.
+    asked: when the reader sent its request.
     """
 
     t: float
@@ -113,11 +107,11 @@ class Following:
 
 @dataclass(frozen=True, slots=True)
 class Read:
-    """A reader of a stream got a message.
+    """A stream reader received a message.
 
-    offset: -1 if it was told none.
-    id: None if the body is not one of ours or damaged.
-    size: bytes of the body.
+    offset: -1 if the delivery had none.
+    id: None if the body is damaged, or belongs to another run or queue.
+    size: the body's size in bytes.
     """
 
     t: float
@@ -131,7 +125,7 @@ class Read:
 
 @dataclass(frozen=True, slots=True)
 class CaughtUp:
-    """A reader of a stream ended, after nobody published and it had time to read all there was."""
+    """Records that a stream reader stopped after it had time to read the whole stream."""
 
     t: float
     queue: str
@@ -140,7 +134,7 @@ class CaughtUp:
 
 @dataclass(frozen=True, slots=True)
 class Held:
-    """A client had an exclusive queue for itself, from `t` to `until`."""
+    """Records that a client owned an exclusive queue from time `t` to time `until`."""
 
     t: float
     until: float
@@ -150,11 +144,11 @@ class Held:
 
 @dataclass(frozen=True, slots=True)
 class Depth:
-    """A passive declare through a node told how many messages wait in a queue.
+    """A queue's message count, from a passive declare through `node`.
 
-    phase: "calm", when nobody publishes and nobody consumes; "drained", after consumers have
-        taken all; "restarted", after all nodes were killed then.
-    count: -1 if it did not tell.
+    phase: "calm" (no publishers or consumers), "drained" (after consuming everything) or
+        "restarted" (after then killing all nodes).
+    count: -1 if the node didn't answer.
     """
 
     t: float
@@ -166,10 +160,10 @@ class Depth:
 
 @dataclass(frozen=True, slots=True)
 class Operation:
-    """A metadata client did something with an object.
+    """A client's declaration, deletion or lookup of a named object, such as a queue.
 
     kind: "declare", "delete" or "look" (a passive declare).
-    result: "ok", "missing", or "unknown" if no answer came; then `ended` is endless.
+    result: "ok", "missing", or "unknown" if no response arrived. In that case, `ended` is infinite.
     """
 
     began: float
@@ -182,10 +176,10 @@ class Operation:
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """Something was broken, from `t` to `until`.
+    """A fault was active from `t` to `until`.
 
-    is_down: whether the nodes could not serve meanwhile; else they were only disturbed.
-    hosts: that of each node; without any, each has one of its own.
+    is_down: whether the nodes were unable to serve, and not just disturbed.
+    hosts: each node's host; empty if every node has its own.
     """
 
     t: float
@@ -198,9 +192,9 @@ class Fault:
 
 @dataclass(frozen=True, slots=True)
 class Recovered:
-    """After the faults a fresh client had a publish to a queue confirmed through a node.
+    """Records when a new client first got a confirm from `queue` via `node` after a fault.
 
-    after_s: since the faults were over; None if it did not succeed in time.
+    after_s: the time since the fault ended, or None on a timeout.
     """
 
     t: float
@@ -211,10 +205,7 @@ class Recovered:
 
 @dataclass(frozen=True, slots=True)
 class Level:
-    """What a node's process and folder take.
-
-    memory, disk: bytes. descriptors: open ones.
-    """
+    """A sample of a node's resource usage: memory and disk in bytes, and open descriptors."""
 
     t: float
     node: int
@@ -225,9 +216,9 @@ class Level:
 
 @dataclass(frozen=True, slots=True)
 class Called:
-    """A task was called at `t`, and its result came at `until`.
+    """Records a task call at time `t`, whose result arrived at time `until`.
 
-    until: endless if it did not come in time. is_right: whether it was the right one.
+    `until` is infinite if the call timed out.
     """
 
     t: float
@@ -237,7 +228,7 @@ class Called:
 
 @dataclass(frozen=True, slots=True)
 class Replica:
-    """A replica's state when all had applied the same: a hash of its machine's snapshot."""
+    """A hash of a replica's state, taken when all replicas had applied the same entries."""
 
     node: int
     group: int
@@ -264,12 +255,12 @@ Event = (
     | Called
     | Replica
 )
-_KINDS: dict[str, type[Event]] = {kind.__name__: kind for kind in get_args(Event)}
+_EVENT_TYPES: dict[str, type[Event]] = {kind.__name__: kind for kind in get_args(Event)}
 
 
 @dataclass
 class History:
-    """The events of one run in their order."""
+    """The events of one run, in order."""
 
     events: list[Event] = field(default_factory=list)
 
@@ -277,13 +268,13 @@ class History:
         """Append an event."""
         self.events.append(event)
 
-    def lines(self) -> Iterator[str]:
-        """Return one line of JSON an event."""
-        return map(line_of, self.events)
+    def json_lines(self) -> Iterator[str]:
+        """Return each event as a line of JSON."""
+        return map(encode_event, self.events)
 
 
-def counts_of(events: Iterable[Event]) -> Counter[str]:
-    """Return how many messages were published, confirmed, delivered (again), read from streams."""
+def count_messages(events: Iterable[Event]) -> Counter[str]:
+    """Count the published, confirmed, delivered, redelivered and read messages."""
     counts: Counter[str] = Counter()
     for event in events:
         match event:
@@ -298,40 +289,36 @@ def counts_of(events: Iterable[Event]) -> Counter[str]:
     return counts
 
 
-def line_of(event: Event) -> str:
+def encode_event(event: Event) -> str:
     """Return an event as one line of JSON."""
     return json.dumps({"event": type(event).__name__, **msgspec.to_builtins(event)})
 
 
-def event_of(line: str) -> Event:
-    """Return the event that `line_of` made a line of.
-
-    Raises:
-        ValueError: it is no such line.
-    """
+def decode_event(line: str) -> Event:
+    """Parse a line from `encode_event`, or raise `ValueError`."""
     fields = json.loads(line)
     try:
-        kind = _KINDS[fields.pop("event")]
+        kind = _EVENT_TYPES[fields.pop("event")]
         return msgspec.convert(fields, kind)
     except (KeyError, TypeError, AttributeError, msgspec.ValidationError) as error:
         raise ValueError(f"not a line of a history: {line[:200]!r}: {error!r}") from None
 
 
-def body_of(run: str, id_: MessageId, queues: Iterable[str], size_bytes: int) -> bytes:
+def make_body(run_id: str, id_: MessageId, queues: Iterable[str], size_bytes: int) -> bytes:
     """Return the body of a message, at least `size_bytes` long."""
-    text = f"{run}|{id_.publisher}|{id_.epoch}|{id_.number}|{','.join(queues)}|".encode()
+    text = f"{run_id}|{id_.publisher}|{id_.epoch}|{id_.number}|{','.join(queues)}|".encode()
     text = text.ljust(size_bytes - 8, b".")
     return text + b"%08x" % zlib.crc32(text)
 
 
-def id_of(run: str, queue: str, body: bytes) -> MessageId | None:
-    """Return whose body it is; None if it is damaged, of another run or for another queue."""
-    text, check = body[:-8], body[-8:]
+def parse_body(run_id: str, queue: str, body: bytes) -> MessageId | None:
+    """Return the ID in a body, or None if it is damaged or from another run or queue."""
+    text, checksum = body[:-8], body[-8:]
     try:
-        if int(check, 16) != zlib.crc32(text):
+        if int(checksum, 16) != zlib.crc32(text):
             return None
-        its_run, publisher, epoch, number, queues, _ = text.decode().split("|", 5)
-        found = MessageId(publisher, int(epoch), int(number))
+        body_run_id, publisher, epoch, number, queues, _ = text.decode().split("|", 5)
+        message_id = MessageId(publisher, int(epoch), int(number))
     except ValueError:
         return None
-    return found if its_run == run and queue in queues.split(",") else None
+    return message_id if body_run_id == run_id and queue in queues.split(",") else None

@@ -1,4 +1,4 @@
-"""Judges the history of a run with real processes: complaints, and figures beside them. Pure."""
+"""Runs all checkers on the history of a run with real processes, and sums up the result."""
 
 from __future__ import annotations
 
@@ -8,23 +8,28 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from chaos.checkers import cluster, growth, messages, queues
-from chaos.checkers.delays import delays
-from chaos.checkers.linear import linearizable
-from chaos.checkers.repeats import repeats
-from chaos.checkers.silence import Gap, gaps, gaps_of_any_fault, silence
-from chaos.history import Event, Fault, Recovered, counts_of
+from chaos.checkers.confirm_gaps import (
+    ConfirmGap,
+    check_confirm_gaps,
+    longest_gaps,
+    longest_gaps_overall,
+)
+from chaos.checkers.delays import check_confirm_delays
+from chaos.checkers.linearizability import check_linearizable
+from chaos.checkers.redeliveries import check_maintenance_redeliveries
+from chaos.history import Event, Fault, Recovered, count_messages
 
-_COUNTED = re.compile(r"[a-z ]+: (\d+), such as ")
+_VIOLATION_COUNT_PATTERN = re.compile(r"[a-z ]+: (\d+), such as ")
 
 
 @dataclass(frozen=True)
-class Limits:
-    """What is promised beside safety, and depends on the machine.
+class LivenessLimits:
+    """The time limits that a run must meet, which depend on the machine's speed.
 
-    silence_s: without a confirm of a queue while a majority of the nodes is there.
-    recovery_s: from the end of a fault until all nodes serve all queues.
-    grace_s: behind a fault, for clients that hear late that they lost what was theirs alone.
-    may_grow: whether nodes may take more at the end than at the begin: a short run says nothing.
+    silence_s: the maximum time without a confirm while a majority of the nodes is up.
+    recovery_s: the maximum time from the end of a fault until all nodes serve all queues.
+    grace_s: how long after a fault a client may still wrongly believe that it has exclusive access.
+    may_grow: whether the nodes' resource usage is allowed to grow, which is normal in a short run.
     """
 
     silence_s: float = 30.0
@@ -35,106 +40,120 @@ class Limits:
 
 @dataclass
 class Verdict:
-    """What a run proved.
+    """The result of checking a run.
 
-    complaints: broken promises in words; none is a pass.
-    counts: of complaints by their first words, of messages, and of faults by kind.
+    violations: a description of each broken guarantee; empty if the run passed.
+    violation_counts, counts, faults: the number of violations, messages and faults, by kind.
     """
 
-    complaints: list[str]
-    wrong: Counter[str]
+    violations: list[str]
+    violation_counts: Counter[str]
     counts: Counter[str]
     faults: Counter[str]
-    gaps: list[Gap]
-    """The longest silence of each queue while a majority was there."""
-    gaps_of_any_fault: list[Gap] = field(default_factory=list)
-    """The same, also when no majority was there."""
+    gaps: list[ConfirmGap]
+    """For each queue, the longest time without a confirm while a majority of nodes was up."""
+    overall_gaps: list[ConfirmGap] = field(default_factory=list)
+    """For each queue, the longest time without a confirm, including times without a majority."""
     recoveries_s: list[float] = field(default_factory=list)
-    """How long it took after each step's faults until all nodes served all queues, rising."""
+    """How long the cluster took to recover after each step of faults, in ascending order."""
 
     @property
-    def slowest(self) -> float | None:
+    def slowest_recovery_s(self) -> float | None:
         """The longest recovery, in seconds."""
         return max(self.recoveries_s, default=None)
 
     @property
     def is_pass(self) -> bool:
-        """Whether all promises were kept."""
-        return not self.complaints
+        """Whether the run broke no guarantee."""
+        return not self.violations
 
-    def line(self, seed: int) -> str:
-        """Return the last line of a run."""
-        gap = max((gap.long_s for gap in self.gaps), default=0.0)
-        counts, wrong = self.counts, self.wrong
+    def summary_line(self, seed: int) -> str:
+        """Return the one-line summary that starts with PASS or FAIL."""
+        gap = max((gap.duration_s for gap in self.gaps), default=0.0)
+        counts, violation_counts = self.counts, self.violation_counts
+        slowest_s = self.slowest_recovery_s
         return (
             f"{'PASS' if self.is_pass else 'FAIL'} seed={seed} faults={self.faults.total()}"
-            f" confirmed={counts['confirmed']:,} lost={wrong['lost']} phantom={wrong['phantom']}"
-            f" dup={wrong['unmarked duplicate']}+{counts['redelivered']:,}"
-            f" order={wrong['out of order']} depth={wrong['depth'] + wrong['accounts']}"
-            f" other={_others(wrong)} gap={gap:.1f}s"
-            f" recovery={'-' if self.slowest is None else f'{self.slowest:.1f}s'}"
+            f" confirmed={counts['confirmed']:,} lost={violation_counts['lost']} "
+            f"phantom={violation_counts['phantom']} "
+            f"dup={violation_counts['unmarked duplicate']}+{counts['redelivered']:,} "
+            f"order={violation_counts['out of order']} "
+            f"depth={violation_counts['depth'] + violation_counts['accounts']} "
+            f"other={_count_other_violations(violation_counts)} gap={gap:.1f}s "
+            f"recovery={'-' if slowest_s is None else f'{slowest_s:.1f}s'}"
         )
 
 
-_NAMED = {"lost", "phantom", "unmarked duplicate", "out of order", "depth", "accounts"}
+_SUMMARY_VIOLATION_KINDS = {
+    "lost",
+    "phantom",
+    "unmarked duplicate",
+    "out of order",
+    "depth",
+    "accounts",
+}
 
 
-def _others(wrong: Counter[str]) -> int:
-    return sum(count for kind, count in wrong.items() if kind not in _NAMED)
-
-
-def judge(
-    events: Sequence[Event],
-    *,
-    nodes: int,
-    limits: Limits,
-    one_consumer: Sequence[str],
-    single_active: Sequence[str] = (),
-    failures: Sequence[str] = (),
-) -> Verdict:
-    """Have all checkers look at a history.
-
-    one_consumer: queues that never had two consumers at a time.
-    single_active: queues of which one consumer at a time is to get messages.
-    failures: what the runner saw of the processes, in words.
-    """
-    complaints = [
-        *messages.lost(events),
-        *messages.refused(events),
-        *messages.phantom(events),
-        *messages.unmarked(events),
-        *repeats(events),
-        *messages.disorder(events, one_consumer=one_consumer),
-        *queues.accounts(events),
-        *queues.exclusive(events, grace_s=limits.grace_s),
-        *queues.single_active(events, queues=single_active, grace_s=limits.grace_s),
-        *cluster.depth(events),
-        *cluster.recovery(events, within_s=limits.recovery_s),
-        *cluster.replicas(events),
-        *silence(events, nodes=nodes, within_s=limits.silence_s),
-        *delays(events, within_s=limits.silence_s),
-        *linearizable(events),
-        *growth.tasks(events),
-        *(() if limits.may_grow else growth.growth(events)),
-        *(f"process: {failure}" for failure in failures),
-    ]
-    wrong: Counter[str] = Counter()
-    for complaint in complaints:
-        counted = _COUNTED.match(complaint)
-        wrong[complaint.split(":")[0]] += int(counted[1]) if counted else 1
-    return Verdict(
-        complaints,
-        wrong,
-        counts_of(events),
-        Counter(event.kind for event in events if isinstance(event, Fault)),
-        gaps(events, nodes=nodes),
-        gaps_of_any_fault(events),
-        _recoveries(events),
+def _count_other_violations(violation_counts: Counter[str]) -> int:
+    return sum(
+        count for kind, count in violation_counts.items() if kind not in _SUMMARY_VIOLATION_KINDS
     )
 
 
-def _recoveries(events: Sequence[Event]) -> list[float]:
-    """Return how long each recovery took until the last node served the last queue, rising."""
+def check_history(
+    events: Sequence[Event],
+    *,
+    node_count: int,
+    limits: LivenessLimits,
+    single_consumer_queues: Sequence[str],
+    single_active_queues: Sequence[str] = (),
+    failures: Sequence[str] = (),
+) -> Verdict:
+    """Run all checkers on a history.
+
+    single_consumer_queues: queues that never had two consumers at once.
+    single_active_queues: queues with a single active consumer.
+    failures: the process failures that the runner observed.
+    """
+    violations = [
+        *messages.check_lost(events),
+        *messages.check_refused(events),
+        *messages.check_phantoms(events),
+        *messages.check_unmarked_duplicates(events),
+        *check_maintenance_redeliveries(events),
+        *messages.check_order(events, single_consumers=single_consumer_queues),
+        *queues.check_message_counts(events),
+        *queues.check_exclusive_queues(events, grace_s=limits.grace_s),
+        *queues.check_single_active_consumers(
+            events, queues=single_active_queues, grace_s=limits.grace_s
+        ),
+        *cluster.check_queues_empty(events),
+        *cluster.check_recovery(events, within_s=limits.recovery_s),
+        *cluster.check_replicas(events),
+        *check_confirm_gaps(events, node_count=node_count, within_s=limits.silence_s),
+        *check_confirm_delays(events, within_s=limits.silence_s),
+        *check_linearizable(events),
+        *growth.check_task_results(events),
+        *(() if limits.may_grow else growth.check_resource_growth(events)),
+        *(f"process: {failure}" for failure in failures),
+    ]
+    violation_counts: Counter[str] = Counter()
+    for violation in violations:
+        count_match = _VIOLATION_COUNT_PATTERN.match(violation)
+        violation_counts[violation.split(":")[0]] += int(count_match[1]) if count_match else 1
+    return Verdict(
+        violations,
+        violation_counts,
+        count_messages(events),
+        Counter(event.kind for event in events if isinstance(event, Fault)),
+        longest_gaps(events, node_count=node_count),
+        longest_gaps_overall(events),
+        _recovery_durations(events),
+    )
+
+
+def _recovery_durations(events: Sequence[Event]) -> list[float]:
+    """Return how long each recovery took for its slowest node and queue, in ascending order."""
     slowest: dict[float, float] = {}
     for event in events:
         if isinstance(event, Recovered) and event.after_s is not None:

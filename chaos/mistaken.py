@@ -1,6 +1,6 @@
-"""A node with a known mistake in it: `python -m chaos.mistaken NAME node …` in place of `leveret`.
+"""Runs a node with a planted bug: `python -m chaos.mistaken NAME node …`.
 
-A suite that passes such nodes would pass real mistakes, too; `chaos run --mistake NAME` shows.
+`chaos run --mistake NAME` uses this to show that the checks would find such a bug.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What a run does to its cluster, as data: drawn from a seed, saved, and done again. Pure."""
+"""Generates a run's schedule of faults from a seed, and saves it for replays."""
 
 from __future__ import annotations
 
@@ -11,86 +11,100 @@ import msgspec
 
 
 @dataclass(frozen=True)
-class Shape:
-    """How faults of a kind are drawn.
+class FaultParameters:
+    """The parameters for generating one kind of fault.
 
-    hits: how many nodes; "minority", "majority" and "any" draw a number, "host" is all of one host.
-    is_down: whether these nodes are lost to the cluster meanwhile, as far as silence is judged.
-    hold_s: least and longest time between its injection and its healing.
-    has_company: whether another fault may fall together with it.
-    weight: how often it is drawn, compared with others.
+    scope: how many nodes the fault affects. "minority", "majority" and "any" pick a random number,
+        and "host" means all nodes of one host.
+    is_down: whether the affected nodes count as down when gaps in confirms are checked.
+    duration_range_s: the minimum and maximum duration of the fault.
+    can_overlap: whether another fault may happen at the same time.
+    weight: the fault's relative frequency.
     """
 
-    hits: Literal["one", "host", "minority", "majority", "any", "all"] = "minority"
+    scope: Literal["one", "host", "minority", "majority", "any", "all"] = "minority"
     is_down: bool = True
-    stalls: bool = False
-    """Whether the whole cluster holds publishers back meanwhile, as it should."""
-    hold_s: tuple[float, float] = (0.3, 5.0)
-    has_company: bool = True
+    blocks_publishers: bool = False
+    """Whether the whole cluster is expected to block publishers during the fault."""
+    duration_range_s: tuple[float, float] = (0.3, 5.0)
+    can_overlap: bool = True
     weight: int = 4
 
 
-SHAPES: Final[dict[str, Shape]] = {
-    # Processes.
-    "kill": Shape(weight=6),
-    "kill-majority": Shape("majority", weight=1),
-    "outage": Shape("all", hold_s=(0.1, 2.0), has_company=False, weight=2),
-    "stop": Shape(weight=6),
-    "starve": Shape(),
-    "host": Shape("host"),
-    "restart": Shape("one", hold_s=(0.0, 1.0)),
-    "wipe": Shape("one", hold_s=(0.1, 1.0), has_company=False, weight=2),
-    "transfer": Shape("one", is_down=False, hold_s=(0.0, 0.1)),
-    "rolling-restart": Shape("all", is_down=False, hold_s=(0.0, 0.1), has_company=False, weight=1),
-    # The network between hosts of their own.
-    "cut-off": Shape(),
-    "partition": Shape(),
-    "one-way": Shape("one"),
-    "bridge": Shape("all"),
-    "broken-link": Shape("one", is_down=False, hold_s=(4.0, 9.0), has_company=False, weight=2),
-    "loss": Shape("all"),
-    "slow-link": Shape("one"),
-    "delay": Shape("any"),
-    "reorder": Shape("any", is_down=False),
-    "reset": Shape("all", is_down=False, hold_s=(0.0, 0.1)),
-    # What a process needs.
-    "clock": Shape("one", is_down=False),
-    "full-disk": Shape("one", stalls=True, hold_s=(3.0, 6.0), has_company=False, weight=2),
-    "descriptors": Shape("one", is_down=False),
-    "storm": Shape("one", is_down=False),
-    # Damage to what was stored.
-    "flipped-bits": Shape("any", hold_s=(0.1, 2.0), has_company=False),
-    "truncated": Shape("one", hold_s=(0.1, 2.0), has_company=False),
-    # Disks that forget what was not synced.
-    "power": Shape(hold_s=(0.1, 2.0), weight=6),
-    "blackout": Shape("all", hold_s=(0.1, 2.0), has_company=False),
-    "sync-fails": Shape("one", hold_s=(0.5, 3.0)),
-    "slow-disk": Shape("minority", hold_s=(0.5, 5.0)),
-    "hanging-disk": Shape("one", hold_s=(4.0, 9.0), has_company=False, weight=2),
-    # Several in a row.
-    "lone-copy": Shape("all", hold_s=(1.0, 3.0), has_company=False, weight=2),
-    "lost-settler": Shape("all", hold_s=(0.5, 2.0), has_company=False, weight=2),
-    # Who belongs to the cluster.
-    "replace": Shape("one", is_down=False, hold_s=(0.5, 2.0), has_company=False, weight=1),
-    "lost-host": Shape("host", hold_s=(0.5, 2.0), has_company=False, weight=1),
+FAULT_PARAMETERS: Final[dict[str, FaultParameters]] = {
+    # Faults of processes.
+    "kill": FaultParameters(weight=6),
+    "kill-majority": FaultParameters("majority", weight=1),
+    "outage": FaultParameters("all", duration_range_s=(0.1, 2.0), can_overlap=False, weight=2),
+    "stop": FaultParameters(weight=6),
+    "starve": FaultParameters(),
+    "host": FaultParameters("host"),
+    "restart": FaultParameters("one", duration_range_s=(0.0, 1.0)),
+    "wipe": FaultParameters("one", duration_range_s=(0.1, 1.0), can_overlap=False, weight=2),
+    "transfer": FaultParameters("one", is_down=False, duration_range_s=(0.0, 0.1)),
+    "rolling-restart": FaultParameters(
+        "all", is_down=False, duration_range_s=(0.0, 0.1), can_overlap=False, weight=1
+    ),
+    # Faults of the network between separate hosts.
+    "cut-off": FaultParameters(),
+    "partition": FaultParameters(),
+    "one-way": FaultParameters("one"),
+    "bridge": FaultParameters("all"),
+    "broken-link": FaultParameters(
+        "one", is_down=False, duration_range_s=(4.0, 9.0), can_overlap=False, weight=2
+    ),
+    "loss": FaultParameters("all"),
+    "slow-link": FaultParameters("one"),
+    "delay": FaultParameters("any"),
+    "reorder": FaultParameters("any", is_down=False),
+    "reset": FaultParameters("all", is_down=False, duration_range_s=(0.0, 0.1)),
+    # Faults in a process's clock, disk space and other resources.
+    "clock": FaultParameters("one", is_down=False),
+    "full-disk": FaultParameters(
+        "one", blocks_publishers=True, duration_range_s=(3.0, 6.0), can_overlap=False, weight=2
+    ),
+    "descriptors": FaultParameters("one", is_down=False),
+    "storm": FaultParameters("one", is_down=False),
+    # Damage to stored data.
+    "flipped-bits": FaultParameters("any", duration_range_s=(0.1, 2.0), can_overlap=False),
+    "truncated": FaultParameters("one", duration_range_s=(0.1, 2.0), can_overlap=False),
+    # Disks that lose unsynced data.
+    "power": FaultParameters(duration_range_s=(0.1, 2.0), weight=6),
+    "blackout": FaultParameters("all", duration_range_s=(0.1, 2.0), can_overlap=False),
+    "sync-fails": FaultParameters("one", duration_range_s=(0.5, 3.0)),
+    "slow-disk": FaultParameters("minority", duration_range_s=(0.5, 5.0)),
+    "hanging-disk": FaultParameters(
+        "one", duration_range_s=(4.0, 9.0), can_overlap=False, weight=2
+    ),
+    # Sequences of several faults.
+    "lone-copy": FaultParameters("all", duration_range_s=(1.0, 3.0), can_overlap=False, weight=2),
+    "lost-settler": FaultParameters(
+        "all", duration_range_s=(0.5, 2.0), can_overlap=False, weight=2
+    ),
+    # Membership changes.
+    "replace": FaultParameters(
+        "one", is_down=False, duration_range_s=(0.5, 2.0), can_overlap=False, weight=1
+    ),
+    "lost-host": FaultParameters("host", duration_range_s=(0.5, 2.0), can_overlap=False, weight=1),
 }
-CALM_S: Final = (0.5, 3.0)
-"""Least and longest time without a fault before each step."""
-LONG_CALM_S: Final = (24.0, 30.0)
-"""Now and then: what is for one alone can be judged only so long after a fault."""
-LONG: Final = 0.04
-"""How often a calm is a long one."""
-COMPANY: Final = 0.25
-"""How often a second fault falls together with the first."""
+PAUSE_RANGE_S: Final = (0.5, 3.0)
+"""The minimum and maximum length of the pause before each step of faults."""
+LONG_PAUSE_RANGE_S: Final = (24.0, 30.0)
+"""The minimum and maximum length of an occasional long pause between faults.
+
+Long pauses are needed because exclusive access can be checked only long after a fault."""
+LONG_PAUSE_PROBABILITY: Final = 0.04
+OVERLAP_PROBABILITY: Final = 0.25
+"""The probability that a second fault overlaps with the first."""
 
 
 @dataclass(frozen=True)
-class Planned:
-    """A fault to come.
+class PlannedFault:
+    """A fault in a run's schedule.
 
-    nodes: places in the cluster, from 0.
-    delay_s: after the begin of its step; it is healed `hold_s` later.
-    chance: seeds what the fault draws itself.
+    nodes: indexes into the cluster's list of nodes.
+    delay_s: when the fault starts, relative to its step. The fault is healed `hold_s` later.
+    chance: the seed for the fault's own random choices.
     """
 
     kind: str
@@ -101,78 +115,86 @@ class Planned:
 
 
 @dataclass(frozen=True)
-class Step:
-    """Faults that fall together, after `calm_s` without any; then all of them are healed."""
+class FaultStep:
+    """A set of faults that are injected together after a pause of `calm_s`, and then healed."""
 
     calm_s: float
-    faults: tuple[Planned, ...]
+    faults: tuple[PlannedFault, ...]
 
 
-def draw(
+def generate_steps(
     seed: int,
     *,
     nodes: int,
     kinds: Sequence[str],
-    calm_s: tuple[float, float] = CALM_S,
+    pause_range_s: tuple[float, float] = PAUSE_RANGE_S,
     hosts: int | None = None,
-    company: float = COMPANY,
-) -> Iterator[Step]:
-    """Return what a seed means, without end.
+    overlap_probability: float = OVERLAP_PROBABILITY,
+) -> Iterator[FaultStep]:
+    """Yield an endless schedule of faults for `seed`.
 
-    hosts: how many the nodes share, in turns; None: each has one of its own.
-    company: how often two faults happen together.
+    hosts: the number of hosts that the nodes are spread over; None gives each node its own.
+    overlap_probability: how often two faults happen together.
     """
     hosts = hosts or nodes
     rng = Random(f"chaos/{seed}/{nodes}/{','.join(kinds)}")
-    weights = [SHAPES[kind].weight for kind in kinds]
-    together = [kind for kind in kinds if SHAPES[kind].has_company]
+    weights = [FAULT_PARAMETERS[kind].weight for kind in kinds]
+    overlapping_kinds = [kind for kind in kinds if FAULT_PARAMETERS[kind].can_overlap]
     while True:
         kind = rng.choices(kinds, weights)[0]
-        first = _planned(rng, kind, nodes=nodes, hosts=hosts, delay_s=0.0)
+        first = _generate_fault(rng, kind, nodes=nodes, hosts=hosts, delay_s=0.0)
         faults = [first]
-        if SHAPES[first.kind].has_company and rng.random() < company:
+        if FAULT_PARAMETERS[first.kind].can_overlap and rng.random() < overlap_probability:
             delay_s = round(rng.uniform(0.0, first.hold_s), 3)
-            kind = rng.choice(together)
-            left = [place for place in range(nodes) if place not in first.nodes]
+            kind = rng.choice(overlapping_kinds)
+            unaffected = [index for index in range(nodes) if index not in first.nodes]
             faults.append(
-                _planned(rng, kind, nodes=nodes, hosts=hosts, delay_s=delay_s, places=left)
+                _generate_fault(
+                    rng, kind, nodes=nodes, hosts=hosts, delay_s=delay_s, candidates=unaffected
+                )
             )
-        calm = LONG_CALM_S if rng.random() < LONG else calm_s
-        yield Step(round(rng.uniform(*calm), 3), tuple(faults))
+        pause_range = LONG_PAUSE_RANGE_S if rng.random() < LONG_PAUSE_PROBABILITY else pause_range_s
+        yield FaultStep(round(rng.uniform(*pause_range), 3), tuple(faults))
 
 
-def _planned(
-    rng: Random, kind: str, *, nodes: int, hosts: int, delay_s: float, places: Sequence[int] = ()
-) -> Planned:
-    """Draw a fault of a kind; places: those that it may hit, unless it hits all."""
-    shape = SHAPES[kind]
+def _generate_fault(
+    rng: Random,
+    kind: str,
+    *,
+    nodes: int,
+    hosts: int,
+    delay_s: float,
+    candidates: Sequence[int] = (),
+) -> PlannedFault:
+    """Generate a fault on some of the `candidates`, or on all nodes if its kind requires it."""
+    parameters = FAULT_PARAMETERS[kind]
     minority = (nodes - 1) // 2
     count = {
         "one": 1,
         "host": 1,
         "minority": rng.randint(1, max(minority, 1)),
         "majority": rng.randint(minority + 1, nodes),
-        "any": rng.randint(1, len(places) or nodes),
+        "any": rng.randint(1, len(candidates) or nodes),
         "all": nodes,
-    }[shape.hits]
-    chosen = range(nodes) if count == nodes or not places else places
-    hit = tuple(rng.sample(chosen, min(count, len(chosen))))
-    if shape.hits == "host":
-        hit = tuple(place for place in chosen if place % hosts == hit[0] % hosts)
-    return Planned(
+    }[parameters.scope]
+    chosen = range(nodes) if count == nodes or not candidates else candidates
+    affected = tuple(rng.sample(chosen, min(count, len(chosen))))
+    if parameters.scope == "host":
+        affected = tuple(index for index in chosen if index % hosts == affected[0] % hosts)
+    return PlannedFault(
         kind,
-        hit,
+        affected,
         delay_s,
-        round(rng.uniform(*shape.hold_s), 3),
+        round(rng.uniform(*parameters.duration_range_s), 3),
         rng.randrange(1 << 32),
     )
 
 
-def steps_to_json(steps: Sequence[Step]) -> list[dict[str, Any]]:
-    """Return steps as what JSON can hold."""
+def steps_to_json(steps: Sequence[FaultStep]) -> list[dict[str, Any]]:
+    """Convert steps to JSON-compatible values."""
     return [asdict(step) for step in steps]
 
 
-def steps_of_json(saved: Sequence[dict[str, Any]]) -> list[Step]:
-    """Return the steps that `steps_to_json` made JSON of."""
-    return msgspec.convert(saved, list[Step])
+def steps_from_json(saved: Sequence[dict[str, Any]]) -> list[FaultStep]:
+    """Convert the result of `steps_to_json` back to steps."""
+    return msgspec.convert(saved, list[FaultStep])

@@ -1,61 +1,62 @@
-"""Runs that have a name: how long, how fast, which faults, and how strictly they are judged."""
+"""Named presets for a run's duration, load, faults and limits."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from typing import Final
 
-from chaos.judge import Limits
-from chaos.nemesis.kinds import KINDS
-from chaos.plan import CALM_S
+from chaos.judge import LivenessLimits
+from chaos.nemesis.kinds import FAULT_KINDS
+from chaos.plan import PAUSE_RANGE_S
 
 
 @dataclass(frozen=True)
 class Profile:
-    """What a run is, where its options do not say otherwise.
+    """The defaults for a run's options.
 
-    rate: messages a second, of each of the two publishers that take any node.
-    calm_s: least and longest time without a fault between two of them.
-    is_soak: whether tasks, sensors and open pages are part of it, and nothing may grow.
-    is_written: whether queues don't wait for the disk. Then only one fault happens at a time.
+    rate: messages per second for each of the two main publishers.
+    pause_range_s: the range of the fault-free time between steps.
+    is_soak: add tasks, MQTT sensors and open management pages.
+    is_written: set `storage.durability=written`. Queues then confirm before syncing, so only one
+        fault is injected at a time.
     """
 
     seconds: float
     rate: float
     kinds: tuple[str, ...]
-    limits: Limits
-    calm_s: tuple[float, float] = CALM_S
+    limits: LivenessLimits
+    pause_range_s: tuple[float, float] = PAUSE_RANGE_S
     is_soak: bool = False
     is_written: bool = False
 
 
-PROMISED: Final = Limits(silence_s=3.0, recovery_s=10.0, grace_s=20.0)
-"""For a machine that does nothing else."""
-GENEROUS: Final = Limits()
-"""For a machine with other work: only safety is judged strictly."""
-DISKS: Final = tuple(kind for kind in KINDS if "fuse" in KINDS[kind].needs)
-"""They put a file system of Python under every node, which makes all syncs slow."""
-OTHERS: Final = tuple(kind for kind in KINDS if kind not in DISKS)
+STRICT_LIMITS: Final = LivenessLimits(silence_s=3.0, recovery_s=10.0, grace_s=20.0)
+"""The limits for an otherwise idle machine."""
+LENIENT_LIMITS: Final = LivenessLimits()
+"""Generous time limits for a busy machine. Safety is still checked strictly."""
+DISK_FAULTS: Final = tuple(kind for kind in FAULT_KINDS if "fuse" in FAULT_KINDS[kind].requires)
+"""The faults that need a FUSE file system under every node, which slows down all syncs."""
+NON_DISK_FAULTS: Final = tuple(kind for kind in FAULT_KINDS if kind not in DISK_FAULTS)
 PROFILES: Final = {
-    "default": Profile(60.0, 60.0, OTHERS, GENEROUS),
-    # Part of the tests: no root, no tools, and whatever else the machine does.
-    "short": Profile(30.0, 40.0, ("kill", "stop", "restart", "wipe"), GENEROUS),
-    "power": Profile(60.0, 60.0, (*DISKS, "kill", "stop"), GENEROUS),
+    "default": Profile(60.0, 60.0, NON_DISK_FAULTS, LENIENT_LIMITS),
+    # The test suite uses this profile. It needs neither root, nor extra tools, nor an idle machine.
+    "short": Profile(30.0, 40.0, ("kill", "stop", "restart", "wipe"), LENIENT_LIMITS),
+    "power": Profile(60.0, 60.0, (*DISK_FAULTS, "kill", "stop"), LENIENT_LIMITS),
     "written": Profile(
-        60.0, 60.0, ("kill", "stop", "restart", "cut-off", "power"), GENEROUS, is_written=True
+        60.0, 60.0, ("kill", "stop", "restart", "cut-off", "power"), LENIENT_LIMITS, is_written=True
     ),
-    # Nothing fails, so nothing may be delivered twice.
-    "planned": Profile(60.0, 60.0, ("rolling-restart", "restart", "transfer"), GENEROUS),
-    "gray": Profile(60.0, 60.0, ("hanging-disk", "broken-link"), PROMISED),
-    "nightly": Profile(900.0, 190.0, OTHERS, PROMISED),
-    "hour": Profile(3600.0, 190.0, OTHERS, PROMISED),
-    # What a team's cluster does in a week: mostly nothing goes wrong, and nothing may grow.
+    # This profile has only planned maintenance, so no message may be delivered twice.
+    "planned": Profile(60.0, 60.0, ("rolling-restart", "restart", "transfer"), LENIENT_LIMITS),
+    "gray": Profile(60.0, 60.0, ("hanging-disk", "broken-link"), STRICT_LIMITS),
+    "nightly": Profile(900.0, 190.0, NON_DISK_FAULTS, STRICT_LIMITS),
+    "hour": Profile(3600.0, 190.0, NON_DISK_FAULTS, STRICT_LIMITS),
+    # This profile imitates a week in production: faults are rare, and resource usage must not grow.
     "soak": Profile(
         2700.0,
         60.0,
         ("kill", "restart", "stop", "starve", "transfer", "storm"),
-        replace(GENEROUS, may_grow=False),
-        calm_s=(40.0, 60.0),
+        replace(LENIENT_LIMITS, may_grow=False),
+        pause_range_s=(40.0, 60.0),
         is_soak=True,
     ),
 }

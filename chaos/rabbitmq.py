@@ -1,7 +1,6 @@
-"""RabbitMQ in Leveret's place: three nodes with quorum queues, for a row beside ours.
+"""Runs RabbitMQ with quorum queues under the same faults, for comparison.
 
-On loopback, so that faults of processes are what can be done to it. It is judged by what its
-clients see alone.
+It runs on loopback, so only process faults apply. It is judged only by what its clients see.
 """
 
 from __future__ import annotations
@@ -14,24 +13,23 @@ import time
 from pathlib import Path
 from typing import Final
 
-from chaos.machine.hosts import CommandFailed, Host, Loopback
-from chaos.members import USER, Members, Node
+from chaos.machine.hosts import CommandFailed, Host, LoopbackHosts
+from chaos.process_cluster import USER, NodeProcess, ProcessCluster
 from tests.support.nodes import NodeFailed, free_port
 from tests.support.rabbitmq import PORT_MAPPER, PROGRAM
 
-KINDS: Final = ("kill", "kill-majority", "outage", "stop", "starve", "restart")
-"""The faults that can be done to it."""
-STOP_WITHIN_S: Final = 60.0
-MAPPER_TRIES: Final = 30
+SUPPORTED_FAULTS: Final = ("kill", "kill-majority", "outage", "stop", "starve", "restart")
+STOP_TIMEOUT_S: Final = 60.0
+EPMD_KILL_ATTEMPTS: Final = 30
 
 
-class RabbitNode(Node):
-    """One node: a shell with the Erlang machine in it, which are signalled together."""
+class RabbitNode(NodeProcess):
+    """A RabbitMQ node: a shell and its Erlang VM, which are signalled as one process group."""
 
     def __init__(
         self, number: int, host: Host, folder: Path, environment: dict[str, str], program: Path
     ) -> None:
-        super().__init__(number, host, folder, arguments=[], tools=[], mistake="")
+        super().__init__(number, host, folder, arguments=[], command_prefix=[], mutation="")
         settings = [f"{name}={value}" for name, value in environment.items()]
         self.arguments = ["setsid", "env", *settings, str(program)]
 
@@ -45,28 +43,24 @@ class RabbitNode(Node):
         os.killpg(self.pid, number)
 
     def stop(self) -> int:
-        """End it in order.
-
-        Raises:
-            NodeFailed: it did not end within `STOP_WITHIN_S`; it is killed then.
-        """
+        """Stop the node gracefully. After `STOP_TIMEOUT_S`, kill it and raise `NodeFailed`."""
         self.is_expected_up = False
         if not self.is_running:
             return 0
         assert self._process is not None
         self.signal(signal.SIGTERM)
         try:
-            self._process.wait(STOP_WITHIN_S)
+            self._process.wait(STOP_TIMEOUT_S)
         except subprocess.TimeoutExpired:
             self.kill()
             raise NodeFailed(f"{self} did not end on a signal") from None
         self.kill()
-        # The shell has the code of a process that a signal ended.
+        # Ignore the shell's exit code, which only reflects the signal.
         return 0
 
 
-class RabbitCluster(Members):
-    """Nodes that find each other by their configuration."""
+class RabbitCluster(ProcessCluster):
+    """A cluster of RabbitMQ nodes that discover each other from their configuration."""
 
     is_leveret = False
     queue_arguments = {"x-queue-type": "quorum"}  # noqa: RUF012 - nobody changes it
@@ -80,20 +74,20 @@ class RabbitCluster(Members):
         super().__init__()
         if not program.exists():
             raise CommandFailed(f"there is no {program} (apt-get install rabbitmq-server)")
-        self._mapper_port = free_port()
+        self._epmd_port = free_port()
         cookie = folder / ".erlang.cookie"
         cookie.write_text(secrets.token_hex(16))
         cookie.chmod(0o400)
         plugins = folder / "enabled_plugins"
         plugins.write_text("[].\n")
-        hosts = Loopback(count)
-        places = [hosts.new() for _ in range(count)]
+        hosts = LoopbackHosts(count)
+        node_hosts = [hosts.new_host() for _ in range(count)]
         names = [f"chaos-{number}@localhost" for number in range(1, count + 1)]
-        for number, host in enumerate(places, 1):
+        for number, host in enumerate(node_hosts, 1):
             data = folder / f"node-{number}"
             data.mkdir()
             config = data / "rabbitmq.conf"
-            config.write_text(_configuration(host, names))
+            config.write_text(_render_config(host, names))
             environment = {
                 "HOME": str(folder),
                 "PATH": f"{os.environ.get('PATH', '')}:/usr/sbin:{program.parent}",
@@ -106,34 +100,33 @@ class RabbitCluster(Members):
                 "RABBITMQ_ENABLED_PLUGINS_FILE": str(plugins),
                 "RABBITMQ_CONFIG_FILE": str(config.with_suffix("")),
                 "RABBITMQ_CONF_ENV_FILE": str(data / "none"),
-                "ERL_EPMD_PORT": str(self._mapper_port),
+                "ERL_EPMD_PORT": str(self._epmd_port),
             }
             self.nodes.append(RabbitNode(number, host, folder, environment, program))
 
     def close(self) -> None:
         super().close()
-        # The port mapper made itself a daemon, and refuses to end while it believes that a node
-        # lives, which is for a moment after that was killed.
-        for _ in range(MAPPER_TRIES):
-            ended = subprocess.run(  # noqa: S603 - RabbitMQ's own program
+        # epmd is a daemon, and refuses to exit until it notices that the nodes are dead.
+        for _ in range(EPMD_KILL_ATTEMPTS):
+            result = subprocess.run(  # noqa: S603 - RabbitMQ's own program
                 [PORT_MAPPER, "-kill"],
-                env={**os.environ, "ERL_EPMD_PORT": str(self._mapper_port)},
+                env={**os.environ, "ERL_EPMD_PORT": str(self._epmd_port)},
                 capture_output=True,
                 check=False,
             )
-            if not ended.returncode:
+            if not result.returncode:
                 break
             time.sleep(0.1)
 
-    async def why_not_well(self) -> str | None:
-        """Return what is missing for all nodes to greet clients; None if nothing is."""
+    async def find_health_problem(self) -> str | None:
+        """Describe a node that doesn't accept clients, or return None."""
         for node in self.nodes:
-            if not await node.answers():
+            if not await node.accepts_clients():
                 return f"{node} does not greet clients"
         return None
 
 
-def _configuration(host: Host, names: list[str]) -> str:
+def _render_config(host: Host, names: list[str]) -> str:
     discovery = "cluster_formation.classic_config.nodes"
     return "\n".join(
         [

@@ -1,8 +1,8 @@
-"""A history that is on disk as soon as it happened, with counts of how it stands now.
+"""Writes a run's history to disk as it happens, and keeps running counts.
 
-Any thread may add. The file outlives a runner that is killed, and holds an hour's millions of
-events, which would slow the clients down if they were kept in their memory. The counts are what
-a run waits for and what its screen shows; the judges read the events afterwards.
+Any thread may add events. Using a file means that the history survives if the runner is killed, and
+that millions of events needn't stay in memory. The runner and its progress display use the counts.
+The checkers read the file after the run.
 """
 
 from __future__ import annotations
@@ -14,21 +14,21 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Self
 
-from chaos.history import Deliver, Event, MessageId, Outcome, Publish, event_of, line_of
+from chaos.history import Deliver, Event, MessageId, Outcome, Publish, decode_event, encode_event
 
 
-class Recorder:
-    """Appends each event to a file, one line of JSON. A context manager, which closes the file."""
+class HistoryRecorder:
+    """Appends each event to a file as a line of JSON. Use it as a context manager."""
 
     def __init__(self, path: Path) -> None:
         self._file = path.open("w", encoding="utf-8", buffering=1)
         self._lock = threading.Lock()
-        self._queues: dict[MessageId, tuple[str, ...]] = {}
-        self._early: set[tuple[str, MessageId]] = set()
+        self._queues_by_unconfirmed_id: dict[MessageId, tuple[str, ...]] = {}
+        self._delivered_unconfirmed: set[tuple[str, MessageId]] = set()
         self.counts: Counter[str] = Counter()
-        """Of events, by what they say: published, confirmed, delivered, redelivered."""
-        self.missing: set[tuple[str, MessageId]] = set()
-        """What is confirmed and was not delivered yet, by queue."""
+        """The number of published, confirmed, delivered and redelivered messages."""
+        self.undelivered: set[tuple[str, MessageId]] = set()
+        """The (queue, message ID) pairs that are confirmed but not yet delivered."""
 
     def __enter__(self) -> Self:
         return self
@@ -39,35 +39,34 @@ class Recorder:
     def add(self, event: Event) -> None:
         """Append an event."""
         with self._lock:
-            self._file.write(line_of(event) + "\n")
-            self._count(event)
+            self._file.write(encode_event(event) + "\n")
+            self._update_counts(event)
 
-    def _count(self, event: Event) -> None:
+    def _update_counts(self, event: Event) -> None:
         match event:
             case Publish():
                 self.counts["published"] += 1
-                self._queues[event.id] = event.queues
+                self._queues_by_unconfirmed_id[event.id] = event.queues
             case Outcome(type="ok"):
                 self.counts["confirmed"] += 1
-                places = {(queue, event.id) for queue in self._queues.pop(event.id)}
-                self.missing |= places - self._early
-                self._early -= places
+                keys = {(queue, event.id) for queue in self._queues_by_unconfirmed_id.pop(event.id)}
+                self.undelivered |= keys - self._delivered_unconfirmed
+                self._delivered_unconfirmed -= keys
             case Deliver(id=MessageId() as id_):
                 self.counts["redelivered" if event.redelivered else "delivered"] += 1
-                place = event.queue, id_
-                if place in self.missing:
-                    self.missing.remove(place)
-                elif id_ in self._queues:
+                key = event.queue, id_
+                if key in self.undelivered:
+                    self.undelivered.remove(key)
+                elif id_ in self._queues_by_unconfirmed_id:
                     # The confirm is still on its way to the publisher.
-                    self._early.add(place)
+                    self._delivered_unconfirmed.add(key)
 
 
-def read(path: Path) -> Iterator[Event]:
-    """Return the events of a file, which may be compressed.
+def read_history(path: Path) -> Iterator[Event]:
+    """Yield the events of a history file, which may be gzipped.
 
-    Raises:
-        ValueError: a line is no event.
+    Raises `ValueError` for a malformed line.
     """
     with gzip.open(path, "rt") if path.suffix == ".gz" else path.open() as lines:
         for line in lines:
-            yield event_of(line)
+            yield decode_event(line)

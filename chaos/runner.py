@@ -1,4 +1,4 @@
-"""One run with real processes: a cluster, clients, faults; then it drains, is killed, is judged."""
+"""Runs one chaos test on real processes: load and faults, then a drain and a restart."""
 
 from __future__ import annotations
 
@@ -11,56 +11,73 @@ from typing import Final
 import trio
 
 from chaos.history import Event
-from chaos.judge import Limits, Verdict, judge
-from chaos.members import Members
+from chaos.judge import LivenessLimits, Verdict, check_history
 from chaos.nemesis.nemesis import Nemesis
-from chaos.plan import CALM_S, COMPANY, Step, draw
-from chaos.recorder import Recorder
-from chaos.workloads import foreign, looks, objects, ours, pages, sensors, tasks
+from chaos.plan import OVERLAP_PROBABILITY, PAUSE_RANGE_S, FaultStep, generate_steps
+from chaos.process_cluster import ProcessCluster
+from chaos.recorder import HistoryRecorder
+from chaos.workloads import (
+    leveret_clients,
+    management_pages,
+    metadata,
+    mqtt_sensors,
+    pika_clients,
+    probes,
+    tasks,
+)
 from chaos.workloads.clients import (
     ALL_ROUTES,
-    KEPT_ROUTES,
-    ONE_CONSUMER,
-    ORDERS,
+    BACKLOG_ROUTES,
+    ORDERS_QUEUE,
     QUEUES,
     ROUTES,
-    SINGLE,
-    WORK,
-    Clients,
-    Pace,
+    SINGLE_ACTIVE_QUEUE,
+    SINGLE_CONSUMER_QUEUES,
+    WORK_QUEUE,
+    ClientContext,
+    PublishPace,
 )
-from chaos.workloads.looks import note_levels
+from chaos.workloads.probes import sample_resource_usage
 
-START_S: Final = 120.0
-"""How long a cluster may take from its start until it serves, on a machine with much to do."""
-QUIET_S: Final = 90.0
-"""How long clients may take to end in order."""
-DRAIN_S: Final = 120.0
-"""How long what was confirmed may take to come out, since it last went on."""
-SETTLE_S: Final = 2.0
-DEPTH_S: Final = 20.0
-CONSUMERS: Final = {"c0": ORDERS, "w0": WORK, "w1": WORK, "y0": SINGLE, "y1": SINGLE}
-STEADY: Final = Pace(6.0, bursts=(1,))
-"""Of the publishers that stay on a node each: silence is measured through every node, wherever
-the others are."""
-KEPT_SHARE: Final = 0.2
-"""Of the rate, for the queue that grows during the whole run."""
-KEPT_MAX: Final = 10_000
-"""Messages in it at the end of a long run: a node whose disk was wiped fetches all of them."""
-HISTORY: Final = "history.jsonl"
+START_TIMEOUT_S: Final = 120.0
+"""The timeout for starting a cluster, long enough for a busy machine."""
+CLIENT_STOP_TIMEOUT_S: Final = 90.0
+"""The timeout for clients to stop cleanly."""
+DRAIN_STALL_TIMEOUT_S: Final = 120.0
+"""Stop draining the queues if none of the undelivered messages arrives for this long."""
+FINAL_ACK_WAIT_S: Final = 2.0
+DEPTH_TIMEOUT_S: Final = 20.0
+CONSUMERS: Final = {
+    "c0": ORDERS_QUEUE,
+    "w0": WORK_QUEUE,
+    "w1": WORK_QUEUE,
+    "y0": SINGLE_ACTIVE_QUEUE,
+    "y1": SINGLE_ACTIVE_QUEUE,
+}
+PER_NODE_PACE: Final = PublishPace(6.0, burst_sizes=(1,))
+"""The publish rate of the publishers that are pinned to one node each.
+
+These publishers measure the gaps between confirms on every node."""
+BACKLOG_RATE_SHARE: Final = 0.2
+"""The fraction of the publish rate that goes to the backlog queue, which only grows."""
+BACKLOG_MESSAGES_MAX: Final = 10_000
+"""The maximum number of messages in the backlog queue. A wiped node has to fetch them all."""
+HISTORY_FILE: Final = "history.jsonl"
 
 
 @dataclass(frozen=True)
-class Plan:
-    """What a run is to do.
+class RunPlan:
+    """The parameters of a chaos run.
 
-    kinds: the faults to draw from.
-    steps: what to do instead of drawing, for a replay.
-    rate: messages a second, of each of the publishers but that of the queue which is kept.
-    mistake: the name of one that is planted into the nodes, if any.
-    broker: whose nodes they are: "leveret" or "rabbitmq".
-    calm_s, is_soak, is_written: as of a `Profile`.
-    hosts: how many the nodes share; None: each has one of its own.
+    kinds: the kinds of faults to choose from.
+    steps: a fixed schedule of faults, for a replay.
+    rate: messages per second for each main publisher.
+    mutation: the name of a bug to plant in the nodes, if any.
+    broker: "leveret" or "rabbitmq".
+    pause_range_s: the range of the fault-free time between steps.
+    is_soak: add tasks, MQTT sensors and open management pages.
+    is_written: run with `storage.durability=written`.
+    hosts: how many hosts the nodes share; None for one each.
     """
 
     seed: int
@@ -68,198 +85,217 @@ class Plan:
     seconds: float
     kinds: tuple[str, ...]
     rate: float
-    limits: Limits
-    steps: tuple[Step, ...] | None = None
-    mistake: str = ""
+    limits: LivenessLimits
+    steps: tuple[FaultStep, ...] | None = None
+    mutation: str = ""
     broker: str = "leveret"
-    calm_s: tuple[float, float] = CALM_S
+    pause_range_s: tuple[float, float] = PAUSE_RANGE_S
     is_soak: bool = False
     hosts: int | None = None
     is_written: bool = False
 
-    def drawn(self) -> Iterable[Step]:
-        """Return the steps, without end if they are drawn."""
+    def fault_steps(self) -> Iterable[FaultStep]:
+        """Return the fixed steps, or else an endless random schedule."""
         if self.steps is not None:
             return self.steps
-        return draw(
+        return generate_steps(
             self.seed,
             nodes=self.nodes,
             kinds=self.kinds,
-            calm_s=self.calm_s,
+            pause_range_s=self.pause_range_s,
             hosts=self.hosts,
-            company=0.0 if self.is_written else COMPANY,
+            overlap_probability=0.0 if self.is_written else OVERLAP_PROBABILITY,
         )
 
 
 @dataclass
-class Run:
-    """A run that is on, or over: what a screen shows and a report holds.
+class ChaosRun:
+    """The state of a running or finished chaos test.
 
-    tell: is given lines for people.
+    report: called with each line of progress output.
     """
 
-    plan: Plan
+    plan: RunPlan
     folder: Path
-    tell: Callable[[str], None]
-    clients: Clients = field(init=False)
+    report: Callable[[str], None]
+    clients: ClientContext = field(init=False)
     nemesis: Nemesis = field(init=False)
     phase: str = "starting"
     failures: list[str] = field(default_factory=list)
 
-    async def play(self, cluster: Members) -> None:
-        """Play the run on a cluster that was not started; it is down at the end.
+    async def execute(self, cluster: ProcessCluster) -> None:
+        """Start `cluster`, run the test and shut the cluster down.
 
-        The history is in the folder as it grows.
+        The history is written to `folder` as it happens.
         """
         plan = self.plan
-        with Recorder(self.folder / HISTORY) as history:
-            self.clients = Clients(cluster, history, f"run-{plan.seed}", plan.seed)
-            self.nemesis = Nemesis(self.clients, tell=self.tell, recovery_s=plan.limits.recovery_s)
+        with HistoryRecorder(self.folder / HISTORY_FILE) as history:
+            self.clients = ClientContext(cluster, history, f"run-{plan.seed}", plan.seed)
+            self.nemesis = Nemesis(
+                self.clients, report=self.report, recovery_timeout_s=plan.limits.recovery_s
+            )
             try:
-                await self._play(cluster)
+                await self._run_phases(cluster)
             finally:
                 cluster.close()
                 self.failures += cluster.failures
 
-    async def _play(self, cluster: Members) -> None:
+    async def _run_phases(self, cluster: ProcessCluster) -> None:
         async with trio.open_nursery() as watching:
             cluster.launch()
-            watching.start_soon(cluster.watch)
-            amiss = await cluster.wait_well(within_s=START_S)
-            if amiss is not None:
-                self.failures.append(f"the cluster did not begin to serve: {amiss}")
+            watching.start_soon(cluster.restart_crashed_nodes)
+            problem = await cluster.wait_healthy(within_s=START_TIMEOUT_S)
+            if problem is not None:
+                self.failures.append(f"the cluster did not begin to serve: {problem}")
                 watching.cancel_scope.cancel()
                 return
             try:
-                await looks.set_up(self.clients, within_s=START_S)
+                await probes.declare_topology(self.clients, within_s=START_TIMEOUT_S)
                 if self.plan.is_soak:
-                    await sensors.subscribe(self.clients, within_s=START_S)
+                    await mqtt_sensors.subscribe(self.clients, within_s=START_TIMEOUT_S)
             except trio.TooSlowError:
-                self.failures.append(f"no queues could be declared within {START_S:g} s")
+                self.failures.append(f"no queues could be declared within {START_TIMEOUT_S:g} s")
                 watching.cancel_scope.cancel()
                 return
-            self.tell(f"{self.clients.now():8.1f} s  {self.plan.nodes} nodes serve")
-            async with trio.open_nursery() as noting:
+            self.report(f"{self.clients.now():8.1f} s  {self.plan.nodes} nodes serve")
+            async with trio.open_nursery() as sampling:
                 if cluster.is_leveret:
-                    noting.start_soon(note_levels, self.clients)
-                await self._under_load()
-                noting.cancel_scope.cancel()
-            await self._drained()
-            await self._killed_once_more(cluster)
+                    sampling.start_soon(sample_resource_usage, self.clients)
+                await self._inject_faults_under_load()
+                sampling.cancel_scope.cancel()
+            await self._drain()
+            await self._kill_and_recheck(cluster)
             watching.cancel_scope.cancel()
         for node in cluster.nodes:
             await cluster.stop(node)
 
-    async def _under_load(self) -> None:
-        """Have clients work while things break; then they end in order."""
+    async def _inject_faults_under_load(self) -> None:
+        """Run the clients while faults are injected, then stop them cleanly."""
         clients = self.clients
         self.phase = "faults"
-        async with self._clients_until_quiet("consumers") as consuming:
+        async with self._client_nursery("consumers") as consuming:
             for name, queue in CONSUMERS.items():
                 consuming.start_soon(self._consume_forever, name, queue)
-            for place in range(self.plan.nodes):
-                consuming.start_soon(self._consume_there, f"v{place}", place)
+            for node_index in range(self.plan.nodes):
+                consuming.start_soon(self._consume_on_node, f"v{node_index}", node_index)
             if self.plan.is_soak:
-                consuming.start_soon(sensors.follow_forever, clients, "d0")
+                consuming.start_soon(mqtt_sensors.consume_forever, clients, "d0")
                 for name in ("t0", "t1"):
-                    consuming.start_soon(tasks.work_forever, clients, name)
-            async with self._clients_until_quiet("publishers") as publishing:
+                    consuming.start_soon(tasks.run_worker_forever, clients, name)
+            async with self._client_nursery("publishers") as publishing:
                 self._start_publishers(publishing)
                 for name in ("o0", "o1", "o2"):
-                    publishing.start_soon(objects.operate_forever, clients, name)
+                    publishing.start_soon(metadata.run_queue_operations_forever, clients, name)
                 for name in ("x0", "x1"):
-                    publishing.start_soon(objects.hold_forever, clients, name)
-                await self.nemesis.run(self.plan.drawn(), for_s=self.plan.seconds)
+                    publishing.start_soon(metadata.hold_exclusive_forever, clients, name)
+                await self.nemesis.run(self.plan.fault_steps(), duration_s=self.plan.seconds)
                 self.phase = "calm"
-                clients.publishing = False
-            clients.consuming = False
-        # Acknowledgements are on their way to the log for a moment after their consumer has gone.
-        await trio.sleep(SETTLE_S)
-        await looks.note_depths(clients, "calm", within_s=DEPTH_S, until_empty=False)
+                clients.is_publishing = False
+            clients.is_consuming = False
+        # Give the last acknowledgements time to reach the log.
+        await trio.sleep(FINAL_ACK_WAIT_S)
+        await probes.record_depths(clients, "calm", within_s=DEPTH_TIMEOUT_S, until_empty=False)
 
     def _start_publishers(self, nursery: trio.Nursery) -> None:
         clients, plan, start = self.clients, self.plan, nursery.start_soon
-        pace = Pace(plan.rate)
-        kept = Pace(min(plan.rate * KEPT_SHARE, KEPT_MAX / plan.seconds))
-        start(ours.publish_forever, clients, "p0", ROUTES, pace)
-        start(foreign.publish_forever, clients, "p1", ROUTES, pace)
-        start(ours.publish_forever, clients, "p2", KEPT_ROUTES, kept)
-        for place in range(plan.nodes):
-            start(ours.publish_forever, clients, f"s{place}", ALL_ROUTES, STEADY, place)
+        pace = PublishPace(plan.rate)
+        backlog_pace = PublishPace(
+            min(plan.rate * BACKLOG_RATE_SHARE, BACKLOG_MESSAGES_MAX / plan.seconds)
+        )
+        start(leveret_clients.publish_forever, clients, "p0", ROUTES, pace)
+        start(pika_clients.publish_forever, clients, "p1", ROUTES, pace)
+        start(leveret_clients.publish_forever, clients, "p2", BACKLOG_ROUTES, backlog_pace)
+        for node_index in range(plan.nodes):
+            start(
+                leveret_clients.publish_forever,
+                clients,
+                f"s{node_index}",
+                ALL_ROUTES,
+                PER_NODE_PACE,
+                node_index,
+            )
         if plan.is_soak:
             for name in ("t0", "t1"):
-                start(tasks.call_forever, clients, f"{name}.calls")
+                start(tasks.call_tasks_forever, clients, f"{name}.calls")
             for name in ("m0", "m1", "m2"):
-                start(sensors.measure_forever, clients, name)
-            for place in range(plan.nodes):
-                start(pages.watch_forever, clients, place)
+                start(mqtt_sensors.publish_forever, clients, name)
+            for node_index in range(plan.nodes):
+                start(management_pages.watch_events_forever, clients, node_index)
 
     @asynccontextmanager
-    async def _clients_until_quiet(self, who: str) -> AsyncIterator[trio.Nursery]:
-        """A nursery of clients that end by themselves when they were told to; not for ever."""
+    async def _client_nursery(self, description: str) -> AsyncIterator[trio.Nursery]:
+        """Open a nursery for clients, and record a failure if they are slow to stop.
+
+        After the block, the clients have `CLIENT_STOP_TIMEOUT_S` to finish.
+        """
         async with trio.open_nursery() as nursery:
             yield nursery
-            nursery.cancel_scope.deadline = trio.current_time() + QUIET_S
+            nursery.cancel_scope.deadline = trio.current_time() + CLIENT_STOP_TIMEOUT_S
         if nursery.cancel_scope.cancelled_caught:
-            self.failures.append(f"{who} did not end within {QUIET_S:g} s")
+            self.failures.append(f"{description} did not end within {CLIENT_STOP_TIMEOUT_S:g} s")
 
     async def _consume_forever(self, name: str, queue: str) -> None:
-        """Consume through both clients in turn, one session after the other."""
+        """Consume in consecutive sessions, choosing a random client library for each session."""
         clients = self.clients
         rng = clients.rng(name)
         session = 0
-        while clients.consuming:
+        while clients.is_consuming:
             session += 1
-            consume = rng.choice((ours.consume, foreign.consume))
+            consume = rng.choice((leveret_clients.consume, pika_clients.consume))
             await consume(clients, f"{name}.{session}", queue, rng)
 
-    async def _consume_there(self, name: str, place: int) -> None:
-        """Consume through one node, so that each always has something to settle."""
+    async def _consume_on_node(self, name: str, node_index: int) -> None:
+        """Consume through one fixed node, so that every node has acknowledgements in flight."""
         rng = self.clients.rng(name)
         session = 0
-        while self.clients.consuming:
+        while self.clients.is_consuming:
             session += 1
-            await ours.consume(self.clients, f"{name}.{session}", WORK, rng, place)
+            await leveret_clients.consume(
+                self.clients, f"{name}.{session}", WORK_QUEUE, rng, node_index
+            )
 
-    async def _drained(self) -> None:
-        """Take all out, and look whether it is all, everywhere."""
+    async def _drain(self) -> None:
+        """Consume all remaining messages, and check that the queues are empty on every node."""
         clients, history = self.clients, self.clients.history
         self.phase = "draining"
-        clients.consuming = clients.is_draining = True
-        async with self._clients_until_quiet("the last consumers") as consuming:
+        clients.is_consuming = clients.is_draining = True
+        async with self._client_nursery("the last consumers") as consuming:
             for queue in QUEUES:
                 consuming.start_soon(self._consume_forever, f"drain-{queue}", queue)
             if self.plan.is_soak:
-                consuming.start_soon(sensors.follow_forever, clients, "drain-readings")
-            left, moved_s = len(history.missing), trio.current_time()
-            while history.missing and trio.current_time() < moved_s + DRAIN_S:
+                consuming.start_soon(mqtt_sensors.consume_forever, clients, "drain-readings")
+            remaining, last_progress_s = len(history.undelivered), trio.current_time()
+            while (
+                history.undelivered
+                and trio.current_time() < last_progress_s + DRAIN_STALL_TIMEOUT_S
+            ):
                 await trio.sleep(0.2)
-                if len(history.missing) != left:
-                    left, moved_s = len(history.missing), trio.current_time()
-            # What nobody knows about, and what comes again, comes too.
+                if len(history.undelivered) != remaining:
+                    remaining, last_progress_s = len(history.undelivered), trio.current_time()
+            # Also wait for unconfirmed and redelivered messages.
             await trio.sleep(1.0)
-            clients.consuming = False
-        await looks.note_depths(clients, "drained", within_s=DEPTH_S)
-        self.failures += await looks.compare(clients)
+            clients.is_consuming = False
+        await probes.record_depths(clients, "drained", within_s=DEPTH_TIMEOUT_S)
+        self.failures += await probes.record_replica_states(clients)
 
-    async def _killed_once_more(self, cluster: Members) -> None:
-        """Kill all nodes: what was taken out must not come back."""
+    async def _kill_and_recheck(self, cluster: ProcessCluster) -> None:
+        """Kill and restart all nodes, and check that no consumed message returns."""
         self.phase = "killed once more"
         cluster.kill_all()
         cluster.launch()
-        amiss = await cluster.wait_well(within_s=START_S)
-        if amiss is not None:
-            self.failures.append(f"no service after all nodes were killed: {amiss}")
-        await looks.note_depths(self.clients, "restarted", within_s=DEPTH_S)
+        problem = await cluster.wait_healthy(within_s=START_TIMEOUT_S)
+        if problem is not None:
+            self.failures.append(f"no service after all nodes were killed: {problem}")
+        await probes.record_depths(self.clients, "restarted", within_s=DEPTH_TIMEOUT_S)
 
 
-def verdict_of(plan: Plan, events: Sequence[Event], failures: Sequence[str]) -> Verdict:
-    """Judge a run."""
-    return judge(
+def check_run(plan: RunPlan, events: Sequence[Event], failures: Sequence[str]) -> Verdict:
+    """Run all checkers on a run's events, with the plan's limits."""
+    return check_history(
         events,
-        nodes=plan.nodes,
+        node_count=plan.nodes,
         limits=plan.limits,
-        one_consumer=ONE_CONSUMER,
-        single_active=(SINGLE,),
+        single_consumer_queues=SINGLE_CONSUMER_QUEUES,
+        single_active_queues=(SINGLE_ACTIVE_QUEUE,),
         failures=failures,
     )

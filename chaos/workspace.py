@@ -1,7 +1,6 @@
-"""The folder in which a run works, which is gone when the run is, however it ends.
+"""Creates a run's temporary folder, and deletes it no matter how the run ends.
 
-A run that is killed cannot take its folder away. The next one does: it is known to be nobody's
-any more when nobody holds its lock.
+If a run is killed, the next run finds its folder unlocked and deletes it.
 """
 
 from __future__ import annotations
@@ -17,31 +16,33 @@ from pathlib import Path
 from types import FrameType
 from typing import Final
 
-PREFIX: Final = "leveret-chaos-"
+FOLDER_PREFIX: Final = "leveret-chaos-"
 
 
 @contextmanager
-def workspace(below: Path | None = None) -> Iterator[Path]:
-    """Make a folder for a run, and take it away at the end, with those of runs that were killed.
+def workspace(parent: Path | None = None) -> Iterator[Path]:
+    """Create a run's folder and delete it afterwards.
 
-    SIGTERM and a lost terminal end the context like Ctrl-C: by KeyboardInterrupt.
+    Folders left behind by killed runs are deleted, too.
 
-    below: instead of the system's folder for temporary files.
+    SIGTERM and SIGHUP raise `KeyboardInterrupt` inside the block.
+
+    parent: where to create the folder, instead of the system's temporary folder.
     """
-    root = Path(tempfile.gettempdir()) if below is None else below
-    for left in root.glob(f"{PREFIX}*"):
-        with suppress(OSError), _held(left):
-            shutil.rmtree(left, ignore_errors=True)
-    work = Path(tempfile.mkdtemp(prefix=PREFIX, dir=root))
+    root = Path(tempfile.gettempdir()) if parent is None else parent
+    for leftover in root.glob(f"{FOLDER_PREFIX}*"):
+        with suppress(OSError), _lock_folder(leftover):
+            shutil.rmtree(leftover, ignore_errors=True)
+    work = Path(tempfile.mkdtemp(prefix=FOLDER_PREFIX, dir=root))
     try:
-        with _held(work), _interrupted_by(signal.SIGTERM, signal.SIGHUP):
+        with _lock_folder(work), _interrupt_on_signals(signal.SIGTERM, signal.SIGHUP):
             yield work
     finally:
         shutil.rmtree(work, ignore_errors=True)
 
 
 @contextmanager
-def _held(folder: Path) -> Iterator[None]:
+def _lock_folder(folder: Path) -> Iterator[None]:
     """Hold a folder's lock; raises OSError if another process does."""
     fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
     try:
@@ -52,16 +53,16 @@ def _held(folder: Path) -> Iterator[None]:
 
 
 @contextmanager
-def _interrupted_by(*numbers: signal.Signals) -> Iterator[None]:
+def _interrupt_on_signals(*signals: signal.Signals) -> Iterator[None]:
     def interrupt(_number: int, _frame: FrameType | None) -> None:
-        # Trio knows how to end on this one.
+        # Convert the signal to SIGINT, which trio handles cleanly.
         signal.raise_signal(signal.SIGINT)
 
-    before = {number: signal.signal(number, interrupt) for number in numbers}
+    previous_handlers = {number: signal.signal(number, interrupt) for number in signals}
     if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:  # started in the background by a shell
-        before[signal.SIGINT] = signal.signal(signal.SIGINT, signal.default_int_handler)
+        previous_handlers[signal.SIGINT] = signal.signal(signal.SIGINT, signal.default_int_handler)
     try:
         yield
     finally:
-        for number, handler in before.items():
+        for number, handler in previous_handlers.items():
             signal.signal(number, handler)

@@ -26,7 +26,7 @@ from leveret.amqp.definitions import REPLY_CODES
 from leveret.cli.config import reference_page
 from leveret.cli.main import cli
 from leveret.node.configuration.sources import load_config
-from leveret.tasks.settings import SETTINGS
+from leveret.tasks.config.settings import SETTINGS
 from tests.support import draw_architecture, nodes, write_reference
 
 ROOT = Path(__file__).parents[1]

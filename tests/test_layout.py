@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 import pytest
 from hatchling.builders.wheel import WheelBuilder
 
-from leveret.cli.ctl.command import subjects
+from leveret.cli.ctl.command import commands_by_subject
 from leveret.management.http.app import all_routes
 from leveret.management.operations.registry import OPERATIONS
 
@@ -95,7 +95,7 @@ def entries() -> set[str]:
     """Return the modules that are imported by their names."""
     texts = [path.read_text(encoding="utf-8") for path in [ROOT / "pyproject.toml", *PRODUCT]]
     functions = [one.run for one in (*OPERATIONS.values(), *all_routes())]
-    functions += [one.callback for commands in subjects().values() for one in commands]
+    functions += [one.callback for commands in commands_by_subject().values() for one in commands]
     return {one.__module__ for one in functions} | {
         found for text in texts for found in ENTRY.findall(text)
     }
@@ -197,7 +197,7 @@ def test_no_module_outside_consensus_imports_pickle_or_pysyncobj() -> None:
 
 def test_the_product_runs_on_trio_alone() -> None:
     # But for programs on asyncio that call tasks: they wait in their own loop.
-    callers = {"nodes/leveret/tasks/endpoint/awaiting.py"}
+    callers = {"nodes/leveret/tasks/endpoint/async_bridge.py"}
 
     assert callers == {name(path) for path in PRODUCT if "asyncio" in top_level(path)}
 

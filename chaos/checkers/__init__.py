@@ -1,1 +1,1 @@
-"""Judges of a history: pure functions from its events to complaints about broken promises."""
+"""Pure functions that check a run's history and describe each broken guarantee."""

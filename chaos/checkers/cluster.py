@@ -1,4 +1,4 @@
-"""The cluster after the faults: it works again, its queues are empty, its replicas are equal."""
+"""Checks that a cluster recovers, that its queues end up empty, and that its replicas agree."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ from collections.abc import Iterable, Iterator
 from chaos.history import Depth, Event, Recovered, Replica
 
 
-def depth(events: Iterable[Event]) -> Iterator[str]:
-    """Complain of queues that are not empty after the drain, or not any more after a restart."""
+def check_queues_empty(events: Iterable[Event]) -> Iterator[str]:
+    """Report queues that aren't empty after the drain or after the final restart."""
     for event in events:
         match event:
             case Depth(phase="calm"):
-                pass  # `accounts` looks at it
+                pass  # `check_message_counts` handles this phase
             case Depth(count=-1):
                 yield f"depth: node {event.node} did not tell that of {event.queue} ({event.phase})"
             case Depth(phase="drained") if event.count:
@@ -27,22 +27,26 @@ def depth(events: Iterable[Event]) -> Iterator[str]:
                 )
 
 
-def recovery(events: Iterable[Event], *, within_s: float) -> Iterator[str]:
-    """Complain of nodes through which a queue did not confirm soon after the faults were over."""
+def check_recovery(events: Iterable[Event], *, within_s: float) -> Iterator[str]:
+    """Report queues that took longer than `within_s` to confirm again after a fault.
+
+    Each queue is measured through every node.
+    """
     for event in events:
         if isinstance(event, Recovered) and (event.after_s is None or event.after_s > within_s):
             after = "never" if event.after_s is None else f"after {event.after_s:.1f} s"
             yield f"recovery: {event.queue} through node {event.node} confirmed {after}"
 
 
-def replicas(events: Iterable[Event]) -> Iterator[str]:
-    """Complain of replicas that differ in what they applied last or in their state then."""
-    first: dict[int, Replica] = {}
+def check_replicas(events: Iterable[Event]) -> Iterator[str]:
+    """Report replicas of one group whose applied index or state differs."""
+    first_by_group: dict[int, Replica] = {}
     for event in events:
         if isinstance(event, Replica):
-            one = first.setdefault(event.group, event)
-            if (one.applied_index, one.digest) != (event.applied_index, event.digest):
+            reference = first_by_group.setdefault(event.group, event)
+            if (reference.applied_index, reference.digest) != (event.applied_index, event.digest):
                 yield (
-                    f"replicas: group {event.group} is at {one.applied_index} {one.digest} on node"
-                    f" {one.node}, at {event.applied_index} {event.digest} on node {event.node}"
+                    f"replicas: group {event.group} is at {reference.applied_index} "
+                    f"{reference.digest} on node {reference.node}, at {event.applied_index} "
+                    f"{event.digest} on node {event.node}"
                 )

@@ -1,12 +1,12 @@
-"""Messages: none lost, none made up, none twice without the mark, none out of order.
+"""Checks that no message is lost, invented, reordered or redelivered without its flag.
 
-What is promised: a confirmed message is delivered until it is acknowledged, at least once; a second
-delivery is marked; deliveries that are not marked keep the order of publishing, per publisher's
-connection and queue. What no answer came for may be there or not.
+A confirmed message is delivered at least once. Further deliveries are marked as redelivered. First
+deliveries keep the publishing order per connection and queue. An unconfirmed message may or may not
+be delivered.
 
-Of two clients the one that was sent a message first may hear of it last: a former leader's
-delivery can be late on its way while the next leader's, which is marked, is not. So between two
-sessions it is promised that at most one delivery is unmarked, and within one that it is the first.
+The first delivery by an old leader can arrive after a redelivery by the new leader. So across all
+consumer sessions, any one delivery of a message may lack the redelivered flag. Within one session,
+only the first delivery may lack it.
 """
 
 from __future__ import annotations
@@ -15,15 +15,12 @@ from collections.abc import Iterable, Iterator
 
 from chaos.history import Deliver, Event, MessageId, Outcome, Publish, StreamDeclared
 
-SHOWN = 3
-"""How many examples a complaint names."""
+EXAMPLES_MAX = 3
+"""The maximum number of examples in the description of a violation."""
 
 
-def lost(events: Iterable[Event]) -> Iterator[str]:
-    """Complain of messages that were confirmed and never delivered, by the end of a drain.
-
-    Of streams, from which nothing is taken, `streams` looks after.
-    """
+def check_lost(events: Iterable[Event]) -> Iterator[str]:
+    """Report confirmed messages that were never delivered. Streams are checked separately."""
     streams: set[str] = set()
     queues: dict[MessageId, tuple[str, ...]] = {}
     confirmed: dict[MessageId, float] = {}
@@ -39,46 +36,46 @@ def lost(events: Iterable[Event]) -> Iterator[str]:
             case Deliver(id=MessageId() as id_):
                 delivered.add((event.queue, id_))
     missing = [
-        f"{shown(id_)} in {queue}, confirmed at {t:.3f}"
+        f"{format_id(id_)} in {queue}, confirmed at {t:.3f}"
         for id_, t in confirmed.items()
         for queue in queues[id_]
         if queue not in streams and (queue, id_) not in delivered
     ]
-    yield from complaint("lost", missing)
+    yield from summarize_violations("lost", missing)
 
 
-def refused(events: Iterable[Event]) -> Iterator[str]:
-    """Complain of messages that were returned or refused although their queues were there."""
-    yield from complaint(
+def check_refused(events: Iterable[Event]) -> Iterator[str]:
+    """Report messages that were returned or nacked although their queues existed."""
+    yield from summarize_violations(
         "refused",
         [
-            f"{shown(event.id)} {event.type} at {event.t:.3f}"
+            f"{format_id(event.id)} {event.type} at {event.t:.3f}"
             for event in events
             if isinstance(event, Outcome) and event.type in {"returned", "nack"}
         ],
     )
 
 
-def phantom(events: Iterable[Event]) -> Iterator[str]:
-    """Complain of deliveries that nobody published there, or that are damaged."""
+def check_phantoms(events: Iterable[Event]) -> Iterator[str]:
+    """Report deliveries that are damaged or were never published to their queue."""
     queues: dict[MessageId, tuple[str, ...]] = {}
-    found = []
+    violations = []
     for event in events:
         match event:
             case Publish():
                 queues[event.id] = event.queues
             case Deliver(id=None):
-                found.append(f"damaged in {event.queue} at {event.t:.3f}")
+                violations.append(f"damaged in {event.queue} at {event.t:.3f}")
             case Deliver(id=MessageId() as id_) if event.queue not in queues.get(id_, ()):
-                found.append(f"{shown(id_)} in {event.queue} at {event.t:.3f}")
-    yield from complaint("phantom", found)
+                violations.append(f"{format_id(id_)} in {event.queue} at {event.t:.3f}")
+    yield from summarize_violations("phantom", violations)
 
 
-def unmarked(events: Iterable[Event]) -> Iterator[str]:
-    """Complain of second deliveries that are not marked as redelivered."""
+def check_unmarked_duplicates(events: Iterable[Event]) -> Iterator[str]:
+    """Report repeated deliveries that aren't marked as redelivered."""
     unmarked: dict[tuple[str, MessageId], Deliver] = {}
     first: dict[tuple[str, MessageId], Deliver] = {}
-    found = []
+    violations = []
     for event in events:
         if not isinstance(event, Deliver) or event.id is None:
             continue
@@ -88,44 +85,44 @@ def unmarked(events: Iterable[Event]) -> Iterator[str]:
         if before is event:
             before = unmarked.setdefault((event.queue, event.id), event)
         if before is not event:
-            found.append(
-                f"{shown(event.id)} from {event.queue} to {before.session} at"
+            violations.append(
+                f"{format_id(event.id)} from {event.queue} to {before.session} at"
                 f" {before.t:.3f} and to {event.session} at {event.t:.3f}"
             )
-    yield from complaint("unmarked duplicate", found)
+    yield from summarize_violations("unmarked duplicate", violations)
 
 
-def disorder(events: Iterable[Event], *, one_consumer: Iterable[str]) -> Iterator[str]:
-    """Complain of unmarked deliveries behind a later one of the same publisher's connection.
+def check_order(events: Iterable[Event], *, single_consumers: Iterable[str]) -> Iterator[str]:
+    """Report first deliveries that arrive after a later message from the same connection.
 
-    one_consumer: queues that never had two consumers at a time, whose deliveries have one order;
-        with several consumers only those of one session do.
+    single_consumers: the queues that never had two consumers at once. In other queues, the order is
+        checked only within each session.
     """
-    alone = set(one_consumer)
+    single_consumer_queues = set(single_consumers)
     newest: dict[tuple[str, str, str, int], Deliver] = {}
-    found = []
+    violations = []
     for event in events:
         if not isinstance(event, Deliver) or event.id is None or event.redelivered:
             continue
-        session = "" if event.queue in alone else event.session
+        session = "" if event.queue in single_consumer_queues else event.session
         stream = event.queue, session, event.id.publisher, event.id.epoch
         before = newest.get(stream)
         if before is not None and before.id is not None and event.id.number < before.id.number:
-            found.append(
-                f"{shown(event.id)} from {event.queue} at {event.t:.3f} behind"
+            violations.append(
+                f"{format_id(event.id)} from {event.queue} at {event.t:.3f} behind"
                 f" {before.id.number} at {before.t:.3f}"
             )
         else:
             newest[stream] = event
-    yield from complaint("out of order", found)
+    yield from summarize_violations("out of order", violations)
 
 
-def shown(id_: MessageId) -> str:
-    """Return a message's id for people."""
+def format_id(id_: MessageId) -> str:
+    """Format a message ID for display."""
     return f"{id_.publisher}/{id_.epoch}/{id_.number}"
 
 
-def complaint(what: str, found: list[str]) -> Iterator[str]:
-    """Make one complaint of all that was found of a kind; none of nothing."""
-    if found:
-        yield f"{what}: {len(found)}, such as {'; '.join(found[:SHOWN])}"
+def summarize_violations(kind: str, violations: list[str]) -> Iterator[str]:
+    """Yield one line with the number of `violations` and a few examples, if there are any."""
+    if violations:
+        yield f"{kind}: {len(violations)}, such as {'; '.join(violations[:EXAMPLES_MAX])}"

@@ -1,4 +1,4 @@
-"""Queues: their depths fit what came and went, and what is for one alone is one's alone."""
+"""Checks queue depths, exclusive queues and single active consumers."""
 
 from __future__ import annotations
 
@@ -18,20 +18,20 @@ from chaos.history import (
     Settle,
 )
 
-FLIPS_A_FAULT = 3
+SWITCH_BACKS_PER_FAULT = 3
 
 
-def accounts(events: Iterable[Event]) -> Iterator[str]:
-    """Complain of depths in the calm that do not fit what was published and acknowledged.
+def check_message_counts(events: Iterable[Event]) -> Iterator[str]:
+    """Report queue depths that don't match what was published and acknowledged.
 
-    At least there: what was confirmed, and no acknowledgement of it was sent. At most there: what
-    was published and not returned, without what was acknowledged for sure, which is so if the
-    consumer's session ended in order. More than that is a message stored twice, or a ghost.
+    A queue must contain at least those confirmed messages that no consumer has acknowledged. It may
+    contain at most the published messages, minus those that were returned or were acknowledged in a
+    cleanly closed session.
     """
     published: Counter[str] = Counter()
     confirmed: dict[str, set[MessageId]] = {}
     queues: dict[MessageId, tuple[str, ...]] = {}
-    held: dict[tuple[str, str, int], MessageId] = {}
+    unacked: dict[tuple[str, str, int], MessageId] = {}
     acked: dict[str, set[MessageId]] = {}
     by_session: dict[tuple[str, str], set[MessageId]] = {}
     settled: dict[str, set[MessageId]] = {}
@@ -46,36 +46,36 @@ def accounts(events: Iterable[Event]) -> Iterator[str]:
             case Outcome(type="returned"):
                 published.subtract(queues.get(event.id, ()))
             case Deliver(id=MessageId() as id_):
-                held[event.queue, event.session, event.tag] = id_
+                unacked[event.queue, event.session, event.tag] = id_
             case Settle(type="ack"):
-                taken = held.pop((event.queue, event.session, event.tag), None)
-                if taken is not None:
-                    acked.setdefault(event.queue, set()).add(taken)
-                    by_session.setdefault((event.queue, event.session), set()).add(taken)
+                acked_id = unacked.pop((event.queue, event.session, event.tag), None)
+                if acked_id is not None:
+                    acked.setdefault(event.queue, set()).add(acked_id)
+                    by_session.setdefault((event.queue, event.session), set()).add(acked_id)
             case Ended():
                 done = by_session.pop((event.queue, event.session), set())
                 settled.setdefault(event.queue, set()).update(done)
             case Depth(phase="calm"):
                 queue = event.queue
-                least = len(confirmed.get(queue, set()) - acked.get(queue, set()))
-                most = published[queue] - len(settled.get(queue, ()))
+                min_count = len(confirmed.get(queue, set()) - acked.get(queue, set()))
+                max_count = published[queue] - len(settled.get(queue, ()))
                 if event.count == -1:
                     yield f"accounts: node {event.node} did not tell the depth of {queue}"
-                elif not least <= event.count <= most:
+                elif not min_count <= event.count <= max_count:
                     yield (
                         f"accounts: {queue} has {event.count} through node {event.node}, between"
-                        f" {least} and {most} were left"
+                        f" {min_count} and {max_count} were left"
                     )
 
 
-def exclusive(events: Iterable[Event], *, grace_s: float) -> Iterator[str]:
-    """Complain of two clients that had the same exclusive queue at once, away from any fault.
+def check_exclusive_queues(events: Iterable[Event], *, grace_s: float) -> Iterator[str]:
+    """Report two clients that owned the same exclusive queue at the same time.
 
-    A client that is cut off does not hear at once that its queue was given up; so what touches a
-    fault, or the `grace_s` behind it, is not judged.
+    Faults and the `grace_s` after them are ignored, because a disconnected client doesn't know at
+    once that it has lost its queue.
     """
     events = list(events)
-    faults = _blurred(events, grace_s=grace_s)
+    faults = _fault_periods(events, grace_s=grace_s)
     latest: dict[str, Held] = {}
     for event in sorted((e for e in events if isinstance(e, Held)), key=lambda held: held.t):
         before = latest.get(event.name)
@@ -92,20 +92,20 @@ def exclusive(events: Iterable[Event], *, grace_s: float) -> Iterator[str]:
             latest[event.name] = event
 
 
-def single_active(
+def check_single_active_consumers(
     events: Iterable[Event], *, queues: Iterable[str], grace_s: float
 ) -> Iterator[str]:
-    """Complain of queues with a single active consumer that had two, or changed them too often.
+    """Report queues that had two active consumers at once, or switched too often.
 
-    A session that was succeeded by another must not get messages again, away from any fault. Each
-    has its turn; how often one may come back during faults has a bound.
+    While there is no fault, a consumer that was replaced must get no more messages. During faults,
+    a queue may switch back to a former consumer, but only a limited number of times.
     """
     events = list(events)
-    faults = _blurred(events, grace_s=grace_s)
+    faults = _fault_periods(events, grace_s=grace_s)
     watched = set(queues)
     active: dict[str, str] = {}
-    former: dict[str, set[str]] = {queue: set() for queue in watched}
-    flips: Counter[str] = Counter()
+    former_consumers: dict[str, set[str]] = {queue: set() for queue in watched}
+    switch_backs: Counter[str] = Counter()
     for event in events:
         if not isinstance(event, Deliver) or event.queue not in watched:
             continue
@@ -113,22 +113,22 @@ def single_active(
         before = active.get(queue)
         if before == session:
             continue
-        is_blurred = any(begin <= event.t <= end for begin, end in faults)
-        if session in former[queue] and not is_blurred:
+        is_during_fault = any(begin <= event.t <= end for begin, end in faults)
+        if session in former_consumers[queue] and not is_during_fault:
             yield (
                 f"single active: {session} got from {queue} at {event.t:.3f}, though {before} had"
                 " succeeded it"
             )
-        if session in former[queue]:
-            flips[queue] += 1
+        if session in former_consumers[queue]:
+            switch_backs[queue] += 1
         if before is not None:
-            former[queue].add(before)
+            former_consumers[queue].add(before)
         active[queue] = session
-    most = FLIPS_A_FAULT * (len(faults) + 1)
-    for queue, count in flips.items():
-        if count > most:
-            yield f"single active: {queue} changed back {count} times, {most} at most"
+    switch_backs_max = SWITCH_BACKS_PER_FAULT * (len(faults) + 1)
+    for queue, count in switch_backs.items():
+        if count > switch_backs_max:
+            yield f"single active: {queue} changed back {count} times, {switch_backs_max} at most"
 
 
-def _blurred(events: Iterable[Event], *, grace_s: float) -> list[tuple[float, float]]:
+def _fault_periods(events: Iterable[Event], *, grace_s: float) -> list[tuple[float, float]]:
     return [(event.t, event.until + grace_s) for event in events if isinstance(event, Fault)]

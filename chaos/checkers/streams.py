@@ -1,10 +1,11 @@
-"""Streams: every reader sees the one order that there is, all of it from where it began.
+"""Checks that all readers of a stream see the same messages in the same order.
 
-What is promised: a confirmed message has one offset, which is its own for ever; messages of one
-publisher's connection, or of one that numbers them, are there once and in their order; a reader
-gets the offsets from where it began on, one after the other. What no answer came for may be there
-or not, and a stream with a limit may have ended its oldest messages: those before the first one
-that a reader of the calm, after all faults, was given.
+A confirmed message has one permanent offset. The messages of one connection, or of an idempotent
+publisher, appear once and in order. A reader gets consecutive offsets from its starting point. An
+unconfirmed message may or may not appear.
+
+A stream with a size limit may drop its oldest messages. To learn how many were dropped, the checks
+use the first offset that a reader gets after all faults.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
-from chaos.checkers.messages import complaint, shown
+from chaos.checkers.messages import format_id, summarize_violations
 from chaos.history import (
     CaughtUp,
     Event,
@@ -29,265 +30,304 @@ from chaos.history import (
 )
 
 OVERHEAD_BYTES = 100
-"""A message is stored with its properties and its routing key: so much more than its body."""
+"""An upper bound for the bytes that are stored with a message in addition to its body."""
 
 
 @dataclass
-class _Reading:
-    """One session of a reader."""
+class _ReaderSession:
+    """One subscription of a stream reader, and what it received."""
 
-    began: Following
+    subscription: Following
     reads: list[Read] = field(default_factory=list)
-    open: set[int] = field(default_factory=set)
-    most_open: int = 0
+    unacked_tags: set[int] = field(default_factory=set)
+    peak_unacked: int = 0
     is_caught_up: bool = False
 
 
 @dataclass
-class _Book:
-    """What a history says of one stream."""
+class _StreamHistory:
+    """The events of one stream, indexed for the checks."""
 
     max_bytes: int | None
-    readings: dict[str, _Reading] = field(default_factory=dict)
-    published: dict[MessageId, float] = field(default_factory=dict)
-    confirmed: dict[MessageId, float] = field(default_factory=dict)
-    at: dict[int, Read] = field(default_factory=dict)
-    """The first read of each offset."""
+    sessions: dict[str, _ReaderSession] = field(default_factory=dict)
+    publish_times: dict[MessageId, float] = field(default_factory=dict)
+    confirm_times: dict[MessageId, float] = field(default_factory=dict)
+    first_reads: dict[int, Read] = field(default_factory=dict)
+    """For each offset, the event in which a reader first received it."""
     offsets: dict[MessageId, int] = field(default_factory=dict)
-    """The lowest one at which each message is."""
-    calm_since: float = 0.0
-    """The last fault is over, and all nodes have served the queues again."""
+    """The lowest offset at which each message was read."""
+    recovered_at: float = 0.0
+    """The time at which the cluster had fully recovered from the last fault."""
 
     @property
-    def end(self) -> int:
-        """The highest offset that anybody read; -1: none."""
-        return max(self.at, default=-1)
+    def last_offset(self) -> int:
+        """The highest offset that any reader got, or -1."""
+        return max(self.first_reads, default=-1)
 
-    def whole(self) -> list[_Reading]:
-        """Return the readings of all that is left after the faults."""
+    def full_read_sessions(self) -> list[_ReaderSession]:
+        """Return the sessions that read the whole stream after the faults."""
         return [
-            reading
-            for reading in self.readings.values()
-            if reading.is_caught_up
-            and reading.began.start == "first"
-            and reading.began.asked >= self.calm_since
+            reader
+            for reader in self.sessions.values()
+            if reader.is_caught_up
+            and reader.subscription.start == "first"
+            and reader.subscription.asked >= self.recovered_at
         ]
 
     @property
-    def kept(self) -> int:
-        """The first offset that is left at the end; without a limit that is 0."""
+    def first_kept_offset(self) -> int:
+        """The first offset that the stream still has at the end; 0 without a size limit."""
         if self.max_bytes is None:
             return 0
-        return max((one.reads[0].offset for one in self.whole() if one.reads), default=0)
+        return max(
+            (one.reads[0].offset for one in self.full_read_sessions() if one.reads), default=0
+        )
 
-    def may_follow(self, offset: int, expected: int) -> bool:
-        """Whether a reader that is to get `expected` may get `offset`."""
-        return offset == expected or expected < offset <= self.kept
+    def is_valid_next_offset(self, offset: int, expected: int) -> bool:
+        """Return whether `offset` is valid for a reader whose next offset should be `expected`.
 
-
-def streams(events: Iterable[Event]) -> Iterator[str]:
-    """Complain of whatever is wrong with the streams of a history."""
-    for queue, book in _books(events).items():
-        for what, check in CHECKS.items():
-            yield from complaint(f"stream {what}", [f"{one} of {queue}" for one in check(book)])
+        A reader may skip messages that the stream's size limit has dropped.
+        """
+        return offset == expected or expected < offset <= self.first_kept_offset
 
 
-def _books(events: Iterable[Event]) -> dict[str, _Book]:
-    books: dict[str, _Book] = {}
+def check_streams(events: Iterable[Event]) -> Iterator[str]:
+    """Report every violation in the streams of a history."""
+    for queue, stream in _index_streams(events).items():
+        for kind, check in STREAM_CHECKS.items():
+            yield from summarize_violations(
+                f"stream {kind}", [f"{one} of {queue}" for one in check(stream)]
+            )
+
+
+def _index_streams(events: Iterable[Event]) -> dict[str, _StreamHistory]:
+    by_queue: dict[str, _StreamHistory] = {}
     queues: dict[MessageId, tuple[str, ...]] = {}
-    calm_since = 0.0
+    recovered_at = 0.0
     for event in events:
         match event:
             case StreamDeclared():
-                books[event.queue] = _Book(event.max_bytes)
+                by_queue[event.queue] = _StreamHistory(event.max_bytes)
             case Publish():
                 queues[event.id] = event.queues
-                for queue in books.keys() & set(event.queues):
-                    books[queue].published.setdefault(event.id, event.t)
+                for queue in by_queue.keys() & set(event.queues):
+                    by_queue[queue].publish_times.setdefault(event.id, event.t)
             case Outcome(type="ok"):
-                for queue in books.keys() & set(queues.get(event.id, ())):
-                    books[queue].confirmed.setdefault(event.id, event.t)
+                for queue in by_queue.keys() & set(queues.get(event.id, ())):
+                    by_queue[queue].confirm_times.setdefault(event.id, event.t)
             case Following():
-                books[event.queue].readings[event.session] = _Reading(event)
+                by_queue[event.queue].sessions[event.session] = _ReaderSession(event)
             case Read():
-                _note_read(books[event.queue], event)
-            case Settle() if event.queue in books:
-                books[event.queue].readings[event.session].open.discard(event.tag)
+                _record_read(by_queue[event.queue], event)
+            case Settle() if event.queue in by_queue:
+                by_queue[event.queue].sessions[event.session].unacked_tags.discard(event.tag)
             case CaughtUp():
-                books[event.queue].readings[event.session].is_caught_up = True
+                by_queue[event.queue].sessions[event.session].is_caught_up = True
             case Fault():
-                calm_since = max(calm_since, event.until)
+                recovered_at = max(recovered_at, event.until)
             case Recovered():
-                calm_since = max(calm_since, event.t)
-    for book in books.values():
-        book.calm_since = calm_since
-    return books
+                recovered_at = max(recovered_at, event.t)
+    for stream in by_queue.values():
+        stream.recovered_at = recovered_at
+    return by_queue
 
 
-def _note_read(book: _Book, read: Read) -> None:
-    reading = book.readings[read.session]
-    reading.reads.append(read)
-    reading.open.add(read.tag)
-    reading.most_open = max(reading.most_open, len(reading.open))
-    book.at.setdefault(read.offset, read)
+def _record_read(stream: _StreamHistory, read: Read) -> None:
+    reader = stream.sessions[read.session]
+    reader.reads.append(read)
+    reader.unacked_tags.add(read.tag)
+    reader.peak_unacked = max(reader.peak_unacked, len(reader.unacked_tags))
+    stream.first_reads.setdefault(read.offset, read)
     if read.id is not None:
-        before = book.offsets.setdefault(read.id, read.offset)
-        book.offsets[read.id] = min(before, read.offset)
+        before = stream.offsets.setdefault(read.id, read.offset)
+        stream.offsets[read.id] = min(before, read.offset)
 
 
-def _phantoms(book: _Book) -> Iterator[str]:
-    """Messages that nobody published there, or that are damaged."""
-    for reading in book.readings.values():
-        for read in reading.reads:
+def _check_phantoms(stream: _StreamHistory) -> Iterator[str]:
+    """Report messages that are damaged or were never published to the stream."""
+    for reader in stream.sessions.values():
+        for read in reader.reads:
             if read.id is None:
                 yield f"damaged at {read.offset}, read at {read.t:.3f}"
-            elif read.id not in book.published:
-                yield f"{shown(read.id)} at {read.offset}, read at {read.t:.3f}"
+            elif read.id not in stream.publish_times:
+                yield f"{format_id(read.id)} at {read.offset}, read at {read.t:.3f}"
 
 
-def _changes(book: _Book) -> Iterator[str]:
-    """Offsets that had one message and then another."""
-    for reading in book.readings.values():
-        for read in reading.reads:
-            first = book.at[read.offset]
+def _check_changed_offsets(stream: _StreamHistory) -> Iterator[str]:
+    """Report offsets at which readers saw different messages."""
+    for reader in stream.sessions.values():
+        for read in reader.reads:
+            first = stream.first_reads[read.offset]
             if first.id is not None and read.id is not None and first.id != read.id:
                 yield (
-                    f"{read.offset} is {shown(first.id)} for {first.session} at {first.t:.3f} and"
-                    f" {shown(read.id)} for {read.session} at {read.t:.3f}"
+                    f"{read.offset} is {format_id(first.id)} for {first.session} at {first.t:.3f} "
+                    f"and {format_id(read.id)} for {read.session} at {read.t:.3f}"
                 )
 
 
-def _repeats(book: _Book) -> Iterator[str]:
-    """Messages that are at two offsets."""
-    for offset, read in sorted(book.at.items()):
-        if read.id is not None and book.offsets[read.id] != offset:
-            yield f"{shown(read.id)} at {book.offsets[read.id]} and {offset}"
+def _check_duplicates(stream: _StreamHistory) -> Iterator[str]:
+    """Report messages that appear at two offsets."""
+    for offset, read in sorted(stream.first_reads.items()):
+        if read.id is not None and stream.offsets[read.id] != offset:
+            yield f"{format_id(read.id)} at {stream.offsets[read.id]} and {offset}"
 
 
-def _disorder(book: _Book) -> Iterator[str]:
-    """Messages that are before an earlier one of the same publisher's connection."""
+def _check_order(stream: _StreamHistory) -> Iterator[str]:
+    """Report messages that are stored before an earlier one from the same connection."""
     newest: dict[tuple[str, int], MessageId] = {}
-    for id_, offset in sorted(book.offsets.items(), key=lambda pair: pair[1]):
+    for id_, offset in sorted(stream.offsets.items(), key=lambda pair: pair[1]):
         before = newest.setdefault((id_.publisher, id_.epoch), id_)
         if id_.number < before.number:
-            yield f"{shown(id_)} at {offset} behind {before.number}"
+            yield f"{format_id(id_)} at {offset} behind {before.number}"
         else:
             newest[id_.publisher, id_.epoch] = id_
 
 
-def _starts(book: _Book) -> Iterator[str]:
-    """Readers that began elsewhere than they asked for."""
-    for reading in book.readings.values():
-        if reading.reads:
-            offset = reading.reads[0].offset
-            least, most = _bounds(book, reading.began)
-            if not (least <= offset <= max(most, book.kept)):
+def _check_start_offsets(stream: _StreamHistory) -> Iterator[str]:
+    """Report readers that started at a different offset than they requested."""
+    for reader in stream.sessions.values():
+        if reader.reads:
+            offset = reader.reads[0].offset
+            least, most = _start_offset_range(stream, reader.subscription)
+            if not (least <= offset <= max(most, stream.first_kept_offset)):
                 yield (
-                    f"{reading.began.session} asked for {reading.began.start} at"
-                    f" {reading.began.asked:.3f} and got {offset}, not {least} to {most}"
+                    f"{reader.subscription.session} asked for {reader.subscription.start} at"
+                    f" {reader.subscription.asked:.3f} and got {offset}, not {least} to {most}"
                 )
 
 
-def _bounds(book: _Book, began: Following) -> tuple[int, int]:
-    """Return the least and the highest offset that a reader may get first, but for the limit.
+def _start_offset_range(stream: _StreamHistory, subscription: Following) -> tuple[int, int]:
+    """Return the lowest and highest offset at which a subscription may start.
 
-    What was published after its answer came, it must get. What was confirmed before it asked it
-    may get with "next" during faults alone: a leader that is none any more says where it begins.
+    The stream's size limit is ignored. A reader must get everything that was published after its
+    subscription was confirmed. A reader that starts at "next" may get older messages only during
+    faults, because a stale leader may then choose the offset.
     """
-    if isinstance(began.start, int):
-        return began.start, began.start
-    if began.start == "first":
+    if isinstance(subscription.start, int):
+        return subscription.start, subscription.start
+    if subscription.start == "first":
         return 0, 0
-    later = [offset for id_, offset in book.offsets.items() if book.published.get(id_, 0) > began.t]
-    is_strict = began.start == "next" and began.asked >= book.calm_since
-    return _newest(book, began) + 1 if is_strict else 0, min(later, default=book.end + 1)
+    later = [
+        offset
+        for id_, offset in stream.offsets.items()
+        if stream.publish_times.get(id_, 0) > subscription.t
+    ]
+    is_strict = subscription.start == "next" and subscription.asked >= stream.recovered_at
+    return _last_confirmed_offset(stream, subscription) + 1 if is_strict else 0, min(
+        later, default=stream.last_offset + 1
+    )
 
 
-def _newest(book: _Book, began: Following) -> int:
-    """Return the highest offset that was confirmed before a reader asked; -1: none."""
+def _last_confirmed_offset(stream: _StreamHistory, subscription: Following) -> int:
+    """Return the highest offset that was confirmed before the reader subscribed, or -1."""
     earlier = [
         offset
-        for id_, offset in book.offsets.items()
-        if id_ in book.confirmed and book.confirmed[id_] < began.asked
+        for id_, offset in stream.offsets.items()
+        if id_ in stream.confirm_times and stream.confirm_times[id_] < subscription.asked
     ]
     return max(earlier, default=-1)
 
 
-def _gaps(book: _Book) -> Iterator[str]:
-    """Readers that were not given one offset after the other."""
-    for reading in book.readings.values():
-        for before, read in zip(reading.reads, reading.reads[1:], strict=False):
-            if not book.may_follow(read.offset, before.offset + 1):
+def _check_gaps(stream: _StreamHistory) -> Iterator[str]:
+    """Report readers that didn't get consecutive offsets."""
+    for reader in stream.sessions.values():
+        for before, read in zip(reader.reads, reader.reads[1:], strict=False):
+            if not stream.is_valid_next_offset(read.offset, before.offset + 1):
                 yield (f"{read.offset} behind {before.offset} for {read.session} at {read.t:.3f}")
 
 
-def _stuck(book: _Book) -> Iterator[str]:
-    """Readers that had time to read all there was, and did not get it."""
-    for session, reading in book.readings.items():
-        if not reading.is_caught_up:
+def _check_stuck_readers(stream: _StreamHistory) -> Iterator[str]:
+    """Report readers that didn't reach the end of the stream although they had enough time."""
+    for session, reader in stream.sessions.items():
+        if not reader.is_caught_up:
             continue
-        following = _bounds(book, reading.began)[1]
-        if reading.began.start == "last" and (newest := _newest(book, reading.began)) >= 0:
-            following = newest
-        if reading.reads:
-            following = reading.reads[-1].offset + 1
-        if following <= book.end:
-            yield f"{session} got nothing from {following} on, and {book.end} is there"
+        next_offset = _start_offset_range(stream, reader.subscription)[1]
+        if (
+            reader.subscription.start == "last"
+            and (newest := _last_confirmed_offset(stream, reader.subscription)) >= 0
+        ):
+            next_offset = newest
+        if reader.reads:
+            next_offset = reader.reads[-1].offset + 1
+        if next_offset <= stream.last_offset:
+            yield f"{session} got nothing from {next_offset} on, and {stream.last_offset} is there"
 
 
-def _greedy(book: _Book) -> Iterator[str]:
-    """Readers that held more than they had room for; what a limit ended makes room unasked."""
-    for session, reading in book.readings.items():
-        if book.max_bytes is None and reading.most_open > reading.began.prefetch:
-            yield f"{session} held {reading.most_open} with room for {reading.began.prefetch}"
+def _check_prefetch(stream: _StreamHistory) -> Iterator[str]:
+    """Report readers that had more unacknowledged messages than their prefetch count.
 
-
-def _lost(book: _Book) -> Iterator[str]:
-    """Confirmed messages that are not there at the end."""
-    wholes = book.whole()
-    if not wholes:
-        yield "nobody could read all of it at the end"
-    for whole in wholes:
-        left = {read.id for read in whole.reads}
-        missing = [
-            id_
-            for id_ in book.confirmed
-            if id_ not in left and book.offsets.get(id_, book.kept) >= book.kept
-        ]
-        # What a limit ended before anybody saw it was among these, but no more than that.
-        unseen = book.kept - sum(offset < book.kept for offset in book.at)
-        never = [id_ for id_ in missing if id_ not in book.offsets]
-        seen = [id_ for id_ in missing if id_ in book.offsets]
-        for id_ in (*seen, *(never if len(never) > unseen else ())):
+    Streams with a size limit are exempt, because dropping messages frees the reader's credit.
+    """
+    for session, reader in stream.sessions.items():
+        if stream.max_bytes is None and reader.peak_unacked > reader.subscription.prefetch:
             yield (
-                f"{shown(id_)}, confirmed at {book.confirmed[id_]:.3f}, for {whole.began.session}"
+                f"{session} held {reader.peak_unacked} with room for {reader.subscription.prefetch}"
             )
 
 
-def _limit(book: _Book) -> Iterator[str]:
-    """Limits that were not kept at the end, or took more than they should."""
-    if book.max_bytes is None:
+def _check_lost(stream: _StreamHistory) -> Iterator[str]:
+    """Report confirmed messages that are missing at the end."""
+    complete_sessions = stream.full_read_sessions()
+    if not complete_sessions:
+        yield "nobody could read all of it at the end"
+    for complete in complete_sessions:
+        read_ids = {read.id for read in complete.reads}
+        missing = [
+            id_
+            for id_ in stream.confirm_times
+            if id_ not in read_ids
+            and stream.offsets.get(id_, stream.first_kept_offset) >= stream.first_kept_offset
+        ]
+        # The size limit may have dropped this many messages before any reader saw them.
+        unseen = stream.first_kept_offset - sum(
+            offset < stream.first_kept_offset for offset in stream.first_reads
+        )
+        never_read = [id_ for id_ in missing if id_ not in stream.offsets]
+        seen = [id_ for id_ in missing if id_ in stream.offsets]
+        for id_ in (*seen, *(never_read if len(never_read) > unseen else ())):
+            yield (
+                f"{format_id(id_)}, confirmed at {stream.confirm_times[id_]:.3f}, for "
+                f"{complete.subscription.session}"
+            )
+
+
+def _check_size_limit(stream: _StreamHistory) -> Iterator[str]:
+    """Report a stream that exceeds its size limit at the end, or dropped more than necessary."""
+    if stream.max_bytes is None:
         return
-    kept, end = book.kept, book.end
-    bodies = sum(book.at[offset].size for offset in range(kept, end + 1) if offset in book.at)
-    if kept < end and bodies > book.max_bytes:
-        yield f"{bodies} bytes are left from {kept} to {end}, {book.max_bytes} at most"
-    if kept and kept - 1 in book.at:
-        most = book.at[kept - 1].size + bodies + OVERHEAD_BYTES * (end - kept + 2)
-        if most <= book.max_bytes:
-            yield f"{kept - 1} is gone, though {most} bytes are no more than {book.max_bytes}"
+    first_offset, end = stream.first_kept_offset, stream.last_offset
+    body_bytes = sum(
+        stream.first_reads[offset].size
+        for offset in range(first_offset, end + 1)
+        if offset in stream.first_reads
+    )
+    if first_offset < end and body_bytes > stream.max_bytes:
+        yield (
+            f"{body_bytes} bytes are left from {first_offset} to {end}, {stream.max_bytes} at most"
+        )
+    if first_offset and first_offset - 1 in stream.first_reads:
+        most = (
+            stream.first_reads[first_offset - 1].size
+            + body_bytes
+            + OVERHEAD_BYTES * (end - first_offset + 2)
+        )
+        if most <= stream.max_bytes:
+            yield (
+                f"{first_offset - 1} is gone, though {most} bytes are no more than "
+                f"{stream.max_bytes}"
+            )
 
 
-CHECKS: Final[dict[str, Callable[[_Book], Iterator[str]]]] = {
-    "phantom": _phantoms,
-    "changed": _changes,
-    "twice": _repeats,
-    "order": _disorder,
-    "start": _starts,
-    "gap": _gaps,
-    "stuck": _stuck,
-    "prefetch": _greedy,
-    "lost": _lost,
-    "limit": _limit,
+STREAM_CHECKS: Final[dict[str, Callable[[_StreamHistory], Iterator[str]]]] = {
+    "phantom": _check_phantoms,
+    "changed": _check_changed_offsets,
+    "twice": _check_duplicates,
+    "order": _check_order,
+    "start": _check_start_offsets,
+    "gap": _check_gaps,
+    "stuck": _check_stuck_readers,
+    "prefetch": _check_prefetch,
+    "lost": _check_lost,
+    "limit": _check_size_limit,
 }
-"""Which finding means which complaint."""
+"""The function that checks for each kind of violation, by the violation's name."""

@@ -1,1 +1,1 @@
-"""The machine under a run, so that it can be broken: hosts, slow wires, disks that forget."""
+"""The hosts, network links and disks of a chaos run, all of which can be made to fail."""

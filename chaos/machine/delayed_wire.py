@@ -1,15 +1,13 @@
-"""A wire that takes its time: what comes in at one end is held, and comes out at the other.
+"""A program that delays Ethernet frames between pairs of TAP devices.
 
-`python -m chaos.machine.delayed_wire SEED NAME…` makes two TAP devices for each name, `near-NAME`
-and `far-NAME`, which last as long as this process. `detour.py` puts hosts behind them. Commands
-on standard input, one a line, answered by one line each; this program ends with its input:
+`python -m chaos.machine.delayed_wire SEED NAME…` creates the devices `near-NAME` and `far-NAME` for
+each name. It answers each line on standard input with one line, and exits at the end of its input:
 
-    hold DELAY JITTER SHARE LATE    hold frames from now on, see `Holding`
-    flow                            let all that is held go, and hold nothing any more
-    counts                          tell what has become of the frames, as JSON
+`hold DELAY JITTER SHARE LATE`: delay frames from now on; see `DelaySpec`.
+`flow`: release all frames and stop delaying.
+`counts`: print the frame counters as JSON.
 
-A loop over `poll` and nothing but the standard library: it starts in a moment on a machine that
-has much to do, and costs each frame little.
+It uses only `poll` and the standard library, so it starts quickly and adds little overhead.
 """
 
 from __future__ import annotations
@@ -28,30 +26,34 @@ from pathlib import Path
 from random import Random
 from typing import Final
 
-TUN: Final = Path("/dev/net/tun")
+TUN_DEVICE: Final = Path("/dev/net/tun")
 TUNSETIFF: Final = 0x400454CA
 IFF_TAP: Final = 0x0002
 IFF_NO_PI: Final = 0x1000
-"""Frames as they are, without a header of the driver's."""
-FRAME_BYTES: Final = 65536
-"""More than a frame can have: a device that promises no help gets none above its MTU."""
-READ_MAX: Final = 64
-"""Frames that are read from one end before the others have their turn."""
-HELD_BYTES_MAX: Final = 32 << 20
-"""Of each way; further frames are lost, as in a router that is short of memory."""
+"""The flag that makes the TAP driver pass frames without its packet information header."""
+READ_BYTES: Final = 65536
+"""The number of bytes to request per read, which is larger than any Ethernet frame."""
+FRAMES_PER_READ_MAX: Final = 64
+"""The maximum number of frames to read from one device before serving the other devices."""
+QUEUED_BYTES_MAX: Final = 32 << 20
+"""The maximum number of bytes queued in each direction.
+
+Further frames are dropped, as in a router whose buffer is full."""
 
 
 @dataclass(frozen=True)
-class Holding:
-    """How long frames are held, in seconds.
+class DelaySpec:
+    """How long frames are delayed, in seconds.
 
-    delay_s, jitter_s: each takes the delay, and up to the jitter more; none overtakes another.
-    share, late_s: so many of them, by chance, take up to so much longer, and are overtaken.
+    delay_s, jitter_s: every frame is delayed by `delay_s` plus a random time of up to `jitter_s`.
+        This doesn't reorder frames.
+    late_share, late_s: the fraction `late_share` of the frames is delayed by up to `late_s` more,
+        so that later frames overtake them.
     """
 
     delay_s: float = 0.0
     jitter_s: float = 0.0
-    share: float = 0.0
+    late_share: float = 0.0
     late_s: float = 0.0
 
     def __str__(self) -> str:
@@ -59,11 +61,12 @@ class Holding:
 
 
 @dataclass
-class Counts:
-    """What has become of frames.
+class FrameCounts:
+    """Counts of the frames that were forwarded, reordered and dropped.
 
-    passed: came out. overtaken: of them, those before which a later one came out.
-    lost: found no room, or the device did not take them.
+    passed: frames that were forwarded.
+    overtaken: frames that were forwarded after a frame that had arrived later.
+    lost: frames that were dropped.
     """
 
     passed: int = 0
@@ -71,144 +74,143 @@ class Counts:
     lost: int = 0
 
 
-class Way:
-    """One direction of a wire: the frames in it. Pure; the clock is given."""
+class DelayQueue:
+    """A queue of Ethernet frames that releases each frame after its delay."""
 
     def __init__(self, rng: Random) -> None:
-        self.holding = Holding()
-        self.counts = Counts()
+        self.delay = DelaySpec()
+        self.counts = FrameCounts()
         self._rng = rng
-        self._held: list[tuple[float, int, bytes]] = []
-        self._held_bytes = 0
-        self._taken = 0
-        self._newest_out = 0
-        self._in_order_s = 0.0
-        """When the last of those that do not overtake comes out."""
+        self._frame_heap: list[tuple[float, int, bytes]] = []
+        self._queued_bytes = 0
+        self._received_count = 0
+        self._highest_released_sequence = 0
+        self._last_in_order_due_s = 0.0
+        """The release time of the newest frame that wasn't chosen for reordering."""
 
     @property
-    def next_s(self) -> float | None:
-        """When the next frame is to come out; None if there is none."""
-        return self._held[0][0] if self._held else None
+    def next_due_s(self) -> float | None:
+        """When the next frame is due, or None if the queue is empty."""
+        return self._frame_heap[0][0] if self._frame_heap else None
 
-    def take(self, frame: bytes, now_s: float) -> None:
-        """Take a frame in, and draw how long it is held."""
-        if self._held_bytes + len(frame) > HELD_BYTES_MAX:
+    def put(self, frame: bytes, now_s: float) -> None:
+        """Add a frame, and pick its random delay."""
+        if self._queued_bytes + len(frame) > QUEUED_BYTES_MAX:
             self.counts.lost += 1
             return
-        holding, rng = self.holding, self._rng
-        due_s = now_s + holding.delay_s + holding.jitter_s * rng.random()
-        due_s = max(due_s, self._in_order_s)
-        if rng.random() < holding.share:
-            due_s += holding.late_s * (1 - rng.random())
+        delay, rng = self.delay, self._rng
+        due_s = now_s + delay.delay_s + delay.jitter_s * rng.random()
+        due_s = max(due_s, self._last_in_order_due_s)
+        if rng.random() < delay.late_share:
+            due_s += delay.late_s * (1 - rng.random())
         else:
-            self._in_order_s = due_s
-        self._taken += 1
-        self._held_bytes += len(frame)
-        heapq.heappush(self._held, (due_s, self._taken, frame))
+            self._last_in_order_due_s = due_s
+        self._received_count += 1
+        self._queued_bytes += len(frame)
+        heapq.heappush(self._frame_heap, (due_s, self._received_count, frame))
 
-    def come_out(self, now_s: float) -> Iterator[bytes]:
-        """Give the frames whose time has come."""
-        while self._held and self._held[0][0] <= now_s:
-            yield self._out(*heapq.heappop(self._held)[1:])
+    def pop_due(self, now_s: float) -> Iterator[bytes]:
+        """Remove and yield the frames that are due."""
+        while self._frame_heap and self._frame_heap[0][0] <= now_s:
+            yield self._release(*heapq.heappop(self._frame_heap)[1:])
 
-    def flow(self) -> Iterator[bytes]:
-        """Give all frames, in the order in which they came; hold none any more."""
-        self.holding = Holding()
-        self._in_order_s = 0.0
-        held, self._held = self._held, []
+    def flush(self) -> Iterator[bytes]:
+        """Yield all frames in their original order, and stop delaying."""
+        self.delay = DelaySpec()
+        self._last_in_order_due_s = 0.0
+        held, self._frame_heap = self._frame_heap, []
         for _, number, frame in sorted(held, key=lambda entry: entry[1]):
-            yield self._out(number, frame)
+            yield self._release(number, frame)
 
-    def _out(self, number: int, frame: bytes) -> bytes:
-        self._held_bytes -= len(frame)
-        self.counts.overtaken += number < self._newest_out
-        self._newest_out = max(self._newest_out, number)
+    def _release(self, sequence: int, frame: bytes) -> bytes:
+        self._queued_bytes -= len(frame)
+        self.counts.overtaken += sequence < self._highest_released_sequence
+        self._highest_released_sequence = max(self._highest_released_sequence, sequence)
         return frame
 
 
-class Wires:
-    """The ends of all wires, and the ways between them."""
+class DelayedWires:
+    """Forwards frames between all pairs of TAP devices."""
 
     def __init__(self, names: Sequence[str], rng: Random) -> None:
-        """Make the devices.
-
-        Raises:
-            OSError: the system does not let us.
-        """
+        """Create the TAP devices, or raise `OSError` if that isn't allowed."""
         self._poll = select.poll()
-        self._ways: dict[int, tuple[Way, int]] = {}
-        """By the descriptor at which frames come in, with that at which they go out."""
+        self._queues: dict[int, tuple[DelayQueue, int]] = {}
+        """The queue and the output descriptor for each input descriptor."""
         for name in names:
             near, far = open_tap(f"near-{name}"), open_tap(f"far-{name}")
-            self._ways[near] = Way(rng), far
-            self._ways[far] = Way(rng), near
-        for fd in (sys.stdin.fileno(), *self._ways):
+            self._queues[near] = DelayQueue(rng), far
+            self._queues[far] = DelayQueue(rng), near
+        for fd in (sys.stdin.fileno(), *self._queues):
             self._poll.register(fd, select.POLLIN)
 
     def run(self) -> None:
-        """Carry frames and obey commands until there are no more of these."""
+        """Forward frames and handle commands until standard input ends."""
         while True:
-            for fd, _ in self._poll.poll(self._patience_ms()):
-                if fd in self._ways:
-                    self._read(fd)
-                elif line := os.read(fd, FRAME_BYTES):
-                    print(self._obey(*line.decode().split()), flush=True)
+            for fd, _ in self._poll.poll(self._poll_timeout_ms()):
+                if fd in self._queues:
+                    self._read_frames(fd)
+                elif line := os.read(fd, READ_BYTES):
+                    print(self._handle_command(*line.decode().split()), flush=True)
                 else:
                     return
             now_s = time.monotonic()
-            for way, out in self._ways.values():
-                _write(out, way.come_out(now_s), way.counts)
+            for queue, out in self._queues.values():
+                _write_frames(out, queue.pop_due(now_s), queue.counts)
 
-    def _patience_ms(self) -> float | None:
-        """Return how long nothing is to be done if nothing comes in; None is for ever."""
-        due = [way.next_s for way, _ in self._ways.values() if way.next_s is not None]
+    def _poll_timeout_ms(self) -> float | None:
+        """Return the time until the next frame is due, or None if there is none."""
+        due = [
+            queue.next_due_s for queue, _ in self._queues.values() if queue.next_due_s is not None
+        ]
         return max(min(due) - time.monotonic(), 0.0) * 1000 if due else None
 
-    def _read(self, fd: int) -> None:
-        way, _ = self._ways[fd]
-        for _ in range(READ_MAX):
+    def _read_frames(self, fd: int) -> None:
+        queue, _ = self._queues[fd]
+        for _ in range(FRAMES_PER_READ_MAX):
             try:
-                frame = os.read(fd, FRAME_BYTES)
-            except OSError:  # there are no more, or the device is down and has none
+                frame = os.read(fd, READ_BYTES)
+            except OSError:  # no more frames, or the device is down
                 return
-            way.take(frame, time.monotonic())
+            queue.put(frame, time.monotonic())
 
-    def _obey(self, command: str, *values: str) -> str:
+    def _handle_command(self, command: str, *values: str) -> str:
         if command == "counts":
-            return json.dumps(asdict(self._counts()))
-        for way, out in self._ways.values():
+            return json.dumps(asdict(self._total_counts()))
+        for queue, out in self._queues.values():
             if command == "hold":
-                way.holding = Holding(*map(float, values))
+                queue.delay = DelaySpec(*map(float, values))
             else:
-                _write(out, way.flow(), way.counts)
+                _write_frames(out, queue.flush(), queue.counts)
         return "done"
 
-    def _counts(self) -> Counts:
-        """Return the counts of all ways together."""
-        each = [way.counts for way, _ in self._ways.values()]
-        return Counts(*(sum(getattr(one, field.name) for one in each) for field in fields(Counts)))
+    def _total_counts(self) -> FrameCounts:
+        """Return the sum of all queues' counters."""
+        each = [queue.counts for queue, _ in self._queues.values()]
+        return FrameCounts(
+            *(sum(getattr(one, field.name) for one in each) for field in fields(FrameCounts))
+        )
 
 
-def _write(out: int, frames: Iterator[bytes], counts: Counts) -> None:
+def _write_frames(output_fd: int, frames: Iterator[bytes], counts: FrameCounts) -> None:
     for frame in frames:
         try:
-            os.write(out, frame)
-        except OSError:  # the device is down, or has no room: as on any wire
+            os.write(output_fd, frame)
+        except OSError:  # the device is down or full
             counts.lost += 1
         else:
             counts.passed += 1
 
 
-def open_tap(name: str, device: Path = TUN) -> int:
-    """Make a TAP device, and return its descriptor; the device lasts as long as that is open.
+def open_tap(name: str, device: Path = TUN_DEVICE) -> int:
+    """Create a TAP device that exists while the returned descriptor is open.
 
-    Raises:
-        OSError: the system does not let us, or there is one of that name.
+    Raises `OSError` if that isn't allowed or the name is taken.
     """
     fd = os.open(device, os.O_RDWR | os.O_NONBLOCK)
     try:
-        wanted = struct.pack("16sH22x", name.encode(), IFF_TAP | IFF_NO_PI)
-        fcntl.ioctl(fd, TUNSETIFF, wanted)
+        request = struct.pack("16sH22x", name.encode(), IFF_TAP | IFF_NO_PI)
+        fcntl.ioctl(fd, TUNSETIFF, request)
     except OSError:
         os.close(fd)
         raise
@@ -216,10 +218,10 @@ def open_tap(name: str, device: Path = TUN) -> int:
 
 
 def main() -> None:
-    """Run the program."""
+    """Create the TAP devices named on the command line, and forward frames between them."""
     seed, *names = sys.argv[1:]
     try:
-        wires = Wires(names, Random(seed))
+        wires = DelayedWires(names, Random(seed))
     except OSError as error:
         sys.exit(f"no TAP devices for {' '.join(names)}: {error.strerror}")
     wires.run()

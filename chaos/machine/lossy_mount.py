@@ -1,4 +1,4 @@
-"""The runner's hand on a disk that forgets: mounts it, cuts its power, makes it fail."""
+"""Lets the chaos runner mount a `lossy_disk` file system, cut its power and make it fail."""
 
 from __future__ import annotations
 
@@ -12,27 +12,26 @@ ROOT = Path(__file__).parents[2]
 
 
 class LossyMount:
-    """A file system of `lossy_disk.py`, in a process of its own.
+    """A mounted `lossy_disk` file system, served by a child process that exits with its parent."""
 
-    It ends by itself when this process ends.
-    """
-
-    def __init__(self, root: Path, mount: Path) -> None:
-        """Take the folder that has the data, and the one where it is to be seen; both are there."""
+    def __init__(self, root: Path, mount_point: Path) -> None:
+        """Prepare to mount the data in `root` at `mount_point`. Both folders must exist."""
         self._root = root
-        self._mount = mount
+        self._mount_point = mount_point
         self._process: subprocess.Popen[str] | None = None
 
     def mount(self) -> None:
-        """Mount it, if it is not.
-
-        Raises:
-            CommandFailed: the system does not let us.
-        """
+        """Mount the disk unless it is mounted. Raise `CommandFailed` if that fails."""
         if self._process is not None:
             return
         self._process = subprocess.Popen(  # noqa: S603 - our own program
-            [sys.executable, "-m", "chaos.machine.lossy_disk", str(self._root), str(self._mount)],
+            [
+                sys.executable,
+                "-m",
+                "chaos.machine.lossy_disk",
+                str(self._root),
+                str(self._mount_point),
+            ],
             cwd=ROOT,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
@@ -44,8 +43,8 @@ class LossyMount:
             self._process = None
             raise CommandFailed("the lossy disk was not mounted; see above")
 
-    def tell(self, command: str) -> str:
-        """Give a command, and return its answer; "" if it is not mounted."""
+    def send_command(self, command: str) -> str:
+        """Send a command and return the response, or "" if the disk isn't mounted."""
         if self._process is None:
             return ""
         assert self._process.stdin is not None
@@ -55,18 +54,18 @@ class LossyMount:
         return self._process.stdout.readline().strip()
 
     def cut_power(self, seed: int) -> None:
-        """Have it lose what was not synced, and be gone until it is mounted again."""
-        self.tell(f"cut {seed}")
-        self._end()
+        """Make the disk lose unsynced data and unmount."""
+        self.send_command(f"cut {seed}")
+        self._wait_for_exit()
 
     def unmount(self) -> None:
-        """Take it away; nothing is lost."""
+        """Unmount the disk without losing any data."""
         if self._process is not None:
             assert self._process.stdin is not None
             self._process.stdin.close()
-            self._end()
+            self._wait_for_exit()
 
-    def _end(self) -> None:
+    def _wait_for_exit(self) -> None:
         if self._process is not None:
             self._process.wait(20)
             self._process = None

@@ -1,1 +1,1 @@
-"""What goes wrong in a real cluster: faults as pairs of an injection and its healing."""
+"""Faults for real clusters. Each is a context manager that injects the fault, then heals it."""

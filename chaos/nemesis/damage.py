@@ -1,4 +1,4 @@
-"""Damage to stored data. Each fault leaves a whole copy of everything on some node."""
+"""Faults that damage stored data, but always leave an intact copy on some node."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ from typing import Final
 
 import trio
 
-from chaos.nemesis.fault import NotNow, Target
-from leveret.cli.ask import ask_node
-from leveret.cli.exits import Failure
-from leveret.management.operations.repair import Scrubs
+from chaos.nemesis.fault import FaultNotApplicable, FaultTarget
+from leveret.cli.control_client import call_node
+from leveret.cli.exits import CommandError
+from leveret.management.operations.repair import ClusterScrubStatus
 
-SCRUBBED_WITHIN_S: Final = 60.0
+SCRUB_TIMEOUT_S: Final = 60.0
 
 
-def _files(folder: Path) -> dict[Path, int]:
-    """Return the journal files and snapshots, and how much is written of each."""
+def _data_file_sizes(folder: Path) -> dict[Path, int]:
+    """Return the size of each journal segment and snapshot, without trailing zero bytes."""
     sizes = {}
     for path in sorted([*folder.glob("segments/*.log"), *folder.glob("snapshots/*.state")]):
         with suppress(FileNotFoundError):
@@ -28,8 +28,8 @@ def _files(folder: Path) -> dict[Path, int]:
     return {path: size for path, size in sizes.items() if size}
 
 
-def _flip_bits(folder: Path, rng: Random) -> None:
-    sizes = _files(folder)
+def _flip_random_bits(folder: Path, rng: Random) -> None:
+    sizes = _data_file_sizes(folder)
     for path in rng.choices(list(sizes), k=3) if sizes else ():
         with suppress(FileNotFoundError), path.open("r+b") as file:
             at = rng.randrange(sizes[path])
@@ -38,18 +38,18 @@ def _flip_bits(folder: Path, rng: Random) -> None:
             os.fsync(file.fileno())
 
 
-def _truncate(folder: Path, rng: Random) -> None:
-    sizes = _files(folder)
+def _truncate_random_files(folder: Path, rng: Random) -> None:
+    sizes = _data_file_sizes(folder)
     journal = [path for path in sizes if path.suffix == ".log"]
     for path in {*journal[-1:], rng.choice(list(sizes))} if sizes else ():
         os.truncate(path, rng.randrange(sizes[path]))
 
 
 @asynccontextmanager
-async def flip_bits(target: Target) -> AsyncIterator[None]:
-    """Bits flip on running nodes. Then these crash, or a scrub has to find the damage."""
+async def flip_bits(target: FaultTarget) -> AsyncIterator[None]:
+    """Flip bits in the data files of running nodes. Then either kill the nodes or run a scrub."""
     for node in target.nodes:
-        await trio.to_thread.run_sync(_flip_bits, node.folder, target.rng)
+        await trio.to_thread.run_sync(_flip_random_bits, node.folder, target.rng)
     if target.rng.random() < 0.5:
         for node in target.nodes:
             node.kill()
@@ -58,20 +58,22 @@ async def flip_bits(target: Target) -> AsyncIterator[None]:
         return
     yield
     try:
-        found = await ask_node(target.nodes[0].folder, "scrub", Scrubs, start=True)
-        with trio.move_on_after(SCRUBBED_WITHIN_S):
-            while any(node.is_running for node in found.nodes):
+        status = await call_node(target.nodes[0].folder, "scrub", ClusterScrubStatus, start=True)
+        with trio.move_on_after(SCRUB_TIMEOUT_S):
+            while any(node.is_running for node in status.nodes):
                 await trio.sleep(0.2)
-                found = await ask_node(target.nodes[0].folder, "scrub", Scrubs, start=False)
-    except Failure as failure:
-        raise NotNow(str(failure)) from None
+                status = await call_node(
+                    target.nodes[0].folder, "scrub", ClusterScrubStatus, start=False
+                )
+    except CommandError as failure:
+        raise FaultNotApplicable(str(failure)) from None
 
 
 @asynccontextmanager
-async def truncate_files(target: Target) -> AsyncIterator[None]:
-    """A node crashes, and its newest journal file and one more file lose their ends."""
+async def truncate_files(target: FaultTarget) -> AsyncIterator[None]:
+    """Crash a node, and truncate its newest segment and one other file."""
     for node in target.nodes:
         node.kill()
-        await trio.to_thread.run_sync(_truncate, node.folder, target.rng)
+        await trio.to_thread.run_sync(_truncate_random_files, node.folder, target.rng)
     yield
     target.cluster.launch(target.nodes)

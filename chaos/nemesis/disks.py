@@ -1,4 +1,4 @@
-"""Faults of disks that forget what was not synced, fail a sync, or take long."""
+"""Disk faults: power cuts, and failing, slow or hanging syncs."""
 
 from __future__ import annotations
 
@@ -8,31 +8,27 @@ from contextlib import asynccontextmanager
 import trio
 
 from chaos.machine.lossy_mount import LossyMount
-from chaos.members import Node
-from chaos.nemesis.fault import NotNow, Target
+from chaos.nemesis.fault import FaultNotApplicable, FaultTarget
+from chaos.process_cluster import NodeProcess
 
-SLOW_MS = (20, 300)
+SLOW_SYNC_RANGE_MS = (20, 300)
 
 
-def on_disks(target: Target, nodes: Sequence[Node]) -> list[LossyMount]:
-    """Return the disks of some nodes.
-
-    Raises:
-        NotNow: one has none of its own.
-    """
-    disks = target.cluster.disks
+def lossy_disks_of(target: FaultTarget, nodes: Sequence[NodeProcess]) -> list[LossyMount]:
+    """Return the lossy disks of `nodes`, or raise `FaultNotApplicable` if a node has none."""
+    disks = target.cluster.lossy_disks
     missing = [node for node in nodes if node.number not in disks]
     if missing:
-        raise NotNow(f"{missing[0]} has no disk of its own")
+        raise FaultNotApplicable(f"{missing[0]} has no disk of its own")
     return [disks[node.number] for node in nodes]
 
 
 @asynccontextmanager
-async def cut_power(target: Target) -> AsyncIterator[None]:
-    """The power of nodes is cut: processes are gone, and what their disks had not synced, too."""
+async def cut_power(target: FaultTarget) -> AsyncIterator[None]:
+    """Cut the nodes' power: kill them and discard their unsynced data."""
     nodes = target.nodes
-    disks = on_disks(target, nodes)
-    # All at once, as far as that goes.
+    disks = lossy_disks_of(target, nodes)
+    # Kill all nodes first, to make the cut as simultaneous as possible.
     for node in nodes:
         node.kill()
     for disk in disks:
@@ -44,38 +40,42 @@ async def cut_power(target: Target) -> AsyncIterator[None]:
 
 
 @asynccontextmanager
-async def fail_syncs(target: Target) -> AsyncIterator[None]:
-    """A sync fails: its node must trust nothing that it wrote, and may end for it."""
+async def fail_syncs(target: FaultTarget) -> AsyncIterator[None]:
+    """Make one disk sync fail on each target node. The node is allowed to exit as a result."""
     nodes = target.nodes
-    disks = on_disks(target, nodes)
+    disks = lossy_disks_of(target, nodes)
     for node, disk in zip(nodes, disks, strict=True):
         node.is_expected_up = False
-        await trio.to_thread.run_sync(disk.tell, "fail 1")
+        await trio.to_thread.run_sync(disk.send_command, "fail 1")
     yield
     for disk in disks:
-        await trio.to_thread.run_sync(disk.tell, "fail 0")
+        await trio.to_thread.run_sync(disk.send_command, "fail 0")
     target.cluster.launch(nodes)
     for node in nodes:
         node.is_expected_up = True
 
 
 @asynccontextmanager
-async def slow_disk(target: Target) -> AsyncIterator[None]:
-    """Each sync takes long."""
-    disks = on_disks(target, target.nodes)
+async def slow_disk(target: FaultTarget) -> AsyncIterator[None]:
+    """Make every sync slow."""
+    disks = lossy_disks_of(target, target.nodes)
     for disk in disks:
-        await trio.to_thread.run_sync(disk.tell, f"slow {target.rng.randint(*SLOW_MS)}")
+        await trio.to_thread.run_sync(
+            disk.send_command, f"slow {target.rng.randint(*SLOW_SYNC_RANGE_MS)}"
+        )
     yield
     for disk in disks:
-        await trio.to_thread.run_sync(disk.tell, "slow 0")
+        await trio.to_thread.run_sync(disk.send_command, "slow 0")
 
 
 @asynccontextmanager
-async def hang_disk(target: Target) -> AsyncIterator[None]:
-    """No sync ends."""
-    (disk,) = on_disks(target, target.nodes)
-    await trio.to_thread.run_sync(disk.tell, "hang")
+async def hang_disk(target: FaultTarget) -> AsyncIterator[None]:
+    """Make every sync hang."""
+    (disk,) = lossy_disks_of(target, target.nodes)
+    await trio.to_thread.run_sync(disk.send_command, "hang")
     try:
         yield
     finally:
-        disk.tell("slow 0")  # also if the run is interrupted: nothing can kill a process in a sync
+        # Resume the syncs even after an interrupt, because a process that is stuck in a sync can't
+        # be killed.
+        disk.send_command("slow 0")

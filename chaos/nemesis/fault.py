@@ -1,4 +1,4 @@
-"""The form of a fault, and the little that all faults share."""
+"""The types that all faults share."""
 
 from __future__ import annotations
 
@@ -7,36 +7,35 @@ from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from random import Random
 
-from chaos.members import Members, Node
+from chaos.process_cluster import NodeProcess, ProcessCluster
 
 
-class NotNow(Exception):
-    """The fault cannot be injected as the cluster stands; the text says why."""
+class FaultNotApplicable(Exception):
+    """The fault can't be injected in the cluster's current state."""
 
 
 @dataclass(frozen=True)
-class Target:
-    """Whom a fault hits."""
+class FaultTarget:
+    """The nodes that a fault affects, and the random number generator for the fault."""
 
-    cluster: Members
-    places: tuple[int, ...]
+    cluster: ProcessCluster
+    node_indexes: tuple[int, ...]
     rng: Random
 
     @property
-    def nodes(self) -> Sequence[Node]:
-        """The nodes that stand at the places now."""
-        return [self.cluster.nodes[place] for place in self.places]
+    def nodes(self) -> Sequence[NodeProcess]:
+        """The affected nodes, looked up in the cluster's current list of nodes."""
+        return [self.cluster.nodes[index] for index in self.node_indexes]
 
     @property
-    def others(self) -> Sequence[Node]:
-        """All nodes but these."""
+    def other_nodes(self) -> Sequence[NodeProcess]:
+        """The nodes that the fault doesn't affect."""
         hit = {id(node) for node in self.nodes}
         return [node for node in self.cluster.nodes if id(node) not in hit]
 
 
-Fault = Callable[[Target], AbstractAsyncContextManager[None]]
-"""Breaks something when it is entered; raises `NotNow` if it cannot, and then nothing is broken.
+FaultInjector = Callable[[FaultTarget], AbstractAsyncContextManager[None]]
+"""A function that returns the context manager for a fault.
 
-Left in order, it mends that as far as the nemesis must; the cluster does the rest by itself. Both
-may take their time.
-"""
+The context manager injects the fault on entry, and heals it on a normal exit. If entering raises
+`FaultNotApplicable`, the cluster is unchanged."""

@@ -1,4 +1,4 @@
-"""The table of all kinds of faults, and what each needs of the machine."""
+"""The table of all kinds of faults, and what each requires of the machine."""
 
 from __future__ import annotations
 
@@ -7,59 +7,59 @@ from typing import Final, Literal, NamedTuple
 from chaos.nemesis import (
     damage,
     disks,
+    maintenance,
     membership,
     network,
-    planned_work,
     processes,
     resources,
     sequences,
 )
-from chaos.nemesis.fault import Fault
+from chaos.nemesis.fault import FaultInjector
 
-Need = Literal["hosts", "iptables", "tc", "tun", "ss", "faketime", "tmpfs", "fuse"]
-
-
-class Kind(NamedTuple):
-    """A kind of fault. needs: what the machine must have for it, see `machine/capabilities.py`."""
-
-    fault: Fault
-    needs: tuple[Need, ...] = ()
+Capability = Literal["hosts", "iptables", "tc", "tun", "ss", "faketime", "tmpfs", "fuse"]
 
 
-KINDS: Final[dict[str, Kind]] = {
-    "kill": Kind(processes.kill),
-    "kill-majority": Kind(processes.kill),
-    "outage": Kind(processes.kill),
-    "stop": Kind(processes.stop),
-    "starve": Kind(processes.starve),
-    "host": Kind(processes.kill),
-    "restart": Kind(processes.restart),
-    "wipe": Kind(processes.wipe),
-    "transfer": Kind(processes.transfer),
-    "rolling-restart": Kind(planned_work.rolling_restart),
-    "cut-off": Kind(network.cut_off, ("hosts", "iptables")),
-    "partition": Kind(network.partition, ("hosts", "iptables")),
-    "one-way": Kind(network.one_way, ("hosts", "iptables")),
-    "bridge": Kind(network.bridge, ("hosts", "iptables")),
-    "broken-link": Kind(network.break_link, ("hosts", "iptables")),
-    "loss": Kind(network.lose_packets, ("hosts", "iptables")),
-    "slow-link": Kind(network.slow_link, ("hosts", "tc")),
-    "delay": Kind(network.delay, ("hosts", "tun")),
-    "reorder": Kind(network.reorder, ("hosts", "tun")),
-    "reset": Kind(network.reset, ("hosts", "ss")),
-    "clock": Kind(resources.jump_clock, ("faketime",)),
-    "full-disk": Kind(resources.fill_disk, ("tmpfs",)),
-    "descriptors": Kind(resources.take_descriptors),
-    "storm": Kind(resources.storm),
-    "flipped-bits": Kind(damage.flip_bits),
-    "truncated": Kind(damage.truncate_files),
-    "power": Kind(disks.cut_power, ("fuse",)),
-    "blackout": Kind(disks.cut_power, ("fuse",)),
-    "sync-fails": Kind(disks.fail_syncs, ("fuse",)),
-    "slow-disk": Kind(disks.slow_disk, ("fuse",)),
-    "hanging-disk": Kind(disks.hang_disk, ("fuse",)),
-    "lone-copy": Kind(sequences.lone_copy, ("hosts", "iptables", "fuse")),
-    "lost-settler": Kind(sequences.lost_settler, ("fuse",)),
-    "replace": Kind(membership.replace),
-    "lost-host": Kind(membership.lose_host),
+class FaultKind(NamedTuple):
+    """The function that injects a kind of fault, and the machine capabilities that it needs."""
+
+    inject: FaultInjector
+    requires: tuple[Capability, ...] = ()
+
+
+FAULT_KINDS: Final[dict[str, FaultKind]] = {
+    "kill": FaultKind(processes.kill),
+    "kill-majority": FaultKind(processes.kill),
+    "outage": FaultKind(processes.kill),
+    "stop": FaultKind(processes.pause),
+    "starve": FaultKind(processes.starve_cpu),
+    "host": FaultKind(processes.kill),
+    "restart": FaultKind(processes.restart),
+    "wipe": FaultKind(processes.wipe),
+    "transfer": FaultKind(processes.transfer_leadership),
+    "rolling-restart": FaultKind(maintenance.rolling_restart),
+    "cut-off": FaultKind(network.cut_off, ("hosts", "iptables")),
+    "partition": FaultKind(network.partition, ("hosts", "iptables")),
+    "one-way": FaultKind(network.partition_one_way, ("hosts", "iptables")),
+    "bridge": FaultKind(network.partition_with_bridge, ("hosts", "iptables")),
+    "broken-link": FaultKind(network.break_link, ("hosts", "iptables")),
+    "loss": FaultKind(network.lose_packets, ("hosts", "iptables")),
+    "slow-link": FaultKind(network.slow_link, ("hosts", "tc")),
+    "delay": FaultKind(network.delay_packets, ("hosts", "tun")),
+    "reorder": FaultKind(network.reorder_packets, ("hosts", "tun")),
+    "reset": FaultKind(network.reset_connections, ("hosts", "ss")),
+    "clock": FaultKind(resources.jump_clock, ("faketime",)),
+    "full-disk": FaultKind(resources.fill_disk, ("tmpfs",)),
+    "descriptors": FaultKind(resources.exhaust_descriptors),
+    "storm": FaultKind(resources.connection_storm),
+    "flipped-bits": FaultKind(damage.flip_bits),
+    "truncated": FaultKind(damage.truncate_files),
+    "power": FaultKind(disks.cut_power, ("fuse",)),
+    "blackout": FaultKind(disks.cut_power, ("fuse",)),
+    "sync-fails": FaultKind(disks.fail_syncs, ("fuse",)),
+    "slow-disk": FaultKind(disks.slow_disk, ("fuse",)),
+    "hanging-disk": FaultKind(disks.hang_disk, ("fuse",)),
+    "lone-copy": FaultKind(sequences.lose_only_replica, ("hosts", "iptables", "fuse")),
+    "lost-settler": FaultKind(sequences.lose_acking_node, ("fuse",)),
+    "replace": FaultKind(membership.replace_node),
+    "lost-host": FaultKind(membership.lose_host),
 }

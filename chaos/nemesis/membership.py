@@ -1,4 +1,4 @@
-"""Changes of who belongs to the cluster: nodes join, others are removed or lost for ever."""
+"""Membership faults: nodes join, are removed or are lost permanently."""
 
 from __future__ import annotations
 
@@ -7,120 +7,129 @@ from contextlib import asynccontextmanager
 
 import trio
 
-from chaos.checkers.silence import COPIES
-from chaos.cluster import Cluster
-from chaos.members import Node
-from chaos.nemesis.fault import NotNow, Target
-from leveret.cli.ask import ask_node
-from leveret.cli.exits import Failure, NotDone
-from leveret.management.operations.replies import Removed
+from chaos.checkers.confirm_gaps import REPLICA_COUNT
+from chaos.cluster import LeveretCluster
+from chaos.nemesis.fault import FaultNotApplicable, FaultTarget
+from chaos.process_cluster import NodeProcess
+from leveret.cli.control_client import call_node
+from leveret.cli.exits import CommandError, OperationFailed
+from leveret.management.operations.replies import RemovedNode
 
-MEMBER_S = 90.0
-"""How long a newcomer may take until it votes in all groups, with all data of the run."""
-GONE_S = 60.0
-AGAIN_S = 1.0
-LOOK_S = 0.2
+JOIN_TIMEOUT_S = 90.0
+"""The timeout for a new node to fetch all data and become a voter."""
+REMOVAL_TIMEOUT_S = 60.0
+RETRY_DELAY_S = 1.0
+POLL_INTERVAL_S = 0.2
 
 
 @asynccontextmanager
-async def replace(target: Target) -> AsyncIterator[None]:
-    """A node joins under load; when it is a full member, another one is removed."""
-    cluster = _of_leveret(target)
+async def replace_node(target: FaultTarget) -> AsyncIterator[None]:
+    """Add a node under load, and remove another one once the new node is a full member."""
+    cluster = _as_leveret_cluster(target)
     [leaving] = target.nodes
-    newcomer = cluster.newcomer(target.rng.choice(cluster.nodes), host_number=leaving.host_number)
-    newcomer.launch()
-    cluster.nodes.append(newcomer)
-    amiss = await cluster.wait_well(within_s=MEMBER_S)
-    if amiss is not None:
-        cluster.nodes.remove(newcomer)
-        newcomer.kill()
-        cluster.failures.append(f"{newcomer} did not become a member: {amiss}")
-        raise NotNow(f"{newcomer} did not become a member")
+    new_node = cluster.make_joining_node(
+        target.rng.choice(cluster.nodes), host_number=leaving.host_number
+    )
+    new_node.launch()
+    cluster.nodes.append(new_node)
+    problem = await cluster.wait_healthy(within_s=JOIN_TIMEOUT_S)
+    if problem is not None:
+        cluster.nodes.remove(new_node)
+        new_node.kill()
+        cluster.failures.append(f"{new_node} did not become a member: {problem}")
+        raise FaultNotApplicable(f"{new_node} did not become a member")
     yield
-    # It ends by itself when it hears of it.
+    # The node exits when it learns of its removal.
     leaving.is_expected_up = False
-    await _remove(cluster, leaving, by=next(n for n in cluster.nodes if n is not leaving))
-    with trio.move_on_after(GONE_S):
+    await _remove_node(cluster, leaving, via=next(n for n in cluster.nodes if n is not leaving))
+    with trio.move_on_after(REMOVAL_TIMEOUT_S):
         while leaving.is_running:  # noqa: ASYNC110 - another process
             await trio.sleep(0.1)
     if leaving.is_running:
         cluster.failures.append(f"{leaving} was removed and goes on")
     leaving.kill()
-    cluster.nodes.remove(newcomer)
-    cluster.nodes[cluster.nodes.index(leaving)] = newcomer
+    cluster.nodes.remove(new_node)
+    cluster.nodes[cluster.nodes.index(leaving)] = new_node
 
 
 @asynccontextmanager
-async def lose_host(target: Target) -> AsyncIterator[None]:
-    """A host is lost with its disks, for ever; later there is a new one with as many nodes.
+async def lose_host(target: FaultTarget) -> AsyncIterator[None]:
+    """Destroy a host with its disks, and later add a new host with the same number of nodes.
 
-    Either an operator removes its nodes at once, or the others get their copies after some time,
-    and it is done when the new nodes are there. Only when each queue has a copy on another host.
+    The lost nodes are removed from the cluster either at once or after the new nodes have joined.
+    The cluster must be healthy first.
     """
-    cluster, lost, left = _of_leveret(target), target.nodes, target.others
+    cluster, lost, survivors = _as_leveret_cluster(target), target.nodes, target.other_nodes
     is_removed_at_once = target.rng.random() < 0.5
-    amiss = await cluster.why_not_well()
-    if amiss is not None:
-        raise NotNow(f"a second disk is not to be lost: {amiss}")
+    problem = await cluster.find_health_problem()
+    if problem is not None:
+        raise FaultNotApplicable(f"a second disk is not to be lost: {problem}")
     for node in lost:
         node.kill()
-        node.empty()
+        node.wipe_data()
     if is_removed_at_once:
-        await _remove_all(cluster, lost, by=left[0])
-    # Without a node that can take its place, a lost member stays in its groups.
-    if is_removed_at_once or len(left) >= COPIES:
+        await _remove_nodes(cluster, lost, via=survivors[0])
+    # A lost node stays in its Raft groups if no other node can replace it, so don't wait in that
+    # case.
+    if is_removed_at_once or len(survivors) >= REPLICA_COUNT:
         how = "removed" if is_removed_at_once else "lost"
-        await _expect_copies_on(cluster, left, after=f"{' and '.join(map(str, lost))} was {how}")
+        await _expect_replicas_on(
+            cluster, survivors, after=f"{' and '.join(map(str, lost))} was {how}"
+        )
     yield
     host_number = None
-    newcomers = []
+    new_nodes = []
     for _ in lost:
-        newcomer = cluster.newcomer(left[0], host_number=host_number)
-        host_number = newcomer.host_number
-        newcomer.launch()
-        newcomers.append(newcomer)
-        with trio.move_on_after(MEMBER_S):  # the cluster numbers nodes as they come
-            while await newcomer.status() is None:  # noqa: ASYNC110 - another process
-                await trio.sleep(LOOK_S)
+        new_node = cluster.make_joining_node(survivors[0], host_number=host_number)
+        host_number = new_node.host_number
+        new_node.launch()
+        new_nodes.append(new_node)
+        with trio.move_on_after(JOIN_TIMEOUT_S):  # the cluster assigns IDs in order of joining
+            while await new_node.status() is None:  # noqa: ASYNC110 - another process
+                await trio.sleep(POLL_INTERVAL_S)
     if not is_removed_at_once:
-        await _remove_all(cluster, lost, by=left[0])
-    for node, newcomer in zip(lost, newcomers, strict=True):
-        cluster.nodes[cluster.nodes.index(node)] = newcomer
-    if len(left) < COPIES:
-        await _expect_copies_on(cluster, cluster.nodes, after="new nodes had joined")
+        await _remove_nodes(cluster, lost, via=survivors[0])
+    for node, new_node in zip(lost, new_nodes, strict=True):
+        cluster.nodes[cluster.nodes.index(node)] = new_node
+    if len(survivors) < REPLICA_COUNT:
+        await _expect_replicas_on(cluster, cluster.nodes, after="new nodes had joined")
 
 
-async def _expect_copies_on(cluster: Cluster, nodes: Sequence[Node], *, after: str) -> None:
-    """Wait until every queue has all its copies on these nodes; note it if that takes too long."""
-    with trio.move_on_after(MEMBER_S) as scope:
-        while (amiss := await cluster.why_not_safe(nodes)) is not None:  # noqa: ASYNC110 - processes
-            await trio.sleep(LOOK_S)
+async def _expect_replicas_on(
+    cluster: LeveretCluster, nodes: Sequence[NodeProcess], *, after: str
+) -> None:
+    """Wait until all shards are fully replicated on `nodes`; record a failure on a timeout."""
+    with trio.move_on_after(JOIN_TIMEOUT_S) as scope:
+        while (problem := await cluster.find_replication_problem(nodes)) is not None:  # noqa: ASYNC110 - processes
+            await trio.sleep(POLL_INTERVAL_S)
     if scope.cancelled_caught:
-        cluster.failures.append(f"not all copies are elsewhere after {after}: {amiss}")
+        cluster.failures.append(f"not all copies are elsewhere after {after}: {problem}")
 
 
-async def _remove_all(cluster: Cluster, nodes: Sequence[Node], *, by: Node) -> None:
+async def _remove_nodes(
+    cluster: LeveretCluster, nodes: Sequence[NodeProcess], *, via: NodeProcess
+) -> None:
     for node in nodes:
-        await _remove(cluster, node, by=by)
+        await _remove_node(cluster, node, via=via)
 
 
-def _of_leveret(target: Target) -> Cluster:
-    # These kinds are drawn for clusters of Leveret's alone.
-    assert isinstance(target.cluster, Cluster)
+def _as_leveret_cluster(target: FaultTarget) -> LeveretCluster:
+    # These faults are only used with Leveret clusters.
+    assert isinstance(target.cluster, LeveretCluster)
     return target.cluster
 
 
-async def _remove(cluster: Cluster, leaving: Node, *, by: Node) -> None:
-    """Have a member remove a node; note it if that cannot be."""
-    give_up_at_s = trio.current_time() + GONE_S
+async def _remove_node(cluster: LeveretCluster, leaving: NodeProcess, *, via: NodeProcess) -> None:
+    """Remove `leaving` through the node `via`, and record a failure if that doesn't work."""
+    give_up_at_s = trio.current_time() + REMOVAL_TIMEOUT_S
     while True:
         try:
-            await ask_node(by.folder, "cluster remove", Removed, node=str(leaving.number))
-        except NotDone as failure:  # groups still count on it, for a while
+            await call_node(via.folder, "cluster remove", RemovedNode, node=str(leaving.number))
+        except OperationFailed as failure:  # some groups still need the node
             if trio.current_time() < give_up_at_s:
-                await trio.sleep(AGAIN_S)
+                await trio.sleep(RETRY_DELAY_S)
                 continue
             cluster.failures.append(f"{leaving} was not removed: {failure}")
-        except Failure as failure:
+        except CommandError as failure:
             cluster.failures.append(f"{leaving} was not removed: {failure}")
         return

@@ -1,4 +1,4 @@
-"""Does to a cluster what a plan says, step by step, and writes down what it did."""
+"""Injects a plan's faults into a cluster, step by step, and records them."""
 
 from __future__ import annotations
 
@@ -10,115 +10,126 @@ import trio
 
 from chaos.history import Fault as FaultEvent
 from chaos.machine.hosts import CommandFailed
-from chaos.nemesis.fault import NotNow, Target
-from chaos.nemesis.kinds import KINDS
-from chaos.plan import SHAPES, Planned, Step
-from chaos.workloads.clients import Clients
-from chaos.workloads.looks import probe
+from chaos.nemesis.fault import FaultNotApplicable, FaultTarget
+from chaos.nemesis.kinds import FAULT_KINDS
+from chaos.plan import FAULT_PARAMETERS, FaultStep, PlannedFault
+from chaos.workloads.clients import ClientContext
+from chaos.workloads.probes import probe_recovery
 
-PROBE_S: Final = 5.0
-"""How long clients are tried at least, so that a slow recovery has a figure, too."""
-TOLD_S: Final = 5.0
-"""A recovery that took longer is told, with what was waited for."""
-TOLD_MAX: Final = 3
+PROBE_TIMEOUT_MIN_S: Final = 5.0
+"""The minimum timeout for test clients after a fault, so that even a slow recovery is measured."""
+SLOW_RECOVERY_S: Final = 5.0
+"""If a recovery takes longer than this, the reasons for the delay are printed."""
+REPORTED_REASONS_MAX: Final = 3
 
 
 class Nemesis:
-    """The one that breaks and mends.
+    """Injects and heals faults, and measures the recovery after each step.
 
-    tell: is given a line about each fault.
-    recovery_s: how long the cluster may take after each step; then it is noted, and the run goes
-        on with the next one.
+    report: called with a line about each fault.
+    recovery_timeout_s: how long a recovery may take before it counts as a failure.
     """
 
-    def __init__(self, clients: Clients, *, tell: Callable[[str], None], recovery_s: float) -> None:
+    def __init__(
+        self, clients: ClientContext, *, report: Callable[[str], None], recovery_timeout_s: float
+    ) -> None:
         self._clients = clients
         self._cluster = clients.cluster
-        self._tell = tell
-        self._recovery_s = recovery_s
-        self.done: list[Step] = []
-        """What was done, for a replay."""
-        self.now: dict[str, int] = {}
-        """The faults that are on, for the screen."""
-        self.down: set[int] = set()
-        """Numbers of the nodes that they hit."""
+        self._report = report
+        self._recovery_timeout_s = recovery_timeout_s
+        self.executed_steps: list[FaultStep] = []
+        """The steps that have been started so far. They are saved so that the run can be
+        replayed."""
+        self.active_faults: dict[str, int] = {}
+        """The number of active faults of each kind, shown in the progress display."""
+        self.affected_nodes: set[int] = set()
+        """The IDs of the nodes that are affected by an active fault."""
 
-    async def run(self, steps: Iterable[Step], *, for_s: float) -> None:
-        """Do steps until the time is over; the last one is done to its end."""
-        until_s = trio.current_time() + for_s
+    async def run(self, steps: Iterable[FaultStep], *, duration_s: float) -> None:
+        """Run steps for `duration_s`. A step that has started always finishes."""
+        until_s = trio.current_time() + duration_s
         for step in steps:
             if trio.current_time() + step.calm_s >= until_s:
                 await trio.sleep_until(until_s)
                 return
-            self.done.append(step)
+            self.executed_steps.append(step)
             await trio.sleep(step.calm_s)
             async with trio.open_nursery() as nursery:
                 for fault in step.faults:
-                    nursery.start_soon(self._do, fault)
-            await self._recover(step.faults)
+                    nursery.start_soon(self._inject_fault, fault)
+            await self._measure_recovery(step.faults)
 
-    async def _do(self, planned: Planned) -> None:
+    async def _inject_fault(self, planned: PlannedFault) -> None:
         await trio.sleep(planned.delay_s)
         clients, cluster = self._clients, self._cluster
-        target = Target(cluster, planned.nodes, Random(planned.chance))
+        target = FaultTarget(cluster, planned.nodes, Random(planned.chance))
         nodes = target.nodes
         numbers = tuple(node.number for node in nodes)
-        began = clients.now()
+        started_at = clients.now()
         confirmed = clients.history.counts["confirmed"]
-        self.now[planned.kind] = self.now.get(planned.kind, 0) + 1
-        self.down |= set(numbers)
+        self.active_faults[planned.kind] = self.active_faults.get(planned.kind, 0) + 1
+        self.affected_nodes |= set(numbers)
         try:
             with trio.CancelScope() as healing:
-                async with KINDS[planned.kind].fault(target):
+                async with FAULT_KINDS[planned.kind].inject(target):
                     await trio.sleep(planned.hold_s)
                     healing.shield = True
-        except (NotNow, CommandFailed) as reason:
+        except (FaultNotApplicable, CommandFailed) as reason:
             if not healing.shield:
-                self._tell(f"{began:8.1f} s  {planned.kind:13} not done: {reason}")
+                self._report(f"{started_at:8.1f} s  {planned.kind:13} not done: {reason}")
                 return
             cluster.failures.append(f"{planned.kind} was not healed: {reason}")
         finally:
-            self.now[planned.kind] -= 1
-            self.down -= set(numbers)
+            self.active_faults[planned.kind] -= 1
+            self.affected_nodes -= set(numbers)
         until = clients.now()
-        shape = SHAPES[planned.kind]
-        hit = cluster.nodes if shape.stalls else nodes
+        parameters = FAULT_PARAMETERS[planned.kind]
+        affected = cluster.nodes if parameters.blocks_publishers else nodes
         clients.history.add(
             FaultEvent(
-                began,
+                started_at,
                 until,
                 planned.kind,
-                tuple(node.number for node in hit),
-                shape.is_down,
-                tuple(node.host_number for node in hit),
+                tuple(node.number for node in affected),
+                parameters.is_down,
+                tuple(node.host_number for node in affected),
             )
         )
-        self._tell(
-            f"{began:8.1f} s  {planned.kind:13} {_names(numbers):12} for {until - began:5.2f} s,"
-            f" {clients.history.counts['confirmed'] - confirmed:5} confirmed meanwhile"
+        self._report(
+            f"{started_at:8.1f} s  {planned.kind:13} {_format_nodes(numbers):12} for "
+            f"{until - started_at:5.2f} s, {clients.history.counts['confirmed'] - confirmed:5} "
+            "confirmed meanwhile"
         )
 
-    async def _recover(self, faults: Sequence[Planned]) -> None:
+    async def _measure_recovery(self, faults: Sequence[PlannedFault]) -> None:
         clients = self._clients
-        healed = clients.now()
-        waits: dict[str, float] = {}
-        amiss = await self._cluster.wait_well(within_s=self._recovery_s, waits=waits)
-        well = clients.now()
-        if amiss is not None:
-            self._tell(f"{clients.now():8.1f} s  not well after {self._recovery_s:g} s: {amiss}")
-            self._cluster.failures.append(
-                f"not well {self._recovery_s:g} s after"
-                f" {' and '.join(fault.kind for fault in faults)} at {healed:.1f}: {amiss}"
+        healed_at = clients.now()
+        problem_durations: dict[str, float] = {}
+        problem = await self._cluster.wait_healthy(
+            within_s=self._recovery_timeout_s, problem_durations=problem_durations
+        )
+        healthy_at = clients.now()
+        if problem is not None:
+            self._report(
+                f"{clients.now():8.1f} s  not well after {self._recovery_timeout_s:g} s: {problem}"
             )
-        within_s = max(self._recovery_s, well - healed + PROBE_S)
-        await probe(clients, since_s=healed, within_s=within_s)
-        after_s = clients.now() - healed
-        if after_s > TOLD_S:
-            waits["fresh clients were not all served"] = clients.now() - well
-            longest = sorted(waits.items(), key=lambda wait: -wait[1])[:TOLD_MAX]
-            told = "; ".join(f"{waited_s:.1f} s {why}" for why, waited_s in longest)
-            self._tell(f"{clients.now():8.1f} s  served again only after {after_s:.1f} s: {told}")
+            self._cluster.failures.append(
+                f"not well {self._recovery_timeout_s:g} s after"
+                f" {' and '.join(fault.kind for fault in faults)} at {healed_at:.1f}: {problem}"
+            )
+        within_s = max(self._recovery_timeout_s, healthy_at - healed_at + PROBE_TIMEOUT_MIN_S)
+        await probe_recovery(clients, since_s=healed_at, within_s=within_s)
+        after_s = clients.now() - healed_at
+        if after_s > SLOW_RECOVERY_S:
+            problem_durations["fresh clients were not all served"] = clients.now() - healthy_at
+            longest = sorted(problem_durations.items(), key=lambda wait: -wait[1])[
+                :REPORTED_REASONS_MAX
+            ]
+            reasons = "; ".join(f"{waited_s:.1f} s {why}" for why, waited_s in longest)
+            self._report(
+                f"{clients.now():8.1f} s  served again only after {after_s:.1f} s: {reasons}"
+            )
 
 
-def _names(numbers: tuple[int, ...]) -> str:
+def _format_nodes(numbers: tuple[int, ...]) -> str:
     return f"node{'s' if len(numbers) > 1 else ''} {' '.join(map(str, sorted(numbers)))}"

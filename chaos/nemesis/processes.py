@@ -1,4 +1,4 @@
-"""Faults of processes: they are killed, stopped, starved, restarted, and lose their disks."""
+"""Process faults: nodes are killed, paused, starved, restarted or wiped."""
 
 from __future__ import annotations
 
@@ -9,22 +9,22 @@ from typing import Final
 
 import trio
 
-from chaos.members import Node
-from chaos.nemesis.fault import NotNow, Target
-from leveret.cli.ask import ask_node
-from leveret.cli.exits import Failure
-from leveret.management.operations.replies import Rebalanced, Transferred
+from chaos.nemesis.fault import FaultNotApplicable, FaultTarget
+from chaos.process_cluster import NodeProcess
+from leveret.cli.control_client import call_node
+from leveret.cli.exits import CommandError
+from leveret.management.operations.replies import RebalanceResult, TransferResult
 
-STOPPED_S: Final = (0.05, 0.4)
-RUNS_S: Final = (0.01, 0.08)
-"""How long a process that starves is stopped, and how long it runs, by turns."""
-GROUPS: Final = 9
-"""Of which some are led by another node."""
+PAUSED_RANGE_S: Final = (0.05, 0.4)
+RUNNING_RANGE_S: Final = (0.01, 0.08)
+"""The range of time for which a starved process runs between two pauses."""
+GROUP_COUNT: Final = 9
+"""The number of Raft groups from which `transfer_leadership` chooses."""
 
 
 @asynccontextmanager
-async def kill(target: Target) -> AsyncIterator[None]:
-    """SIGKILL; then they are started again on their data."""
+async def kill(target: FaultTarget) -> AsyncIterator[None]:
+    """Kill the nodes with SIGKILL, and restart them with their data."""
     nodes = target.nodes
     for node in nodes:
         node.kill()
@@ -33,25 +33,25 @@ async def kill(target: Target) -> AsyncIterator[None]:
 
 
 @asynccontextmanager
-async def wipe(target: Target) -> AsyncIterator[None]:
-    """SIGKILL of one node, which comes back with an empty disk.
+async def wipe(target: FaultTarget) -> AsyncIterator[None]:
+    """Kill one node and restart it with an empty disk.
 
-    Only when all others are full members: more than a minority of disks may not be lost.
+    The cluster must be healthy first, so that only a minority of the disks is ever lost.
     """
     [node] = target.nodes
-    if not node.is_founder:
-        raise NotNow(f"{node} has joined: without its data it is another node")
-    amiss = await target.cluster.why_not_well()
-    if amiss is not None:
-        raise NotNow(f"a second disk is not to be lost: {amiss}")
+    if not node.is_initial_member:
+        raise FaultNotApplicable(f"{node} has joined: without its data it is another node")
+    problem = await target.cluster.find_health_problem()
+    if problem is not None:
+        raise FaultNotApplicable(f"a second disk is not to be lost: {problem}")
     async with kill(target):
-        node.empty()
+        node.wipe_data()
         yield
 
 
 @asynccontextmanager
-async def stop(target: Target) -> AsyncIterator[None]:
-    """SIGSTOP: gone for all others, though their connections stay; then SIGCONT."""
+async def pause(target: FaultTarget) -> AsyncIterator[None]:
+    """Pause the nodes with SIGSTOP, which leaves their connections open, then resume them."""
     nodes = target.nodes
     signal_nodes(nodes, signal.SIGSTOP)
     yield
@@ -59,27 +59,27 @@ async def stop(target: Target) -> AsyncIterator[None]:
 
 
 @asynccontextmanager
-async def starve(target: Target) -> AsyncIterator[None]:
-    """Bursts of SIGSTOP: a process that gets a fraction of the processor, in bits."""
+async def starve_cpu(target: FaultTarget) -> AsyncIterator[None]:
+    """Starve the nodes of CPU time, by pausing them repeatedly with SIGSTOP."""
     nodes, rng = target.nodes, target.rng
 
-    async def run() -> None:
+    async def pause_repeatedly() -> None:
         while True:
             signal_nodes(nodes, signal.SIGSTOP)
-            await trio.sleep(rng.uniform(*STOPPED_S))
+            await trio.sleep(rng.uniform(*PAUSED_RANGE_S))
             signal_nodes(nodes, signal.SIGCONT)
-            await trio.sleep(rng.uniform(*RUNS_S))
+            await trio.sleep(rng.uniform(*RUNNING_RANGE_S))
 
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(run)
+        nursery.start_soon(pause_repeatedly)
         yield
         nursery.cancel_scope.cancel()
     signal_nodes(nodes, signal.SIGCONT)
 
 
 @asynccontextmanager
-async def restart(target: Target) -> AsyncIterator[None]:
-    """SIGTERM, an end in order, and a start."""
+async def restart(target: FaultTarget) -> AsyncIterator[None]:
+    """Stop the nodes gracefully with SIGTERM, and start them again."""
     nodes = target.nodes
     for node in nodes:
         await target.cluster.stop(node)
@@ -88,26 +88,28 @@ async def restart(target: Target) -> AsyncIterator[None]:
 
 
 @asynccontextmanager
-async def transfer(target: Target) -> AsyncIterator[None]:
-    """An operator has groups led by another node, and then spread evenly again."""
+async def transfer_leadership(target: FaultTarget) -> AsyncIterator[None]:
+    """Move the leadership of some groups to one node, and then rebalance the leaders."""
     [chosen] = target.nodes
-    about = {"node": str(chosen.number)}
-    for group in target.rng.sample(range(GROUPS), 3):
+    arguments = {"node": str(chosen.number)}
+    for group in target.rng.sample(range(GROUP_COUNT), 3):
         try:
-            await ask_node(chosen.folder, "cluster transfer", Transferred, group=group, **about)
-        except Failure as failure:
-            raise NotNow(str(failure)) from None
+            await call_node(
+                chosen.folder, "cluster transfer", TransferResult, group=group, **arguments
+            )
+        except CommandError as failure:
+            raise FaultNotApplicable(str(failure)) from None
     yield
     for node in target.cluster.nodes:
         try:
-            await ask_node(node.folder, "cluster rebalance", Rebalanced)
-        except Failure:
+            await call_node(node.folder, "cluster rebalance", RebalanceResult)
+        except CommandError:
             continue
         return
 
 
-def signal_nodes(nodes: Iterable[Node], number: signal.Signals) -> None:
-    """Send nodes a signal, as far as they run: another fault may have ended one."""
+def signal_nodes(nodes: Iterable[NodeProcess], signal_number: signal.Signals) -> None:
+    """Send a signal to the given nodes, skipping any that another fault has killed."""
     for node in nodes:
         if node.is_running:
-            node.signal(number)
+            node.signal(signal_number)

@@ -1,4 +1,4 @@
-"""Faults of what a process needs: room on its disk, descriptors, connections, the right time."""
+"""Resource faults: full disks, too few descriptors, connection storms and clock jumps."""
 
 from __future__ import annotations
 
@@ -13,84 +13,87 @@ from typing import Final
 
 import trio
 
-from chaos.members import Node
-from chaos.nemesis.fault import NotNow, Target
+from chaos.nemesis.fault import FaultNotApplicable, FaultTarget
+from chaos.process_cluster import NodeProcess
 
-BALLAST: Final = "ballast"
-CHUNKS: Final = (1 << 20, 1 << 12)
-NEARLY: Final = 20 << 20
-"""The room that is left where not all of it is taken."""
-STORM: Final = 200
-"""Connections of a storm."""
-SPARE: Final = 2
-"""Descriptors that a node may still open when it is short of them."""
-JUMP_S: Final = 10 * 3600.0
-"""How far a clock may jump; less than a day, for which certificates allow."""
+BALLAST_FILE: Final = "ballast"
+FILL_CHUNK_SIZES: Final = (1 << 20, 1 << 12)
+NEARLY_FULL_FREE_BYTES: Final = 20 << 20
+"""The free space that remains on a nearly full disk."""
+STORM_CONNECTIONS: Final = 200
+SPARE_DESCRIPTORS: Final = 2
+"""How many more descriptors a node may open during `exhaust_descriptors`."""
+CLOCK_JUMP_MAX_S: Final = 10 * 3600.0
+"""The largest clock jump. The TLS certificates tolerate a clock error of up to a day."""
 
 
 @asynccontextmanager
-async def fill_disk(target: Target) -> AsyncIterator[None]:
-    """Another program takes all the room, or nearly all, on a node's disk."""
-    ballasts = [target.cluster.small_disks[node.number] / BALLAST for node in target.nodes]
-    keep = target.rng.choice((0, NEARLY))
+async def fill_disk(target: FaultTarget) -> AsyncIterator[None]:
+    """Fill a node's disk completely or almost completely."""
+    ballasts = [target.cluster.small_disks[node.number] / BALLAST_FILE for node in target.nodes]
+    free_bytes = target.rng.choice((0, NEARLY_FULL_FREE_BYTES))
     for ballast in ballasts:
-        await trio.to_thread.run_sync(_fill, ballast, keep)
+        await trio.to_thread.run_sync(_fill_ballast_file, ballast, free_bytes)
     yield
     for ballast in ballasts:
         ballast.unlink(missing_ok=True)
 
 
-def _fill(ballast: Path, keep: int) -> None:
-    """Take all the room that the disk has, and give `keep` octets of it back."""
+def _fill_ballast_file(ballast: Path, free_bytes: int) -> None:
+    """Write to the file `ballast` until the disk is full, then shrink it by `free_bytes`."""
     with ballast.open("wb", buffering=0) as file:
-        for size in CHUNKS:
+        for size in FILL_CHUNK_SIZES:
             try:
                 while True:
                     file.write(bytes(size))
             except OSError as error:
                 if error.errno != errno.ENOSPC:
                     raise
-        file.truncate(max(file.tell() - keep, 0))
+        file.truncate(max(file.tell() - free_bytes, 0))
 
 
 @asynccontextmanager
-async def storm(target: Target) -> AsyncIterator[None]:
-    """Clients by the hundred that connect, say something or nothing, and stay."""
+async def connection_storm(target: FaultTarget) -> AsyncIterator[None]:
+    """Open hundreds of connections that send a header, garbage or nothing, and stay open."""
     streams: list[trio.SocketStream] = []
     async with trio.open_nursery() as nursery:
         nursery.cancel_scope.deadline = trio.current_time() + 5.0
         for node in target.nodes:
-            for _ in range(STORM):
-                nursery.start_soon(_connect, node, target.rng, streams)
+            for _ in range(STORM_CONNECTIONS):
+                nursery.start_soon(_open_storm_connection, node, target.rng, streams)
     yield
     for stream in streams:
         await trio.aclose_forcefully(stream)
 
 
-async def _connect(node: Node, rng: Random, streams: list[trio.SocketStream]) -> None:
-    # A node that is down refuses, one that is short of descriptors hangs up.
+async def _open_storm_connection(
+    node: NodeProcess, rng: Random, streams: list[trio.SocketStream]
+) -> None:
+    # Ignore errors, because the node may be down or out of file descriptors.
     with contextlib.suppress(OSError, trio.BrokenResourceError):
         stream = await trio.open_tcp_stream(node.host.address, node.host.amqp_port)
         streams.append(stream)
-        words = rng.choice(
+        greeting = rng.choice(
             (b"", b"AMQP\x00\x00\x09\x01", b"AMQP\x00\x01\x00\x00", rng.randbytes(99))
         )
-        if words:
-            await stream.send_all(words)
+        if greeting:
+            await stream.send_all(greeting)
 
 
 @asynccontextmanager
-async def take_descriptors(target: Target) -> AsyncIterator[None]:
-    """A node may open hardly a descriptor more, and clients want many."""
+async def exhaust_descriptors(target: FaultTarget) -> AsyncIterator[None]:
+    """Lower a node's limit on open files to just above its usage, and open many connections."""
     limits: list[tuple[int, tuple[int, int]]] = []
     for node in target.nodes:
         if not node.is_running:
-            raise NotNow(f"{node} is down")
+            raise FaultNotApplicable(f"{node} is down")
         open_now = _highest_descriptor(node.pid) + 1
         before = resource.prlimit(node.pid, resource.RLIMIT_NOFILE)
-        resource.prlimit(node.pid, resource.RLIMIT_NOFILE, (open_now + SPARE, before[1]))
+        resource.prlimit(
+            node.pid, resource.RLIMIT_NOFILE, (open_now + SPARE_DESCRIPTORS, before[1])
+        )
         limits.append((node.pid, before))
-    async with storm(target):
+    async with connection_storm(target):
         yield
         for pid, before in limits:
             with contextlib.suppress(ProcessLookupError):
@@ -102,39 +105,39 @@ def _highest_descriptor(pid: int) -> int:
 
 
 @asynccontextmanager
-async def jump_clock(target: Target) -> AsyncIterator[None]:
-    """The wall clock of a node jumps, and jumps back."""
+async def jump_clock(target: FaultTarget) -> AsyncIterator[None]:
+    """Make a node's wall clock jump, and later jump back."""
     files = [clock_file(node.folder.parent, node.number) for node in target.nodes]
-    by_s = target.rng.uniform(-JUMP_S, JUMP_S)
+    offset_s = target.rng.uniform(-CLOCK_JUMP_MAX_S, CLOCK_JUMP_MAX_S)
     for file in files:
-        set_clock(file, by_s)
+        set_clock_offset(file, offset_s)
     yield
     for file in files:
-        set_clock(file, 0.0)
+        set_clock_offset(file, 0.0)
 
 
-def clock_file(folder: Path, number: int) -> Path:
-    """Return the file from which libfaketime reads by how much a node's clock is wrong."""
-    return folder / f"node-{number}.clock"
+def clock_file(folder: Path, node_number: int) -> Path:
+    """Return the file from which libfaketime reads a node's clock offset."""
+    return folder / f"node-{node_number}.clock"
 
 
-def set_clock(file: Path, by_s: float) -> None:
-    """Have a node's clock be wrong by so much, from a second from now on at the latest."""
-    # At once whole: it is read at any time.
-    fresh = file.with_suffix(".new")
-    fresh.write_text(f"{by_s:+.3f}s\n")
-    fresh.replace(file)
+def set_clock_offset(file: Path, offset_s: float) -> None:
+    """Set a node's clock offset, which takes effect within a second."""
+    # Replace the file atomically, because it may be read at any time.
+    temporary = file.with_suffix(".new")
+    temporary.write_text(f"{offset_s:+.3f}s\n")
+    temporary.replace(file)
 
 
-def clock_tools(library: Path, file: Path) -> list[str]:
-    """Return what stands before a command so that its clock can be set; trio's is not touched."""
-    set_clock(file, 0.0)
+def faketime_prefix(library: Path, file: Path) -> list[str]:
+    """Return the command prefix that fakes the wall clock, but not the monotonic clock."""
+    set_clock_offset(file, 0.0)
     return [
         "env",
         f"LD_PRELOAD={library}",
         f"FAKETIME_TIMESTAMP_FILE={file}",
         "FAKETIME_CACHE_DURATION=1",
         "FAKETIME_DONT_FAKE_MONOTONIC=1",
-        # Times of files are nobody's concern, and a start looks at many files.
+        # File times don't matter, and faking them would slow down the start.
         "NO_FAKE_STAT=1",
     ]

@@ -1,4 +1,4 @@
-"""Faults that are several in a row: what no chance meets, since each must come at its moment."""
+"""Precisely timed sequences of faults, which random schedules are unlikely to produce."""
 
 from __future__ import annotations
 
@@ -9,63 +9,63 @@ from typing import Final
 
 import trio
 
-from chaos.nemesis.disks import on_disks
-from chaos.nemesis.fault import NotNow, Target
+from chaos.nemesis.disks import lossy_disks_of
+from chaos.nemesis.fault import FaultNotApplicable, FaultTarget
 from chaos.nemesis.network import partition
 from chaos.nemesis.processes import signal_nodes
 
-LAG_S: Final = 6.0
-"""Long enough for a link that is cut to be given up at both ends, with all that it carried."""
-SLOW_LEADER_MS: Final = 200
-"""Not so long that it loses its leadership: a write to a file waits for the sync before it."""
-SLOW_SETTLER_MS: Final = 400
-MEANWHILE_S: Final = 3.0
+LINK_TIMEOUT_WAIT_S: Final = 6.0
+"""How long to wait until both nodes have closed a broken connection and dropped its queued data."""
+LEADER_SYNC_DELAY_MS: Final = 200
+"""The duration of the leader's slowed disk syncs. It is short enough to avoid an election."""
+ACKING_NODE_SYNC_DELAY_MS: Final = 400
+SLOW_PHASE_S: Final = 3.0
 
 
 @asynccontextmanager
-async def lone_copy(target: Target) -> AsyncIterator[None]:
-    """All that was published last is on one node alone, and that one is gone for a while.
+async def lose_only_replica(target: FaultTarget) -> AsyncIterator[None]:
+    """Leave the newest messages on only one node, and take that node down for a while.
 
-    The others are cut off; the disk of a leader takes long, so that what it has not synced is on
-    a follower's disk only; then the leader's power is cut, that follower is killed, and the others
-    are back. Whoever counted the leader before its disk was done has confirmed what they lack.
+    A minority is cut off and the leader's disk is slowed, so the newest entries are durable only on
+    a follower. Then the leader loses power, the follower is killed and the minority returns. If the
+    leader wrongly counted itself towards the majority before its own sync, confirmed messages are
+    now lost.
     """
     majority = len(target.cluster.nodes) // 2 + 1
-    leader, *keepers = target.nodes[:majority]
-    [disk] = on_disks(target, [leader])
-    async with partition(Target(target.cluster, target.places[majority:], target.rng)):
-        await trio.sleep(LAG_S)
-        await trio.to_thread.run_sync(disk.tell, f"slow {SLOW_LEADER_MS}")
-        await trio.sleep(MEANWHILE_S)
-        for node in [*keepers, leader]:
+    leader, *followers = target.nodes[:majority]
+    [disk] = lossy_disks_of(target, [leader])
+    async with partition(FaultTarget(target.cluster, target.node_indexes[majority:], target.rng)):
+        await trio.sleep(LINK_TIMEOUT_WAIT_S)
+        await trio.to_thread.run_sync(disk.send_command, f"slow {LEADER_SYNC_DELAY_MS}")
+        await trio.sleep(SLOW_PHASE_S)
+        for node in [*followers, leader]:
             node.kill()
         await trio.to_thread.run_sync(disk.cut_power, target.rng.randrange(1 << 32))
         await trio.to_thread.run_sync(disk.mount)
     target.cluster.launch([leader])
     yield
-    target.cluster.launch(keepers)
+    target.cluster.launch(followers)
 
 
 @asynccontextmanager
-async def lost_settler(target: Target) -> AsyncIterator[None]:
-    """A node is lost while what its consumers acknowledged is on its way to the log.
+async def lose_acking_node(target: FaultTarget) -> AsyncIterator[None]:
+    """Kill a node while its consumers' acknowledgements are on their way to the log.
 
-    Its disk is slow and the others but one are stopped, so that nothing is committed without it:
-    acknowledgements are known to the leaders long before they are in the log. Then it is killed,
-    and the stopped ones go on.
+    The node's disk is slowed and other nodes are paused, so that nothing commits without it. The
+    queue leaders then learn of the acknowledgements long before they are committed.
     """
-    settler, *rest = target.nodes
+    acking_node, *rest = target.nodes
     stopped = rest[: (len(target.cluster.nodes) - 1) // 2]
-    [disk] = on_disks(target, [settler])
-    if not settler.is_running:
-        raise NotNow(f"{settler} is down")
+    [disk] = lossy_disks_of(target, [acking_node])
+    if not acking_node.is_running:
+        raise FaultNotApplicable(f"{acking_node} is down")
     signal_nodes(stopped, signal.SIGSTOP)
     try:
-        await trio.to_thread.run_sync(disk.tell, f"slow {SLOW_SETTLER_MS}")
-        await trio.sleep(MEANWHILE_S)
-        settler.kill()
-        await trio.to_thread.run_sync(disk.tell, "slow 0")
+        await trio.to_thread.run_sync(disk.send_command, f"slow {ACKING_NODE_SYNC_DELAY_MS}")
+        await trio.sleep(SLOW_PHASE_S)
+        acking_node.kill()
+        await trio.to_thread.run_sync(disk.send_command, "slow 0")
     finally:
         signal_nodes(stopped, signal.SIGCONT)
     yield
-    target.cluster.launch([settler])
+    target.cluster.launch([acking_node])

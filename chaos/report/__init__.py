@@ -1,1 +1,1 @@
-"""Shows a run: on a screen while it is on, as a picture, a page and a folder afterwards."""
+"""Displays a run live, and saves it afterwards as charts, a web page and a folder."""

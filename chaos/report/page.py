@@ -1,4 +1,4 @@
-"""A run as a page for people: the verdict, the figures, the picture, all faults. Pure."""
+"""Renders a run's verdict, figures, charts and faults as a web page."""
 
 from __future__ import annotations
 
@@ -6,15 +6,15 @@ from collections.abc import Sequence
 from html import escape
 from statistics import median
 
-from chaos.checkers.silence import Gap
+from chaos.checkers.confirm_gaps import ConfirmGap
 from chaos.history import Event, Fault
 from chaos.judge import Verdict
-from chaos.report.levels import levels
-from chaos.report.timeline import timeline
+from chaos.report.timeline import render_timeline
+from chaos.report.usage_chart import render_usage_chart
 
 
-def table(verdict: Verdict) -> list[str]:
-    """Return what a run did and found, as lines."""
+def summary_lines(verdict: Verdict) -> list[str]:
+    """Return a run's message counts, confirm gaps and recovery times as lines of text."""
     counts = verdict.counts
     faults = "  ".join(f"{kind} {count}" for kind, count in sorted(verdict.faults.items()))
     rows = [
@@ -24,23 +24,23 @@ def table(verdict: Verdict) -> list[str]:
         ("delivered", f"{counts['delivered']:,}, marked redelivered {counts['redelivered']:,}"),
         (
             "silence",
-            f"{_gaps(verdict.gaps)}, longest while a majority was there",
+            f"{_format_gaps(verdict.gaps)}, longest while a majority was there",
         ),
-        ("", f"{_gaps(verdict.gaps_of_any_fault)}, longest at all"),
-        ("recovery", _recovery(verdict.recoveries_s)),
+        ("", f"{_format_gaps(verdict.overall_gaps)}, longest at all"),
+        ("recovery", _format_recoveries(verdict.recoveries_s)),
     ]
     return [f"  {name:10} {value}" for name, value in rows]
 
 
-def _gaps(gaps: Sequence[Gap]) -> str:
-    return "  ".join(f"{gap.queue} {gap.long_s:.1f} s" for gap in gaps)
+def _format_gaps(gaps: Sequence[ConfirmGap]) -> str:
+    return "  ".join(f"{gap.queue} {gap.duration_s:.1f} s" for gap in gaps)
 
 
-def _recovery(recoveries_s: Sequence[float]) -> str:
+def _format_recoveries(recoveries_s: Sequence[float]) -> str:
     if not recoveries_s:
         return "-"
-    half, most = median(recoveries_s), max(recoveries_s)
-    return f"{most:.1f} s, slowest after a fault; {half:.1f} s at most after half of them"
+    median_s, slowest_s = median(recoveries_s), max(recoveries_s)
+    return f"{slowest_s:.1f} s, slowest after a fault; {median_s:.1f} s at most after half of them"
 
 
 _STYLE = """
@@ -53,10 +53,12 @@ svg { max-width: 100%; height: auto; border: 1px solid #eaeded; }
 """
 
 
-def page(events: Sequence[Event], verdict: Verdict, *, title: str, seed: int, nodes: int) -> str:
-    """Return the page as HTML, in one file."""
+def render_page(
+    events: Sequence[Event], verdict: Verdict, *, title: str, seed: int, nodes: int
+) -> str:
+    """Return the report as a self-contained HTML page."""
     kind = "pass" if verdict.is_pass else "fail"
-    complaints = "".join(f"<li>{escape(complaint)}</li>" for complaint in verdict.complaints)
+    violation_items = "".join(f"<li>{escape(violation)}</li>" for violation in verdict.violations)
     faults = sorted((e for e in events if isinstance(e, Fault)), key=lambda fault: fault.t)
     rows = "".join(
         f"<tr><td>{fault.t:.1f} s</td><td>{escape(fault.kind)}</td>"
@@ -67,11 +69,11 @@ def page(events: Sequence[Event], verdict: Verdict, *, title: str, seed: int, no
         '<!doctype html><html lang="en"><meta charset="utf-8">'
         f"<title>{escape(title)}</title><style>{_STYLE}</style>"
         f'<h1>{escape(title)}</h1><p class="{kind}"><strong>'
-        f"{escape(verdict.line(seed))}</strong></p>"
-        + (f"<h2>Broken promises</h2><ul>{complaints}</ul>" if complaints else "")
-        + f"<pre>{escape(chr(10).join(table(verdict)))}</pre>"
-        + timeline(events, title="nodes, and queues second by second", nodes=nodes)
-        + levels(events, title="what the nodes took, and how fast they were")
+        f"{escape(verdict.summary_line(seed))}</strong></p>"
+        + (f"<h2>Broken promises</h2><ul>{violation_items}</ul>" if violation_items else "")
+        + f"<pre>{escape(chr(10).join(summary_lines(verdict)))}</pre>"
+        + render_timeline(events, title="nodes, and queues second by second", nodes=nodes)
+        + render_usage_chart(events, title="what the nodes took, and how fast they were")
         + "<h2>Faults</h2><table><tr><th>at</th><th>kind</th><th>nodes</th><th>for</th></tr>"
         + f"{rows}</table></html>\n"
     )

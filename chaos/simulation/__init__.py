@@ -1,1 +1,1 @@
-"""A deterministic world for whole clusters: one seed decides scheduling, network, disks, faults."""
+"""Deterministic simulation of whole clusters: one seed decides scheduling, I/O and faults."""

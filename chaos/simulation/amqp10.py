@@ -1,6 +1,6 @@
 """Publishers, consumers and operators that use AMQP 1.0 in a simulated cluster.
 
-They record the same history as the clients of AMQP 0-9-1, so the same checkers judge it. Frames
+They record the same events as the AMQP 0-9-1 clients, so the same checkers apply. Frames
 and session windows are small, so that most messages need several transfers.
 """
 
@@ -15,167 +15,226 @@ from typing import Any, Final, TypeVar
 
 import trio
 
-from chaos.history import Deliver, MessageId, Operation, Outcome, Publish, body_of, id_of
-from chaos.simulation.client import Gone
-from chaos.simulation.workload import CONFIRM_S, ONE_CONSUMER, ROUTES, SIZES, Clients, Route
+from chaos.history import Deliver, MessageId, Operation, Outcome, Publish, make_body, parse_body
+from chaos.simulation.client import ConnectionLost
+from chaos.simulation.workload import (
+    BODY_SIZES,
+    CONFIRM_TIMEOUT_S,
+    ROUTES,
+    SINGLE_CONSUMER_QUEUES,
+    Route,
+    SimulatedClients,
+)
 from chaos.simulation.world import AMQP_PORT
 from leveret.protocols.amqp10 import performatives as p
-from leveret.protocols.amqp10.codec import EMPTY_FRAME, FRAME_MIN, frame_of
-from leveret.protocols.amqp10.management import ADDRESS
-from leveret.protocols.amqp10.messages import PROPERTIES, VALUE, section, sections
-from leveret.protocols.amqp10.states import Heading
+from leveret.protocols.amqp10.codec import EMPTY_FRAME, FRAME_MIN, encode_frame
+from leveret.protocols.amqp10.management import MANAGEMENT_ADDRESS
+from leveret.protocols.amqp10.messages import (
+    PROPERTIES_SECTION,
+    VALUE_SECTION,
+    encode_section,
+    iter_sections,
+)
+from leveret.protocols.amqp10.states import ProtocolHeader
 from leveret.protocols.amqp10.values import Described, Symbol, decode
 
 C = TypeVar("C", bound=p.Composite)
 
-BEAT_S: Final = 0.5
-WINDOW: Final = 16
-"""How many transfers a node may send before it hears from the client."""
-PART_BYTES: Final = 1_000
-_HEADER, _APPLICATION, _DATA = 0x70, 0x74, 0x75
+HEARTBEAT_S: Final = 0.5
+SESSION_WINDOW: Final = 16
+"""The number of transfer frames that a node may send before the client renews the session
+window."""
+TRANSFER_BYTES: Final = 1_000
+_HEADER_SECTION, _APPLICATION_PROPERTIES_SECTION, _DATA_SECTION = 0x70, 0x74, 0x75
 _OUTCOMES: Final[dict[type, str]] = {p.Accepted: "ok", p.Released: "returned", p.Rejected: "nack"}
-_METHODS: Final = {"declare": "PUT", "delete": "DELETE", "look": "GET"}
+_HTTP_METHODS: Final = {"declare": "PUT", "delete": "DELETE", "look": "GET"}
 
 
-class Client:
-    """A connection with one session. Every method raises `Gone` when the connection has ended."""
+class Amqp10Client:
+    """An AMQP 1.0 connection with one session.
+
+    Its methods raise `ConnectionLost` after the connection has closed.
+    """
 
     def __init__(self) -> None:
         self._socket = trio.socket.socket(trio.socket.AF_INET, trio.socket.SOCK_STREAM)
-        self._data = self._payload = b""
-        self._heard: deque[tuple[p.Composite, dict[int, Any]]] = deque()
-        self._heard_s = self._said_s = trio.current_time()
-        self._frames_in = self._frames_out = self._window_end = 0
-        self._room = 0
-        """How many transfers the node's session window still takes."""
-        self._sent = 0
-        self._limit = 0
-        """How many messages the node has given credit for, since the start."""
+        self._receive_buffer = self._partial_payload = b""
+        self._received_frames: deque[tuple[p.Composite, dict[int, Any]]] = deque()
+        self._last_received_s = self._last_sent_s = trio.current_time()
+        self._transfers_received = self._transfers_sent = self._window_end = 0
+        self._remote_window = 0
+        """How many more transfers the node's session window allows."""
+        self._messages_sent = 0
+        self._credit_limit = 0
+        """The total number of messages for which the node has given credit."""
 
     @property
     def may_send(self) -> bool:
         """Whether the link has credit, and the session has room for the largest message."""
-        return self._sent < self._limit and self._room > max(SIZES) // PART_BYTES + 1
+        return (
+            self._messages_sent < self._credit_limit
+            and self._remote_window > max(BODY_SIZES) // TRANSFER_BYTES + 1
+        )
 
     async def open(self, address: str) -> None:
         """Connect, log in, and begin the session."""
         await self._socket.connect((address, AMQP_PORT))
         login = p.SaslInit(Symbol("PLAIN"), b"\0guest\0guest")
-        await self._write(Heading.SASL.value + frame_of(0, login, is_sasl=True))
+        await self._write(ProtocolHeader.SASL.value + encode_frame(0, login, is_sasl=True))
         await self.expect(p.SaslOutcome)
-        await self._write(Heading.AMQP.value)
-        await self.say(p.Open("simulation", max_frame_size=FRAME_MIN, idle_time_out=2_000))
-        await self.say(p.Begin(None, 0, WINDOW, WINDOW))
+        await self._write(ProtocolHeader.AMQP.value)
+        await self.send_frame(p.Open("simulation", max_frame_size=FRAME_MIN, idle_time_out=2_000))
+        await self.send_frame(p.Begin(None, 0, SESSION_WINDOW, SESSION_WINDOW))
         await self.expect(p.Begin)
 
     def close(self) -> None:
-        """Close the socket without a word."""
+        """Close the socket without sending a close frame."""
         self._socket.close()
 
-    async def say(self, said: p.Composite) -> None:
+    async def send_frame(self, performative: p.Composite) -> None:
         """Send a frame."""
-        await self._write(frame_of(0, said))
+        await self._write(encode_frame(0, performative))
 
-    async def flow(self, handle: int | None = None, received: int = 0, credit: int = 0) -> None:
-        """Open the session window, and give credit to the link with this handle."""
-        self._window_end = self._frames_in + WINDOW
-        said = p.Flow(self._frames_in, WINDOW, self._frames_out, WINDOW)
+    async def send_flow(
+        self, handle: int | None = None, delivery_count: int = 0, credit: int = 0
+    ) -> None:
+        """Renew the session window. If `handle` is given, also grant `credit` to that link."""
+        self._window_end = self._transfers_received + SESSION_WINDOW
+        performative = p.Flow(
+            self._transfers_received, SESSION_WINDOW, self._transfers_sent, SESSION_WINDOW
+        )
         if handle is not None:
-            said.handle, said.delivery_count, said.link_credit = handle, received, credit
-        await self.say(said)
+            performative.handle, performative.delivery_count, performative.link_credit = (
+                handle,
+                delivery_count,
+                credit,
+            )
+        await self.send_frame(performative)
 
     async def send(self, payload: bytes, *, settled: bool = False) -> int:
         """Send a message on the link with handle 0, and return its delivery id."""
-        number, self._sent = self._sent, self._sent + 1
-        for start in range(0, len(payload), PART_BYTES):
-            more = start + PART_BYTES < len(payload)
-            said = p.Transfer(0, number, b"%d" % number, 0, settled, more)
-            self._frames_out, self._room = self._frames_out + 1, self._room - 1
-            await self._write(frame_of(0, said, payload[start : start + PART_BYTES]))
-        return number
+        delivery_id, self._messages_sent = self._messages_sent, self._messages_sent + 1
+        for start in range(0, len(payload), TRANSFER_BYTES):
+            more = start + TRANSFER_BYTES < len(payload)
+            performative = p.Transfer(0, delivery_id, b"%d" % delivery_id, 0, settled, more)
+            self._transfers_sent, self._remote_window = (
+                self._transfers_sent + 1,
+                self._remote_window - 1,
+            )
+            await self._write(
+                encode_frame(0, performative, payload[start : start + TRANSFER_BYTES])
+            )
+        return delivery_id
 
-    async def expect(self, kind: type[C]) -> tuple[C, dict[int, Any]]:
-        """Skip frames until one of this kind arrives."""
-        until_s = trio.current_time() + CONFIRM_S
-        while heard := await self.next(until_s):
-            if isinstance(heard[0], kind):
-                return heard[0], heard[1]
-        raise Gone(f"no {kind.__name__} in time")
+    async def expect(self, performative_type: type[C]) -> tuple[C, dict[int, Any]]:
+        """Wait for a frame of the given type, skipping other frames.
 
-    async def next(self, until_s: float) -> tuple[p.Composite, dict[int, Any]] | None:
-        """Return the next frame or whole message, with its sections; None if the time is up."""
-        while not self._heard:
+        Return its performative and its message sections.
+        """
+        until_s = trio.current_time() + CONFIRM_TIMEOUT_S
+        while incoming := await self.next_frame(until_s):
+            if isinstance(incoming[0], performative_type):
+                return incoming[0], incoming[1]
+        raise ConnectionLost(f"no {performative_type.__name__} in time")
+
+    async def next_frame(self, until_s: float) -> tuple[p.Composite, dict[int, Any]] | None:
+        """Return the next performative and its message sections, or None at time `until_s`.
+
+        A message that spans several transfer frames is returned once, when it is complete.
+        """
+        while not self._received_frames:
             now_s = trio.current_time()
             if now_s >= until_s:
                 return None
-            if now_s - self._heard_s > CONFIRM_S:
-                raise Gone("silence")
-            if self._frames_in and self._frames_in == self._window_end:
-                await self.flow()
-            elif now_s - self._said_s >= BEAT_S:
+            if now_s - self._last_received_s > CONFIRM_TIMEOUT_S:
+                raise ConnectionLost("silence")
+            if self._transfers_received and self._transfers_received == self._window_end:
+                await self.send_flow()
+            elif now_s - self._last_sent_s >= HEARTBEAT_S:
                 await self._write(EMPTY_FRAME)
-            with trio.move_on_at(min(until_s, now_s + BEAT_S)):
-                self._take(await self._socket.recv(1 << 16))
-        heard = self._heard.popleft()
-        if isinstance(heard[0], p.Detach | p.End | p.Close):
-            raise Gone(repr(heard[0]))
-        return heard
+            with trio.move_on_at(min(until_s, now_s + HEARTBEAT_S)):
+                self._parse_received_data(await self._socket.recv(1 << 16))
+        incoming = self._received_frames.popleft()
+        if isinstance(incoming[0], p.Detach | p.End | p.Close):
+            raise ConnectionLost(repr(incoming[0]))
+        return incoming
 
-    def _take(self, data: bytes) -> None:
+    def _parse_received_data(self, data: bytes) -> None:
         if not data:
-            raise Gone("closed by the broker")
-        self._data, self._heard_s = self._data + data, trio.current_time()
-        while len(self._data) >= len(EMPTY_FRAME):
-            is_heading = self._data.startswith(b"AMQP")
-            size = len(EMPTY_FRAME) if is_heading else int.from_bytes(self._data[:4])
-            if len(self._data) < size:
+            raise ConnectionLost("closed by the broker")
+        self._receive_buffer, self._last_received_s = (
+            self._receive_buffer + data,
+            trio.current_time(),
+        )
+        while len(self._receive_buffer) >= len(EMPTY_FRAME):
+            is_protocol_header = self._receive_buffer.startswith(b"AMQP")
+            size = (
+                len(EMPTY_FRAME) if is_protocol_header else int.from_bytes(self._receive_buffer[:4])
+            )
+            if len(self._receive_buffer) < size:
                 return
-            frame, self._data = self._data[len(EMPTY_FRAME) : size], self._data[size:]
+            frame, self._receive_buffer = (
+                self._receive_buffer[len(EMPTY_FRAME) : size],
+                self._receive_buffer[size:],
+            )
             if frame:
                 assert size <= FRAME_MIN, "a frame is larger than the client allows"
-                said, end = p.read(frame, 0)
-                self._note(said, frame[end:])
+                performative, end = p.decode_performative(frame, 0)
+                self._on_frame(performative, frame[end:])
 
-    def _note(self, said: p.Composite, payload: bytes) -> None:
-        found = {}
-        if isinstance(said, p.Transfer):
-            self._frames_in += 1
-            assert self._frames_in <= self._window_end, "a transfer is beyond the session window"
-            self._payload += payload
-            if said.more:
+    def _on_frame(self, performative: p.Composite, payload: bytes) -> None:
+        sections = {}
+        if isinstance(performative, p.Transfer):
+            self._transfers_received += 1
+            assert self._transfers_received <= self._window_end, (
+                "a transfer is beyond the session window"
+            )
+            self._partial_payload += payload
+            if performative.more:
                 return
-            whole, self._payload = self._payload, b""
-            found = {code: decode(whole, start)[0] for code, _, start, _ in sections(whole)}
-        elif isinstance(said, p.Flow):
-            self._room = (said.next_incoming_id or 0) + said.incoming_window - self._frames_out
-            if said.handle == 0:
-                self._limit = (said.delivery_count or 0) + (said.link_credit or 0)
-        self._heard.append((said, found))
+            message, self._partial_payload = self._partial_payload, b""
+            sections = {
+                code: decode(message, start)[0] for code, _, start, _ in iter_sections(message)
+            }
+        elif isinstance(performative, p.Flow):
+            self._remote_window = (
+                (performative.next_incoming_id or 0)
+                + performative.incoming_window
+                - self._transfers_sent
+            )
+            if performative.handle == 0:
+                self._credit_limit = (performative.delivery_count or 0) + (
+                    performative.link_credit or 0
+                )
+        self._received_frames.append((performative, sections))
 
     async def _write(self, data: bytes) -> None:
-        self._said_s = trio.current_time()
-        with trio.fail_after(CONFIRM_S):
+        self._last_sent_s = trio.current_time()
+        with trio.fail_after(CONFIRM_TIMEOUT_S):
             while data:
                 data = data[await self._socket.send(data) :]
 
 
-class Amqp10Clients(Clients):
-    """The clients of a run. Only the set-up and the final checks use AMQP 0-9-1."""
+class Amqp10Clients(SimulatedClients):
+    """The AMQP 1.0 clients of a simulation. Only the setup and final checks use AMQP 0-9-1."""
 
-    async def _repeat(
-        self, rng: Random, work: Callable[[Client], Awaitable[None]], goes_on: Callable[[], bool]
+    async def _reconnect_loop(
+        self,
+        rng: Random,
+        work: Callable[[Amqp10Client], Awaitable[None]],
+        should_continue: Callable[[], bool],
     ) -> None:
-        """Do `work` in one connection after the other."""
-        while goes_on():
-            with self.elsewhere():
-                client = Client()
-            with closing(client), suppress(Gone, OSError, trio.TooSlowError):
-                with trio.fail_after(CONFIRM_S):
+        """Connect and run `work`, repeatedly, for as long as `should_continue()` is true."""
+        while should_continue():
+            with self.on_new_host():
+                client = Amqp10Client()
+            with closing(client), suppress(ConnectionLost, OSError, trio.TooSlowError):
+                with trio.fail_after(CONFIRM_TIMEOUT_S):
                     await client.open(self.world.hosts[rng.choice(self.world.nodes)].address)
                 await work(client)
-                await client.say(p.Close())
+                await client.send_frame(p.Close())
                 await client.expect(p.Close)
-            await self._listen_pause(rng)
+            await self._reconnect_pause(rng)
 
     async def publish_forever(
         self, name: str, rate: float, routes: Sequence[Route] = ROUTES
@@ -183,126 +242,155 @@ class Amqp10Clients(Clients):
         """Publish on a link without a target, so that each message names its destination."""
         rng, epochs = self.world.rng(name), count(1)
 
-        async def publish(client: Client) -> None:
+        async def publish(client: Amqp10Client) -> None:
             epoch, numbers, unsettled = next(epochs), count(1), dict[int, MessageId]()
-            await client.say(_sender(None))
+            await client.send_frame(_make_sender_attach(None))
             await client.expect(p.Flow)
             until_s = trio.current_time() + rng.uniform(0.5, 5.0)
-            while self.publishing and trio.current_time() < until_s:
+            while self.is_publishing and trio.current_time() < until_s:
                 for _ in range(rng.choice((1, 1, 2, 5, 12))):
                     if client.may_send:
                         id_ = MessageId(name, epoch, next(numbers))
-                        message = self._message(id_, rng.choice(routes), rng.choice(SIZES))
+                        message = self._make_message(
+                            id_, rng.choice(routes), rng.choice(BODY_SIZES)
+                        )
                         unsettled[await client.send(message)] = id_
-                await self._hear_outcomes(client, unsettled, rng.expovariate(rate))
+                await self._receive_outcomes(client, unsettled, rng.expovariate(rate))
             if unsettled and rng.random() < 0.8:
-                await self._hear_outcomes(client, unsettled, 1.0)
+                await self._receive_outcomes(client, unsettled, 1.0)
 
-        await self._repeat(rng, publish, lambda: self.publishing)
+        await self._reconnect_loop(rng, publish, lambda: self.is_publishing)
 
-    def _message(self, id_: MessageId, route: Route, size: int) -> bytes:
+    def _make_message(self, id_: MessageId, route: Route, size: int) -> bytes:
         exchange, key, queues = route
         self.history.add(Publish(trio.current_time(), id_, queues))
         to = f"/exchanges/{exchange}" if exchange else f"/queues/{key}"
         return (
-            section(PROPERTIES, [None, None, to])
-            + section(_APPLICATION, {"number": id_.number})
-            + section(_DATA, body_of(self.run, id_, queues, size))
+            encode_section(PROPERTIES_SECTION, [None, None, to])
+            + encode_section(_APPLICATION_PROPERTIES_SECTION, {"number": id_.number})
+            + encode_section(_DATA_SECTION, make_body(self.run_id, id_, queues, size))
         )
 
-    async def _hear_outcomes(
-        self, client: Client, unsettled: dict[int, MessageId], for_s: float
+    async def _receive_outcomes(
+        self, client: Amqp10Client, unsettled: dict[int, MessageId], duration_s: float
     ) -> None:
-        until_s = trio.current_time() + for_s
-        while heard := await client.next(until_s):
-            if isinstance(said := heard[0], p.Disposition):
-                for number in range(said.first, (said.last or said.first) + 1):
-                    outcome = _OUTCOMES[type(said.state)]
+        until_s = trio.current_time() + duration_s
+        while incoming := await client.next_frame(until_s):
+            if isinstance(performative := incoming[0], p.Disposition):
+                for number in range(
+                    performative.first, (performative.last or performative.first) + 1
+                ):
+                    outcome = _OUTCOMES[type(performative.state)]
                     self.history.add(Outcome(trio.current_time(), unsettled.pop(number), outcome))
 
     async def consume_forever(self, name: str, queue: str) -> None:
-        """Consume on one link after the other. Each link resumes what the last one left."""
+        """Consume from `queue`, repeatedly reconnecting with a new link.
+
+        Each new link resumes the unsettled deliveries of the previous link.
+        """
         rng, sessions = self.world.rng(name), count(1)
         unsettled: dict[object, object] = {}
 
-        async def consume(client: Client) -> None:
+        async def consume(client: Amqp10Client) -> None:
             session, window = f"{name}.{next(sessions)}", rng.choice((1, 5, 20, 50))
-            # A filter changes the order, which is checked across the sessions of some queues.
-            is_filtered = queue not in ONE_CONSUMER and not self.is_draining and rng.random() < 0.4
+            # A filter changes the delivery order, so don't use one on queues whose order is checked
+            # across sessions.
+            is_filtered = (
+                queue not in SINGLE_CONSUMER_QUEUES and not self.is_draining and rng.random() < 0.4
+            )
             source = p.Source(f"/queues/{queue}")
             if is_filtered:
                 even = Described(Symbol("amqp:sql-filter"), "number % 2 = 0")
                 source.filter = {Symbol("sql-filter"): even}
-            await client.say(p.Attach(name, 0, role=True, source=source, unsettled=unsettled))
+            await client.send_frame(
+                p.Attach(name, 0, role=True, source=source, unsettled=unsettled)
+            )
             await client.expect(p.Attach)
             unsettled.clear()
             until_s = trio.current_time() + rng.uniform(0.5, 6.0)
             received = limit = 0
-            while self.consuming and (
+            while self.is_consuming and (
                 not (is_filtered or unsettled)
                 if self.is_draining
                 else trio.current_time() < until_s
             ):
                 if received == limit:
                     limit += window
-                    await client.flow(0, received, window)
-                heard = await client.next(trio.current_time() + 0.2)
-                if heard is None or not isinstance(said := heard[0], p.Transfer):
+                    await client.send_flow(0, received, window)
+                incoming = await client.next_frame(trio.current_time() + 0.2)
+                if incoming is None or not isinstance(performative := incoming[0], p.Transfer):
                     continue
                 received += 1
-                assert not is_filtered or heard[1][_APPLICATION]["number"] % 2 == 0, "no match"
-                state = self._process(session, queue, heard[1], rng)
+                assert (
+                    not is_filtered
+                    or incoming[1][_APPLICATION_PROPERTIES_SECTION]["number"] % 2 == 0
+                ), "no match"
+                state = self._choose_outcome(session, queue, incoming[1], rng)
                 if not self.is_draining and rng.random() < 0.1:
-                    unsettled[said.delivery_tag] = state.described()
+                    unsettled[performative.delivery_tag] = state.to_described()
                 else:
-                    await client.say(p.Disposition(True, said.delivery_id or 0, None, True, state))
+                    await client.send_frame(
+                        p.Disposition(True, performative.delivery_id or 0, None, True, state)
+                    )
             if unsettled or rng.random() < 0.5:
-                raise Gone("it left without a word")
+                raise ConnectionLost("it left without a word")
 
-        await self._repeat(rng, consume, lambda: self.consuming)
+        await self._reconnect_loop(rng, consume, lambda: self.is_consuming)
 
-    def _process(
+    def _choose_outcome(
         self, session: str, queue: str, message: dict[int, Any], rng: Random
     ) -> p.Composite:
-        """Return the outcome of a message. Only an accepted message counts as delivered."""
+        """Choose randomly whether to accept, release or modify a message, and return the outcome.
+
+        Only an accepted message is recorded as delivered.
+        """
         if not self.is_draining and rng.random() < 0.1:
             note: dict[object, object] = {Symbol("x-opt-by"): session}
             return rng.choice((p.Released(), p.Modified(True, False, note)))
-        id_, is_first = id_of(self.run, queue, message[_DATA]), message[_HEADER][3]
+        id_, is_first = (
+            parse_body(self.run_id, queue, message[_DATA_SECTION]),
+            message[_HEADER_SECTION][3],
+        )
         self.history.add(Deliver(trio.current_time(), queue, session, not is_first, id_, 0))
         return p.Accepted()
 
-    async def operate_forever(self, name: str, objects: tuple[str, ...]) -> None:
-        """Declare, look at and delete queues through the management node."""
+    async def run_queue_operations_forever(self, name: str, objects: tuple[str, ...]) -> None:
+        """Declare, get and delete queues through the management node."""
         rng = self.world.rng(name)
 
-        async def operate(client: Client) -> None:
-            sender = _sender(ADDRESS)
+        async def operate(client: Amqp10Client) -> None:
+            sender = _make_sender_attach(MANAGEMENT_ADDRESS)
             paired: dict[str, object] = {Symbol("paired"): True}
             sender.properties = paired
-            await client.say(sender)
-            await client.say(p.Attach("", 1, True, source=p.Source(ADDRESS), properties=paired))
-            await client.flow(1, 0, 1_000)
+            await client.send_frame(sender)
+            await client.send_frame(
+                p.Attach("", 1, True, source=p.Source(MANAGEMENT_ADDRESS), properties=paired)
+            )
+            await client.send_flow(1, 0, 1_000)
             await client.expect(p.Flow)
             until_s = trio.current_time() + rng.uniform(1.0, 5.0)
-            while self.publishing and trio.current_time() < until_s:
+            while self.is_publishing and trio.current_time() < until_s:
                 kind = rng.choice(("declare", "delete", "look", "look"))
-                await self._request(client, name, kind, rng.choice(objects))
+                await self._send_management_request(client, name, kind, rng.choice(objects))
                 await trio.sleep(min(rng.expovariate(4), 1.0))
 
-        await self._repeat(rng, operate, lambda: self.publishing)
+        await self._reconnect_loop(rng, operate, lambda: self.is_publishing)
 
-    async def _request(self, client: Client, who: str, kind: str, name: str) -> None:
+    async def _send_management_request(
+        self, client: Amqp10Client, client_name: str, kind: str, name: str
+    ) -> None:
         began, ended, result = trio.current_time(), float("inf"), "unknown"
-        request = section(PROPERTIES, [0, None, f"/queues/{name}", _METHODS[kind]])
+        request = encode_section(
+            PROPERTIES_SECTION, [0, None, f"/queues/{name}", _HTTP_METHODS[kind]]
+        )
         try:
-            await client.send(request + section(VALUE, {}), settled=True)
-            status = (await client.expect(p.Transfer))[1][PROPERTIES][3]
+            await client.send(request + encode_section(VALUE_SECTION, {}), settled=True)
+            status = (await client.expect(p.Transfer))[1][PROPERTIES_SECTION][3]
             if status in {"200", "201"} or (kind, status) == ("look", "404"):
                 ended, result = trio.current_time(), "missing" if status == "404" else "ok"
         finally:
-            self.history.add(Operation(began, ended, who, kind, name, result))
+            self.history.add(Operation(began, ended, client_name, kind, name, result))
 
 
-def _sender(address: str | None) -> p.Attach:
+def _make_sender_attach(address: str | None) -> p.Attach:
     return p.Attach("", 0, False, target=p.Target(address), initial_delivery_count=0)

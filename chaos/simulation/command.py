@@ -1,4 +1,4 @@
-"""`python -m chaos sim`: seeds of whole simulated clusters, a line each, and a verdict."""
+"""The commands `python -m chaos sim` and `mutations`, which run simulated clusters."""
 
 from __future__ import annotations
 
@@ -11,45 +11,53 @@ from contextlib import closing
 
 import click
 
-from chaos.simulation import gray_failures, planned_work
-from chaos.simulation.faults import KINDS
-from chaos.simulation.fleet import Job, Summary, run_job, run_seeds, run_with_and_without
+from chaos.simulation import gray_failures, maintenance
+from chaos.simulation.faults import FAULT_KINDS
 from chaos.simulation.mutations import MUTATIONS, mutated
 from chaos.simulation.scenario import simulate
+from chaos.simulation.seed_runner import (
+    SeedJob,
+    SeedSummary,
+    run_job,
+    run_seeds,
+    run_with_and_without_mutation,
+)
 
-FALLBACK_SEEDS = 20
-"""How many seeds are tried for a mistake that its known seeds do not find any more."""
-BAR_COLUMNS = 40
-"""Columns of the bar of progress."""
+FALLBACK_SEED_COUNT = 20
+"""The number of other seeds to try when a planted bug's known seeds no longer detect it."""
+PROGRESS_BAR_WIDTH = 40
 
 
-def _seeds(text: str) -> range:
+def _parse_seeds(text: str) -> range:
     first, _, last = text.partition("-")
     try:
-        found = range(int(first), int(last or first) + 1)
+        seeds = range(int(first), int(last or first) + 1)
     except ValueError:
-        found = range(0)
-    if not found:
+        seeds = range(0)
+    if not seeds:
         raise click.BadParameter(f"{text!r} is neither a seed nor seeds such as 0-299")
-    return found
+    return seeds
 
 
-def _kinds(text: str) -> tuple[str, ...]:
-    kinds = tuple(text.split(",")) if text else KINDS
-    known = (*KINDS, *planned_work.KINDS, *gray_failures.KINDS)
+def _parse_fault_kinds(text: str) -> tuple[str, ...]:
+    kinds = tuple(text.split(",")) if text else FAULT_KINDS
+    known = (*FAULT_KINDS, *maintenance.MAINTENANCE_KINDS, *gray_failures.GRAY_FAILURE_KINDS)
     unknown = [kind for kind in kinds if kind not in known]
     if unknown:
         raise click.BadParameter(
             f"{', '.join(unknown)}: there is no such fault; there are {', '.join(known)}"
         )
-    if {*kinds} & {*KINDS} and {*kinds} & {*planned_work.KINDS}:
+    if {*kinds} & {*FAULT_KINDS} and {*kinds} & {*maintenance.MAINTENANCE_KINDS}:
         raise click.BadParameter(
-            f"{' and '.join(planned_work.KINDS)} allow no repeats, so they run without other faults"
+            f"{' and '.join(maintenance.MAINTENANCE_KINDS)} allow no repeats, so they run without "
+            "other faults"
         )
-    if {*kinds} & {*gray_failures.KINDS} and {*kinds} - {*gray_failures.KINDS}:
+    if {*kinds} & {*gray_failures.GRAY_FAILURE_KINDS} and {*kinds} - {
+        *gray_failures.GRAY_FAILURE_KINDS
+    }:
         raise click.BadParameter(
-            f"{', '.join(gray_failures.KINDS)} must not delay confirms, so they run without other "
-            "faults. To combine faults, use slow-disk and bridge"
+            f"{', '.join(gray_failures.GRAY_FAILURE_KINDS)} must not delay confirms, so they run "
+            "without other faults. To combine faults, use slow-disk and bridge"
         )
     return kinds
 
@@ -86,39 +94,39 @@ def sim(
             "some faults need three nodes. For a smaller cluster, choose the faults yourself, "
             "for example with --faults kill"
         )
-    kinds, simulator = _kinds(faults), "amqp10" if amqp10 else "nodes"
+    kinds, simulator = _parse_fault_kinds(faults), "amqp10" if amqp10 else "nodes"
     if mutation and mutation not in MUTATIONS:
         raise click.BadParameter(f"{mutation!r} is none of {', '.join(MUTATIONS)}")
     if trace or history:
         if seed is None:
             raise click.BadParameter("--trace and --history are for one --seed")
         with mutated(mutation):
-            job = Job(seed, kinds, nodes, simulator=simulator)
-            result = simulate(job.plan, show=print if trace else None)
+            job = SeedJob(seed, kinds, nodes, simulator=simulator)
+            result = simulate(job.plan, print_trace=print if trace else None)
         if history:
-            for line in result.history.lines():
+            for line in result.history.json_lines():
                 print(line)
         for problem in result.problems:
             print(f"  {problem}")
         sys.exit(1 if result.problems else 0)
-    chosen = _seeds(seeds) if seed is None else range(seed, seed + 1)
-    wanted = [Job(number, kinds, nodes, mutation, simulator) for number in chosen]
-    processes = max(1, min(jobs, len(wanted)))
+    chosen = _parse_seeds(seeds) if seed is None else range(seed, seed + 1)
+    seed_jobs = [SeedJob(number, kinds, nodes, mutation, simulator) for number in chosen]
+    processes = max(1, min(jobs, len(seed_jobs)))
     began_s = time.monotonic()
-    failed: list[Summary] = []
+    failed: list[SeedSummary] = []
     total: Counter[str] = Counter()
     simulated_s = 0.0
-    for done, summary in enumerate(run_seeds(run_job, wanted, processes=processes), 1):
-        _clear()
-        print(summary.line, flush=True)
+    for done, summary in enumerate(run_seeds(run_job, seed_jobs, processes=processes), 1):
+        _clear_progress()
+        print(summary.summary_line, flush=True)
         for problem in summary.problems:
             print(f"  {problem}", flush=True)
         if summary.problems:
             failed.append(summary)
         total += summary.counts
         simulated_s += summary.simulated_s
-        _progress(done, len(wanted), len(failed), time.monotonic() - began_s)
-    _clear()
+        _show_progress(done, len(seed_jobs), len(failed), time.monotonic() - began_s)
+    _clear_progress()
     options = "".join(
         f" --{name} {value}"
         for name, value in (("faults", faults), ("nodes", nodes), ("mutation", mutation))
@@ -129,7 +137,7 @@ def sim(
         print(f"replay: python -m chaos sim --seed {summary.seed}{options} --trace")
     counts = " ".join(f"{name}={count:,}" for name, count in sorted(total.items()))
     print(
-        f"{'FAIL' if failed else 'PASS'} seeds={len(wanted)} failed={len(failed)}"
+        f"{'FAIL' if failed else 'PASS'} seeds={len(seed_jobs)} failed={len(failed)}"
         f" simulated={simulated_s / 3600:.2f}h {counts} in {time.monotonic() - began_s:.0f} s"
     )
     if failed:
@@ -150,16 +158,18 @@ def mutations(only: str, hunt: bool, seeds: str, jobs: int) -> None:  # noqa: FB
     unknown = [name for name in names if name not in MUTATIONS]
     if unknown:
         raise click.BadParameter(f"{', '.join(unknown)}: there are {', '.join(MUTATIONS)}")
-    found = set[str]() if hunt else _replay(names, jobs=jobs)
+    found = set[str]() if hunt else _replay_known_seeds(names, jobs=jobs)
     for name in names:
         mutation = MUTATIONS[name]
         if mutation.simulator == "scene":
             print(f"{name:<26} by a test of its own", flush=True)
             found.add(name)
         elif name not in found:
-            # As the product changes, so does what a seed means: then some others may do.
-            others = _seeds(seeds) if hunt else (*mutation.seeds[1:], *range(FALLBACK_SEEDS))
-            if _find(name, others, jobs=jobs):
+            # A code change can alter the run that a seed produces, so try some other seeds, too.
+            others = (
+                _parse_seeds(seeds) if hunt else (*mutation.seeds[1:], *range(FALLBACK_SEED_COUNT))
+            )
+            if _search_seeds(name, others, jobs=jobs):
                 found.add(name)
     missed = [name for name in names if name not in found]
     print(
@@ -170,53 +180,63 @@ def mutations(only: str, hunt: bool, seeds: str, jobs: int) -> None:  # noqa: FB
         sys.exit(1)
 
 
-def _replay(names: list[str], *, jobs: int) -> set[str]:
-    """Run the quickest known seed of each mistake, all at once; return what they find."""
+def _replay_known_seeds(names: list[str], *, jobs: int) -> set[str]:
+    """Run each mutation (planted bug) with the fastest seed that is known to detect it.
+
+    Return the names of the mutations that were detected.
+    """
     known = [name for name in names if MUTATIONS[name].seeds]
-    wanted = [_job(name, MUTATIONS[name].seeds[0]) for name in known]
-    runs = run_seeds(run_with_and_without, wanted, processes=min(jobs, len(wanted)))
+    seed_jobs = [_mutation_job(name, MUTATIONS[name].seeds[0]) for name in known]
+    runs = run_seeds(run_with_and_without_mutation, seed_jobs, processes=min(jobs, len(seed_jobs)))
     return {
         name
-        for name, (planted, sane) in zip(known, runs, strict=True)
-        if _is_found(name, planted, sane, cpu_s=planted.cpu_s)
+        for name, (mutated_run, clean_run) in zip(known, runs, strict=True)
+        if _is_detected(name, mutated_run, clean_run, cpu_s=mutated_run.cpu_s)
     }
 
 
-def _find(name: str, seeds: Sequence[int], *, jobs: int) -> bool:
-    """Look for a seed that finds a mistake and passes without it."""
-    wanted = [_job(name, seed) for seed in seeds]
+def _search_seeds(name: str, seeds: Sequence[int], *, jobs: int) -> bool:
+    """Search for a seed that fails with the mutation and passes without it."""
+    seed_jobs = [_mutation_job(name, seed) for seed in seeds]
     cpu_s = 0.0
-    with closing(run_seeds(run_with_and_without, wanted, processes=min(jobs, len(wanted)))) as runs:
-        for planted, sane in runs:
-            cpu_s += planted.cpu_s
-            if _is_found(name, planted, sane, cpu_s=cpu_s):
+    with closing(
+        run_seeds(run_with_and_without_mutation, seed_jobs, processes=min(jobs, len(seed_jobs)))
+    ) as runs:
+        for mutated_run, clean_run in runs:
+            cpu_s += mutated_run.cpu_s
+            if _is_detected(name, mutated_run, clean_run, cpu_s=cpu_s):
                 return True
-    print(f"{name:<26} not found in {len(wanted)} seeds, {cpu_s:.0f} s", flush=True)
+    print(f"{name:<26} not found in {len(seed_jobs)} seeds, {cpu_s:.0f} s", flush=True)
     return False
 
 
-def _job(name: str, seed: int) -> Job:
+def _mutation_job(name: str, seed: int) -> SeedJob:
     mutation = MUTATIONS[name]
-    return Job(seed, mutation.kinds, mutation=name, simulator=mutation.simulator)
+    return SeedJob(seed, mutation.kinds, mutation=name, simulator=mutation.simulator)
 
 
-def _is_found(name: str, planted: Summary, sane: Summary | None, *, cpu_s: float) -> bool:
-    """Say whether a run with a mistake failed and the one without it did not; print a line."""
-    if sane is None:
+def _is_detected(
+    name: str, mutated_run: SeedSummary, clean_run: SeedSummary | None, *, cpu_s: float
+) -> bool:
+    """Return whether a seed fails with the mutation but passes without it, and print the result."""
+    if clean_run is None:
         return False
-    problem = planted.problems[0]
+    problem = mutated_run.problems[0]
     if any(word in problem for word in ("NameError", "DoesNotFit")):
         raise click.ClickException(f"{name} is not a mistake but nonsense: {problem}")
-    if sane.problems:
-        print(f"{name:<26} seed {planted.seed} fails without it: {sane.problems[0]}", flush=True)
+    if clean_run.problems:
+        print(
+            f"{name:<26} seed {mutated_run.seed} fails without it: {clean_run.problems[0]}",
+            flush=True,
+        )
         return False
-    print(f"{name:<26} seed {planted.seed:<4} {cpu_s:5.0f} s  {problem[:90]}", flush=True)
+    print(f"{name:<26} seed {mutated_run.seed:<4} {cpu_s:5.0f} s  {problem[:90]}", flush=True)
     return True
 
 
-def _progress(done: int, total: int, failed: int, elapsed_s: float) -> None:
+def _show_progress(done: int, total: int, failed: int, elapsed_s: float) -> None:
     if sys.stderr.isatty():
-        bar = ("#" * (BAR_COLUMNS * done // total)).ljust(BAR_COLUMNS, ".")
+        bar = ("#" * (PROGRESS_BAR_WIDTH * done // total)).ljust(PROGRESS_BAR_WIDTH, ".")
         left_s = elapsed_s / done * (total - done)
         print(
             f"[{bar}] {done}/{total} failed={failed} {left_s:.0f} s left",
@@ -226,6 +246,6 @@ def _progress(done: int, total: int, failed: int, elapsed_s: float) -> None:
         )
 
 
-def _clear() -> None:
+def _clear_progress() -> None:
     if sys.stderr.isatty():
         print("\r\033[K", end="", file=sys.stderr, flush=True)

@@ -1,8 +1,8 @@
-"""Damage to stored data: flipped bits, garbled bytes, zeroed sectors, files cut short or deleted.
+"""Damages stored data: flipped bits, garbage, zeroed sectors, truncated or deleted files.
 
-Leveret promises that a confirmed message survives as long as one replica of it is whole. So each
-fault here leaves one. It also stays clear of the last second of a journal, where some kinds of
-damage look exactly like a torn write.
+A confirmed message must survive as long as one replica is intact, so each fault leaves one replica
+undamaged. The last second of writes to a journal is never damaged, because damage there can look
+like a torn write.
 """
 
 from __future__ import annotations
@@ -11,63 +11,63 @@ from random import Random
 from typing import Final
 
 from chaos.simulation.disk import SECTOR_BYTES, SimulatedDisk
-from chaos.simulation.world import World
+from chaos.simulation.world import SimulatedCluster
 from leveret.node.members.membership import MEMBER_FILE
 from leveret.storage.cache import CommandCache
-from leveret.storage.end_marker import NAME as END_FILE
-from leveret.storage.end_marker import read_end
+from leveret.storage.end_marker import END_MARKER_FILE as END_FILE
+from leveret.storage.end_marker import read_end_marker
 from leveret.storage.records import HEADER_BYTES
 from leveret.storage.segments import list_segments, segment_name
 from leveret.transport import NodeId
 
-HARMS: Final = ("bit", "bit", "bytes", "sector", "cut", "delete")
+DAMAGE_KINDS: Final = ("bit", "bit", "bytes", "sector", "cut", "delete")
 
 
-def harm_files(world: World, node: NodeId, rng: Random) -> None:
-    """Do a few things of any kind to a node's journal, snapshots and identity."""
+def damage_files(world: SimulatedCluster, node: NodeId, rng: Random) -> None:
+    """Damage a node's journal, snapshots or identity file in one to three random places."""
     host = world.hosts[node]
     disk = host.disk
-    if not disk.holds(END_FILE):
+    if not disk.has_file(END_FILE):
         return
     host.has_bad_disk = True
-    disk.settle(END_FILE)
+    disk.persist(END_FILE)
     for _ in range(rng.randint(1, 3)):
-        sizes = _sizes(disk)
+        sizes = _damageable_sizes(disk)
         if not sizes:
             return
-        name, harm = rng.choice(sorted(sizes)), rng.choice(HARMS)
+        name, damage = rng.choice(sorted(sizes)), rng.choice(DAMAGE_KINDS)
         offset = rng.randrange(sizes[name])
-        world.trace(f"{host.name} is damaged: {harm} in {name} at {offset}")
-        room = sizes[name] - offset
-        if harm == "bit":
-            disk.rot(name=name, offset=offset)
-        elif harm == "bytes":
-            disk.overwrite(name, offset, rng.randbytes(min(rng.randint(2, 200), room)))
-        elif harm == "sector":
-            disk.overwrite(name, offset, bytes(min(SECTOR_BYTES, room)))
-        elif harm == "cut":
-            disk.cut(name, offset)
+        world.trace(f"{host.name} is damaged: {damage} in {name} at {offset}")
+        remaining_bytes = sizes[name] - offset
+        if damage == "bit":
+            disk.flip_bit(name=name, offset=offset)
+        elif damage == "bytes":
+            disk.overwrite(name, offset, rng.randbytes(min(rng.randint(2, 200), remaining_bytes)))
+        elif damage == "sector":
+            disk.overwrite(name, offset, bytes(min(SECTOR_BYTES, remaining_bytes)))
+        elif damage == "cut":
+            disk.truncate_file(name, offset)
         else:
-            disk.lose(name)
+            disk.lose_file(name)
 
 
-def _sizes(disk: SimulatedDisk) -> dict[str, int]:
-    """Return the files that may be harmed, and up to where."""
-    end = read_end(disk)
+def _damageable_sizes(disk: SimulatedDisk) -> dict[str, int]:
+    """Return the names of the files that may be damaged, each with the end of the allowed range."""
+    end = read_end_marker(disk)
     names = [segment_name(number) for number in list_segments(disk) if number < end.segment]
     names += [f"snapshots/{name}" for name in disk.list("snapshots") if name.endswith(".state")]
-    sizes = {name: len(disk.content(name).rstrip(b"\0")) for name in names}
-    if disk.holds(newest := segment_name(end.segment)):
-        sizes[newest] = min(end.durable, len(disk.content(newest)))
-    if disk.holds(MEMBER_FILE) and disk.holds(f"{MEMBER_FILE}.copy"):
-        sizes[MEMBER_FILE] = len(disk.content(MEMBER_FILE))
+    sizes = {name: len(disk.read_content(name).rstrip(b"\0")) for name in names}
+    if disk.has_file(newest := segment_name(end.segment)):
+        sizes[newest] = min(end.durable_bytes, len(disk.read_content(newest)))
+    if disk.has_file(MEMBER_FILE) and disk.has_file(f"{MEMBER_FILE}.copy"):
+        sizes[MEMBER_FILE] = len(disk.read_content(MEMBER_FILE))
     return {name: size for name, size in sizes.items() if size}
 
 
-def garble_entries(world: World, node: NodeId, rng: Random) -> None:
-    """Garble some entries of a running node, and have it forget the whole copies in its cache.
+def corrupt_log_entries(world: SimulatedCluster, node: NodeId, rng: Random) -> None:
+    """Corrupt some log entries on a running node's disk, and clear its cache so that it notices.
 
-    The nodes take turns by the index, so that no entry is hit on two of them.
+    Each log index is assigned to one node, so no entry is damaged on two nodes.
     """
     replicas, host = world.replicas(node), world.hosts[node]
     if replicas is None:
@@ -79,29 +79,29 @@ def garble_entries(world: World, node: NodeId, rng: Random) -> None:
         for log in logs
         for index in log.table.indexes
         if index % len(world.hosts) == node - 1 and index <= log.commit_index
-        if (row := log.row(index)) is not None and host.disk.holds(segment_name(row.segment))
+        if (row := log.locate(index)) is not None and host.disk.has_file(segment_name(row.segment))
     ]
-    # The newest entries are those that somebody still needs.
+    # Prefer the newest entries, because the node is most likely to read them.
     rows.sort(key=lambda row: (row.segment, row.offset))
     for row in rng.sample(rows[-30:], min(len(rows), rng.randint(1, 8))):
         start = rng.choice((0, HEADER_BYTES, HEADER_BYTES))
         noise = rng.randbytes(min(rng.randint(2, 60), HEADER_BYTES + row.length - start))
         host.disk.overwrite(segment_name(row.segment), row.offset + start, noise)
-        world.trace(f"{host.name} is damaged: entry {row.entry} in segment {row.segment}")
+        world.trace(f"{host.name} is damaged: entry {row.entry_index} in segment {row.segment}")
     replicas.journal.cache = CommandCache(replicas.journal.cache.bytes_max)
 
 
-def has_everything(world: World, node: NodeId) -> bool:
-    """Whether a node's disk has all that any node has applied, and it is a voter in every group."""
+def is_fully_up_to_date(world: SimulatedCluster, node: NodeId) -> bool:
+    """Return whether a node votes in every group and has every applied entry on disk."""
     own = world.replicas(node)
     others = [world.replicas(other) for other in world.nodes]
-    if own is None or own.repairer.damaged or None in others:
+    if own is None or own.repairer.damaged_count or None in others:
         return False
     for number, group in enumerate(own.groups):
         log = group.member.log
         newest = max((one.groups[number] for one in others if one), key=lambda g: g.applied_index)
         index = newest.applied_index
-        if group.is_visited or log.durable_index < index:
+        if group.is_remote or log.durable_index < index:
             return False
         if log.known_term(index) != newest.member.log.known_term(index):
             return False

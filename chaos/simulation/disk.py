@@ -1,17 +1,15 @@
-"""A disk that loses power, tears, reorders, fills up, fails and rots, as one seed decides.
+"""A simulated `Disk` that can lose power, tear writes, fill up, fail and corrupt data.
 
-It has the same interface as the real one (`leveret.storage.Disk`). What the model allows is at
-least what POSIX allows a file system to do:
+It misbehaves at least as badly as POSIX allows:
 
-* written data reaches the disk for sure only by a sync of the file that returned;
-* before that any of its sectors may be there or not, in any order, holes read as zeros;
-* a file's name, and its removal, reach the disk for sure only by a sync of the folder, but in the
-  order in which they were done;
-* a failed sync has lost the data for good, though reads still show it, and the next one succeeds.
+- Data is durable only after a successful sync of its file. Before that, any of its sectors may be
+  lost and read as zeros.
+- Creating, renaming or deleting a file is durable only after a sync of the folder, but these
+  changes reach the disk in order.
+- A failed sync loses the data, although reads still show it and the next sync succeeds.
 
-A `SimulatedDisk` is a disk as one life of a node sees it. `crash` (the process is killed) and
-`power_loss` end that life and return the disk for the next one; whatever the dead life still
-tries finds it gone and has no effect.
+A `SimulatedDisk` object is valid until its node restarts. `crash` and `power_loss` invalidate the
+object, and return a new one for the restarted node.
 """
 
 from __future__ import annotations
@@ -27,37 +25,40 @@ import trio
 from leveret.storage import AppendFile, ReadFile, SyncFailed
 
 SECTOR_BYTES = 512
-SLOWER_THAN_WORK = 0.9
-"""How often a sync still runs when a node that has more to do meanwhile looks."""
-_TEMPORARY = ".tmp"
+SYNC_PENDING_PROBABILITY = 0.9
+"""The probability that `poll_synced` reports a started sync as still running."""
+_TEMPORARY_SUFFIX = ".tmp"
 
 
-class DiskGone(OSError):
-    """The life of the node that this disk belonged to has ended."""
+class StaleDiskError(OSError):
+    """A node used its disk after it had crashed or lost power."""
 
 
 class _Write:
-    """Data on its way to the disk."""
+    """A write that isn't durable yet."""
 
     def __init__(self, offset: int, data: bytes) -> None:
         self.offset = offset
         self.data = data
 
-    def apply(self, image: bytearray) -> None:
+    def apply_to(self, image: bytearray) -> None:
         end = self.offset + len(self.data)
         if len(image) < end:
             image.extend(bytes(end - len(image)))
         image[self.offset : end] = self.data
 
-    def torn(self, rng: random.Random) -> list[_Write]:
-        """Return the parts of this write that reach the disk: a prefix, or any sectors."""
-        parts = self._sectors()
+    def surviving_parts(self, rng: random.Random) -> list[_Write]:
+        """Return the sectors of this write that survive a power loss.
+
+        They are either the first few sectors or a random subset.
+        """
+        parts = self._split_into_sectors()
         if rng.random() < 0.5:
             return parts[: rng.randint(0, len(parts))]
         share = rng.random()
         return [part for part in parts if rng.random() < share]
 
-    def _sectors(self) -> list[_Write]:
+    def _split_into_sectors(self) -> list[_Write]:
         first = -(self.offset % SECTOR_BYTES)
         starts = range(first, len(self.data), SECTOR_BYTES)
         return [
@@ -67,103 +68,105 @@ class _Write:
 
 
 class _Resize:
-    """A change of a file's size, on its way to the disk."""
+    """A change of a file's size that isn't durable yet."""
 
     def __init__(self, size: int) -> None:
         self.size = size
 
-    def apply(self, image: bytearray) -> None:
+    def apply_to(self, image: bytearray) -> None:
         if len(image) < self.size:
             image.extend(bytes(self.size - len(image)))
         del image[self.size :]
 
 
 class _File:
-    """Content of one file: what reads see, and what is on the platter."""
+    """A simulated file, with both the content that reads return and the content that is durable."""
 
     def __init__(self) -> None:
-        self.now = bytearray()
-        self.durable = bytearray()
-        self.changes: list[_Write | _Resize] = []
-        self._settled = 0
+        self.content = bytearray()
+        self.durable_content = bytearray()
+        self.unsynced_changes: list[_Write | _Resize] = []
+        self._synced_count = 0
 
     @property
-    def changed(self) -> int:
-        """Running number of the last change."""
-        return self._settled + len(self.changes)
+    def change_count(self) -> int:
+        """The number of changes made to the file so far."""
+        return self._synced_count + len(self.unsynced_changes)
 
-    def change(self, change: _Write | _Resize) -> None:
-        change.apply(self.now)
-        self.changes.append(change)
+    def apply_change(self, change: _Write | _Resize) -> None:
+        change.apply_to(self.content)
+        self.unsynced_changes.append(change)
 
-    def settle(self, number: int, *, is_lost: bool = False) -> None:
-        """Bring the changes up to `number` onto the platter, or lose them."""
-        count = max(0, number - self._settled)
-        for change in self.changes[:count]:
+    def persist(self, change_count: int, *, is_lost: bool = False) -> None:
+        """Make the file's first `change_count` changes durable, or discard them if `is_lost`."""
+        count = max(0, change_count - self._synced_count)
+        for change in self.unsynced_changes[:count]:
             if not is_lost:
-                change.apply(self.durable)
-        del self.changes[:count]
-        self._settled += count
+                change.apply_to(self.durable_content)
+        del self.unsynced_changes[:count]
+        self._synced_count += count
 
     def after_power_loss(self, rng: random.Random) -> _File:
-        """Return the file with a part of its unsynced changes, as the disk pleases."""
-        kept = rng.randint(0, len(self.changes))
-        for at, change in enumerate(self.changes):
+        """Return a copy of the file with a random part of its unsynced changes."""
+        kept = rng.randint(0, len(self.unsynced_changes))
+        for at, change in enumerate(self.unsynced_changes):
             if at < kept - 1 or (at != kept - 1 and rng.random() < 0.1):
-                change.apply(self.durable)
+                change.apply_to(self.durable_content)
             elif at == kept - 1:
-                parts = change.torn(rng) if isinstance(change, _Write) else [change]
+                parts = change.surviving_parts(rng) if isinstance(change, _Write) else [change]
                 for part in parts:
-                    part.apply(self.durable)
+                    part.apply_to(self.durable_content)
         file = _File()
-        file.durable = self.durable
-        file.now = bytearray(self.durable)
+        file.durable_content = self.durable_content
+        file.content = bytearray(self.durable_content)
         return file
 
 
 @dataclass
 class DiskFaults:
-    """What is wrong with a disk; may be changed at any time, and outlasts the node's lives.
+    """The faults that a disk currently has. They can change at any time, and survive restarts.
 
-    capacity_bytes: what fits; None is endless.
-    sync_s: shortest and longest time that a sync takes.
-    failing_syncs: so many of the next syncs fail with EIO.
-    hangs_until_s: a sync that begins before this time waits for it.
+    capacity_bytes: the disk's size, or None for unlimited.
+    sync_duration_range_s: the minimum and maximum duration of a sync.
+    failing_syncs: how many of the next syncs fail with EIO.
+    hangs_until_s: syncs don't finish before this time.
     """
 
     capacity_bytes: int | None = None
-    sync_s: tuple[float, float] = (0.0005, 0.004)
+    sync_duration_range_s: tuple[float, float] = (0.0005, 0.004)
     failing_syncs: int = 0
     hangs_until_s: float = -math.inf
 
-    def draw_sync_end_s(self, rng: random.Random) -> float:
+    def pick_sync_end_s(self, rng: random.Random) -> float:
         """Return when a sync that begins now will end."""
-        return max(trio.current_time(), self.hangs_until_s) + rng.uniform(*self.sync_s)
+        return max(trio.current_time(), self.hangs_until_s) + rng.uniform(
+            *self.sync_duration_range_s
+        )
 
 
 class _Folder:
-    """The files of one disk; it outlives the node's lives until the power is lost."""
+    """The files of one disk. A power loss replaces this object; a crash doesn't."""
 
     def __init__(self, rng: random.Random, faults: DiskFaults, files: dict[str, _File]) -> None:
         self.rng = rng
         self.faults = faults
         self.files = files
-        # The names as they are on the platter, and the changes to them that are not there yet.
-        self._durable_names = dict(files)
-        self._changes: list[dict[str, _File | None]] = []
-        self._settled = 0
+        # The directory entries as they are on the disk, followed by their unsynced changes.
+        self._durable_entries = dict(files)
+        self._unsynced_changes: list[dict[str, _File | None]] = []
+        self._synced_count = 0
 
-    def change(self, change: dict[str, _File | None]) -> None:
-        """Set names or remove them: all of `change`, or after a power loss perhaps none of it."""
-        _set_names(self.files, change)
-        self._changes.append(change)
+    def update_entries(self, change: dict[str, _File | None]) -> None:
+        """Add or remove directory entries atomically. A value of None removes the entry."""
+        _apply_entry_changes(self.files, change)
+        self._unsynced_changes.append(change)
 
     def after_power_loss(self) -> _Folder:
-        """Return what is found when the power is back."""
-        names = dict(self._durable_names)
-        for change in self._changes[: self.rng.randint(0, len(self._changes))]:
-            _set_names(names, change)
-        # One file has one content, under however many names the changes left it.
+        """Return the folder as it is after a power loss."""
+        names = dict(self._durable_entries)
+        for change in self._unsynced_changes[: self.rng.randint(0, len(self._unsynced_changes))]:
+            _apply_entry_changes(names, change)
+        # Compute each file's content only once, because a file may end up with several names.
         contents = {
             id(file): file.after_power_loss(self.rng)
             for _, file in sorted(names.items(), key=lambda item: item[0])
@@ -172,65 +175,76 @@ class _Folder:
         return _Folder(self.rng, self.faults, files)
 
     def used_bytes(self) -> int:
-        """Return how much the files take."""
-        return sum(len(file.now) for file in self.files.values())
+        """Return the total size of the files."""
+        return sum(len(file.content) for file in self.files.values())
 
     def free_bytes(self) -> int:
-        """Return how much more fits."""
+        """Return the remaining capacity."""
         capacity = self.faults.capacity_bytes
         return 1 << 40 if capacity is None else max(0, capacity - self.used_bytes())
 
-    def reserve(self, more_bytes: int) -> None:
+    def check_space(self, more_bytes: int) -> None:
         """Raise ENOSPC if the files cannot grow by `more_bytes`."""
         if more_bytes > self.free_bytes():
             raise OSError(errno.ENOSPC, "No space left on device")
 
-    async def sync(self, life: _Life, name: str, file: _File | None) -> None:
-        """Sync one file, or the names if it is None; what was changed before this was called."""
-        life.check()
-        names = self._settled + len(self._changes)
-        changes = file.changed if file is not None else 0
-        await trio.sleep_until(self.faults.draw_sync_end_s(self.rng))
-        self.end_sync(life, name, file, changes)
+    async def sync(self, handle: _DiskHandle, name: str, file: _File | None) -> None:
+        """Sync `file`, or the folder's directory entries if `file` is None.
+
+        Changes that are made during the sync don't become durable.
+        """
+        handle.raise_if_revoked()
+        names = self._synced_count + len(self._unsynced_changes)
+        changes = file.change_count if file is not None else 0
+        await trio.sleep_until(self.faults.pick_sync_end_s(self.rng))
+        self.finish_sync(handle, name, file, changes)
         if file is not None:
             return
-        count = max(0, names - self._settled)
-        for change in self._changes[:count]:
-            _set_names(self._durable_names, change)
-        del self._changes[:count]
-        self._settled += count
+        count = max(0, names - self._synced_count)
+        for change in self._unsynced_changes[:count]:
+            _apply_entry_changes(self._durable_entries, change)
+        del self._unsynced_changes[:count]
+        self._synced_count += count
 
-    def end_sync(self, life: _Life, name: str, file: _File | None, changes: int) -> None:
-        """Take the first `changes` of a file to the platter, or fail; after the time it takes."""
-        life.check()
+    def finish_sync(
+        self, handle: _DiskHandle, name: str, file: _File | None, change_count: int
+    ) -> None:
+        """Make the file's first `change_count` changes durable.
+
+        If the sync is set to fail, discard these changes instead, and raise `SyncFailed`.
+        """
+        handle.raise_if_revoked()
         if self.faults.failing_syncs:
             self.faults.failing_syncs -= 1
             if file is not None:
-                file.settle(changes, is_lost=True)
+                file.persist(change_count, is_lost=True)
             raise SyncFailed(f"{name}: Input/output error")
         if file is not None:
-            file.settle(changes)
+            file.persist(change_count)
 
 
-class _Life:
-    """One life of a node; nothing that it holds works after its end."""
+class _DiskHandle:
+    """A node process's access to its disk, which is revoked when the process dies."""
 
     def __init__(self) -> None:
-        self._is_over = False
+        self._is_revoked = False
 
-    def check(self) -> None:
-        """Raise DiskGone if the life has ended."""
-        if self._is_over:
-            raise DiskGone(errno.EIO, "this life of the node has ended")
+    def raise_if_revoked(self) -> None:
+        """Raise `StaleDiskError` if the access was revoked."""
+        if self._is_revoked:
+            raise StaleDiskError(errno.EIO, "this life of the node has ended")
 
-    def end(self) -> None:
-        """Cut the node off from the disk."""
-        self.check()
-        self._is_over = True
+    def revoke(self) -> None:
+        """Revoke the process's access, so that further disk operations fail."""
+        self.raise_if_revoked()
+        self._is_revoked = True
 
 
 class SimulatedDisk:
-    """A disk of one node in one of its lives. Time passes on trio's clock, in syncs only."""
+    """The simulated disk of a node, valid until the node restarts.
+
+    Syncs take virtual time, and all other operations are instant.
+    """
 
     blocked_s = 0.0
 
@@ -244,129 +258,140 @@ class SimulatedDisk:
         self.faults = faults if faults is not None else DiskFaults()
         self._folder = folder if folder is not None else _Folder(rng, self.faults, {})
         self._rng = rng
-        self._life = _Life()
+        self._handle = _DiskHandle()
 
-    # The node's side: leveret.storage.Disk
+    # The following methods implement `leveret.storage.Disk` for the node.
 
-    def append_file(
-        self, name: str, *, preallocate_bytes: int = 0, must_hold: bool = False
+    def open_for_append(
+        self, name: str, *, preallocate_bytes: int = 0, force_allocation: bool = False
     ) -> AppendFile:
-        self._life.check()
+        self._handle.raise_if_revoked()
         file = self._folder.files.get(name)
         if file is not None:
-            return _SimulatedAppendFile(self._folder, self._life, name, file, len(file.now))
-        self._folder.reserve(preallocate_bytes)
+            return _SimulatedAppendFile(self._folder, self._handle, name, file, len(file.content))
+        self._folder.check_space(preallocate_bytes)
         file = _File()
-        self._folder.change({name: file})
+        self._folder.update_entries({name: file})
         if preallocate_bytes:
-            file.change(_Resize(preallocate_bytes))
-        return _SimulatedAppendFile(self._folder, self._life, name, file, 0)
+            file.apply_change(_Resize(preallocate_bytes))
+        return _SimulatedAppendFile(self._folder, self._handle, name, file, 0)
 
-    def read_file(self, name: str) -> ReadFile:
-        return _SimulatedReadFile(self._life, self._existing(name))
+    def open_for_read(self, name: str) -> ReadFile:
+        return _SimulatedReadFile(self._handle, self._get_file(name))
 
-    async def write_aside(self, name: str, buffers: Sequence[bytes]) -> None:
-        self._life.check()
-        temporary = name + _TEMPORARY
+    async def write_atomically(self, name: str, buffers: Sequence[bytes]) -> None:
+        self._handle.raise_if_revoked()
+        temporary = name + _TEMPORARY_SUFFIX
         file = _File()
-        self._folder.change({temporary: file})
+        self._folder.update_entries({temporary: file})
         data = b"".join(buffers)
-        self._folder.reserve(len(data))
-        file.change(_Write(0, data))
-        await self._folder.sync(self._life, temporary, file)
+        self._folder.check_space(len(data))
+        file.apply_change(_Write(0, data))
+        await self._folder.sync(self._handle, temporary, file)
         self.rename(temporary, name)
-        await self._folder.sync(self._life, name, None)
+        await self._folder.sync(self._handle, name, None)
 
     def list(self, folder: str) -> Sequence[str]:
-        self._life.check()
+        self._handle.raise_if_revoked()
         prefix = f"{folder}/"
         names = self._folder.files
         return sorted(name.removeprefix(prefix) for name in names if name.startswith(prefix))
 
     def remove(self, name: str) -> None:
-        self._existing(name)
-        self._folder.change({name: None})
+        self._get_file(name)
+        self._folder.update_entries({name: None})
 
     def rename(self, old: str, new: str) -> None:
-        self._folder.change({old: None, new: self._existing(old)})
+        self._folder.update_entries({old: None, new: self._get_file(old)})
 
     def free_bytes(self) -> int:
         return self._folder.free_bytes()
 
     @property
-    def is_short_of_files(self) -> bool:
+    def is_low_on_descriptors(self) -> bool:
         return False
 
     def close(self) -> None:
-        """Nothing to give back."""
+        """Do nothing, since there are no resources to release."""
 
-    # The world's side
+    # The simulation uses the following methods to inject faults and to inspect the disk.
 
     def crash(self) -> SimulatedDisk:
-        """Kill the process: what was written stays, durable or not."""
-        self._life.end()
+        """Simulate a process crash, which keeps all written data.
+
+        Return the disk for the restarted node.
+        """
+        self._handle.revoke()
         return SimulatedDisk(self._rng, faults=self.faults, folder=self._folder)
 
     def power_loss(self) -> SimulatedDisk:
-        """Cut the power: what was not synced stays in part, torn and out of order."""
-        self._life.end()
+        """Simulate a power loss, which loses a random part of the unsynced data.
+
+        Return the disk for the restarted node.
+        """
+        self._handle.revoke()
         folder = self._folder.after_power_loss()
         return SimulatedDisk(self._rng, faults=self.faults, folder=folder)
 
-    def rot(self, *, name: str | None = None, offset: int | None = None) -> tuple[str, int]:
-        """Flip one bit on the platter; return where. Without arguments anywhere in any file.
+    def flip_bit(self, *, name: str | None = None, offset: int | None = None) -> tuple[str, int]:
+        """Flip one bit, by default a random one, and return the file's name and the byte offset.
 
-        name: a file, or a folder with '/' at its end for any file in it.
+        name: the file to damage. A folder name with a trailing '/' selects a random file in that
+            folder.
         """
         files = self._folder.files
         if name is None or name.endswith("/"):
             name = self._rng.choice(
-                sorted(at for at, file in files.items() if file.now and at.startswith(name or ""))
+                sorted(
+                    at for at, file in files.items() if file.content and at.startswith(name or "")
+                )
             )
         if offset is None:
-            offset = self._rng.randrange(len(files[name].now))
+            offset = self._rng.randrange(len(files[name].content))
         bit = 1 << self._rng.randrange(8)
-        for image in (files[name].now, files[name].durable):
+        for image in (files[name].content, files[name].durable_content):
             if offset < len(image):
                 image[offset] ^= bit
         return name, offset
 
-    def content(self, name: str) -> bytes:
-        """Return a whole file, for whoever looks from outside."""
-        return bytes(self._folder.files[name].now)
+    def read_content(self, name: str) -> bytes:
+        """Return a file's whole content."""
+        return bytes(self._folder.files[name].content)
 
     def overwrite(self, name: str, offset: int, data: bytes) -> None:
-        """Damage a part of a file on the platter."""
+        """Corrupt a file by overwriting part of it with `data`.
+
+        The damage survives a power loss.
+        """
         file = self._folder.files[name]
-        for image in (file.now, file.durable):
+        for image in (file.content, file.durable_content):
             size = max(0, min(len(data), len(image) - offset))
             image[offset : offset + size] = data[:size]
 
-    def cut(self, name: str, size: int) -> None:
+    def truncate_file(self, name: str, size: int) -> None:
         """Lose the end of a file, as a damaged file system does."""
-        self.settle(name)
+        self.persist(name)
         file = self._folder.files[name]
-        del file.now[size:], file.durable[size:]
+        del file.content[size:], file.durable_content[size:]
 
-    def lose(self, name: str) -> None:
-        """Lose a whole file."""
-        self._folder.change({name: None})
+    def lose_file(self, name: str) -> None:
+        """Remove a file, as a damaged file system might."""
+        self._folder.update_entries({name: None})
 
-    def settle(self, name: str) -> None:
-        """Take a file to the platter, as the system does by itself in time."""
+    def persist(self, name: str) -> None:
+        """Make a file durable, as the kernel's background writeback would."""
         file = self._folder.files[name]
-        file.settle(file.changed)
+        file.persist(file.change_count)
 
-    def holds(self, name: str) -> bool:
-        """Whether there is such a file, for whoever looks from outside."""
+    def has_file(self, name: str) -> bool:
         return name in self._folder.files
 
     def used_bytes(self) -> int:
-        """Return how much the files take."""
+        """Return the total size of the files."""
         return self._folder.used_bytes()
 
-    def _existing(self, name: str) -> _File:
-        self._life.check()
+    def _get_file(self, name: str) -> _File:
+        self._handle.raise_if_revoked()
         file = self._folder.files.get(name)
         if file is None:
             raise FileNotFoundError(errno.ENOENT, name)
@@ -374,98 +399,100 @@ class SimulatedDisk:
 
 
 class _SimulatedAppendFile:
-    def __init__(self, folder: _Folder, life: _Life, name: str, file: _File, size: int) -> None:
+    def __init__(
+        self, folder: _Folder, handle: _DiskHandle, name: str, file: _File, size: int
+    ) -> None:
         self._folder = folder
-        self._life = life
+        self._handle = handle
         self._name = name
         self._file = file
         self._size = size
         self._is_name_durable = False
-        self._begun: tuple[int, float] | None = None
-        """Of a sync that was begun: up to which change it goes, and when it ends."""
-        self._waiting = trio.CancelScope()
+        self._started_sync: tuple[int, float] | None = None
+        """For the sync in progress: how many changes it covers, and when it will finish."""
+        self._wait_scope = trio.CancelScope()
 
     @property
     def size(self) -> int:
         return self._size
 
     def write(self, buffers: Sequence[bytes]) -> None:
-        self._life.check()
+        self._handle.raise_if_revoked()
         data = b"".join(buffers)
-        self._folder.reserve(max(0, self._size + len(data) - len(self._file.now)))
-        self._file.change(_Write(self._size, data))
+        self._folder.check_space(max(0, self._size + len(data) - len(self._file.content)))
+        self._file.apply_change(_Write(self._size, data))
         self._size += len(data)
 
     async def sync(self) -> None:
-        await self._folder.sync(self._life, self._name, self._file)
+        await self._folder.sync(self._handle, self._name, self._file)
         if not self._is_name_durable:
-            await self._folder.sync(self._life, self._name, None)
+            await self._folder.sync(self._handle, self._name, None)
             self._is_name_durable = True
 
-    def begin_sync(self) -> bool:
-        self._life.check()
+    def start_sync(self) -> bool:
+        self._handle.raise_if_revoked()
         if not self._is_name_durable:
             return False
         folder = self._folder
-        end_s = folder.faults.draw_sync_end_s(folder.rng)
-        self._begun = self._file.changed, end_s
-        self._waiting.deadline = end_s
+        end_s = folder.faults.pick_sync_end_s(folder.rng)
+        self._started_sync = self._file.change_count, end_s
+        self._wait_scope.deadline = end_s
         return True
 
-    async def synced(self) -> None:
+    async def wait_synced(self) -> None:
         try:
-            while self._begun is None or trio.current_time() < self._begun[1]:
-                end_s = math.inf if self._begun is None else self._begun[1]
-                with trio.CancelScope(deadline=end_s) as self._waiting:
+            while self._started_sync is None or trio.current_time() < self._started_sync[1]:
+                end_s = math.inf if self._started_sync is None else self._started_sync[1]
+                with trio.CancelScope(deadline=end_s) as self._wait_scope:
                     await trio.sleep_forever()
-            changes, _ = self._begun
+            changes, _ = self._started_sync
         finally:
-            self._begun = None
-        self._folder.end_sync(self._life, self._name, self._file, changes)
+            self._started_sync = None
+        self._folder.finish_sync(self._handle, self._name, self._file, changes)
 
-    def has_synced(self) -> bool:
-        if self._begun is None or self._folder.rng.random() < SLOWER_THAN_WORK:
+    def poll_synced(self) -> bool:
+        if self._started_sync is None or self._folder.rng.random() < SYNC_PENDING_PROBABILITY:
             return False
         if trio.current_time() < self._folder.faults.hangs_until_s:
             return False
-        (changes, _), self._begun = self._begun, None
-        self._folder.end_sync(self._life, self._name, self._file, changes)
+        (changes, _), self._started_sync = self._started_sync, None
+        self._folder.finish_sync(self._handle, self._name, self._file, changes)
         return True
 
-    def write_again(self, offset: int, data: bytes) -> None:
-        self._life.check()
-        self._folder.reserve(max(0, offset + len(data) - len(self._file.now)))
-        self._file.change(_Write(offset, data))
+    def overwrite(self, offset: int, data: bytes) -> None:
+        self._handle.raise_if_revoked()
+        self._folder.check_space(max(0, offset + len(data) - len(self._file.content)))
+        self._file.apply_change(_Write(offset, data))
 
-    def write_zeros(self, size: int) -> None:
+    def prefill_zeros(self, size: int) -> None:
         pass
 
     def truncate(self, size: int) -> None:
-        self._life.check()
-        self._file.change(_Resize(size))
+        self._handle.raise_if_revoked()
+        self._file.apply_change(_Resize(size))
         self._size = size
 
     def close(self) -> None:
-        """Nothing to give back."""
+        """Do nothing, since there is no descriptor."""
 
 
 class _SimulatedReadFile:
-    def __init__(self, life: _Life, file: _File) -> None:
-        self._life = life
+    def __init__(self, handle: _DiskHandle, file: _File) -> None:
+        self._handle = handle
         self._file = file
 
     def read(self, offset: int, size: int) -> bytes:
-        self._life.check()
-        return bytes(self._file.now[offset : offset + size])
+        self._handle.raise_if_revoked()
+        return bytes(self._file.content[offset : offset + size])
 
-    def evict(self, offset: int, size: int) -> None:
-        """Damage shows at once here."""
+    def evict_from_page_cache(self, offset: int, size: int) -> None:
+        """Do nothing, since there is no page cache to hide damage."""
 
     def close(self) -> None:
-        """Nothing to give back."""
+        """Do nothing, since there is no descriptor."""
 
 
-def _set_names(names: dict[str, _File], change: dict[str, _File | None]) -> None:
+def _apply_entry_changes(names: dict[str, _File], change: dict[str, _File | None]) -> None:
     for name, file in change.items():
         if file is None:
             names.pop(name, None)

@@ -1,4 +1,4 @@
-"""What goes wrong in a simulated world: drawn from a seed as data, then done by the nemesis."""
+"""Generates a simulation's faults from its seed, and injects them."""
 
 from __future__ import annotations
 
@@ -11,42 +11,49 @@ import trio
 
 from chaos.history import Fault, History
 from chaos.simulation import damage
-from chaos.simulation.network import Weather
-from chaos.simulation.removals import remove_node
-from chaos.simulation.world import CALM_SYNC_S, World, until
+from chaos.simulation.network import NetworkConditions
+from chaos.simulation.node_removal import remove_node
+from chaos.simulation.world import NORMAL_SYNC_RANGE_S, SimulatedCluster, wait_until
 from leveret.transport import NodeId
 
-SLOW_SYNC_S: Final = (0.05, 0.6)
-HANGS_FROM_S: Final = 1.5
-"""A disk that is slow for longer than this hangs."""
-OF_ALL_DISKS: Final = frozenset({"garble", "ruin"})
-"""Each leaves just one whole copy of some data, so no other disk may be lost in the same run."""
-DISK_LOSSES: Final = frozenset({"wipe", "rot", "replace"})
-COPIES: Final = 3
-"""Of a group, as the nodes are configured."""
-JOIN_S: Final = 20.0
-"""How long a newcomer may take until it votes in all groups; while others fail, it may not come."""
-STORM: Final = Weather(delay_s=(0.001, 0.05), late=0.05, late_s=0.3)
+SLOW_SYNC_RANGE_S: Final = (0.05, 0.6)
+HANG_THRESHOLD_S: Final = 1.5
+"""If a `slow-disk` fault lasts longer than this, the disk hangs completely."""
+MULTI_DISK_DAMAGE_KINDS: Final = frozenset({"garble", "ruin"})
+"""The faults that damage data on all or all but one of the disks.
+
+They leave only one intact copy of some data, so the same run must not lose another disk."""
+DISK_LOSS_KINDS: Final = frozenset({"wipe", "rot", "replace"})
+REPLICA_COUNT: Final = 3
+"""The number of replicas per group in the nodes' configuration."""
+JOIN_TIMEOUT_S: Final = 20.0
+"""The timeout for a new node to become a voter. Other faults may keep it from joining."""
+STORM_CONDITIONS: Final = NetworkConditions(
+    delay_s=(0.001, 0.05), loss_rate=0.05, retransmit_delay_s=0.3
+)
 
 
 @dataclass(frozen=True)
-class Planned:
-    """A fault to come: `long_s` from `at_s` after the begin of the load.
+class ScheduledFault:
+    """A fault that starts `at_s` seconds after the clients start, and lasts for `duration_s`.
 
-    node: the one concerned, or from which others are counted; the kind says how.
+    node: the affected node. For faults that affect other or several nodes, it determines which
+        ones.
     """
 
     at_s: float
     kind: str
     node: int
-    long_s: float
+    duration_s: float
 
 
-def draw(rng: Random, *, nodes: int, horizon_s: float, kinds: tuple[str, ...]) -> list[Planned]:
-    """Return faults in the order of their times."""
+def generate_faults(
+    rng: Random, *, nodes: int, horizon_s: float, kinds: tuple[str, ...]
+) -> list[ScheduledFault]:
+    """Return a random list of faults, sorted by time."""
     count = rng.choice((0, 1, 2, 3, 3, 4, 5, 6)) if kinds else 0
     drawn = [
-        Planned(
+        ScheduledFault(
             round(rng.uniform(0.2, horizon_s), 3),
             rng.choice(kinds),
             rng.randint(1, nodes),
@@ -54,19 +61,19 @@ def draw(rng: Random, *, nodes: int, horizon_s: float, kinds: tuple[str, ...]) -
         )
         for _ in range(count)
     ]
-    return _with_a_majority_of_disks(sorted(drawn, key=lambda fault: fault.at_s), nodes=nodes)
+    return _limit_disk_losses(sorted(drawn, key=lambda fault: fault.at_s), nodes=nodes)
 
 
-def _with_a_majority_of_disks(faults: list[Planned], *, nodes: int) -> list[Planned]:
-    """Let so many disks be lost only that a majority of them stays: more is not promised."""
-    kept: list[Planned] = []
+def _limit_disk_losses(faults: list[ScheduledFault], *, nodes: int) -> list[ScheduledFault]:
+    """Drop the faults that would lose a majority of the disks, which Leveret can't survive."""
+    kept: list[ScheduledFault] = []
     lost: set[int] = set()
     for fault in faults:
-        if fault.kind in OF_ALL_DISKS:
+        if fault.kind in MULTI_DISK_DAMAGE_KINDS:
             if lost:
                 continue
             lost.update(range(1, nodes + 1))
-        elif fault.kind in DISK_LOSSES:
+        elif fault.kind in DISK_LOSS_KINDS:
             if len(lost | {fault.node}) * 2 >= nodes:
                 continue
             lost.add(fault.node)
@@ -75,288 +82,300 @@ def _with_a_majority_of_disks(faults: list[Planned], *, nodes: int) -> list[Plan
 
 
 class Nemesis:
-    """Does what was planned."""
+    """Injects scheduled faults into a simulated cluster.
 
-    def __init__(self, world: World, history: History) -> None:
+    Each fault has a method, which returns the nodes that the fault affected.
+    """
+
+    def __init__(self, world: SimulatedCluster, history: History) -> None:
         self._world = world
         self._history = history
 
-    async def run(self, faults: list[Planned]) -> None:
-        """Do all of them, each in its time; return when the last is over."""
+    async def run(self, faults: list[ScheduledFault]) -> None:
+        """Inject each fault at its time, and return when all are over."""
         async with trio.open_nursery() as nursery:
             for fault in faults:
-                nursery.start_soon(self._do, fault)
+                nursery.start_soon(self._inject_fault, fault)
 
-    async def _do(self, fault: Planned) -> None:
+    async def _inject_fault(self, fault: ScheduledFault) -> None:
         await trio.sleep(fault.at_s)
         began = trio.current_time()
-        self._world.trace(f"fault {fault.kind} {fault.node} {fault.long_s}")
+        self._world.trace(f"fault {fault.kind} {fault.node} {fault.duration_s}")
         members = self._world.nodes
         node = NodeId(fault.node)
         if node not in members:
-            if fault.kind in DISK_LOSSES:
-                return  # its disk is gone already, and the plan allows for no other
+            if fault.kind in DISK_LOSS_KINDS:
+                return  # its disk is already lost, and no other may be
             node = members[fault.node % len(members)]
-        nodes = await _FAULTS[fault.kind](self, node, fault.long_s)
+        nodes = await _INJECTORS[fault.kind](self, node, fault.duration_s)
         self._world.trace(f"fault {fault.kind} is over")
         self._history.add(Fault(began, trio.current_time(), fault.kind, nodes))
 
-    def _others(self, node: NodeId) -> tuple[NodeId, ...]:
-        """Return the other nodes, those after it first."""
+    def _other_nodes(self, node: NodeId) -> tuple[NodeId, ...]:
+        """Return the other nodes, starting with the one after `node`."""
         nodes = self._world.nodes
         at = nodes.index(node)
         return nodes[at + 1 :] + nodes[:at]
 
-    def _leader(self, node: NodeId) -> NodeId:
-        """Return a leader of one group or another; `node` if there is none."""
+    def _pick_leader(self, node: NodeId) -> NodeId:
+        """Return the leader of Raft group `node % 3`, or `node` if there is no leader."""
         return self._world.leader(node % 3) or node
 
-    # Processes.
+    # Faults of processes.
 
-    async def _down(
-        self, nodes: tuple[NodeId, ...], long_s: float, end: Callable[[NodeId], None]
+    async def _keep_down(
+        self, nodes: tuple[NodeId, ...], duration_s: float, stop_node: Callable[[NodeId], None]
     ) -> tuple[NodeId, ...]:
-        """End nodes, and do not let them start again before their time."""
+        """Stop `nodes` with `stop_node`, and keep them down for `duration_s`."""
         for node in nodes:
-            self._world.hold_down(node)
-            end(node)
-        await trio.sleep(long_s)
+            self._world.block_start(node)
+            stop_node(node)
+        await trio.sleep(duration_s)
         for node in nodes:
-            self._world.let_up(node)
+            self._world.allow_start(node)
         return nodes
 
-    async def _dark(self, nodes: tuple[NodeId, ...], long_s: float) -> tuple[NodeId, ...]:
+    async def _power_off(self, nodes: tuple[NodeId, ...], duration_s: float) -> tuple[NodeId, ...]:
         for node in nodes:
             self._world.cut_power(node)
-        await trio.sleep(long_s)
+        await trio.sleep(duration_s)
         for node in nodes:
             self._world.power_on(node)
         return nodes
 
-    async def kill(self, node: NodeId, long_s: float) -> tuple[NodeId, ...]:
-        return await self._down((node,), long_s, self._world.kill)
+    async def kill(self, node: NodeId, duration_s: float) -> tuple[NodeId, ...]:
+        return await self._keep_down((node,), duration_s, self._world.kill)
 
-    async def kill_leader(self, node: NodeId, long_s: float) -> tuple[NodeId, ...]:
-        return await self.kill(self._leader(node), long_s)
+    async def kill_leader(self, node: NodeId, duration_s: float) -> tuple[NodeId, ...]:
+        return await self.kill(self._pick_leader(node), duration_s)
 
-    async def kill_two(self, node: NodeId, long_s: float) -> tuple[NodeId, ...]:
-        return await self._down((node, self._others(node)[0]), long_s, self._world.kill)
+    async def kill_two(self, node: NodeId, duration_s: float) -> tuple[NodeId, ...]:
+        return await self._keep_down(
+            (node, self._other_nodes(node)[0]), duration_s, self._world.kill
+        )
 
-    async def power(self, node: NodeId, long_s: float) -> tuple[NodeId, ...]:
-        return await self._dark((node,), long_s)
+    async def cut_power(self, node: NodeId, duration_s: float) -> tuple[NodeId, ...]:
+        return await self._power_off((node,), duration_s)
 
-    async def outage(self, node: NodeId, long_s: float) -> tuple[NodeId, ...]:
-        return await self._dark(self._world.nodes, min(long_s, 0.5))
+    async def cut_all_power(self, node: NodeId, duration_s: float) -> tuple[NodeId, ...]:
+        return await self._power_off(self._world.nodes, min(duration_s, 0.5))
 
-    async def stop(self, node: NodeId, long_s: float) -> tuple[NodeId, ...]:
-        return await self._down((node,), long_s, self._world.end_in_order)
+    async def stop_gracefully(self, node: NodeId, duration_s: float) -> tuple[NodeId, ...]:
+        return await self._keep_down((node,), duration_s, self._world.stop_gracefully)
 
-    async def pause(self, node: NodeId, long_s: float) -> tuple[NodeId, ...]:
-        process = self._world.freeze(node)
-        await trio.sleep(long_s)
+    async def pause(self, node: NodeId, duration_s: float) -> tuple[NodeId, ...]:
+        process = self._world.pause(node)
+        await trio.sleep(duration_s)
         if process is not None:
             process.resume()
         return (node,)
 
-    async def pause_leader(self, node: NodeId, long_s: float) -> tuple[NodeId, ...]:
-        return await self.pause(self._leader(node), long_s)
+    async def pause_leader(self, node: NodeId, duration_s: float) -> tuple[NodeId, ...]:
+        return await self.pause(self._pick_leader(node), duration_s)
 
-    # The network.
+    # Faults of the network.
 
-    async def _cut(
-        self, nodes: tuple[NodeId, ...], ways: list[tuple[NodeId, NodeId]], long_s: float
+    async def _block_links(
+        self, nodes: tuple[NodeId, ...], directions: list[tuple[NodeId, NodeId]], duration_s: float
     ) -> tuple[NodeId, ...]:
         world = self._world
-        pairs = [(world.hosts[a].address, world.hosts[b].address) for a, b in ways]
+        pairs = [(world.hosts[a].address, world.hosts[b].address) for a, b in directions]
         for pair in pairs:
             world.network.block(*pair)
-        await trio.sleep(long_s)
+        await trio.sleep(duration_s)
         for pair in pairs:
             world.network.unblock(*pair)
-        world.network.let_flow()
+        world.network.resume_stalled()
         return nodes
 
-    async def isolate(self, node: NodeId, long_s: float) -> tuple[NodeId, ...]:
-        others = self._others(node)
-        ways = [(node, other) for other in others] + [(other, node) for other in others]
-        return await self._cut((node,), ways, long_s)
+    async def isolate(self, node: NodeId, duration_s: float) -> tuple[NodeId, ...]:
+        others = self._other_nodes(node)
+        directions = [(node, other) for other in others] + [(other, node) for other in others]
+        return await self._block_links((node,), directions, duration_s)
 
-    async def one_way(self, node: NodeId, long_s: float) -> tuple[NodeId, ...]:
-        return await self._cut((node,), [(node, other) for other in self._others(node)], long_s)
+    async def partition_one_way(self, node: NodeId, duration_s: float) -> tuple[NodeId, ...]:
+        return await self._block_links(
+            (node,), [(node, other) for other in self._other_nodes(node)], duration_s
+        )
 
-    async def bridge(self, node: NodeId, long_s: float) -> tuple[NodeId, ...]:
-        one, other = self._others(node)[:2]
-        return await self._cut((one, other), [(one, other), (other, one)], long_s)
+    async def partition_with_bridge(self, node: NodeId, duration_s: float) -> tuple[NodeId, ...]:
+        one, other = self._other_nodes(node)[:2]
+        return await self._block_links((one, other), [(one, other), (other, one)], duration_s)
 
-    async def no_clients(self, node: NodeId, long_s: float) -> tuple[NodeId, ...]:
+    async def blackhole_clients(self, node: NodeId, duration_s: float) -> tuple[NodeId, ...]:
         network = self._world.network
-        network.forget(network.of_clients(self._world.hosts[node].address))
+        network.blackhole(network.client_connections(self._world.hosts[node].address))
         await trio.lowlevel.checkpoint()
         return (node,)
 
-    async def reset(self, node: NodeId, long_s: float) -> tuple[NodeId, ...]:
-        other = self._others(node)[0]
+    async def reset_connections(self, node: NodeId, duration_s: float) -> tuple[NodeId, ...]:
+        other = self._other_nodes(node)[0]
         hosts = self._world.hosts
-        for _ in range(max(1, int(long_s))):
-            self._world.network.reset(hosts[node].address, hosts[other].address)
+        for _ in range(max(1, int(duration_s))):
+            self._world.network.reset_connections(hosts[node].address, hosts[other].address)
             await trio.sleep(0.4)
         return (node, other)
 
-    async def forget(self, node: NodeId, long_s: float) -> tuple[NodeId, ...]:
-        other = self._others(node)[0]
+    async def blackhole_peer(self, node: NodeId, duration_s: float) -> tuple[NodeId, ...]:
+        other = self._other_nodes(node)[0]
         hosts = self._world.hosts
         network = self._world.network
-        network.forget(network.between(hosts[node].address, hosts[other].address))
+        network.blackhole(network.connections_between(hosts[node].address, hosts[other].address))
         await trio.lowlevel.checkpoint()
         return (node, other)
 
-    async def storm(self, node: NodeId, long_s: float) -> tuple[NodeId, ...]:
+    async def network_storm(self, node: NodeId, duration_s: float) -> tuple[NodeId, ...]:
         network = self._world.network
-        calm = network.weather
-        if calm is STORM:
+        normal_conditions = network.conditions
+        if normal_conditions is STORM_CONDITIONS:
             return ()
-        network.weather = STORM
-        await trio.sleep(long_s)
-        network.weather = calm
+        network.conditions = STORM_CONDITIONS
+        await trio.sleep(duration_s)
+        network.conditions = normal_conditions
         return self._world.nodes
 
-    # Disks and clocks.
+    # Faults of disks and clocks.
 
-    async def slow_disk(self, node: NodeId, long_s: float) -> tuple[NodeId, ...]:
+    async def slow_disk(self, node: NodeId, duration_s: float) -> tuple[NodeId, ...]:
         faults = self._world.hosts[node].disk.faults
-        faults.sync_s = SLOW_SYNC_S
-        if long_s > HANGS_FROM_S:
-            faults.hangs_until_s = trio.current_time() + long_s
-        await trio.sleep(long_s)
-        faults.sync_s = CALM_SYNC_S
+        faults.sync_duration_range_s = SLOW_SYNC_RANGE_S
+        if duration_s > HANG_THRESHOLD_S:
+            faults.hangs_until_s = trio.current_time() + duration_s
+        await trio.sleep(duration_s)
+        faults.sync_duration_range_s = NORMAL_SYNC_RANGE_S
         return (node,)
 
-    async def disk_error(self, node: NodeId, long_s: float) -> tuple[NodeId, ...]:
+    async def fail_next_sync(self, node: NodeId, duration_s: float) -> tuple[NodeId, ...]:
         host = self._world.hosts[node]
         host.has_bad_disk = True
         host.disk.faults.failing_syncs = 1
         await trio.lowlevel.checkpoint()
         return (node,)
 
-    async def full_disk(self, node: NodeId, long_s: float) -> tuple[NodeId, ...]:
+    async def fill_disk(self, node: NodeId, duration_s: float) -> tuple[NodeId, ...]:
         host = self._world.hosts[node]
         host.has_bad_disk = True
-        host.disk.faults.capacity_bytes = host.disk.used_bytes() + int(long_s * 20_000)
-        await trio.sleep(long_s)
+        host.disk.faults.capacity_bytes = host.disk.used_bytes() + int(duration_s * 20_000)
+        await trio.sleep(duration_s)
         host.disk.faults.capacity_bytes = None
         return (node,)
 
-    async def wipe(self, node: NodeId, long_s: float) -> tuple[NodeId, ...]:
-        if self._world.hosts[node].join is not None:
-            return ()  # it would come back as somebody else
-        return await self._down((node,), long_s, self._world.replace_disk)
+    async def wipe_disk(self, node: NodeId, duration_s: float) -> tuple[NodeId, ...]:
+        if self._world.hosts[node].join_address is not None:
+            return ()  # it would rejoin with a new ID
+        return await self._keep_down((node,), duration_s, self._world.replace_disk)
 
-    async def replace(self, node: NodeId, long_s: float) -> tuple[NodeId, ...]:
-        """Add a node, and remove `node` once the new one votes."""
+    async def replace_node(self, node: NodeId, duration_s: float) -> tuple[NodeId, ...]:
+        """Add a node, and remove `node` once the new one is a voter."""
         world = self._world
-        others = self._others(node)
+        others = self._other_nodes(node)
         new = world.add_host(others[0])
-        if not await until(lambda: self._is_taken_in(new), within_s=JOIN_S):
+        if not await wait_until(lambda: self._has_joined(new), within_s=JOIN_TIMEOUT_S):
             return (new,)
-        await self._remove_by(node, others)
+        await self._remove_and_power_off(node, others)
         return (new, node)
 
-    async def join(self, node: NodeId, long_s: float) -> tuple[NodeId, ...]:
-        """Add a node, which gets copies of what others have; what else was planned goes on."""
+    async def join_node(self, node: NodeId, duration_s: float) -> tuple[NodeId, ...]:
+        """Add a node that joins through `node`, and wait until it has its replicas."""
         new = self._world.add_host(node)
-        await until(lambda: self._is_taken_in(new), within_s=JOIN_S)
+        await wait_until(lambda: self._has_joined(new), within_s=JOIN_TIMEOUT_S)
         return (new,)
 
-    async def remove(self, node: NodeId, long_s: float) -> tuple[NodeId, ...]:
-        """Remove a node, as an operator does; what else was planned goes on meanwhile."""
-        if not await self._remove_by(node, self._others(node)):
+    async def decommission_node(self, node: NodeId, duration_s: float) -> tuple[NodeId, ...]:
+        """Remove a node as an operator would, while other faults continue."""
+        if not await self._remove_and_power_off(node, self._other_nodes(node)):
             self._world.failures.append(f"node {node} could not be removed")
         return (node,)
 
-    async def _remove_by(self, node: NodeId, by: tuple[NodeId, ...]) -> bool:
-        """Have `by` remove a node, and switch its machine off as soon as they say it is done."""
-        is_removed = await remove_node(self._world, node, by)
+    async def _remove_and_power_off(self, node: NodeId, via: tuple[NodeId, ...]) -> bool:
+        """Remove `node` from the cluster, and switch its host off as soon as that succeeds.
+
+        The request is sent to the nodes in `via`. Return whether the node was removed.
+        """
+        is_removed = await remove_node(self._world, node, via)
         if is_removed:
             self._world.retire(node)
         return is_removed
 
-    def _is_taken_in(self, node: NodeId) -> bool:
-        """Whether a node votes wherever it is needed; of the catalog it has a copy at least."""
-        for group in range(self._world.groups):
+    def _has_joined(self, node: NodeId) -> bool:
+        """Return whether a new node has the catalog and votes in every group that needs it."""
+        for group in range(self._world.group_count):
             leader = self._world.leader(group)
             replicas = None if leader is None else self._world.replicas(leader)
             if replicas is None:
                 return False
-            known = replicas.groups[group].configuration
-            is_spare = len(known.voters) >= COPIES and (group > 0 or node in known.learners)
-            if node not in known.voters and not is_spare:
+            configuration = replicas.groups[group].configuration
+            is_unneeded = len(configuration.voters) >= REPLICA_COUNT and (
+                group > 0 or node in configuration.learners
+            )
+            if node not in configuration.voters and not is_unneeded:
                 return False
         return True
 
-    async def rot(self, node: NodeId, long_s: float) -> tuple[NodeId, ...]:
-        """Damage a node's files while it runs; then it may crash."""
-        damage.harm_files(self._world, node, self._world.rng(f"rot {node} {long_s}"))
-        if long_s > 1:
-            return await self.kill(node, long_s)
+    async def damage_one_node(self, node: NodeId, duration_s: float) -> tuple[NodeId, ...]:
+        """Damage a running node's files, and sometimes crash it."""
+        damage.damage_files(self._world, node, self._world.rng(f"rot {node} {duration_s}"))
+        if duration_s > 1:
+            return await self.kill(node, duration_s)
         await trio.lowlevel.checkpoint()
         return (node,)
 
-    async def garble(self, node: NodeId, long_s: float) -> tuple[NodeId, ...]:
-        """Damage some entries on every node; then all of them may crash."""
+    async def corrupt_entries(self, node: NodeId, duration_s: float) -> tuple[NodeId, ...]:
+        """Damage some entries on every node, and sometimes crash all nodes."""
         world = self._world
         for one in world.nodes:
-            damage.garble_entries(world, one, world.rng(f"garble {one} {long_s}"))
-        if long_s > 0.7:
-            return await self._down(world.nodes, 0.1, world.kill)
+            damage.corrupt_log_entries(world, one, world.rng(f"garble {one} {duration_s}"))
+        if duration_s > 0.7:
+            return await self._keep_down(world.nodes, 0.1, world.kill)
         await trio.lowlevel.checkpoint()
         return (node,)
 
-    async def ruin(self, node: NodeId, long_s: float) -> tuple[NodeId, ...]:
-        """Kill all other nodes and damage their files, at a moment when `node` has everything."""
-        world, others = self._world, self._others(node)
-        if not await until(lambda: damage.has_everything(world, node), within_s=2.0):
+    async def damage_other_nodes(self, node: NodeId, duration_s: float) -> tuple[NodeId, ...]:
+        """Kill all other nodes and damage their files, once `node` is fully up to date."""
+        world, others = self._world, self._other_nodes(node)
+        if not await wait_until(lambda: damage.is_fully_up_to_date(world, node), within_s=2.0):
             return ()
 
-        def end(other: NodeId) -> None:
+        def stop_node(other: NodeId) -> None:
             world.kill(other)
-            damage.harm_files(world, other, world.rng(f"ruin {other} {long_s}"))
+            damage.damage_files(world, other, world.rng(f"ruin {other} {duration_s}"))
 
-        return await self._down(others, min(long_s, 0.5), end)
+        return await self._keep_down(others, min(duration_s, 0.5), stop_node)
 
-    async def clock(self, node: NodeId, long_s: float) -> tuple[NodeId, ...]:
-        self._world.shift_clock(node, int((long_s - 1.0) * 100_000))
+    async def shift_clock(self, node: NodeId, duration_s: float) -> tuple[NodeId, ...]:
+        self._world.shift_clock(node, int((duration_s - 1.0) * 100_000))
         await trio.lowlevel.checkpoint()
         return (node,)
 
 
-_FAULTS: Final[dict[str, Callable[[Nemesis, NodeId, float], Awaitable[tuple[NodeId, ...]]]]] = {
+_INJECTORS: Final[dict[str, Callable[[Nemesis, NodeId, float], Awaitable[tuple[NodeId, ...]]]]] = {
     "kill": Nemesis.kill,
     "kill-leader": Nemesis.kill_leader,
     "kill-two": Nemesis.kill_two,
-    "power": Nemesis.power,
-    "outage": Nemesis.outage,
-    "stop": Nemesis.stop,
+    "power": Nemesis.cut_power,
+    "outage": Nemesis.cut_all_power,
+    "stop": Nemesis.stop_gracefully,
     "isolate": Nemesis.isolate,
-    "one-way": Nemesis.one_way,
-    "bridge": Nemesis.bridge,
-    "no-clients": Nemesis.no_clients,
-    "reset": Nemesis.reset,
-    "forget": Nemesis.forget,
+    "one-way": Nemesis.partition_one_way,
+    "bridge": Nemesis.partition_with_bridge,
+    "no-clients": Nemesis.blackhole_clients,
+    "reset": Nemesis.reset_connections,
+    "forget": Nemesis.blackhole_peer,
     "pause": Nemesis.pause,
     "pause-leader": Nemesis.pause_leader,
-    "storm": Nemesis.storm,
+    "storm": Nemesis.network_storm,
     "slow-disk": Nemesis.slow_disk,
-    "disk-error": Nemesis.disk_error,
-    "full-disk": Nemesis.full_disk,
-    "clock": Nemesis.clock,
-    "wipe": Nemesis.wipe,
-    "rot": Nemesis.rot,
-    "garble": Nemesis.garble,
-    "ruin": Nemesis.ruin,
-    "replace": Nemesis.replace,
-    "remove": Nemesis.remove,
-    "join": Nemesis.join,
-    "away": Nemesis.kill,  # for so long that others get its copies
+    "disk-error": Nemesis.fail_next_sync,
+    "full-disk": Nemesis.fill_disk,
+    "clock": Nemesis.shift_clock,
+    "wipe": Nemesis.wipe_disk,
+    "rot": Nemesis.damage_one_node,
+    "garble": Nemesis.corrupt_entries,
+    "ruin": Nemesis.damage_other_nodes,
+    "replace": Nemesis.replace_node,
+    "remove": Nemesis.decommission_node,
+    "join": Nemesis.join_node,
+    "away": Nemesis.kill,  # long enough for its replicas to be replaced
 }
-KINDS: Final = tuple(_FAULTS)
-"""All kinds of faults, by the words for `--faults`."""
+FAULT_KINDS: Final = tuple(_INJECTORS)
+"""The names of all kinds of faults, as used by `--faults`."""

@@ -1,110 +1,115 @@
-"""A node's journal in memory, with the promises of the real one and a power switch.
+"""An in-memory journal for the consensus simulator, which decides when each sync finishes.
 
-The logs are the real ones, and so is the replay at boot; this takes the place of the journal that
-writes for them. Changes are buffered in order and become durable in order, a batch at a time. A
-crash keeps everything durable and any prefix of the rest: what a SIGKILL or a power cut leaves of
-a write-ahead log whose torn tail is cut off. Deterministic; knows no clock.
+The journal uses the real log and recovery code. Changes become durable in order, one batch at a
+time. As in a real write-ahead log, a crash keeps the durable changes and a random prefix of the
+others.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
-from leveret.storage import Gate, GroupLog
+from leveret.storage import GroupLog, SyncBarrier
 from leveret.storage.cache import CommandCache
-from leveret.storage.records import Parsed, Record
+from leveret.storage.records import JournalRecord, ParsedRecord
 from leveret.storage.recovery import RecoveredGroup
-from leveret.storage.table import Row
+from leveret.storage.table import EntryLocation
 
 SEGMENT = 1
-"""All records lie in one segment, which is a list: an offset is a position in it."""
+"""The journal's only segment number. A record's offset in it is an index into a list."""
 
-Change = Sequence[Record]
-"""Records that are written whole or not at all."""
+RecordBatch = Sequence[JournalRecord]
+"""A batch of journal records that is written atomically."""
 
 
 class MemoryJournal:
-    """All groups of one node; the sink of their logs, and an engine's `Durability`.
+    """Stores the logs of one node's groups, and reports their sync progress to the engines.
 
-    disk: the durable changes; give them to the next process.
+    disk: the durable changes, from which the node recovers after a restart.
     """
 
-    def __init__(self, disk: list[Change]) -> None:
+    def __init__(self, disk: list[RecordBatch]) -> None:
         self.disk = disk
         self.cache = CommandCache(1 << 30)
-        self.gate = Gate()
-        self.appended = 0
-        self.durable = 0
-        self._buffered: list[Change] = []
+        self.sync_barrier = SyncBarrier()
+        self.appended_count = 0
+        self.durable_count = 0
+        self._buffered_changes: list[RecordBatch] = []
         self._payloads: list[bytes] = []
         self._logs: dict[int, GroupLog] = {}
-        self._syncing: tuple[list[Change], int] | None = None
+        self._sync_in_progress: tuple[list[RecordBatch], int] | None = None
         recovered: dict[int, RecoveredGroup] = {}
         for change in disk:
             for record in change:
                 kind, group, number, term, payload = record
-                parsed = Parsed(kind, group, number, term, self._place(record), len(payload))
+                parsed = ParsedRecord(
+                    kind, group, number, term, self._store_payload(record), len(payload)
+                )
                 if group not in recovered:
                     recovered[group] = RecoveredGroup(group)
                 recovered[group].replay(parsed, SEGMENT)
         for group, found in recovered.items():
-            found.finish("memory", len(self._payloads))
-            self.log(group).restore(found.saved, found.table, found.fetched)
+            found.finish_replay("memory", len(self._payloads))
+            self.log(group).restore(found.written_state, found.table, found.fetched_entries)
 
     def log(self, group: int) -> GroupLog:
         if group not in self._logs:
             self._logs[group] = GroupLog(group, self)
         return self._logs[group]
 
-    # For the logs.
+    # `GroupLog` calls the following methods.
 
-    def buffer(self, records: Change) -> None:
-        self._buffered.append(records)
-        self.appended += len(records)
+    def buffer(self, records: RecordBatch) -> None:
+        self._buffered_changes.append(records)
+        self.appended_count += len(records)
 
-    def read(self, group: int, row: Row) -> bytes:  # the place says it all
-        return self._payloads[row.offset]
+    def read_command(self, group: int, location: EntryLocation) -> bytes:  # the offset is enough
+        return self._payloads[location.offset]
 
-    def _place(self, record: Record) -> int:
+    def _store_payload(self, record: JournalRecord) -> int:
         self._payloads.append(record.payload)
         return len(self._payloads) - 1
 
-    # The disk.
+    # The simulator calls the following methods to control the syncs.
 
-    def begin_sync(self, changes_max: int | None = None) -> bool:
-        """Take what is buffered to the disk; False if one is under way or nothing is there.
+    def start_sync(self, changes_max: int | None = None) -> bool:
+        """Start syncing the buffered changes.
 
-        changes_max: take so many changes only, as a flush that is full does; a negative number
-            leaves so many.
+        Return False if there are none, or if a sync is already running.
+
+        changes_max: the maximum number of changes to sync. If negative, sync all but that many.
         """
-        if self._syncing is not None or not self._buffered:
+        if self._sync_in_progress is not None or not self._buffered_changes:
             return False
-        taken = self._buffered[:changes_max]
-        del self._buffered[:changes_max]
-        if not self._buffered:
+        taken = self._buffered_changes[:changes_max]
+        del self._buffered_changes[:changes_max]
+        if not self._buffered_changes:
             taken += [
                 [log.commit_record()]
                 for log in self._logs.values()
-                if log.commit_index != log.saved.commit
+                if log.commit_index != log.written_state.commit_index
             ]
         for change in taken:
             for record in change:
-                self._logs[record.group].written(record, SEGMENT, self._place(record))
-        self._syncing = taken, self.appended - sum(map(len, self._buffered))
+                self._logs[record.group].on_written(record, SEGMENT, self._store_payload(record))
+        self._sync_in_progress = taken, self.appended_count - sum(map(len, self._buffered_changes))
         return True
 
-    def end_sync(self) -> None:
-        assert self._syncing is not None
-        (taken, self.durable), self._syncing = self._syncing, None
+    def finish_sync(self) -> None:
+        assert self._sync_in_progress is not None
+        (taken, self.durable_count), self._sync_in_progress = self._sync_in_progress, None
         self.disk += taken
         for log in self._logs.values():
-            log.synced()
+            log.on_synced()
 
     def sync(self) -> None:
         """Make everything durable at once."""
-        if self.begin_sync():
-            self.end_sync()
+        if self.start_sync():
+            self.finish_sync()
 
-    def unsynced(self) -> list[Change]:
-        """Return what a crash may or may not keep, oldest first."""
-        return [*(self._syncing[0] if self._syncing else ()), *self._buffered]
+    def unsynced_changes(self) -> list[RecordBatch]:
+        """Return the changes that a crash may or may not keep, oldest first."""
+        return [
+            *(self._sync_in_progress[0] if self._sync_in_progress else ()),
+            *self._buffered_changes,
+        ]

@@ -1,11 +1,10 @@
-"""Simulated TCP behind trio's socket factory: delays, partitions, resets and silence.
+"""Simulated TCP behind trio's socket factory, with delays, partitions and resets.
 
-What TCP hides is hidden here: nothing is lost, repeated or reordered within a connection. What it
-cannot hide happens: a segment is late; behind a partition segments wait and are sent again until
-it heals; a connection is reset; or both ends keep a connection that carries nothing any more.
-One random source and one heap of events make a run repeatable.
+As with real TCP, a connection never loses, repeats or reorders data. But TCP segments can be
+delayed, be held up by a partition, or vanish without either end noticing. One random generator and
+one event queue make a run repeatable.
 
-Each host has a loopback address of its own, so that nodes may speak without TLS.
+Each host has its own loopback address, so that the nodes don't need TLS.
 """
 
 from __future__ import annotations
@@ -23,403 +22,423 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from chaos.simulation.process import HERE, Process
+from chaos.simulation.process import CURRENT_PROCESS, SimulatedProcess
 
 if TYPE_CHECKING:
     from typing_extensions import Buffer
 
 WINDOW_BYTES = 1 << 18
-"""What one direction of a connection holds: on its way, and arrived but not read."""
-SEND_BYTES = 1 << 16
-"""The most that one send takes."""
-RETRY_S = (0.01, 0.4)
-"""When a healed path carries again what waited: at the next retransmission."""
-CONNECT_S = 120.0
-"""How long a connect keeps trying when nothing answers; programs give up earlier."""
+"""The maximum number of bytes in flight or unread in one direction of a connection."""
+SEND_BYTES_MAX = 1 << 16
+"""The maximum number of bytes that one call of `send` accepts."""
+RETRANSMIT_RANGE_S = (0.01, 0.4)
+"""The range of the delay between the end of a partition and the retransmission of its segments."""
+CONNECT_TIMEOUT_S = 120.0
+"""How long `connect` retries without a response. Callers normally give up earlier."""
 
-CLIENTS = "127.1."
-"""What addresses of clients begin with."""
+CLIENT_ADDRESS_PREFIX = "127.1."
 
-Trace = Callable[[str], None]
+TraceCallback = Callable[[str], None]
 
 
 @dataclass
-class Weather:
-    """How the network behaves where nothing is broken.
+class NetworkConditions:
+    """The network's latency and packet loss outside of faults.
 
-    delay_s: shortest and longest time of a segment, drawn for each.
-    late: the share of segments that are sent twice because the first was lost.
-    late_s: what that costs.
+    delay_s: the range of a segment's random delay.
+    loss_rate: the share of segments that are lost and retransmitted.
+    retransmit_delay_s: the minimum extra delay of such a segment.
     """
 
     delay_s: tuple[float, float] = (0.0002, 0.002)
-    late: float = 0.0
-    late_s: float = 0.2
+    loss_rate: float = 0.0
+    retransmit_delay_s: float = 0.2
 
 
 class Pipe:
-    """One direction of a connection, from one host's address to another's."""
+    """One direction of a simulated TCP connection between two hosts."""
 
-    def __init__(self, network: Network, source: str, target: str, number: int) -> None:
+    def __init__(
+        self, network: SimulatedNetwork, source: str, target: str, connection_id: int
+    ) -> None:
         self.network = network
         self.source, self.target = source, target
-        self.number = number
-        self.data = bytearray()
-        self.at_end = False
+        self.connection_id = connection_id
+        self.unread_data = bytearray()
+        self.is_eof = False
         self.is_reset = False
-        self.is_cut = False
-        """What is sent vanishes, and nobody is told: the path has forgotten the connection."""
-        self.is_orphan = False
-        """Nobody reads any more: what arrives is answered with a reset."""
-        self.changed = trio.lowlevel.ParkingLot()
-        self.back: Pipe
-        self._flying = 0
-        self._last_s = 0.0
+        self.is_blackholed = False
+        """Whether segments vanish silently, as if a NAT had forgotten the connection."""
+        self.is_reader_closed = False
+        """Whether the reader has closed, so that arriving segments cause a reset."""
+        self.waiters = trio.lowlevel.ParkingLot()
+        self.reverse: Pipe
+        self._in_flight_bytes = 0
+        self._last_arrival_s = 0.0
         self._segments: deque[tuple[str, bytes]] = deque()
-        """What is on its way, oldest first."""
-        self._stalled = 0
-        """How many of them wait behind a partition."""
+        """The segments in flight, oldest first."""
+        self._stalled_count = 0
+        """The number of segments in flight that are held up by a partition."""
 
     @property
     def is_full(self) -> bool:
-        """Whether a sender must wait."""
-        return self._flying + len(self.data) >= WINDOW_BYTES
+        """Whether the pipe's window is full, so that the sender must wait."""
+        return self._in_flight_bytes + len(self.unread_data) >= WINDOW_BYTES
 
-    def send(self, what: str, data: bytes = b"") -> None:
-        """Put data, an end or a reset on the way."""
-        self._flying += len(data)
-        self._segments.append((what, data))
-        if self._stalled or self.network.is_blocked(self.source, self.target):
+    def send_segment(self, kind: str, data: bytes = b"") -> None:
+        """Send a "data", "end" or "reset" segment."""
+        self._in_flight_bytes += len(data)
+        self._segments.append((kind, data))
+        if self._stalled_count or self.network.is_blocked(self.source, self.target):
             self._stall()
         else:
-            self._go()
+            self._schedule_arrival()
 
-    def break_off(self) -> None:
-        """Reset the connection at the reading end, now."""
+    def reset_now(self) -> None:
+        """Reset the connection immediately, so that the reader gets an error."""
         self.is_reset = True
-        self.changed.unpark_all()
+        self.waiters.unpark_all()
 
-    def _go(self) -> None:
+    def _schedule_arrival(self) -> None:
         network = self.network
-        self._last_s = max(self._last_s, trio.current_time() + network.delay())
-        network.at(self._last_s, self._arrive)
+        self._last_arrival_s = max(
+            self._last_arrival_s, trio.current_time() + network.random_delay()
+        )
+        network.call_at(self._last_arrival_s, self._deliver_next_segment)
 
     def _stall(self) -> None:
-        if not self._stalled:
-            self.network.stalled.append(self)
-        self._stalled += 1
+        if not self._stalled_count:
+            self.network.stalled_pipes.append(self)
+        self._stalled_count += 1
 
-    def flow_again(self) -> None:
-        """Send what waited behind a partition."""
-        stalled, self._stalled = self._stalled, 0
-        self._last_s = max(self._last_s, trio.current_time() + self.network.rng.uniform(*RETRY_S))
+    def retransmit_stalled(self) -> None:
+        """Retransmit the segments that were held up by a partition."""
+        stalled, self._stalled_count = self._stalled_count, 0
+        self._last_arrival_s = max(
+            self._last_arrival_s,
+            trio.current_time() + self.network.rng.uniform(*RETRANSMIT_RANGE_S),
+        )
         for _ in range(stalled):
-            self._go()
+            self._schedule_arrival()
 
-    def _arrive(self) -> None:
+    def _deliver_next_segment(self) -> None:
         network = self.network
-        if self.is_cut or self.is_reset:
+        if self.is_blackholed or self.is_reset:
             return
         if network.is_blocked(self.source, self.target):
             self._stall()
             return
-        # The oldest one, whichever was to come now: a stream does not reorder itself.
-        what, data = self._segments.popleft()
-        self._flying -= len(data)
-        network.trace(f"{self.number} {self.source}>{self.target} {what} {zlib.crc32(data)}")
-        if self.is_orphan:
-            if what != "reset":
-                self.back.send("reset")
+        # Always deliver the oldest segment, because TCP never reorders.
+        kind, data = self._segments.popleft()
+        self._in_flight_bytes -= len(data)
+        network.trace(f"{self.connection_id} {self.source}>{self.target} {kind} {zlib.crc32(data)}")
+        if self.is_reader_closed:
+            if kind != "reset":
+                self.reverse.send_segment("reset")
             return
-        match what:
+        match kind:
             case "data":
-                self.data += data
+                self.unread_data += data
             case "end":
-                self.at_end = True
+                self.is_eof = True
             case _:
-                self.is_reset = self.back.is_reset = True
-                self.back.changed.unpark_all()
-        self.changed.unpark_all()
+                self.is_reset = self.reverse.is_reset = True
+                self.reverse.waiters.unpark_all()
+        self.waiters.unpark_all()
 
 
-class Socket(trio.socket.SocketType):
-    """As much of a trio socket as a node and its clients use."""
+class SimulatedSocket(trio.socket.SocketType):
+    """A simulated socket with the part of trio's interface that nodes and clients use."""
 
     family, type, proto = std.AF_INET, std.SOCK_STREAM, 0
 
-    def __init__(self, network: Network, process: Process) -> None:
+    def __init__(self, network: SimulatedNetwork, process: SimulatedProcess) -> None:
         self._network = network
         self.process = process
-        self._name: tuple[str, int] = (process.address, 0)
-        self._peer: tuple[str, int] | None = None
-        self._backlog: list[Socket] | None = None
-        self._arrived = trio.lowlevel.ParkingLot()
+        self._local_address: tuple[str, int] = (process.address, 0)
+        self._peer_address: tuple[str, int] | None = None
+        self._backlog: list[SimulatedSocket] | None = None
+        self._accept_waiters = trio.lowlevel.ParkingLot()
         self._is_closed = False
         self._incoming: Pipe | None = None
         self._outgoing: Pipe | None = None
         process.sockets[self] = None
 
     def setsockopt(self, *args: object) -> None:
-        """Take any option; none matters here."""
+        """Ignore the option."""
 
     def getsockname(self) -> tuple[str, int]:
-        return self._name
+        return self._local_address
 
     def getpeername(self) -> tuple[str, int]:
         if self._is_closed:
             raise OSError(errno.EBADF, "Bad file descriptor")
-        if self._peer is None:
+        if self._peer_address is None:
             raise OSError(errno.ENOTCONN, "Transport endpoint is not connected")
-        return self._peer
+        return self._peer_address
 
     async def bind(self, address: tuple[str, int]) -> None:
         await trio.lowlevel.checkpoint()
-        self._check()
+        self._check_open()
         name = (address[0], address[1] or self._network.free_port())
         if name in self._network.listeners:
             raise OSError(errno.EADDRINUSE, "Address already in use")
-        self._name = name
+        self._local_address = name
 
     def listen(self, backlog: int = 128) -> None:
-        self._check()
+        self._check_open()
         self._backlog = []
-        self._network.listeners[self._name] = self
+        self._network.listeners[self._local_address] = self
 
-    async def accept(self) -> tuple[Socket, tuple[str, int]]:
+    async def accept(self) -> tuple[SimulatedSocket, tuple[str, int]]:
         await trio.lowlevel.checkpoint()
-        self._check()
+        self._check_open()
         assert self._backlog is not None
         while not self._backlog:
-            await self._arrived.park()
-            self._check_not_closed_meanwhile()
-        far = self._backlog.pop(0)
-        return far, far.getpeername()
+            await self._accept_waiters.park()
+            self._raise_if_closed_while_waiting()
+        server_end = self._backlog.pop(0)
+        return server_end, server_end.getpeername()
 
     async def connect(self, address: tuple[str, int]) -> None:
-        network, here, there = self._network, self.process.address, address[0]
-        self._check()
-        give_up_s = trio.current_time() + CONNECT_S
-        await trio.sleep(network.delay())
-        while network.is_blocked(here, there) or network.is_blocked(there, here):
+        network, source, target = self._network, self.process.address, address[0]
+        self._check_open()
+        give_up_s = trio.current_time() + CONNECT_TIMEOUT_S
+        await trio.sleep(network.random_delay())
+        while network.is_blocked(source, target) or network.is_blocked(target, source):
             if trio.current_time() > give_up_s:
                 raise TimeoutError(errno.ETIMEDOUT, "Connection timed out")
-            await trio.sleep(network.rng.uniform(*RETRY_S))
-        await trio.sleep(network.delay())
-        self._check()
-        listener = network.listeners.get((there, address[1]))
+            await trio.sleep(network.rng.uniform(*RETRANSMIT_RANGE_S))
+        await trio.sleep(network.random_delay())
+        self._check_open()
+        listener = network.listeners.get((target, address[1]))
         if listener is None or listener._backlog is None:  # noqa: SLF001 - the other end of one thing
             raise ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused")
-        network.join(self, listener)
+        network.establish_connection(self, listener)
 
-    def _become(self, incoming: Pipe, outgoing: Pipe, peer: tuple[str, int]) -> None:
-        self._incoming, self._outgoing, self._peer = incoming, outgoing, peer
+    def _attach_pipes(self, incoming: Pipe, outgoing: Pipe, peer: tuple[str, int]) -> None:
+        self._incoming, self._outgoing, self._peer_address = incoming, outgoing, peer
 
     async def send(self, data: Buffer, flags: int = 0) -> int:
         await trio.lowlevel.checkpoint()
         while not (sent := self.send_now(data)) and memoryview(data):
             assert self._outgoing is not None
-            await self._outgoing.changed.park()
-            self._check_not_closed_meanwhile()
+            await self._outgoing.waiters.park()
+            self._raise_if_closed_while_waiting()
         return sent
 
     def send_now(self, data: Buffer) -> int:
-        self._check()
+        self._check_open()
         pipe = self._outgoing
         assert pipe is not None
         if pipe.is_reset:
             raise ConnectionResetError(errno.ECONNRESET, "Connection reset by peer")
         if pipe.is_full:
             return 0
-        part = bytes(memoryview(data)[:SEND_BYTES])
-        pipe.send("data", part)
+        part = bytes(memoryview(data)[:SEND_BYTES_MAX])
+        pipe.send_segment("data", part)
         return len(part)
 
     async def recv(self, size: int, flags: int = 0) -> bytes:
         await trio.lowlevel.checkpoint()
-        self._check()
+        self._check_open()
         pipe = self._incoming
         assert pipe is not None
         while True:
             if pipe.is_reset:
                 raise ConnectionResetError(errno.ECONNRESET, "Connection reset by peer")
-            if pipe.data:
-                data = bytes(pipe.data[:size])
+            if pipe.unread_data:
+                data = bytes(pipe.unread_data[:size])
                 if flags != trio.socket.MSG_PEEK:
-                    del pipe.data[:size]
-                    pipe.changed.unpark_all()
+                    del pipe.unread_data[:size]
+                    pipe.waiters.unpark_all()
                 return data
-            if pipe.at_end:
+            if pipe.is_eof:
                 return b""
-            await pipe.changed.park()
-            self._check_not_closed_meanwhile()
+            await pipe.waiters.park()
+            self._raise_if_closed_while_waiting()
 
     def shutdown(self, how: int) -> None:
-        self._check()
+        self._check_open()
         if self._outgoing is None or self._outgoing.is_reset:
             raise OSError(errno.ENOTCONN, "Transport endpoint is not connected")
-        self._outgoing.send("end")
+        self._outgoing.send_segment("end")
 
     def close(self) -> None:
         if not self._is_closed:
             self.process.sockets.pop(self, None)
-            # Unread data makes a close a reset.
-            self._end("reset" if self._incoming and self._incoming.data else "end")
+            # As in real TCP, closing a socket with unread data resets the connection.
+            self._close_with("reset" if self._incoming and self._incoming.unread_data else "end")
 
-    def orphan(self, *, tell_peer: bool) -> None:
-        """Lose the process: nothing goes out any more, but for a reset if the host is alive."""
-        self._end("reset" if tell_peer else None)
+    def close_after_process_death(self, *, notify_peer: bool) -> None:
+        """Close the socket of a dead process, sending a reset if its host is still up."""
+        self._close_with("reset" if notify_peer else None)
 
-    def _end(self, last: str | None) -> None:
-        """Be closed, with `last` to the other end; None: nothing goes out."""
+    def _close_with(self, final_segment: str | None) -> None:
+        """Close the socket, and send `final_segment` to the peer unless it is None."""
         self._is_closed = True
-        self._stop_listening(tell_peer=last is not None)
+        self._stop_listening(notify_peer=final_segment is not None)
         if self._incoming is not None and self._outgoing is not None:
-            if last is not None:
-                self._outgoing.send(last)
-            self._incoming.is_orphan = True
-            self._incoming.changed.unpark_all()
-            self._outgoing.changed.unpark_all()
+            if final_segment is not None:
+                self._outgoing.send_segment(final_segment)
+            self._incoming.is_reader_closed = True
+            self._incoming.waiters.unpark_all()
+            self._outgoing.waiters.unpark_all()
 
-    def _stop_listening(self, *, tell_peer: bool) -> None:
+    def _stop_listening(self, *, notify_peer: bool) -> None:
         if self._backlog is not None:
-            self._network.listeners.pop(self._name, None)
+            self._network.listeners.pop(self._local_address, None)
             for waiting in self._backlog:
-                waiting.orphan(tell_peer=tell_peer)
-            self._arrived.unpark_all()
+                waiting.close_after_process_death(notify_peer=notify_peer)
+            self._accept_waiters.unpark_all()
 
-    def _check(self) -> None:
+    def _check_open(self) -> None:
         if self._is_closed or self.process.is_dead:
             raise OSError(errno.EBADF, "Bad file descriptor")
 
-    def _check_not_closed_meanwhile(self) -> None:
+    def _raise_if_closed_while_waiting(self) -> None:
         if self._is_closed:
             raise trio.ClosedResourceError("another task closed this socket")
 
 
-class Network(trio.abc.SocketFactory):
-    """All hosts' connections. Make it inside trio; it installs itself."""
+class SimulatedNetwork(trio.abc.SocketFactory):
+    """The simulated network. Creating it installs it as trio's socket factory."""
 
-    def __init__(self, rng: Random, *, weather: Weather | None = None, trace: Trace) -> None:
+    def __init__(
+        self, rng: Random, *, conditions: NetworkConditions | None = None, trace: TraceCallback
+    ) -> None:
         self.rng = rng
-        self.weather = weather or Weather()
+        self.conditions = conditions or NetworkConditions()
         self.trace = trace
-        self.listeners: dict[tuple[str, int], Socket] = {}
-        self.blocked: dict[tuple[str, str], None] = {}
-        """Directed pairs of addresses between which nothing gets through."""
-        self.dark: dict[str, None] = {}
-        """Addresses whose host is without power."""
-        self.stalled: list[Pipe] = []
+        self.listeners: dict[tuple[str, int], SimulatedSocket] = {}
+        self.blocked_paths: dict[tuple[str, str], None] = {}
+        """The (source, target) address pairs whose traffic is blocked."""
+        self.powered_off_addresses: dict[str, None] = {}
+        self.stalled_pipes: list[Pipe] = []
         self._connections: list[tuple[Pipe, Pipe]] = []
         self._ports = itertools.count(40_000)
-        self._numbers = itertools.count(1)
-        self._events: list[tuple[float, int, Callable[[], None]]] = []
-        self._events_count = 0
-        self._woken = trio.Event()
+        self._connection_ids = itertools.count(1)
+        self._scheduled_calls: list[tuple[float, int, Callable[[], None]]] = []
+        self._scheduled_call_count = 0
+        self._schedule_changed = trio.Event()
         trio.socket.set_custom_socket_factory(self)
 
-    def socket(self, family: int = 0, type: int = 0, proto: int = 0) -> Socket:  # noqa: A002
-        return Socket(self, HERE.get())
+    def socket(self, family: int = 0, type: int = 0, proto: int = 0) -> SimulatedSocket:  # noqa: A002
+        return SimulatedSocket(self, CURRENT_PROCESS.get())
 
-    # What the sockets use.
+    # The simulated sockets call the following methods.
 
     def free_port(self) -> int:
-        """Return a port that was not given before."""
+        """Return an unused port number."""
         return next(self._ports)
 
-    def delay(self) -> float:
-        """Draw how long a segment takes."""
-        weather = self.weather
-        delay_s = self.rng.uniform(*weather.delay_s)
-        if weather.late and self.rng.random() < weather.late:
-            delay_s += weather.late_s * (1 + self.rng.random())
+    def random_delay(self) -> float:
+        """Return a random delay for one segment."""
+        conditions = self.conditions
+        delay_s = self.rng.uniform(*conditions.delay_s)
+        if conditions.loss_rate and self.rng.random() < conditions.loss_rate:
+            delay_s += conditions.retransmit_delay_s * (1 + self.rng.random())
         return delay_s
 
     def is_blocked(self, source: str, target: str) -> bool:
-        """Whether nothing gets from one address to the other now."""
-        return (source, target) in self.blocked or source in self.dark or target in self.dark
+        """Return whether traffic from `source` to `target` is blocked."""
+        return (
+            (source, target) in self.blocked_paths
+            or source in self.powered_off_addresses
+            or target in self.powered_off_addresses
+        )
 
-    def join(self, dialler: Socket, listener: Socket) -> None:
-        """Make a connection."""
-        number = next(self._numbers)
-        far = Socket(self, listener.process)
-        here, there = dialler.process.address, listener.process.address
-        out, back = Pipe(self, here, there, number), Pipe(self, there, here, number)
-        out.back, back.back = back, out
-        name = (here, self.free_port())
-        dialler._name, far._name = name, listener._name  # noqa: SLF001 - ends of one connection
-        dialler._become(back, out, listener._name)  # noqa: SLF001
-        far._become(out, back, name)  # noqa: SLF001
+    def establish_connection(self, client: SimulatedSocket, listener: SimulatedSocket) -> None:
+        """Connect the socket `client` to `listener`, and queue the server's socket for `accept`."""
+        number = next(self._connection_ids)
+        server_end = SimulatedSocket(self, listener.process)
+        source, target = client.process.address, listener.process.address
+        out, back = Pipe(self, source, target, number), Pipe(self, target, source, number)
+        out.reverse, back.reverse = back, out
+        name = (source, self.free_port())
+        client._local_address, server_end._local_address = name, listener._local_address  # noqa: SLF001 - ends of one connection
+        client._attach_pipes(back, out, listener._local_address)  # noqa: SLF001
+        server_end._attach_pipes(out, back, name)  # noqa: SLF001
         self._connections.append((out, back))
         assert listener._backlog is not None  # noqa: SLF001
-        listener._backlog.append(far)  # noqa: SLF001
-        listener._arrived.unpark_all()  # noqa: SLF001
-        self.trace(f"{number} {here}>{there} connected")
+        listener._backlog.append(server_end)  # noqa: SLF001
+        listener._accept_waiters.unpark_all()  # noqa: SLF001
+        self.trace(f"{number} {source}>{target} connected")
 
-    def at(self, time_s: float, then: Callable[[], None]) -> None:
-        """Do something at a time on the virtual clock."""
-        self._events_count += 1
-        heapq.heappush(self._events, (time_s, self._events_count, then))
-        if self._events[0][1] == self._events_count:
-            self._woken.set()
+    def call_at(self, time_s: float, callback: Callable[[], None]) -> None:
+        """Schedule `callback` for a time on the virtual clock."""
+        self._scheduled_call_count += 1
+        heapq.heappush(self._scheduled_calls, (time_s, self._scheduled_call_count, callback))
+        if self._scheduled_calls[0][1] == self._scheduled_call_count:
+            self._schedule_changed.set()
 
     async def run(self) -> None:
-        """Deliver until cancelled."""
-        events = self._events
+        """Deliver segments when they are due, until cancelled."""
+        events = self._scheduled_calls
         while True:
-            self._woken = trio.Event()
+            self._schedule_changed = trio.Event()
             with trio.CancelScope(deadline=events[0][0] if events else float("inf")):
-                await self._woken.wait()
+                await self._schedule_changed.wait()
             now_s = trio.current_time()
             while events and events[0][0] <= now_s:
                 heapq.heappop(events)[2]()
 
-    # What goes wrong.
+    # The simulation calls the following methods to inject faults.
 
     def block(self, source: str, target: str) -> None:
-        """Let nothing through in one direction."""
-        self.blocked[source, target] = None
+        """Block all traffic from `source` to `target`."""
+        self.blocked_paths[source, target] = None
 
     def unblock(self, source: str, target: str) -> None:
-        """Let everything through again; `let_flow` carries on with what waited."""
-        self.blocked.pop((source, target), None)
+        """Stop blocking traffic from `source` to `target`.
 
-    def let_flow(self) -> None:
-        """Carry on with what waited on paths that are open again."""
-        stalled, self.stalled = self.stalled, []
+        Call `resume_stalled` afterwards to deliver the segments that were held up.
+        """
+        self.blocked_paths.pop((source, target), None)
+
+    def resume_stalled(self) -> None:
+        """Deliver the stalled segments of all paths that are no longer blocked."""
+        stalled, self.stalled_pipes = self.stalled_pipes, []
         for pipe in stalled:
             if self.is_blocked(pipe.source, pipe.target):
-                self.stalled.append(pipe)
+                self.stalled_pipes.append(pipe)
             else:
-                pipe.flow_again()
+                pipe.retransmit_stalled()
 
-    def between(self, one: str, other: str) -> list[tuple[Pipe, Pipe]]:
+    def connections_between(self, one: str, other: str) -> list[tuple[Pipe, Pipe]]:
         """Return the open connections between two hosts, oldest first."""
-        return [pair for pair in self._open() if {pair[0].source, pair[0].target} == {one, other}]
+        return [
+            pair
+            for pair in self._open_connections()
+            if {pair[0].source, pair[0].target} == {one, other}
+        ]
 
-    def _open(self) -> list[tuple[Pipe, Pipe]]:
+    def _open_connections(self) -> list[tuple[Pipe, Pipe]]:
         self._connections = [
             pair
             for pair in self._connections
-            if not any(pipe.is_reset or pipe.is_cut or pipe.is_orphan for pipe in pair)
+            if not any(
+                pipe.is_reset or pipe.is_blackholed or pipe.is_reader_closed for pipe in pair
+            )
         ]
         return self._connections
 
-    def of_clients(self, node: str) -> list[tuple[Pipe, Pipe]]:
-        """Return the open connections of clients of a node, oldest first."""
+    def client_connections(self, node_address: str) -> list[tuple[Pipe, Pipe]]:
+        """Return the open client connections to a node, oldest first."""
         return [
             pair
-            for pair in self._open()
-            if pair[0].target == node and pair[0].source.startswith(CLIENTS)
+            for pair in self._open_connections()
+            if pair[0].target == node_address and pair[0].source.startswith(CLIENT_ADDRESS_PREFIX)
         ]
 
-    def reset(self, one: str, other: str) -> None:
+    def reset_connections(self, one: str, other: str) -> None:
         """Reset all connections between two hosts, at both ends."""
-        for pair in self.between(one, other):
+        for pair in self.connections_between(one, other):
             for pipe in pair:
-                pipe.break_off()
+                pipe.reset_now()
 
-    def forget(self, pairs: list[tuple[Pipe, Pipe]]) -> None:
-        """Let connections carry nothing any more, and tell nobody."""
-        for pair in pairs:
+    def blackhole(self, connections: list[tuple[Pipe, Pipe]]) -> None:
+        """Make connections drop all data, without telling either end."""
+        for pair in connections:
             for pipe in pair:
-                pipe.is_cut = True
+                pipe.is_blackholed = True

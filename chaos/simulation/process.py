@@ -1,9 +1,7 @@
-"""Processes of a simulated world: who a task belongs to, and tasks that do not run.
+"""Simulated processes, which own tasks and sockets and can be paused or killed.
 
-Every task of a node carries its process in its context, and what it starts inherits that. So
-sockets and disks know whose they are, and a stopped process (SIGSTOP, a long pause of a virtual
-machine) can be told from the others: its tasks become runnable, time passes, but none of them runs
-until it goes on. That is done in trio's own queue of runnable tasks, see `HoldingQueue`.
+Each task carries its process in a context variable, which child tasks inherit. While a process is
+paused, as by SIGSTOP, time passes but `PausableRunQueue` keeps its tasks from running.
 """
 
 from __future__ import annotations
@@ -15,96 +13,97 @@ from typing import Protocol
 import trio
 from trio._core._run import GLOBAL_RUN_CONTEXT, Task
 
-HERE: ContextVar[Process] = ContextVar("process")
+CURRENT_PROCESS: ContextVar[SimulatedProcess] = ContextVar("process")
 """The process that the running task belongs to."""
 
 
-class Owned(Protocol):
-    """What a process leaves behind when it ends: a socket."""
+class ProcessSocket(Protocol):
+    """The interface of a socket that is closed when its simulated process dies."""
 
-    def orphan(self, *, tell_peer: bool) -> None: ...
+    def close_after_process_death(self, *, notify_peer: bool) -> None: ...
 
 
-class Process:
-    """One life of a program on a host.
-
-    address: the host's, a loopback address of its own.
-    """
+class SimulatedProcess:
+    """A simulated process on the host whose loopback address is `address`."""
 
     def __init__(self, name: str, address: str) -> None:
         self.name = name
         self.address = address
         self.is_dead = False
-        self.sockets: dict[Owned, None] = {}
-        self.scope = trio.CancelScope()
-        self.is_stopped = False
-        self._held: list[Task] = []
+        self.sockets: dict[ProcessSocket, None] = {}
+        self.cancel_scope = trio.CancelScope()
+        self.is_paused = False
+        self._paused_tasks: list[Task] = []
 
-    def stop(self) -> None:
-        """Let none of its tasks run until `resume`, like SIGSTOP."""
-        self.is_stopped = True
-        _queue().stopped += 1
-        _queue().sort_out()
+    def pause(self) -> None:
+        """Keep the process's tasks from running until `resume`, like SIGSTOP."""
+        self.is_paused = True
+        _run_queue().paused_count += 1
+        _run_queue().remove_paused_tasks()
 
     def resume(self) -> None:
-        """Let its tasks run again, like SIGCONT."""
-        if self.is_stopped:
-            self.is_stopped = False
-            _queue().stopped -= 1
-            held, self._held = self._held, []
-            _queue().extend(held)
+        """Let the process's tasks run again, like SIGCONT."""
+        if self.is_paused:
+            self.is_paused = False
+            _run_queue().paused_count -= 1
+            held, self._paused_tasks = self._paused_tasks, []
+            _run_queue().extend(held)
 
-    def hold(self, task: Task) -> None:
-        """Keep a runnable task until `resume`."""
-        self._held.append(task)
+    def hold_task(self, task: Task) -> None:
+        """Hold back a runnable task until the process is resumed."""
+        self._paused_tasks.append(task)
 
-    def die(self, *, tell_peers: bool) -> None:
-        """End at once: nothing that its tasks still do has an effect outside.
+    def kill(self, *, notify_peers: bool) -> None:
+        """Kill the process. Its tasks are cancelled, and can no longer affect anything outside it.
 
-        tell_peers: the operating system lives on and resets the connections.
+        notify_peers: reset the process's connections, as the operating system would if the host
+            stays up.
         """
         self.is_dead = True
         for socket in list(self.sockets):
-            socket.orphan(tell_peer=tell_peers)
+            socket.close_after_process_death(notify_peer=notify_peers)
         self.sockets.clear()
-        self.scope.cancel()
+        self.cancel_scope.cancel()
         self.resume()
 
 
-class HoldingQueue(deque["Task"]):
-    """Trio's queue of runnable tasks, which gives those of stopped processes to their process."""
+class PausableRunQueue(deque["Task"]):
+    """A replacement for trio's run queue, which holds back the tasks of paused processes."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.stopped = 0
-        """How many processes are stopped."""
+        self.paused_count = 0
+        """The number of paused processes."""
 
     def append(self, task: Task, /) -> None:
-        """Take a task that has become runnable."""
-        if self.stopped:
-            process = task.context.get(HERE)
-            if process is not None and process.is_stopped:
-                process.hold(task)
+        """Queue a runnable task.
+
+        If its process is paused, let the process hold the task instead.
+        """
+        if self.paused_count:
+            process = task.context.get(CURRENT_PROCESS)
+            if process is not None and process.is_paused:
+                process.hold_task(task)
                 return
         super().append(task)
 
-    def sort_out(self) -> None:
-        """Take out the tasks of processes that are stopped now."""
+    def remove_paused_tasks(self) -> None:
+        """Move the tasks of paused processes out of this queue, until the processes resume."""
         tasks = list(self)
         self.clear()
         for task in tasks:
             self.append(task)
 
 
-def hold_tasks_of_stopped_processes() -> None:
-    """Prepare the present trio run for `Process.stop`."""
+def install_pausable_run_queue() -> None:
+    """Replace the run queue of the current trio run, so that processes can be paused."""
     runner = GLOBAL_RUN_CONTEXT.runner
-    queue = HoldingQueue()
+    queue = PausableRunQueue()
     queue.extend(runner.runq)
     runner.runq = queue
 
 
-def _queue() -> HoldingQueue:
+def _run_queue() -> PausableRunQueue:
     queue = GLOBAL_RUN_CONTEXT.runner.runq
-    assert isinstance(queue, HoldingQueue)
+    assert isinstance(queue, PausableRunQueue)
     return queue

@@ -1,23 +1,18 @@
-"""Some nodes with some consensus groups under faults, on one virtual clock.
+"""Simulates only the Raft groups of a cluster under faults, on a virtual clock.
 
-`python -m chaos engines` runs seeds; one seed always gives the same run.
+`python -m chaos engines` runs it; a seed always gives the same run. The groups, engines and logs
+are real. The clock, links, disks, processes and the catalog's member list are simulated. Nodes
+crash, lose their disks, leave and join.
 
-Real: the groups with their sessions, snapshots and installs, the engine, its guard, PySyncObj's
-core, and the logs. Simulated: clock, links (first in, first out, delayed, broken, silent), disks
-(records become durable late; a crash keeps a prefix of what was not), processes, the catalog's list
-of members. Nodes crash, lose their disks, are removed, and new ones come. What holds after each
-step, or `SimulationFailed` is raised:
+`SimulationFailed` is raised unless:
 
-- at most one leader a term and group;
-- the n-th command of a group is the same, from the same entry, wherever it is applied, and so is
-  a state that came by a snapshot;
-- no command is applied twice, and what was answered has been applied;
-- where groups have fewer copies than there are nodes, and move between them, the others can use
-  them as well, and hold nothing of them in the end;
-- a read sees all that anybody had applied when it was asked for;
-- after the faults everybody applies everything that anybody ever applied, though a minority of
-  the voters has lost its disks, can read all that lives, and the groups consist of whom they
-  should.
+- Each group has at most one leader per term.
+- All members apply the same commands in the same order, including members that restore a snapshot.
+- No command is applied twice, and every answered command was applied.
+- Non-members can use a group, and keep none of its data in the end.
+- A read sees everything that any member had applied before it.
+- After the faults, all members catch up, can read all live entries, and have the desired
+  membership.
 """
 
 from __future__ import annotations
@@ -26,141 +21,146 @@ import itertools
 import random
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 
-from chaos.simulation.raft_member import Folder, Member
-from chaos.simulation.raft_run import Run, SimulationFailed
+from chaos.simulation.raft_node import DataFolder, SimulatedNode
+from chaos.simulation.raft_run_state import RaftRunState, SimulationFailed
 from leveret.consensus import ConsensusError, MachineFailed
 from leveret.consensus.messages import Message, parse, to_wire
-from leveret.consensus.raft.guard import Guard
-from leveret.consensus.raft.vouching import Payload
+from leveret.consensus.raft.quiescence import HeartbeatPayload
+from leveret.consensus.raft.safety_guard import SafetyGuard
 from leveret.storage import StorageError
 from leveret.transport import NodeId
 
-__all__ = ["SimulationFailed", "World", "run_seed"]
+__all__ = ["RaftSimulation", "SimulationFailed", "run_seed"]
 
-QUIET_S = 2.0  # after the last fault links are mended, at the latest
-SETTLE_S = 30.0  # time to converge after that
+HEAL_DELAY_S = 2.0  # all links are healed this long after the last fault
+CONVERGE_TIMEOUT_S = 30.0  # counted from the healing
 NODES_MAX = 5
 NODES_MIN = 3
 PENDING_BYTES_MAX = 4000
-COPIES = 3
+REPLICA_COUNT = 3
 
 
 class _Link:
-    """One connection, and which of its directions have fallen silent."""
+    """A connection between two nodes.
+
+    muted_senders: the nodes whose messages on this connection are silently dropped.
+    """
 
     def __init__(self) -> None:
-        self.silent: set[NodeId] = set()
+        self.muted_senders: set[NodeId] = set()
 
 
-class World(Run):
-    """One run: its members, their links, and what befalls them."""
+class RaftSimulation(RaftRunState):
+    """One run of the consensus simulator: its nodes, links and faults."""
 
     def __init__(
         self,
         seed: int,
         *,
-        guard: type[Guard] = Guard,
+        guard: type[SafetyGuard] = SafetyGuard,
         groups: int = 2,
-        faults_s: float = 8.0,
-        is_placed: bool = False,
+        fault_window_s: float = 8.0,
+        has_placement: bool = False,
     ) -> None:
         super().__init__(seed, groups)
-        self.guard, self.faults_s = guard, faults_s
-        self.placed: dict[int, frozenset[NodeId]] = {}
-        """Which nodes are to have a copy of a group; all of one that is not here."""
-        self._places_rng = random.Random(f"places/{seed}") if is_placed else None
-        self.folders: dict[NodeId, Folder] = {}
-        self.members: dict[NodeId, Member] = {}
-        self.desired: dict[NodeId, int] = {}
-        self._desired_before: list[dict[NodeId, int]] = [{}]
+        self.guard_class, self.fault_window_s = guard, fault_window_s
+        self.placement: dict[int, frozenset[NodeId]] = {}
+        """The nodes that should hold each group. A group that isn't listed is on all nodes."""
+        self._placement_rng = random.Random(f"places/{seed}") if has_placement else None
+        self.folders: dict[NodeId, DataFolder] = {}
+        self.members: dict[NodeId, SimulatedNode] = {}
+        self.desired_members: dict[NodeId, int] = {}
+        self._past_desired_members: list[dict[NodeId, int]] = [{}]
         self._links: dict[tuple[NodeId, NodeId], _Link] = {}
-        self._arrivals_s: dict[tuple[NodeId, NodeId], float] = {}
-        self._boots: Counter[NodeId] = Counter()
-        self._numbers = itertools.count()
-        self._is_over = False
+        self._last_arrival_s: dict[tuple[NodeId, NodeId], float] = {}
+        self._start_counts: Counter[NodeId] = Counter()
+        self._command_ids = itertools.count()
+        self._has_converged = False
 
     def run(self) -> None:
-        """Run the whole seed.
-
-        Raises:
-            SimulationFailed: a promise was broken.
-        """
-        size = self.rng.choice((3, 3, 4, 5) if self._places_rng is None else (4, 5))
+        """Run the simulation. Raise `SimulationFailed` if an invariant is broken."""
+        size = self.rng.choice((3, 3, 4, 5) if self._placement_rng is None else (4, 5))
         for node in map(NodeId, range(1, size + 1)):
-            self.folders[node] = Folder(incarnation=1)
-            self._boot(node)
-        self.members[NodeId(1)].found()
+            self.folders[node] = DataFolder(incarnation=1)
+            self._start_node(node)
+        self.members[NodeId(1)].bootstrap()
         self._connect_all()
-        self.after(0.2, lambda: self._desire(dict.fromkeys(self.folders, 1)))
-        self.after(0.5, self._submit)
-        self.after(0.5, self._read)
-        self.after(0.8, self._snapshot)
-        self.after(2.0, self._fault)
-        self.after(1.5, self._move)
-        end_s = self.faults_s + QUIET_S + SETTLE_S
-        is_mended = False
-        while not self._is_over and (action := self.next_action(end_s)) is not None:
-            if not is_mended and self.now_s > self.faults_s + QUIET_S:
-                is_mended = True
-                self._mend()
+        self.call_later(0.2, lambda: self._set_desired_members(dict.fromkeys(self.folders, 1)))
+        self.call_later(0.5, self._submit_random_commands)
+        self.call_later(0.5, self._start_random_read)
+        self.call_later(0.8, self._take_random_snapshot)
+        self.call_later(2.0, self._inject_fault)
+        self.call_later(1.5, self._move_replica)
+        end_s = self.fault_window_s + HEAL_DELAY_S + CONVERGE_TIMEOUT_S
+        is_healed = False
+        while not self._has_converged and (action := self.next_action(end_s)) is not None:
+            if not is_healed and self.now_s > self.fault_window_s + HEAL_DELAY_S:
+                is_healed = True
+                self._heal_all_faults()
             action()
         self._check_converged()
 
-    # Who is to be a member.
+    # The following methods manage the desired membership.
 
-    def _desire(self, members: dict[NodeId, int]) -> None:
-        self._desired_before.append(self.desired)
-        self.desired = members
-        self._place()
+    def _set_desired_members(self, members: dict[NodeId, int]) -> None:
+        self._past_desired_members.append(self.desired_members)
+        self.desired_members = members
+        self._update_placement()
         for node in self.members:
-            self._tell_desired(node)
+            self._send_desired_members(node)
 
-    def _place(self, moved: int | None = None) -> None:
-        """Give each group but the first its copies, and another one to the group that is moved."""
-        if self._places_rng is None:
+    def _update_placement(self, moved_group: int | None = None) -> None:
+        """Assign enough nodes to every shard.
+
+        Also reassign one replica of `moved_group`, if given.
+        """
+        if self._placement_rng is None:
             return
-        for number in range(1, self.groups):
-            kept = sorted(self.placed.get(number, frozenset()) & self.desired.keys())
-            if number == moved and kept:
-                kept.remove(self._places_rng.choice(kept))
-            others = sorted(self.desired.keys() - kept)
-            new = self._places_rng.sample(others, min(COPIES - len(kept), len(others)))
-            self.placed[number] = frozenset([*kept, *new])
+        for group_id in range(1, self.group_count):
+            kept = sorted(self.placement.get(group_id, frozenset()) & self.desired_members.keys())
+            if group_id == moved_group and kept:
+                kept.remove(self._placement_rng.choice(kept))
+            others = sorted(self.desired_members.keys() - kept)
+            new = self._placement_rng.sample(others, min(REPLICA_COUNT - len(kept), len(others)))
+            self.placement[group_id] = frozenset([*kept, *new])
 
-    def _move(self) -> None:
-        if self._places_rng is None or self.now_s >= self.faults_s:
+    def _move_replica(self) -> None:
+        if self._placement_rng is None or self.now_s >= self.fault_window_s:
             return
         self.counts["moves"] += 1
-        self._place(self._places_rng.randrange(1, self.groups))
+        self._update_placement(self._placement_rng.randrange(1, self.group_count))
         for node in self.members:
-            self._tell_desired(node)
-        self.after(self._places_rng.choice((0.1, 0.5, 2.0)), self._move)
+            self._send_desired_members(node)
+        self.call_later(self._placement_rng.choice((0.1, 0.5, 2.0)), self._move_replica)
 
-    def _tell_desired(self, node: NodeId) -> None:
-        def hear() -> None:
-            self.members[node].hear_desired(dict(self.desired), dict(self.placed))
+    def _send_desired_members(self, node: NodeId) -> None:
+        def deliver() -> None:
+            self.members[node].update_desired_members(
+                dict(self.desired_members), dict(self.placement)
+            )
 
-        self.after(self.rng.choice((0.01, 0.1, 0.5)), hear)
+        self.call_later(self.rng.choice((0.01, 0.1, 0.5)), deliver)
 
-    def _desired_once(self, node: NodeId) -> dict[NodeId, int]:
-        """Return what a member that starts knows: it may have missed changes."""
-        self._tell_desired(node)
+    def _desired_members_at_start(self, node: NodeId) -> dict[NodeId, int]:
+        """Return the desired membership for a starting node. Sometimes return an outdated one."""
+        self._send_desired_members(node)
         if self.rng.random() < 0.1:
-            return dict(self.rng.choice(self._desired_before))
-        return dict(self.desired)
+            return dict(self.rng.choice(self._past_desired_members))
+        return dict(self.desired_members)
 
-    def _may_lose(self, lost: NodeId) -> bool:
-        """Whether in each group a majority of the voters keeps its disks without this one."""
-        for number in range(self.groups):
-            leads = [
-                member.groups[number]
+    def _may_lose_disk(self, lost: NodeId) -> bool:
+        """Return whether every group keeps a majority if node `lost` loses its disk."""
+        for group_id in range(self.group_count):
+            leaders = [
+                member.groups[group_id]
                 for member in self.members.values()
-                if member.is_alive and member.node != lost and member.groups[number].is_leader
+                if member.is_alive and member.node != lost and member.groups[group_id].is_leader
             ]
-            if not leads:
+            if not leaders:
                 return False
-            newest = max(leads, key=lambda group: group.term)
+            newest = max(leaders, key=lambda group: group.term)
             if not newest.status().is_settled:
                 return False
             voters = newest.configuration.voters
@@ -174,132 +174,142 @@ class World(Run):
                 return False
         return True
 
-    # The end.
+    # The following methods check that the nodes converge after the faults.
 
-    def _mend(self) -> None:
+    def _heal_all_faults(self) -> None:
         for node in self.members:
             if not self.members[node].is_alive and not self.folders[node].is_lost:
-                self._boot(node)
+                self._start_node(node)
         for link in self._links.values():
-            link.silent.clear()
+            link.muted_senders.clear()
         for node in self.members:
-            self._tell_desired(node)
+            self._send_desired_members(node)
         self._connect_all()
-        self.after(1.0, self._look_for_the_end)
+        self.call_later(1.0, self._poll_convergence)
 
-    def _problem(self) -> str:
-        """Return what is missing, or nothing."""
-        lengths = [len(done) for done in self.history]
-        for node in self.desired:
+    def _convergence_problem(self) -> str:
+        """Describe why the nodes haven't converged yet, or return ""."""
+        lengths = [len(done) for done in self.applied_commands]
+        for node in self.desired_members:
             member = self.members[node]
             if not member.is_alive:
                 return f"{node} is down"
             if any(group.pending_bytes for group in member.groups):
                 return f"{node} got no answer"
-            for group, book, length in zip(member.groups, member.books, lengths, strict=True):
+            for group, machine, length in zip(member.groups, member.machines, lengths, strict=True):
                 found = group.configuration
-                wanted = self.placed.get(group.number, self.desired.keys())
-                if found.learners or found.voters != {n: self.desired[n] for n in wanted}:
+                wanted = self.placement.get(group.group_id, self.desired_members.keys())
+                if found.learners or found.voters != {n: self.desired_members[n] for n in wanted}:
                     return f"{node} has {found} in place of {wanted}"
                 is_member = node in wanted
-                if group.is_visited is is_member or book.count != length * is_member:
-                    return f"{node} has {book.count} of {length} commands"
+                if group.is_remote is is_member or machine.applied_count != length * is_member:
+                    return f"{node} has {machine.applied_count} of {length} commands"
         return ""
 
-    def _look_for_the_end(self) -> None:
-        """Spare the rest of the time once everybody has everything."""
-        self._is_over = not self._problem()
+    def _poll_convergence(self) -> None:
+        """End the run early once all nodes have converged."""
+        self._has_converged = not self._convergence_problem()
         self._connect_all()
-        self.after(0.5, self._look_for_the_end)
+        self.call_later(0.5, self._poll_convergence)
 
     def _check_converged(self) -> None:
-        problem = self._problem()
+        problem = self._convergence_problem()
         if problem:
             raise SimulationFailed(problem)
-        for node in self.desired:
-            self.members[node].check_bodies()
+        for node in self.desired_members:
+            self.members[node].check_live_entries()
 
-    # Processes.
+    # The following methods start and stop nodes.
 
-    def _boot(self, node: NodeId) -> None:
-        self._boots[node] += 1
-        member = Member(
+    def _start_node(self, node: NodeId) -> None:
+        self._start_counts[node] += 1
+        member = SimulatedNode(
             self,
             node,
-            self._boots[node],
+            self._start_counts[node],
             self.folders[node],
-            desired=self._desired_once(node),
-            placed=dict(self.placed),
-            send=self._transmit_for,
-            send_beat=self._transmit_beat,
-            guard=self.guard,
+            desired=self._desired_members_at_start(node),
+            placement=dict(self.placement),
+            send=self._transmit_message,
+            send_heartbeat=self._transmit_heartbeat,
+            guard=self.guard_class,
         )
         self.members[node] = member
-        member.work()
+        member.process_mailboxes()
         member.tick()
 
-    def _crash(self, node: NodeId, *, back_s: float, links_s: float | None) -> None:
+    def _crash(
+        self, node: NodeId, *, restart_after_s: float, reconnect_within_s: float | None
+    ) -> None:
         member = self.members[node]
         if not member.is_alive:
             return
         self.counts["crashes"] += 1
-        self._end(node)
-        lost = member.journal.unsynced()
+        self._kill(node)
+        lost = member.journal.unsynced_changes()
         kept = self.rng.randint(0, len(lost)) if self.rng.random() < 0.5 else 0
         member.folder.changes += lost[:kept]
-        self.after(back_s, lambda: self._restart(node, links_s=links_s))
+        self.call_later(
+            restart_after_s, lambda: self._restart(node, reconnect_within_s=reconnect_within_s)
+        )
 
-    def _end(self, node: NodeId) -> None:
-        self.members[node].die()
+    def _kill(self, node: NodeId) -> None:
+        self.members[node].kill()
         for peer in self.members:
             self.disconnect(node, peer)
 
-    def _restart(self, node: NodeId, *, links_s: float | None) -> None:
+    def _restart(self, node: NodeId, *, reconnect_within_s: float | None) -> None:
         if self.members[node].is_alive or self.folders[node].is_lost:
             return
-        self._boot(node)
-        if links_s is not None:
+        self._start_node(node)
+        if reconnect_within_s is not None:
             for peer in self.members:
-                self.after(links_s * self.rng.random(), lambda p=peer: self.connect(node, p))  # type: ignore[misc]
+                self.call_later(
+                    reconnect_within_s * self.rng.random(), partial(self.connect, node, peer)
+                )
 
     def _wipe(self, node: NodeId) -> None:
-        """A node loses its disk and comes back."""
+        """Replace a node's disk with an empty one, and restart the node."""
         self.counts["wipes"] += 1
-        self._end(node)
+        self._kill(node)
         incarnation = self.folders[node].incarnation + 1
-        self.folders[node] = Folder(incarnation)
+        self.folders[node] = DataFolder(incarnation)
 
         def admit() -> None:
-            if self.desired.get(node, incarnation) < incarnation:
-                self._desire({**self.desired, node: incarnation})
+            if self.desired_members.get(node, incarnation) < incarnation:
+                self._set_desired_members({**self.desired_members, node: incarnation})
 
-        self.after(self.rng.choice((0.02, 0.5, 2.0)), lambda: self._restart(node, links_s=0.3))
-        self.after(self.rng.choice((0.3, 1.0, 2.5)), admit)
+        self.call_later(
+            self.rng.choice((0.02, 0.5, 2.0)), lambda: self._restart(node, reconnect_within_s=0.3)
+        )
+        self.call_later(self.rng.choice((0.3, 1.0, 2.5)), admit)
 
-    def _add(self) -> None:
+    def _add_node(self) -> None:
         self.counts["added"] += 1
         node = NodeId(max(self.members) + 1)
-        self.folders[node] = Folder(incarnation=1)
-        self._boot(node)
+        self.folders[node] = DataFolder(incarnation=1)
+        self._start_node(node)
         for peer in self.members:
-            self.after(0.5 * self.rng.random(), lambda p=peer: self.connect(node, p))  # type: ignore[misc]
-        self._desire({**self.desired, node: 1})
+            self.call_later(0.5 * self.rng.random(), lambda p=peer: self.connect(node, p))  # type: ignore[misc]
+        self._set_desired_members({**self.desired_members, node: 1})
 
-    def _remove(self, node: NodeId) -> None:
-        """The node is removed, goes on for a while, and its disk is thrown away."""
+    def _remove_node(self, node: NodeId) -> None:
+        """Remove a node from the cluster, and destroy its disk some time later."""
         self.counts["removed"] += 1
-        self._desire({other: i for other, i in self.desired.items() if other != node})
+        self._set_desired_members(
+            {other: i for other, i in self.desired_members.items() if other != node}
+        )
 
         def retire() -> None:
-            if self._may_lose(node) and not self.folders[node].is_lost:
+            if self._may_lose_disk(node) and not self.folders[node].is_lost:
                 self.folders[node].is_lost = True
-                self._end(node)
+                self._kill(node)
             else:
-                self.after(1.0, retire)
+                self.call_later(1.0, retire)
 
-        self.after(self.rng.choice((0.5, 2.0, 10.0)), retire)
+        self.call_later(self.rng.choice((0.5, 2.0, 10.0)), retire)
 
-    # Links.
+    # The following methods simulate the links between nodes.
 
     def _connect_all(self) -> None:
         for one, other in itertools.combinations(self.members, 2):
@@ -312,8 +322,8 @@ class World(Run):
             return
         self._links[key] = _Link()
         for member, peer in zip(members, reversed(members), strict=True):
-            member.link_changed(peer.node, peer.folder.incarnation)
-            member.work()
+            member.on_link_changed(peer.node, peer.folder.incarnation)
+            member.process_mailboxes()
 
     def disconnect(self, one: NodeId, other: NodeId) -> None:
         if self._links.pop((min(one, other), max(one, other)), None) is None:
@@ -321,205 +331,226 @@ class World(Run):
         for node, peer in ((one, other), (other, one)):
             member = self.members[node]
             if member.is_alive:
-                member.link_changed(peer, None)
-                member.work()
+                member.on_link_changed(peer, None)
+                member.process_mailboxes()
 
-    def _transmit_for(self, source: Member, target: NodeId, group: int, message: Message) -> bool:
+    def _transmit_message(
+        self, source: SimulatedNode, target: NodeId, group: int, message: Message
+    ) -> bool:
         payload = to_wire(group, message)
 
-        def hear(member: Member) -> None:
-            number, received = parse(payload)
-            member.hear(number, source.node, received)
+        def deliver(member: SimulatedNode) -> None:
+            group_id, received = parse(payload)
+            member.receive(group_id, source.node, received)
 
-        return self._transmit(source, target, hear)
+        return self._transmit(source, target, deliver)
 
-    def _transmit_beat(self, source: Member, target: NodeId, beat: Payload) -> None:
-        """Transmit what a node says for all its groups."""
+    def _transmit_heartbeat(
+        self, source: SimulatedNode, target: NodeId, heartbeat: HeartbeatPayload
+    ) -> None:
+        """Transmit the single heartbeat that a node sends on behalf of all its idle groups."""
         self._transmit(
-            source, target, lambda member: member.vouching.receive(source.node, beat, self.now_s)
+            source,
+            target,
+            lambda member: member.heartbeats.receive(source.node, heartbeat, self.now_s),
         )
 
-    def _transmit(self, source: Member, target: NodeId, hear: Callable[[Member], None]) -> bool:
+    def _transmit(
+        self, source: SimulatedNode, target: NodeId, deliver: Callable[[SimulatedNode], None]
+    ) -> bool:
         key = (min(source.node, target), max(source.node, target))
         link = self._links.get(key)
         if link is None or not source.is_alive:
             return False
-        if source.node in link.silent:
+        if source.node in link.muted_senders:
             return True
         delay = self.rng.choice((0.0005, 0.001, 0.005, 0.03, 0.08))
-        at_s = max(self.now_s + delay, self._arrivals_s.get((source.node, target), 0.0) + 1e-6)
-        self._arrivals_s[source.node, target] = at_s
+        at_s = max(self.now_s + delay, self._last_arrival_s.get((source.node, target), 0.0) + 1e-6)
+        self._last_arrival_s[source.node, target] = at_s
 
         def arrive() -> None:
             member = self.members[target]
             if self._links.get(key) is link and member.is_alive:
-                hear(member)
+                deliver(member)
                 if self.rng.random() < 0.9:
-                    member.work()
+                    member.process_mailboxes()
 
-        self.after(at_s - self.now_s, arrive)
+        self.call_later(at_s - self.now_s, arrive)
         return True
 
-    # What goes on.
+    # The following methods generate the workload.
 
-    def _is_quiet(self, group: int) -> bool:
-        """Whether nobody uses a group, so that it may rest: one second in three."""
+    def _is_group_idle(self, group: int) -> bool:
+        """Return whether the workload should skip a group now.
+
+        Each group is left idle for one second in three, so that it can quiesce.
+        """
         return int(self.now_s + group) % 3 == 0
 
-    def _submit(self) -> None:
-        if self.now_s >= self.faults_s:
+    def _submit_random_commands(self) -> None:
+        if self.now_s >= self.fault_window_s:
             return
         for member in self.members.values():
-            for number, group in enumerate(member.groups):
+            for group_id, group in enumerate(member.groups):
                 if not member.is_alive or group.pending_bytes > PENDING_BYTES_MAX:
                     continue
-                if self._is_quiet(number):
+                if self._is_group_idle(group_id):
                     continue
                 if self.rng.random() < 0.5:
                     continue
                 for _ in range(self.rng.choice((1, 1, 4))):
-                    command = b"%08d" % next(self._numbers) + b"." * 60
+                    command = b"%08d" % next(self._command_ids) + b"." * 60
                     group.submit(
                         command,
-                        lambda reply, g=number, c=command: self.answered(g, c, reply),  # type: ignore[misc]
+                        lambda reply, g=group_id, c=command: self.on_reply(g, c, reply),  # type: ignore[misc]
                     )
             if member.is_alive:
-                member.work()
-        self.after(self.rng.choice((0.02, 0.05, 0.1)), self._submit)
+                member.process_mailboxes()
+        self.call_later(self.rng.choice((0.02, 0.05, 0.1)), self._submit_random_commands)
 
-    def _read(self) -> None:
-        if self.now_s >= self.faults_s:
+    def _start_random_read(self) -> None:
+        if self.now_s >= self.fault_window_s:
             return
         node = self.rng.choice(list(self.members))
-        number = self.rng.randrange(self.groups)
-        if self.members[node].is_alive and not self._is_quiet(number):
-            self.members[node].read(number, len(self.history[number]))
-        self.after(self.rng.choice((0.01, 0.02)), self._read)
+        group_id = self.rng.randrange(self.group_count)
+        if self.members[node].is_alive and not self._is_group_idle(group_id):
+            self.members[node].start_checked_read(group_id, len(self.applied_commands[group_id]))
+        self.call_later(self.rng.choice((0.01, 0.02)), self._start_random_read)
 
-    def _snapshot(self) -> None:
+    def _take_random_snapshot(self) -> None:
         member = self.members[self.rng.choice(list(self.members))]
         if member.is_alive:
-            number = self.rng.randrange(self.groups)
-            member.snapshot(number)
-            member.reclaim(self.rng.randrange(self.groups))
-        self.after(self.rng.choice((0.02, 0.1, 0.3)), self._snapshot)
+            group_id = self.rng.randrange(self.group_count)
+            member.take_snapshot(group_id)
+            member.reclaim_log_entries(self.rng.randrange(self.group_count))
+        self.call_later(self.rng.choice((0.02, 0.1, 0.3)), self._take_random_snapshot)
 
-    # Faults.
+    # The following methods inject faults.
 
-    def _leads(self) -> list[NodeId]:
+    def _leader_nodes(self) -> list[NodeId]:
         return [
             node
             for node, member in self.members.items()
             if member.is_alive and any(group.is_leader for group in member.groups)
         ]
 
-    def _fault(self) -> None:
-        if self.now_s >= self.faults_s:
+    def _inject_fault(self) -> None:
+        if self.now_s >= self.fault_window_s:
             return
-        rng, leads = self.rng, self._leads()
+        rng, leaders = self.rng, self._leader_nodes()
         alive = [node for node, member in self.members.items() if member.is_alive]
-        are_alive = all(node in alive for node in self.desired)
+        are_alive = all(node in alive for node in self.desired_members)
         draw = rng.random()
-        if draw < 0.2 and are_alive and leads:
-            self._isolate_one_then_crash_another(rng.choice(leads))
-            self.after(rng.choice((1.0, 3.0)), self._fault)
+        if draw < 0.2 and are_alive and leaders:
+            self._isolate_one_then_crash_another(rng.choice(leaders))
+            self.call_later(rng.choice((1.0, 3.0)), self._inject_fault)
             return
         if draw < 0.32 and are_alive:
-            node = rng.choice(leads or alive)
-            self._crash(node, back_s=rng.choice((0.1, 0.5, 2.0)), links_s=0.3)
+            node = rng.choice(leaders or alive)
+            self._crash(node, restart_after_s=rng.choice((0.1, 0.5, 2.0)), reconnect_within_s=0.3)
         elif draw < 0.36:
             for node in alive:
-                self._crash(node, back_s=rng.choice((0.1, 0.5, 1.0)), links_s=0.3)
+                self._crash(
+                    node, restart_after_s=rng.choice((0.1, 0.5, 1.0)), reconnect_within_s=0.3
+                )
         elif draw < 0.48 and len(alive) > 1:
-            self._glitch(*rng.sample(alive, 2))
+            self._break_link(*rng.sample(alive, 2))
         elif draw < 0.58 and alive:
             self.counts["isolations"] += 1
-            node = rng.choice(leads or alive)
+            node = rng.choice(leaders or alive)
             for peer in self.members:
                 self.disconnect(node, peer)
-                self.after(rng.choice((0.5, 1.0, 2.5)), lambda p=peer: self.connect(node, p))  # type: ignore[misc]
-        elif draw < 0.65 and leads:
+                self.call_later(rng.choice((0.5, 1.0, 2.5)), lambda p=peer: self.connect(node, p))  # type: ignore[misc]
+        elif draw < 0.65 and leaders:
             self.counts["transfers"] += 1
-            for group in self.members[rng.choice(leads)].groups:
-                group.transfer(rng.choice(alive))
+            for group in self.members[rng.choice(leaders)].groups:
+                group.transfer_leadership(rng.choice(alive))
         else:
-            self._change_members(rng.choice(list(self.desired)))
-        self.after(rng.choice((0.05, 0.2, 0.6, 1.0)), self._fault)
+            self._change_members(rng.choice(list(self.desired_members)))
+        self.call_later(rng.choice((0.05, 0.2, 0.6, 1.0)), self._inject_fault)
 
     def _change_members(self, node: NodeId) -> None:
         draw = self.rng.random()
         if draw < 0.6:
-            if self._may_lose(node):
+            if self._may_lose_disk(node):
                 self._wipe(node)
         elif draw < 0.8:
-            if len(self.desired) < NODES_MAX:
-                self._add()
-        elif len(self.desired) > NODES_MIN:
-            self._remove(node)
+            if len(self.desired_members) < NODES_MAX:
+                self._add_node()
+        elif len(self.desired_members) > NODES_MIN:
+            self._remove_node(node)
 
-    def _glitch(self, one: NodeId, other: NodeId) -> None:
-        """A link breaks; before that, one direction may be silent for a while."""
+    def _break_link(self, one: NodeId, other: NodeId) -> None:
+        """Disconnect two nodes for a while. Sometimes drop the messages in one direction first."""
         self.counts["glitches"] += 1
         link = self._links.get((min(one, other), max(one, other)))
         silent_s = self.rng.choice((0.0, 0.0, 0.3, 1.5))
         if link is not None and silent_s:
-            link.silent.add(one)
+            link.muted_senders.add(one)
 
-        def breaks() -> None:
+        def disconnect_and_reconnect() -> None:
             self.disconnect(one, other)
-            self.after(self.rng.choice((0.001, 0.02, 0.5, 1.5)), lambda: self.connect(one, other))
+            self.call_later(
+                self.rng.choice((0.001, 0.02, 0.5, 1.5)), lambda: self.connect(one, other)
+            )
 
-        self.after(silent_s, breaks)
+        self.call_later(silent_s, disconnect_and_reconnect)
 
-    def _isolate_one_then_crash_another(self, lead: NodeId) -> None:
-        """Let one lag and one that acknowledged crash, then leave these two to elect.
+    def _isolate_one_then_crash_another(self, leader: NodeId) -> None:
+        """Inject a sequence of faults that exposes acknowledgements sent before their sync.
 
-        With the leader cut off, a promise that was not kept on disk does its damage here.
+        One follower is isolated so that it lags. Then the leader or an up-to-date follower crashes,
+        and holds an election with the lagging follower.
         """
-        others = [node for node in self.desired if node != lead]
+        others = [node for node in self.desired_members if node != leader]
         if len(others) < 2:
             return
         self.counts["targeted"] += 1
         acked, lagging = self.rng.sample(others, 2)
-        self.disconnect(lead, lagging)
+        self.disconnect(leader, lagging)
         self.disconnect(acked, lagging)
         self.members[acked].is_slow = self.rng.random() < 0.5
 
-        def strike() -> None:
-            trio = (lead, acked, lagging)
-            if not all(self.members[node].is_alive for node in trio):
+        def crash_and_reconnect() -> None:
+            involved = (leader, acked, lagging)
+            if not all(self.members[node].is_alive for node in involved):
                 return
             self.members[acked].is_slow = False
-            victim, other = self.rng.choice(((lead, acked), (acked, lead)))
-            self._crash(victim, back_s=0.02, links_s=None)
+            victim, other = self.rng.choice(((leader, acked), (acked, leader)))
+            self._crash(victim, restart_after_s=0.02, reconnect_within_s=None)
             self.disconnect(other, victim)
             self.disconnect(other, lagging)
             for delay_s in (0.03, 0.2):
-                self.after(delay_s, lambda: self.connect(victim, lagging))
+                self.call_later(delay_s, lambda: self.connect(victim, lagging))
             for node in (victim, lagging):
-                self.after(self.rng.choice((1.5, 3.0)), lambda n=node: self.connect(other, n))  # type: ignore[misc]
+                self.call_later(self.rng.choice((1.5, 3.0)), lambda n=node: self.connect(other, n))  # type: ignore[misc]
 
-        self.after(self.rng.choice((0.1, 0.3, 0.8)), strike)
-        self.after(5.0, self._connect_all)
+        self.call_later(self.rng.choice((0.1, 0.3, 0.8)), crash_and_reconnect)
+        self.call_later(5.0, self._connect_all)
 
 
 def run_seed(
-    seed: int, *, guard: type[Guard] = Guard, faults_s: float = 8.0, is_placed: bool = False
+    seed: int,
+    *,
+    guard: type[SafetyGuard] = SafetyGuard,
+    fault_window_s: float = 8.0,
+    has_placement: bool = False,
 ) -> Counter[str]:
-    """Run one seed and return what happened.
+    """Run one seed, and return its event counts.
 
-    is_placed: groups have fewer copies than there are nodes.
+    has_placement: whether groups have fewer replicas than there are nodes.
 
-    Raises:
-        SimulationFailed: a promise was broken, or a member stopped itself.
+    Raises `SimulationFailed` if an invariant is broken or a member raises an error.
     """
-    world = World(seed, guard=guard, faults_s=faults_s, is_placed=is_placed)
+    world = RaftSimulation(
+        seed, guard=guard, fault_window_s=fault_window_s, has_placement=has_placement
+    )
     try:
         world.run()
     except (ConsensusError, StorageError, AssertionError, LookupError) as error:
         cause = error.__cause__ if isinstance(error, MachineFailed) else error
         raise SimulationFailed(f"{type(cause).__name__}: {cause}") from error
     counts = world.counts
-    counts["applied"] = sum(map(len, world.history))
-    counts["terms"] = world.terms
+    counts["applied"] = sum(map(len, world.applied_commands))
+    counts["terms"] = world.term_count
     return counts

@@ -1,4 +1,8 @@
-"""One seed: a cluster, clients, faults; then it heals, drains, is killed once more, is judged."""
+"""Runs the simulation for one seed, and checks the result.
+
+The clients run while faults are injected. Then the faults are healed, the queues are drained, and
+all nodes are restarted.
+"""
 
 from __future__ import annotations
 
@@ -12,300 +16,357 @@ from typing import Final
 import trio
 
 from chaos.checkers import cluster, messages
-from chaos.checkers.linear import linearizable
-from chaos.checkers.repeats import repeats
-from chaos.checkers.streams import streams
-from chaos.history import Deliver, Event, Fault, History, Publish, Replica, counts_of
-from chaos.simulation import gray_failures, placements, planned_work, removals
+from chaos.checkers.linearizability import check_linearizable
+from chaos.checkers.redeliveries import check_maintenance_redeliveries
+from chaos.checkers.streams import check_streams
+from chaos.history import Deliver, Event, Fault, History, Publish, Replica, count_messages
+from chaos.simulation import gray_failures, node_removal, replica_moves
+from chaos.simulation import maintenance as planned_work
 from chaos.simulation.amqp10 import Amqp10Clients
-from chaos.simulation.chunks import ChunkClients, draw_chunks
-from chaos.simulation.faults import KINDS, Nemesis, Planned, draw
-from chaos.simulation.network import Weather
-from chaos.simulation.streams import StreamClients, StreamPlan, draw_stream
-from chaos.simulation.upgrades import Install, draw_installs, formats, install
-from chaos.simulation.workload import ONE_CONSUMER, QUEUES, STREAM, Clients
-from chaos.simulation.world import World, run, until
+from chaos.simulation.faults import FAULT_KINDS, Nemesis, ScheduledFault, generate_faults
+from chaos.simulation.network import NetworkConditions
+from chaos.simulation.stream_protocol import StreamProtocolClients, uses_stream_protocol
+from chaos.simulation.streams import StreamClients, StreamPlan, generate_stream_plan
+from chaos.simulation.upgrades import (
+    ReleaseInstall,
+    agreed_formats,
+    generate_release_installs,
+    run_release_installs,
+)
+from chaos.simulation.workload import QUEUES, SINGLE_CONSUMER_QUEUES, STREAM, SimulatedClients
+from chaos.simulation.world import SimulatedCluster, run_simulated_cluster, wait_until
 from leveret.broker.queues.replicated.machine import ShardMachine
 from leveret.consensus import NEWEST_FORMAT
 from leveret.transport import NodeId
 
-RECOVERY_S: Final = 10.0
-"""After the faults each queue must confirm through each node within this time."""
-DRAIN_S: Final = 30.0
-"""How long all messages may take to come out after that. A node holds some for clients that were
-switched off until it misses their heartbeats, some six seconds later, and then delivers them again.
-"""
-DEPTH_S: Final = 8.0
-SERVING_S: Final = 20.0
-"""How long a cluster that was killed whole may take to serve clients on all nodes."""
-EQUAL_S: Final = 10.0
-OBJECTS: Final = ("m0", "m1")
-WRITTEN: Final = "q1"
+RECOVERY_TIMEOUT_S: Final = 10.0
+"""The time after the faults within which each queue must confirm a publish on every node."""
+DRAIN_TIMEOUT_S: Final = 30.0
+"""The timeout for consuming all remaining messages.
+
+It includes the six seconds or so that a node needs to detect a dead client and redeliver its
+messages."""
+DEPTH_TIMEOUT_S: Final = 8.0
+START_TIMEOUT_S: Final = 20.0
+"""The timeout for all nodes to start serving clients."""
+CONVERGE_TIMEOUT_S: Final = 10.0
+METADATA_QUEUES: Final = ("m0", "m1")
+WRITTEN_QUEUE: Final = "q1"
 """The queue that has `x-durability: written` in some seeds."""
-OF_A_MAJORITY: Final = ("kill-two", "outage", "garble", "ruin")
+MAJORITY_FAULT_KINDS: Final = ("kill-two", "outage", "garble", "ruin")
 
 
 @dataclass(frozen=True)
-class Plan:
-    """What a seed means.
+class SimulationPlan:
+    """The cluster, load and faults that one seed generates.
 
-    faults: in the order of their times, from the begin of the load.
-    stream: who uses a stream; None: there is none.
-    installs: which nodes have an older program, and when they get the present one.
-    placement: where copies move while faults happen; None: all nodes have all, or they stay.
-    has_written: whether the queue `WRITTEN` doesn't wait for disks. It shares its log with the
-        other queue, which must keep all promises.
-    has_amqp10: whether the clients of the queues use AMQP 1.0 instead of AMQP 0-9-1.
-    planned: the steps of planned work; a seed that has some has no faults.
-    gray_failure: a slow disk or a broken link; a seed that has one has no other faults.
+    faults: sorted by their start time, which is relative to the start of the clients.
+    stream: the stream's clients, or None for no stream.
+    release_installs: which nodes run an older release, and when they are upgraded.
+    placement: a scenario in which replicas move, or None.
+    has_written_queue: whether `WRITTEN_QUEUE` confirms without waiting for a sync. That queue
+        shares its log with a fully durable queue.
+    has_amqp10: the queues' clients use AMQP 1.0 instead of 0-9-1.
+    maintenance: planned maintenance steps, instead of faults.
+    gray_failure: a slow disk or a broken link, instead of other faults.
     """
 
     seed: int
     nodes: int
-    weather: Weather
+    network_conditions: NetworkConditions
     snapshot_entries: int
-    publishers: int
+    publisher_count: int
     rate: float
-    consumers: int
-    horizon_s: float
-    faults: tuple[Planned, ...]
+    consumer_count: int
+    fault_window_s: float
+    faults: tuple[ScheduledFault, ...]
     stream: StreamPlan | None = None
-    installs: tuple[Install, ...] = ()
-    placement: placements.Placement | None = None
-    has_written: bool = False
+    release_installs: tuple[ReleaseInstall, ...] = ()
+    placement: replica_moves.PlacementScenario | None = None
+    has_written_queue: bool = False
     has_amqp10: bool = False
-    planned: tuple[str, ...] = ()
+    maintenance: tuple[str, ...] = ()
     gray_failure: str = ""
 
     @property
-    def has_chunks(self) -> bool:
+    def has_stream_protocol(self) -> bool:
         """Whether clients of the stream protocol take part."""
-        return self.stream is None and not self.has_written and draw_chunks(self.seed)
+        return (
+            self.stream is None and not self.has_written_queue and uses_stream_protocol(self.seed)
+        )
 
     @property
-    def may_lose(self) -> bool:
-        """Whether the faults are more than the queue `WRITTEN` promises to survive."""
+    def may_lose_written_messages(self) -> bool:
+        """Whether the faults are severe enough that `WRITTEN_QUEUE` may lose confirmed messages."""
         kinds = [fault.kind for fault in self.faults]
-        return self.has_written and (len(kinds) > 1 or any(kind in OF_A_MAJORITY for kind in kinds))
+        return self.has_written_queue and (
+            len(kinds) > 1 or any(kind in MAJORITY_FAULT_KINDS for kind in kinds)
+        )
 
 
 @dataclass
-class Result:
-    """What a seed gave.
+class SimulationResult:
+    """The outcome of one simulation.
 
-    problems: broken promises in words; none is a pass.
-    trace: a hash of all events in the world; equal for equal seeds and programs.
-    simulated_s: on the virtual clock.
+    problems: a description of each broken guarantee; empty if the seed passed.
+    trace_hash: a hash of all events, which is the same for the same seed and code.
+    simulated_s: the duration on the virtual clock.
     """
 
-    plan: Plan
+    plan: SimulationPlan
     problems: list[str]
-    trace: str
+    trace_hash: str
     simulated_s: float
     counts: Counter[str]
     history: History = field(repr=False)
 
 
-def plan(seed: int, *, kinds: tuple[str, ...] = KINDS, nodes: int | None = None) -> Plan:
-    """Draw what a seed means.
+def generate_plan(
+    seed: int, *, kinds: tuple[str, ...] = FAULT_KINDS, nodes: int | None = None
+) -> SimulationPlan:
+    """Generate the plan for `seed`.
 
-    kinds: the faults to draw from.
-    nodes: how many, instead of drawing (mostly three).
+    kinds: the faults to choose from.
+    nodes: the cluster's size; by default random, and usually three.
     """
-    if steps := planned_work.draw(seed, kinds, is_default=kinds == KINDS and nodes is None):
-        return replace(plan(seed, kinds=(), nodes=nodes), planned=steps, installs=())
-    if kind := gray_failures.draw(seed, kinds, is_default=kinds == KINDS and nodes is None):
-        calm = plan(seed, kinds=(), nodes=nodes)
-        weather = replace(calm.weather, late=0.0)  # lost packets would be a second failure
-        return replace(calm, gray_failure=kind, installs=(), weather=weather)
+    if steps := planned_work.choose_maintenance(
+        seed, kinds, is_default=kinds == FAULT_KINDS and nodes is None
+    ):
+        return replace(
+            generate_plan(seed, kinds=(), nodes=nodes), maintenance=steps, release_installs=()
+        )
+    if kind := gray_failures.choose_gray_failure(
+        seed, kinds, is_default=kinds == FAULT_KINDS and nodes is None
+    ):
+        faultless_plan = generate_plan(seed, kinds=(), nodes=nodes)
+        conditions = replace(
+            faultless_plan.network_conditions, loss_rate=0.0
+        )  # lost packets would be a second failure
+        return replace(
+            faultless_plan, gray_failure=kind, release_installs=(), network_conditions=conditions
+        )
     rng = Random(f"plan/{seed}")
-    count = rng.choice((3,) * 15 + (5,))
-    horizon_s = rng.uniform(3.0, 6.0)
-    count = count if nodes is None else nodes
-    others = tuple(kind for kind in kinds if kind not in (removals.KIND, *placements.KINDS))
+    node_count = rng.choice((3,) * 15 + (5,))
+    fault_window_s = rng.uniform(3.0, 6.0)
+    node_count = node_count if nodes is None else nodes
+    others = tuple(
+        kind
+        for kind in kinds
+        if kind not in (node_removal.REMOVAL_KIND, *replica_moves.PLACEMENT_KINDS)
+    )
     removal = None
-    if removals.KIND in kinds and nodes is None:
-        removal = removals.draw(seed, horizon_s=horizon_s, is_certain=kinds != KINDS)
+    if node_removal.REMOVAL_KIND in kinds and nodes is None:
+        removal = node_removal.generate_removal(
+            seed, horizon_s=fault_window_s, force=kinds != FAULT_KINDS
+        )
     if removal is not None:
-        count, others = removal.nodes, tuple(kind for kind in others if kind in removals.AMID)
-    drawn = Plan(
+        node_count, others = (
+            removal.node_count,
+            tuple(kind for kind in others if kind in node_removal.CONCURRENT_FAULT_KINDS),
+        )
+    base_plan = SimulationPlan(
         seed=seed,
-        nodes=count,
-        weather=Weather(
+        nodes=node_count,
+        network_conditions=NetworkConditions(
             delay_s=rng.choice(((0.0002, 0.002), (0.001, 0.02))),
-            late=rng.choice((0.0, 0.0, 0.002, 0.01)),
+            loss_rate=rng.choice((0.0, 0.0, 0.002, 0.01)),
         ),
         snapshot_entries=rng.choice((20, 60, 200)),
-        publishers=rng.choice((1, 2, 3)),
+        publisher_count=rng.choice((1, 2, 3)),
         rate=rng.choice((4.0, 8.0)),
-        consumers=rng.choice((1, 2)),
-        horizon_s=horizon_s,
-        faults=_with(removal, draw(rng, nodes=count, horizon_s=horizon_s, kinds=others)),
-        stream=draw_stream(seed),
-        installs=draw_installs(seed, nodes=count, horizon_s=horizon_s),
+        consumer_count=rng.choice((1, 2)),
+        fault_window_s=fault_window_s,
+        faults=_add_removal_faults(
+            removal, generate_faults(rng, nodes=node_count, horizon_s=fault_window_s, kinds=others)
+        ),
+        stream=generate_stream_plan(seed),
+        release_installs=generate_release_installs(
+            seed, nodes=node_count, fault_window_s=fault_window_s
+        ),
     )
-    if removal is not None or nodes is not None or not {*placements.KINDS} & {*kinds}:
-        return drawn
-    placement = placements.draw(seed, horizon_s=horizon_s, is_certain=kinds != KINDS)
+    if removal is not None or nodes is not None or not {*replica_moves.PLACEMENT_KINDS} & {*kinds}:
+        return base_plan
+    placement = replica_moves.generate_placement_scenario(
+        seed, horizon_s=fault_window_s, force=kinds != FAULT_KINDS
+    )
     if placement is None:
-        return _with_written(drawn) if kinds == KINDS else drawn
-    return replace(drawn, nodes=placement.nodes, faults=placement.faults, placement=placement)
+        return _maybe_add_written_queue(base_plan) if kinds == FAULT_KINDS else base_plan
+    return replace(base_plan, nodes=placement.nodes, faults=placement.faults, placement=placement)
 
 
-def _with_written(drawn: Plan) -> Plan:
-    """Give one plan in five a queue that doesn't wait for disks; half of these keep one fault."""
-    chance = Random(f"written/{drawn.seed}").random()
-    if chance < 0.1:
-        return replace(drawn, has_written=True, faults=drawn.faults[:1], installs=())
-    return replace(drawn, has_written=chance < 0.2)
+def _maybe_add_written_queue(base_plan: SimulationPlan) -> SimulationPlan:
+    """Give one plan in five a queue with `x-durability: written`.
+
+    Half of these plans are limited to one fault, which that queue must survive.
+    """
+    sample = Random(f"written/{base_plan.seed}").random()
+    if sample < 0.1:
+        return replace(
+            base_plan, has_written_queue=True, faults=base_plan.faults[:1], release_installs=()
+        )
+    return replace(base_plan, has_written_queue=sample < 0.2)
 
 
-def _with(removal: removals.Removal | None, faults: list[Planned]) -> tuple[Planned, ...]:
-    """Return all faults in the order of their times."""
+def _add_removal_faults(
+    removal: node_removal.RemovalScenario | None, faults: list[ScheduledFault]
+) -> tuple[ScheduledFault, ...]:
+    """Return `faults` plus the faults of the removal scenario, sorted by time."""
     if removal is not None:
-        faults.append(Planned(removal.at_s, removals.KIND, removal.node, 0.0))
-        if removal.killed is not None:
-            faults.append(Planned(removal.killed_at_s, "kill", removal.killed, 0.5))
+        faults.append(ScheduledFault(removal.at_s, node_removal.REMOVAL_KIND, removal.node, 0.0))
+        if removal.killed_node is not None:
+            faults.append(ScheduledFault(removal.killed_at_s, "kill", removal.killed_node, 0.5))
     return tuple(sorted(faults, key=lambda fault: fault.at_s))
 
 
-def simulate(plan: Plan, *, show: Callable[[str], None] | None = None) -> Result:
-    """Run a plan and judge it."""
+def simulate(
+    plan: SimulationPlan, *, print_trace: Callable[[str], None] | None = None
+) -> SimulationResult:
+    """Run a plan, and check the resulting history."""
     history = History()
-    ends: list[tuple[float, list[str], Counter[str]]] = []
+    results: list[tuple[float, list[str], Counter[str]]] = []
 
-    async def main(world: World) -> None:
-        problems = await _play(world, plan, history)
-        problems += world.failures + world.ledger.problems
-        ends.append(
+    async def main(world: SimulatedCluster) -> None:
+        problems = await _run_phases(world, plan, history)
+        problems += world.failures + world.apply_recorder.problems
+        results.append(
             (
                 trio.current_time(),
                 problems,
-                Counter(exits=world.exits, installs=world.ledger.installs),
+                Counter(
+                    exits=world.expected_exit_count,
+                    installs=world.apply_recorder.snapshot_install_count,
+                ),
             )
         )
 
-    _, trace = run(
+    _, trace = run_simulated_cluster(
         plan.seed,
         main,
         nodes=plan.nodes,
-        weather=plan.weather,
+        network_conditions=plan.network_conditions,
         snapshot_entries=plan.snapshot_entries,
-        show=show,
+        print_trace=print_trace,
     )
-    simulated_s, problems, counts = ends[0]
-    problems += judge(_without_written(history.events) if plan.may_lose else history.events)
-    if plan.planned:
-        problems += repeats(history.events)
-    counts += counts_of(history.events)
+    simulated_s, problems, counts = results[0]
+    problems += check_history(
+        _without_written_queue(history.events) if plan.may_lose_written_messages else history.events
+    )
+    if plan.maintenance:
+        problems += check_maintenance_redeliveries(history.events)
+    counts += count_messages(history.events)
     counts.update("faults" for event in history.events if isinstance(event, Fault))
-    return Result(plan, problems, trace.digest, simulated_s, counts, history)
+    return SimulationResult(plan, problems, trace.digest, simulated_s, counts, history)
 
 
-def _without_written(events: Sequence[Event]) -> list[Event]:
-    """Return a history without the messages of the queue `WRITTEN`."""
+def _without_written_queue(events: Sequence[Event]) -> list[Event]:
+    """Return the events without those of `WRITTEN_QUEUE`."""
     kept: list[Event] = []
     for event in events:
         if isinstance(event, Publish):
-            kept.append(replace(event, queues=tuple(q for q in event.queues if q != WRITTEN)))
-        elif not (isinstance(event, Deliver) and event.queue == WRITTEN):
+            kept.append(replace(event, queues=tuple(q for q in event.queues if q != WRITTEN_QUEUE)))
+        elif not (isinstance(event, Deliver) and event.queue == WRITTEN_QUEUE):
             kept.append(event)
     return kept
 
 
-def judge(events: Sequence[Event]) -> Iterator[str]:
-    """Return the complaints of all checkers."""
-    yield from messages.lost(events)
-    yield from messages.refused(events)
-    yield from messages.phantom(events)
-    yield from messages.unmarked(events)
-    yield from messages.disorder(events, one_consumer=ONE_CONSUMER)
-    yield from streams(events)
-    yield from cluster.depth(events)
-    yield from cluster.recovery(events, within_s=RECOVERY_S)
-    yield from cluster.replicas(events)
-    yield from linearizable(events)
+def check_history(events: Sequence[Event]) -> Iterator[str]:
+    """Yield the violations that the checkers find in a history."""
+    yield from messages.check_lost(events)
+    yield from messages.check_refused(events)
+    yield from messages.check_phantoms(events)
+    yield from messages.check_unmarked_duplicates(events)
+    yield from messages.check_order(events, single_consumers=SINGLE_CONSUMER_QUEUES)
+    yield from check_streams(events)
+    yield from cluster.check_queues_empty(events)
+    yield from cluster.check_recovery(events, within_s=RECOVERY_TIMEOUT_S)
+    yield from cluster.check_replicas(events)
+    yield from check_linearizable(events)
 
 
-async def _play(world: World, plan: Plan, history: History) -> list[str]:
-    """Play a run in its world; return what went wrong in ways that no checker sees."""
-    clients = (Amqp10Clients if plan.has_amqp10 else Clients)(world, history)
-    for step in plan.installs:
+async def _run_phases(world: SimulatedCluster, plan: SimulationPlan, history: History) -> list[str]:
+    """Run all phases of a plan, and return the problems that were observed directly.
+
+    The caller must still check the recorded history for further problems.
+    """
+    clients = (Amqp10Clients if plan.has_amqp10 else SimulatedClients)(world, history)
+    for step in plan.release_installs:
         if not step.at_s:
             world.hosts[NodeId(step.node)].newest_format = step.newest_format
     if plan.placement is not None:
-        world.machines = plan.placement.machines
-        world.replace_after_s = placements.REPLACE_AFTER_S
-    if plan.has_written:
-        clients.arguments[WRITTEN] = {"x-durability": "written"}
-        world.ledger.may_lose = plan.may_lose
-        world.share_one_log()
-    world.has_stream_port = plan.has_chunks
+        world.machine_names = plan.placement.machines
+        world.replace_after_s = replica_moves.REPLACE_AFTER_S
+    if plan.has_written_queue:
+        clients.queue_arguments[WRITTEN_QUEUE] = {"x-durability": "written"}
+        world.apply_recorder.may_lose_entries = plan.may_lose_written_messages
+        world.use_single_shard()
+    world.has_stream_port = plan.has_stream_protocol
     world.start()
-    if not await _all_serve(world, within_s=SERVING_S):
+    if not await _wait_all_serving(world, within_s=START_TIMEOUT_S):
         return ["the cluster does not begin to serve clients"]
-    copies = placements.Copies(world)
+    placement_checker = replica_moves.PlacementChecker(world)
     if plan.placement is not None:
-        world.nursery.start_soon(copies.watch)
+        world.nursery.start_soon(placement_checker.watch)
     await clients.set_up()
     stream = None if plan.stream is None else StreamClients(clients, plan.stream)
-    chunks = ChunkClients(clients)
+    stream_protocol = StreamProtocolClients(clients)
     queues = QUEUES if stream is None else (*QUEUES, STREAM)
     if stream is not None:
         await stream.set_up()
     async with trio.open_nursery() as consuming:
         async with trio.open_nursery() as publishing:
-            for number in range(plan.publishers):
+            for number in range(plan.publisher_count):
                 publishing.start_soon(clients.publish_forever, f"p{number}", plan.rate)
-            publishing.start_soon(clients.operate_forever, "o0", OBJECTS)
-            publishing.start_soon(clients.operate_forever, "o1", OBJECTS)
+            publishing.start_soon(clients.run_queue_operations_forever, "o0", METADATA_QUEUES)
+            publishing.start_soon(clients.run_queue_operations_forever, "o1", METADATA_QUEUES)
             consuming.start_soon(clients.consume_forever, "c0", "q0")
-            for number in range(plan.consumers):
+            for number in range(plan.consumer_count):
                 consuming.start_soon(clients.consume_forever, f"d{number}", "q1")
             if stream is not None:
                 stream.start(publishing=publishing, consuming=consuming)
-            if plan.has_chunks:
-                chunks.start(publishing=publishing, consuming=consuming)
+            if plan.has_stream_protocol:
+                stream_protocol.start(publishing=publishing, consuming=consuming)
             problems: list[str] = []
-            async with trio.open_nursery() as disturbing:
-                disturbing.start_soon(Nemesis(world, history).run, list(plan.faults))
-                problems += await install(world, [step for step in plan.installs if step.at_s])
-            problems += await planned_work.run(world, history, plan.planned)
-            problems += await gray_failures.run(clients, plan.gray_failure)
+            async with trio.open_nursery() as fault_nursery:
+                fault_nursery.start_soon(Nemesis(world, history).run, list(plan.faults))
+                problems += await run_release_installs(
+                    world, [step for step in plan.release_installs if step.at_s]
+                )
+            problems += await planned_work.run_maintenance(world, history, plan.maintenance)
+            problems += await gray_failures.run_gray_failure(clients, plan.gray_failure)
             await trio.sleep(0.5)
             healed_s = trio.current_time()
             world.trace("healed")
             async with trio.open_nursery() as probing:
                 for node in world.nodes:
                     for queue in queues:
-                        probing.start_soon(_probe, clients, node, queue, healed_s)
-            clients.publishing = False
-        await chunks.check_group()
-        await drain(world, clients, history, stream)
-    await clients.note_depths("drained", within_s=DEPTH_S)
+                        probing.start_soon(_probe_recovery, clients, node, queue, healed_s)
+            clients.is_publishing = False
+        await stream_protocol.check_consumer_group()
+        await drain_queues(world, clients, history, stream)
+    await clients.record_depths("drained", within_s=DEPTH_TIMEOUT_S)
     if stream is not None:
         await stream.read_all("drained")
     if plan.placement is not None:
-        await copies.until_settled()
-        problems += copies.problems
-    problems += await _compare(world, history)
+        await placement_checker.wait_settled()
+        problems += placement_checker.problems
+    problems += await _record_replica_states(world, history)
     problems += [
         f"node {node} uses format {found} after all were upgraded"
-        for node, found in formats(world).items()
+        for node, found in agreed_formats(world).items()
         if found != NEWEST_FORMAT
     ]
-    await _end_all(world)
-    if not await _all_serve(world, within_s=SERVING_S):
+    await _crash_all(world)
+    if not await _wait_all_serving(world, within_s=START_TIMEOUT_S):
         return [*problems, "the cluster does not serve clients after it was killed whole"]
-    await clients.note_depths("restarted", within_s=DEPTH_S)
+    await clients.record_depths("restarted", within_s=DEPTH_TIMEOUT_S)
     if stream is not None:
         await stream.read_all("restarted")
-    await chunks.check_stream()
-    return [*problems, *chunks.problems]
+    await stream_protocol.check_stream()
+    return [*problems, *stream_protocol.problems]
 
 
-async def _end_all(world: World) -> None:
-    """Kill all nodes, or cut the power of all, as the seed says."""
+async def _crash_all(world: SimulatedCluster) -> None:
+    """Kill all nodes or cut their power, chosen at random, and let them restart."""
     is_kill = world.rng("end").random() < 0.5
     for node in world.nodes:
         if is_kill:
@@ -318,41 +379,46 @@ async def _end_all(world: World) -> None:
             world.power_on(node)
 
 
-async def _probe(clients: Clients, node: int, queue: str, healed_s: float) -> None:
-    await clients.probe(node, queue, since_s=healed_s, within_s=2 * RECOVERY_S)  # type: ignore[arg-type]
-
-
-async def _all_serve(world: World, *, within_s: float) -> bool:
-    """Wait until all nodes serve clients; False if they do not in time."""
-    return await until(lambda: world.are_serving, within_s=within_s)
-
-
-async def drain(
-    world: World, clients: Clients, history: History, stream: StreamClients | None = None
+async def _probe_recovery(
+    clients: SimulatedClients, node: int, queue: str, healed_s: float
 ) -> None:
-    """Let the consumers take all that is left, and end; longer than `DRAIN_S` nobody waits."""
+    await clients.probe_recovery(node, queue, since_s=healed_s, within_s=2 * RECOVERY_TIMEOUT_S)  # type: ignore[arg-type]
+
+
+async def _wait_all_serving(world: SimulatedCluster, *, within_s: float) -> bool:
+    """Wait until all nodes serve clients. Return False on a timeout."""
+    return await wait_until(lambda: world.are_all_serving, within_s=within_s)
+
+
+async def drain_queues(
+    world: SimulatedCluster,
+    clients: SimulatedClients,
+    history: History,
+    stream: StreamClients | None = None,
+) -> None:
+    """Let the consumers take all remaining messages, for at most `DRAIN_TIMEOUT_S`."""
     clients.is_draining = True
     world.trace("draining")
-    judged = _without_written if world.ledger.may_lose else list
-    await until(
+    checked_events = _without_written_queue if world.apply_recorder.may_lose_entries else list
+    await wait_until(
         lambda: (
-            _are_empty(world)
-            and not any(messages.lost(judged(history.events)))
+            _are_queues_empty(world)
+            and not any(messages.check_lost(checked_events(history.events)))
             and (stream is None or stream.are_caught_up)
         ),
-        within_s=DRAIN_S,
+        within_s=DRAIN_TIMEOUT_S,
     )
     await trio.sleep(0.5)
-    clients.consuming = False
+    clients.is_consuming = False
 
 
-def _are_empty(world: World) -> bool:
-    """Whether no replica has a message left, not even one that a client is thought to hold.
+def _are_queues_empty(world: SimulatedCluster) -> bool:
+    """Return whether all queues are empty on all replicas, counting unacknowledged messages.
 
-    But for streams, which are not emptied by being read.
+    Streams are ignored.
     """
     return not any(
-        queue.live
+        queue.live_count
         for node in world.nodes
         if (replicas := world.replicas(node)) is not None
         for machine in replicas.machines
@@ -362,9 +428,9 @@ def _are_empty(world: World) -> bool:
     )
 
 
-async def _compare(world: World, history: History) -> list[str]:
-    """Write down the replicas' states when nothing moves any more."""
-    until_s = trio.current_time() + EQUAL_S
+async def _record_replica_states(world: SimulatedCluster, history: History) -> list[str]:
+    """Wait for the replicas to converge, and add their states to the history."""
+    until_s = trio.current_time() + CONVERGE_TIMEOUT_S
     while True:
         found = [
             (node, number, group.applied_index, hashlib.blake2b(
@@ -372,7 +438,7 @@ async def _compare(world: World, history: History) -> list[str]:
             for node in world.nodes
             if (replicas := world.replicas(node)) is not None
             for number, group in enumerate(replicas.groups)
-            if not group.is_visited
+            if not group.is_remote
         ]  # fmt: skip
         is_equal = len({entry[1:] for entry in found}) == len({entry[1] for entry in found})
         if is_equal or trio.current_time() > until_s:

@@ -1,7 +1,7 @@
-"""Clients of a stream in a simulated cluster: they publish to it, read it, leave and come back.
+"""AMQP publishers and readers of a stream in a simulated cluster.
 
-They draw from sources of chance of their own, and only some seeds have a stream: the others mean
-what they meant before there were any.
+Only some seeds have a stream. Its clients use their own random generators, so adding them didn't
+change the runs of other seeds.
 """
 
 from __future__ import annotations
@@ -21,76 +21,79 @@ from chaos.history import (
     Read,
     Settle,
     StreamDeclared,
-    body_of,
-    id_of,
+    make_body,
+    parse_body,
 )
-from chaos.simulation.client import Client, Confirms, Gone, Refused
-from chaos.simulation.workload import CONFIRM_S, SIZES, STREAM, Clients
-from chaos.simulation.world import World
+from chaos.simulation.client import ChannelClosed, ConfirmTracker, ConnectionLost, SimulationClient
+from chaos.simulation.workload import BODY_SIZES, CONFIRM_TIMEOUT_S, STREAM, SimulatedClients
+from chaos.simulation.world import SimulatedCluster
 from leveret.amqp import ContentReceived, Event, MethodReceived, Properties, spec
 from leveret.amqp.fields import Table
 from leveret.broker.queues.replicated.machine import ShardMachine
 from leveret.transport import NodeId
 
-EXCHANGE: Final = "read-too"
+FANOUT_EXCHANGE: Final = "read-too"
 """A fanout exchange, bound to the stream and to a queue."""
-ROUTES: Final = (("", STREAM, (STREAM,)), (EXCHANGE, "", ("q0", STREAM)))
-OFFSET: Final = "x-stream-offset"
-SHARE: Final = 0.4
-"""Of the seeds have a stream: such a seed takes half as long again as another one."""
-HIGHEST_START: Final = 80
-"""Readers that begin at an offset by chance take one up to this, which may be still to come."""
-LATE_S: Final = 2.0
-"""How much later than readers publishers may begin, for readers that wait for the first message."""
-SETTLE_S: Final = 10.0
-"""How long a publisher with numbers goes on with what is in doubt after all were told to end."""
-READ_ALL_S: Final = 8.0
-"""How long a reader after the faults may take for all there is."""
-PREFETCH_OF_ALL: Final = 200
-QUIET_S: Final = 0.2
-"""How long it waits for what should not come."""
+ROUTES: Final = (("", STREAM, (STREAM,)), (FANOUT_EXCHANGE, "", ("q0", STREAM)))
+OFFSET_ARGUMENT: Final = "x-stream-offset"
+SEED_SHARE: Final = 0.4
+"""The fraction of seeds that have a stream. Those seeds take 50% longer to run."""
+START_OFFSET_MAX: Final = 80
+"""The upper bound for a reader's random start offset. The stream may not have reached it yet."""
+PUBLISHER_DELAY_MAX_S: Final = 2.0
+"""The maximum random delay before a publisher starts.
+
+Because of this delay, some readers subscribe while the stream is still empty."""
+RESEND_TIMEOUT_S: Final = 10.0
+"""How long an idempotent publisher keeps resending after publishing has stopped."""
+READ_ALL_TIMEOUT_S: Final = 8.0
+"""The timeout for reading the whole stream after the faults."""
+READ_ALL_PREFETCH: Final = 200
+QUIET_PERIOD_S: Final = 0.2
+"""How long a reader waits to make sure that no more messages arrive."""
 
 
 @dataclass(frozen=True)
 class StreamPlan:
-    """Who uses the stream of a run.
+    """The stream's settings and clients in one run.
 
-    max_bytes: what the stream keeps at most; None: all.
-    numbered: publishers that number their messages, and send again what is in doubt.
+    max_bytes: the stream's size limit, or None.
+    idempotent_publisher_count: how many publishers number their messages and resend unconfirmed
+        ones.
     """
 
     max_bytes: int | None
-    publishers: int
-    numbered: int
-    readers: int
+    publisher_count: int
+    idempotent_publisher_count: int
+    reader_count: int
     rate: float
 
 
-def draw_stream(seed: int) -> StreamPlan | None:
-    """Draw whether a seed has a stream, and who uses it."""
+def generate_stream_plan(seed: int) -> StreamPlan | None:
+    """Return the seed's stream plan, or None if it has no stream."""
     rng = Random(f"stream/{seed}")
-    if rng.random() >= SHARE:
+    if rng.random() >= SEED_SHARE:
         return None
     return StreamPlan(
         max_bytes=rng.choice((None, None, None, 10_000, 40_000)),
-        publishers=rng.choice((0, 1)),
-        numbered=rng.choice((1, 1, 2)),
-        readers=rng.choice((2, 3)),
+        publisher_count=rng.choice((0, 1)),
+        idempotent_publisher_count=rng.choice((1, 1, 2)),
+        reader_count=rng.choice((2, 3)),
         rate=rng.choice((1.0, 3.0)),
     )
 
 
 class StreamClients:
-    """All that use the stream of one run."""
+    """The publishers and readers of one run's stream."""
 
-    def __init__(self, clients: Clients, plan: StreamPlan) -> None:
+    def __init__(self, clients: SimulatedClients, plan: StreamPlan) -> None:
         self._clients = clients
         self._plan = plan
-        self._positions: dict[str, int] = {}
-        """By session of a reader that stays for the drain: which offset it is to get next."""
+        self._reader_offsets: dict[str, int] = {}
+        """The next offset of each active reader session."""
 
     async def set_up(self) -> None:
-        """Declare the stream, trying until all nodes know it; they must know the queues already."""
+        """Declare the stream through every node. The queues must already exist."""
         limit = self._plan.max_bytes
         arguments: Table = {"x-queue-type": "stream"}
         if limit is not None:
@@ -104,112 +107,126 @@ class StreamClients:
         while True:
             try:
                 async with self._clients.connected(node) as client:
-                    await self._declare(client, arguments)
-            except Gone:
+                    await self._declare_stream(client, arguments)
+            except ConnectionLost:
                 await trio.sleep(0.1)
             else:
                 return
 
-    async def _declare(self, client: Client, arguments: Table) -> None:
+    async def _declare_stream(self, client: SimulationClient, arguments: Table) -> None:
         await client.call(
             spec.QueueDeclare(queue=STREAM, durable=True, arguments=arguments),
             spec.QueueDeclareOk,
         )
         await client.call(
-            spec.ExchangeDeclare(exchange=EXCHANGE, type="fanout", durable=True),
+            spec.ExchangeDeclare(exchange=FANOUT_EXCHANGE, type="fanout", durable=True),
             spec.ExchangeDeclareOk,
         )
         for queue in ("q0", STREAM):
-            await client.call(spec.QueueBind(queue=queue, exchange=EXCHANGE), spec.QueueBindOk)
+            await client.call(
+                spec.QueueBind(queue=queue, exchange=FANOUT_EXCHANGE), spec.QueueBindOk
+            )
 
     def start(self, *, publishing: trio.Nursery, consuming: trio.Nursery) -> None:
-        """Let all of them begin."""
+        """Start all publishers and readers."""
         plan = self._plan
-        for number in range(plan.publishers):
+        for number in range(plan.publisher_count):
             publishing.start_soon(self._publish, f"s{number}")
-        for number in range(plan.numbered):
-            publishing.start_soon(self._publish_numbered, f"n{number}")
-        for number in range(plan.readers):
+        for number in range(plan.idempotent_publisher_count):
+            publishing.start_soon(self._publish_idempotently, f"n{number}")
+        for number in range(plan.reader_count):
             consuming.start_soon(self._read_forever, f"r{number}")
 
     async def _publish(self, name: str) -> None:
-        """Publish to the stream, and to a queue besides, until told to end."""
-        await trio.sleep(self._clients.world.rng(f"{name} begins").uniform(0, LATE_S))
+        """Publish to the stream and to a queue, until publishing stops."""
+        await trio.sleep(
+            self._clients.world.rng(f"{name} begins").uniform(0, PUBLISHER_DELAY_MAX_S)
+        )
         await self._clients.publish_forever(name, self._plan.rate, ROUTES)
 
-    async def _publish_numbered(self, name: str) -> None:
-        """Publish under numbers, in one connection after the other, until told to end."""
+    async def _publish_idempotently(self, name: str) -> None:
+        """Publish numbered messages until publishing stops, reconnecting from time to time."""
         clients = self._clients
         rng = clients.world.rng(name)
-        publisher = NumberedPublisher(clients, name, rng)
-        await trio.sleep(rng.uniform(0, LATE_S))
+        publisher = IdempotentPublisher(clients, name, rng)
+        await trio.sleep(rng.uniform(0, PUBLISHER_DELAY_MAX_S))
         ends_s = float("inf")
-        while clients.publishing or (publisher.is_in_doubt and trio.current_time() < ends_s):
-            if not clients.publishing:
-                ends_s = min(ends_s, trio.current_time() + SETTLE_S)
+        while clients.is_publishing or (publisher.has_unconfirmed and trio.current_time() < ends_s):
+            if not clients.is_publishing:
+                ends_s = min(ends_s, trio.current_time() + RESEND_TIMEOUT_S)
             node = rng.choice(clients.world.nodes)
             try:
-                async with clients.connected(node, out_of_band=publisher.numbering) as client:
+                async with clients.connected(
+                    node, out_of_band=publisher.channel_out_of_band
+                ) as client:
                     await publisher.run(client, self._plan.rate)
-            except (Gone, Refused):
+            except (ConnectionLost, ChannelClosed):
                 await trio.sleep(rng.uniform(0.05, 0.4))
 
     async def _read_forever(self, name: str) -> None:
-        """Read in one session after the other; the last one stays for the drain."""
+        """Read the stream in consecutive sessions of random length.
+
+        The last session stays open until the final drain of the queues is over.
+        """
         clients = self._clients
         rng = clients.world.rng(name)
         session, position = 0, 0
-        while clients.consuming and not clients.is_draining:
+        while clients.is_consuming and not clients.is_draining:
             session += 1
-            reader = Reader(clients, f"{name}.{session}", _start(rng, position), rng)
+            reader = StreamReader(
+                clients, f"{name}.{session}", _choose_start_offset(rng, position), rng
+            )
             try:
                 async with clients.connected(rng.choice(clients.world.nodes)) as client:
-                    await reader.run(client, self._positions)
-            except (Gone, Refused):
+                    await reader.run(client, self._reader_offsets)
+            except (ConnectionLost, ChannelClosed):
                 await trio.sleep(rng.uniform(0.05, 0.4))
             finally:
-                self._positions.pop(reader.session, None)
-            position = reader.position or position
+                self._reader_offsets.pop(reader.session, None)
+            position = reader.next_offset or position
 
-    # After the faults.
+    # The following checks run after the faults.
 
     @property
     def are_caught_up(self) -> bool:
-        """Whether those that read now have all there is."""
-        end = offset_behind(self._clients.world)
-        return all(position >= end for position in self._positions.values())
+        """Whether all active readers have reached the end of the stream."""
+        end = next_stream_offset(self._clients.world)
+        return all(position >= end for position in self._reader_offsets.values())
 
     async def read_all(self, phase: str) -> None:
-        """Read all there is through each node, and what is behind it through one: nothing."""
+        """Read the whole stream through each node.
+
+        Also subscribe at offset "next", which must deliver nothing.
+        """
         nodes = self._clients.world.nodes
         async with trio.open_nursery() as nursery:
             for node in nodes:
-                nursery.start_soon(self._read_whole, phase, node, "first")
-            nursery.start_soon(self._read_whole, phase, nodes[-1], "next")
+                nursery.start_soon(self._read_to_end, phase, node, "first")
+            nursery.start_soon(self._read_to_end, phase, nodes[-1], "next")
 
-    async def _read_whole(self, phase: str, node: NodeId, start: str) -> None:
+    async def _read_to_end(self, phase: str, node: NodeId, start: str) -> None:
         clients = self._clients
         name = f"{phase}-{start}-{node}"
         rng = clients.world.rng(name)
-        until_s = trio.current_time() + READ_ALL_S
+        until_s = trio.current_time() + READ_ALL_TIMEOUT_S
         attempt = 0
         while trio.current_time() < until_s:
             attempt += 1
-            reader = Reader(clients, f"{name}.{attempt}", start, rng)
+            reader = StreamReader(clients, f"{name}.{attempt}", start, rng)
             try:
                 async with clients.connected(node) as client:
                     await reader.read_all(client, within_s=until_s - trio.current_time())
-            except (Gone, Refused):
+            except (ConnectionLost, ChannelClosed):
                 await trio.sleep(0.2)
             else:
                 return
 
 
-def offset_behind(world: World) -> int:
-    """Return the offset that the next message of the stream gets, as the replicas say."""
+def next_stream_offset(world: SimulatedCluster) -> int:
+    """Return the offset that the stream's next message will get, according to the replicas."""
     return max(
         (
-            queue.next - 1
+            queue.next_sequence - 1
             for node in world.nodes
             if (replicas := world.replicas(node)) is not None
             for machine in replicas.machines
@@ -221,176 +238,185 @@ def offset_behind(world: World) -> int:
     )
 
 
-def _start(rng: Random, position: int) -> str | int:
-    """Return where a reader begins that has read up to before `position`: there, for the most."""
+def _choose_start_offset(rng: Random, position: int) -> str | int:
+    """Choose where a reader starts: usually at or just before its last `position`."""
     if position and rng.random() < 0.6:
         return max(position - rng.choice((0, 0, 0, 3)), 0)
-    return rng.choice(("first", "first", "next", "last", rng.randrange(HIGHEST_START)))
+    return rng.choice(("first", "first", "next", "last", rng.randrange(START_OFFSET_MAX)))
 
 
-class NumberedPublisher(Confirms):
-    """A publisher that numbers its messages, over all its connections."""
+class IdempotentPublisher(ConfirmTracker):
+    """A publisher that numbers its messages across connections, so that it can resend them."""
 
-    def __init__(self, clients: Clients, name: str, rng: Random) -> None:
+    def __init__(self, clients: SimulatedClients, name: str, rng: Random) -> None:
         self._clients = clients
         self._name = name
         self._rng = rng
-        self._last = 0
-        self._kept: dict[int, bytes] = {}
-        """All messages from the first that is in doubt on, by number; rising."""
-        self._open: set[int] = set()
-        """Those of them that are in doubt."""
-        self._first_of_channel = 1
+        self._last_sequence = 0
+        self._resend_buffer: dict[int, bytes] = {}
+        """The bodies to resend, by sequence number: the oldest unconfirmed one and all later
+        ones."""
+        self._unconfirmed: set[int] = set()
+        """The sequence numbers of the unconfirmed messages."""
+        self._channel_first_sequence = 1
 
     @property
-    def is_in_doubt(self) -> bool:
-        """Whether some message has no outcome."""
-        return bool(self._open)
+    def has_unconfirmed(self) -> bool:
+        return bool(self._unconfirmed)
 
     @property
-    def numbering(self) -> str:
-        """What the next channel is opened with."""
-        after = min(self._kept, default=self._last + 1) - 1
-        return f"publisher={self._clients.run}-{self._name} after={after}"
+    def channel_out_of_band(self) -> str:
+        """The `out_of_band` value that identifies this publisher when it opens a channel."""
+        after = min(self._resend_buffer, default=self._last_sequence + 1) - 1
+        return f"publisher={self._clients.run_id}-{self._name} after={after}"
 
-    async def run(self, client: Client, rate: float) -> None:
-        """Send again what is in doubt, in the channel opened with `numbering`; then new messages.
+    async def run(self, client: SimulationClient, rate: float) -> None:
+        """Resend the unconfirmed messages, then publish new ones.
 
-        Raises:
-            Gone, Refused: the connection, or its channel, ended early.
+        The channel must have been opened with `channel_out_of_band`. Raises `ConnectionLost` or
+        `ChannelClosed` if the connection or channel closes early.
         """
         clients, rng = self._clients, self._rng
-        self._first_of_channel = min(self._kept, default=self._last + 1)
+        self._channel_first_sequence = min(self._resend_buffer, default=self._last_sequence + 1)
         await client.call(spec.ConfirmSelect(), spec.ConfirmSelectOk)
-        for body in list(self._kept.values()):
+        for body in list(self._resend_buffer.values()):
             await client.publish("", STREAM, body)
         until_s = trio.current_time() + rng.uniform(0.3, 2.0)
-        while clients.publishing and trio.current_time() < until_s:
+        while clients.is_publishing and trio.current_time() < until_s:
             for _ in range(rng.choice((1, 1, 3, 8))):
                 await self.publish(client)
-            await self._hear(client, rng.expovariate(rate))
-            if len(self._open) > 50:
-                await self._hear_out(client, within_s=CONFIRM_S)
-        if not clients.publishing or rng.random() < 0.4:
-            await self._hear_out(client, within_s=CONFIRM_S)
+            await self._handle_events_for(client, rng.expovariate(rate))
+            if len(self._unconfirmed) > 50:
+                await self._wait_for_confirms(client, within_s=CONFIRM_TIMEOUT_S)
+        if not clients.is_publishing or rng.random() < 0.4:
+            await self._wait_for_confirms(client, within_s=CONFIRM_TIMEOUT_S)
         else:
             for _ in range(rng.choice((1, 2, 5))):
                 await self.publish(client)
-            raise Gone("it left without a word")
+            raise ConnectionLost("it left without a word")
 
-    async def publish(self, client: Client) -> None:
-        """Publish the next message, in the channel opened with `numbering`."""
-        self._last += 1
-        id_ = MessageId(self._name, 1, self._last)
-        body = body_of(self._clients.run, id_, (STREAM,), self._rng.choice(SIZES))
-        self._kept[self._last] = body
-        self._open.add(self._last)
+    async def publish(self, client: SimulationClient) -> None:
+        """Publish the next numbered message."""
+        self._last_sequence += 1
+        id_ = MessageId(self._name, 1, self._last_sequence)
+        body = make_body(self._clients.run_id, id_, (STREAM,), self._rng.choice(BODY_SIZES))
+        self._resend_buffer[self._last_sequence] = body
+        self._unconfirmed.add(self._last_sequence)
         self._clients.history.add(Publish(trio.current_time(), id_, (STREAM,)))
         await client.publish("", STREAM, body)
 
-    def _settle(self, tag: int, *, multiple: bool, outcome: str) -> None:
-        settled = self._first_of_channel + tag - 1
+    def _record_outcome(self, tag: int, *, multiple: bool, outcome: str) -> None:
+        settled = self._channel_first_sequence + tag - 1
         now_s = trio.current_time()
-        for number in sorted(self._open) if multiple else [settled]:
-            if number <= settled and number in self._open:
-                self._open.remove(number)
+        for number in sorted(self._unconfirmed) if multiple else [settled]:
+            if number <= settled and number in self._unconfirmed:
+                self._unconfirmed.remove(number)
                 id_ = MessageId(self._name, 1, number)
                 self._clients.history.add(Outcome(now_s, id_, outcome))
-        first = min(self._open, default=self._last + 1)
-        for number in [number for number in self._kept if number < first]:
-            del self._kept[number]
+        first = min(self._unconfirmed, default=self._last_sequence + 1)
+        for number in [number for number in self._resend_buffer if number < first]:
+            del self._resend_buffer[number]
 
 
-class Reader:
-    """One session of a reader."""
+class StreamReader:
+    """One session of a stream reader."""
 
-    def __init__(self, clients: Clients, session: str, start: str | int, rng: Random) -> None:
+    def __init__(
+        self, clients: SimulatedClients, session: str, start: str | int, rng: Random
+    ) -> None:
         self._clients = clients
         self.session = session
-        self._start = start
+        self._start_offset = start
         self._rng = rng
-        self._open: list[int] = []
-        self.position = start if isinstance(start, int) else 0
-        """The offset behind what it has got; before that, the highest that it may get first."""
-        self._taken_s = 0.0
+        self._unacked: list[int] = []
+        self.next_offset = start if isinstance(start, int) else 0
+        """The offset that the reader expects next.
 
-    async def run(self, client: Client, positions: dict[str, int]) -> None:
-        """Read until the session's end; in a drain until all is read, which `positions` shows.
+        Before the first delivery, this is the highest offset at which the reader may validly
+        start."""
+        self._last_delivery_s = 0.0
 
-        Raises:
-            Gone, Refused: it ended early.
+    async def run(self, client: SimulationClient, positions: dict[str, int]) -> None:
+        """Read and acknowledge messages for a random time, or until the final drain is over.
+
+        Keep this session's next offset up to date in `positions`. Raises `ConnectionLost` or
+        `ChannelClosed` if the session ends early.
         """
         rng, clients = self._rng, self._clients
         prefetch = rng.choice((1, 3, 10, 50))
-        patience = min(rng.choice((1, 1, 3, prefetch)), prefetch)
-        holds_s = rng.choice((0.0, 0.0, 1.0, 3.0))
+        ack_batch_size = min(rng.choice((1, 1, 3, prefetch)), prefetch)
+        ack_delay_s = rng.choice((0.0, 0.0, 1.0, 3.0))
         until_s = trio.current_time() + rng.uniform(0.5, 10.0)
-        await self._begin(client, prefetch)
+        await self._subscribe(client, prefetch)
         is_to_catch_up = not clients.is_draining
-        while clients.consuming and (clients.is_draining or trio.current_time() < until_s):
-            positions[self.session] = self.position
-            event = await client.next(within_s=0.2)
-            self._take(event)
-            if holds_s:
-                is_time = event is None and trio.current_time() >= self._taken_s + holds_s
+        while clients.is_consuming and (clients.is_draining or trio.current_time() < until_s):
+            positions[self.session] = self.next_offset
+            event = await client.next_event(within_s=0.2)
+            self._handle_event(event)
+            if ack_delay_s:
+                should_ack = (
+                    event is None and trio.current_time() >= self._last_delivery_s + ack_delay_s
+                )
             else:
-                is_time = event is None or len(self._open) >= patience
-            if self._open and (clients.is_draining or is_time):
+                should_ack = event is None or len(self._unacked) >= ack_batch_size
+            if self._unacked and (clients.is_draining or should_ack):
                 await self._acknowledge(client)
-        if is_to_catch_up and not clients.consuming:
+        if is_to_catch_up and not clients.is_consuming:
             clients.history.add(CaughtUp(trio.current_time(), STREAM, self.session))
         elif not clients.is_draining and rng.random() < 0.5:
-            raise Gone("it left without a word")
+            raise ConnectionLost("it left without a word")
 
-    async def read_all(self, client: Client, *, within_s: float) -> None:
-        """Read all there is, and see that nothing more comes.
-
-        Raises:
-            Gone, Refused: it ended early.
-        """
+    async def read_all(self, client: SimulationClient, *, within_s: float) -> None:
+        """Read to the end of the stream, and wait briefly to see that nothing more arrives."""
         until_s = trio.current_time() + within_s
-        await self._begin(client, PREFETCH_OF_ALL)
-        end = offset_behind(self._clients.world)
+        await self._subscribe(client, READ_ALL_PREFETCH)
+        end = next_stream_offset(self._clients.world)
         while trio.current_time() < until_s:
-            event = await client.next(within_s=QUIET_S)
-            self._take(event)
-            if self._open:
+            event = await client.next_event(within_s=QUIET_PERIOD_S)
+            self._handle_event(event)
+            if self._unacked:
                 await self._acknowledge(client)
-            if event is None and self.position >= end:
+            if event is None and self.next_offset >= end:
                 break
         self._clients.history.add(CaughtUp(trio.current_time(), STREAM, self.session))
 
-    async def _begin(self, client: Client, prefetch: int) -> None:
+    async def _subscribe(self, client: SimulationClient, prefetch: int) -> None:
         await client.call(spec.BasicQos(prefetch_count=prefetch), spec.BasicQosOk)
         asked_s = trio.current_time()
         await client.call(
-            spec.BasicConsume(queue=STREAM, consumer_tag="r", arguments={OFFSET: self._start}),
+            spec.BasicConsume(
+                queue=STREAM, consumer_tag="r", arguments={OFFSET_ARGUMENT: self._start_offset}
+            ),
             spec.BasicConsumeOk,
         )
         self._clients.history.add(
-            Following(trio.current_time(), STREAM, self.session, self._start, prefetch, asked_s)
+            Following(
+                trio.current_time(), STREAM, self.session, self._start_offset, prefetch, asked_s
+            )
         )
-        if self._start in {"next", "last"}:
-            behind = offset_behind(self._clients.world)
-            self.position = behind if self._start == "next" else max(behind - 1, 0)
+        if self._start_offset in {"next", "last"}:
+            end_offset = next_stream_offset(self._clients.world)
+            self.next_offset = (
+                end_offset if self._start_offset == "next" else max(end_offset - 1, 0)
+            )
 
-    def _take(self, event: Event | None) -> None:
+    def _handle_event(self, event: Event | None) -> None:
         match event:
             case None:
                 pass
             case ContentReceived(method=spec.BasicDeliver(redelivered=False) as deliver):
-                offset = (Properties.decode(event.header).headers or {}).get(OFFSET)
+                offset = (Properties.decode(event.header).headers or {}).get(OFFSET_ARGUMENT)
                 offset = int(offset) if isinstance(offset, int) else -1
-                self._taken_s = trio.current_time()
-                self._open.append(deliver.delivery_tag)
-                self.position = offset + 1
+                self._last_delivery_s = trio.current_time()
+                self._unacked.append(deliver.delivery_tag)
+                self.next_offset = offset + 1
                 self._clients.history.add(
                     Read(
                         trio.current_time(),
                         STREAM,
                         self.session,
                         offset,
-                        id_of(self._clients.run, STREAM, event.body),
+                        parse_body(self._clients.run_id, STREAM, event.body),
                         len(event.body),
                         deliver.delivery_tag,
                     )
@@ -400,14 +426,14 @@ class Reader:
             case _:
                 raise AssertionError(f"a reader got {event}")
 
-    async def _acknowledge(self, client: Client) -> None:
-        tags, self._open = self._open, []
+    async def _acknowledge(self, client: SimulationClient) -> None:
+        tags, self._unacked = self._unacked, []
         if len(tags) > 1 and self._rng.random() < 0.2:
-            # One alone, out of turn; the others later.
+            # Acknowledge one message out of order, and the others later.
             tag = self._rng.choice(tags)
-            self._open = [open_ for open_ in tags if open_ != tag]
+            self._unacked = [unacked_tag for unacked_tag in tags if unacked_tag != tag]
             tags = [tag]
         now_s = trio.current_time()
         for tag in tags:
             self._clients.history.add(Settle(now_s, STREAM, self.session, tag, "ack"))
-        await client.tell(spec.BasicAck(delivery_tag=tags[-1], multiple=len(tags) > 1))
+        await client.send(spec.BasicAck(delivery_tag=tags[-1], multiple=len(tags) > 1))

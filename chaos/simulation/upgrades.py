@@ -1,4 +1,4 @@
-"""Nodes of an older program in a simulated world, which are upgraded while clients work."""
+"""Simulates a rolling upgrade from an older release while the clients work."""
 
 from __future__ import annotations
 
@@ -15,18 +15,21 @@ from leveret.transport import NodeId
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from chaos.simulation.world import World
+    from chaos.simulation.world import SimulatedCluster
 
 OLD_FORMATS: Final = range(2, NEWEST_FORMAT)
-"""The newest format of each older program. The simulator has no program with format 1."""
-LOOK_S: Final = 0.05
+"""For each older release, the newest data format version that it supports.
+
+Format 1 isn't simulated."""
+POLL_INTERVAL_S: Final = 0.05
 
 
 @dataclass(frozen=True)
-class Install:
-    """A node gets another program at `at_s` from the begin of the load; 0: it begins with that.
+class ReleaseInstall:
+    """A planned upgrade or downgrade of one node.
 
-    newest_format: what that program knows.
+    at_s: the time since the clients started; 0 means that the node starts with this release.
+    newest_format: the newest data format version that the installed release supports.
     """
 
     at_s: float
@@ -34,42 +37,49 @@ class Install:
     newest_format: int
 
 
-def draw_installs(seed: int, *, nodes: int, horizon_s: float) -> tuple[Install, ...]:
-    """Return what is installed when; nothing for three of four seeds.
+def generate_release_installs(
+    seed: int, *, nodes: int, fault_window_s: float
+) -> tuple[ReleaseInstall, ...]:
+    """Return a seed's schedule of upgrades and downgrades. Three in four seeds have none.
 
-    Some nodes begin with the old program, and all have the new one at last. The first that gets it
-    may go back, as long as another one is old.
+    Some nodes start on an old release, and all end on the new one. The first upgraded node may be
+    downgraded once, while another node is still old.
     """
     rng = Random(f"upgrade/{seed}")
     if rng.random() >= 1 / 4:
         return ()
     old_format = OLD_FORMATS[seed % len(OLD_FORMATS)]
     old = rng.sample(range(1, nodes + 1), rng.randint(1, nodes))
-    times = sorted(round(rng.uniform(0.2, horizon_s), 3) for _ in range(len(old) + 2))
+    times = sorted(round(rng.uniform(0.2, fault_window_s), 3) for _ in range(len(old) + 2))
     steps = [(node, NEWEST_FORMAT) for node in old]
     if len(old) > 1 and rng.random() < 1 / 2:
         steps[1:1] = [(old[0], old_format), (old[0], NEWEST_FORMAT)]
     return (
-        *(Install(0.0, node, old_format) for node in old),
-        *(Install(at_s, node, known) for at_s, (node, known) in zip(times, steps, strict=False)),
+        *(ReleaseInstall(0.0, node, old_format) for node in old),
+        *(
+            ReleaseInstall(at_s, node, known)
+            for at_s, (node, known) in zip(times, steps, strict=False)
+        ),
     )
 
 
-async def install(world: World, installs: Iterable[Install]) -> list[str]:
-    """Install all that is to come, each in its time; return what went wrong meanwhile."""
+async def run_release_installs(
+    world: SimulatedCluster, installs: Iterable[ReleaseInstall]
+) -> list[str]:
+    """Install each release at its planned time, and return the problems found while waiting."""
     problems: dict[str, None] = {}
     began_s = trio.current_time()
     for step in installs:
         while trio.current_time() < began_s + step.at_s:
-            problems |= dict.fromkeys(too_early(world))
-            await trio.sleep(LOOK_S)
-        world.install(NodeId(step.node), step.newest_format)
+            problems |= dict.fromkeys(check_format_supported(world))
+            await trio.sleep(POLL_INTERVAL_S)
+        world.install_release(NodeId(step.node), step.newest_format)
     return list(problems)
 
 
-def too_early(world: World) -> list[str]:
-    """Say of which nodes the program does not know what the others have agreed to use."""
-    agreed = max(formats(world).values(), default=1)
+def check_format_supported(world: SimulatedCluster) -> list[str]:
+    """Return a problem report for each node that doesn't support the cluster's data format."""
+    agreed = max(agreed_formats(world).values(), default=1)
     return [
         f"the nodes use format {agreed}, which {world.hosts[node].name} does not know"
         for node in world.nodes
@@ -77,8 +87,8 @@ def too_early(world: World) -> list[str]:
     ]
 
 
-def formats(world: World) -> dict[NodeId, int]:
-    """Return what is agreed on as each living node knows."""
+def agreed_formats(world: SimulatedCluster) -> dict[NodeId, int]:
+    """Return the cluster's agreed data format version, as each running node knows it."""
     return {
         node: machine.model.format
         for node in world.nodes

@@ -1,12 +1,12 @@
-"""A world of whole nodes in one process: one seed decides scheduling, network, disks and faults.
+"""Runs complete Leveret nodes in one process, with simulated network, disks and clock.
 
-The nodes are the product: `serve_until`, with its listener for clients, on trio. The world gives
-them another machine (`Outside`), other sockets, another clock, and takes it all away when they are
-to crash. Deterministic: nothing here or there looks at the real clock, at chance, at a thread or at
-a hash of a string; `tests/chaos` compares runs by the hash of all events.
+The nodes run the real code on trio, with a simulated environment. One seed decides everything:
+nothing uses the real clock, threads, unseeded randomness or string hashes. `tests/chaos` checks
+this by running a seed twice and comparing a hash of all events.
 
-A crash marks the process dead and takes its sockets and its disk away, and only then cancels its
-tasks: cancellation runs `finally` blocks, which SIGKILL does not, so they must find both gone.
+A crash first takes away the process's sockets and disk, and only then cancels its tasks.
+Cancellation runs `finally` blocks, which SIGKILL wouldn't, so those blocks must not reach the
+network or the disk.
 """
 
 from __future__ import annotations
@@ -27,11 +27,16 @@ from trio._core._run import GLOBAL_RUN_CONTEXT
 from trio.testing import MockClock
 
 from chaos.simulation.disk import DiskFaults, SimulatedDisk
-from chaos.simulation.network import Network, Weather
-from chaos.simulation.process import HERE, Process, hold_tasks_of_stopped_processes
-from chaos.simulation.replicas import Ledger, NodeProcess, WatchedReplicas, watched
+from chaos.simulation.instrumentation import (
+    ApplyRecorder,
+    InstrumentedReplicas,
+    SimulatedNodeProcess,
+    instrumented,
+)
+from chaos.simulation.network import NetworkConditions, SimulatedNetwork
+from chaos.simulation.process import CURRENT_PROCESS, SimulatedProcess, install_pausable_run_queue
 from leveret.broker import passwords
-from leveret.broker.queues.leader import stream_lead, tracker
+from leveret.broker.queues.leader import stream_leader, tracker
 from leveret.consensus import NEWEST_FORMAT
 from leveret.node.configuration.sections import (
     AmqpSection,
@@ -42,12 +47,12 @@ from leveret.node.configuration.sections import (
     StorageSection,
     StreamSection,
 )
-from leveret.node.configuration.units import Member
+from leveret.node.configuration.units import StaticMember
 from leveret.node.endpoints import Endpoints
 from leveret.node.members.membership import MEMBER_FILE
 from leveret.node.repair.folder import DataLost
 from leveret.server import boot
-from leveret.server.environment import Outside
+from leveret.server.environment import Environment
 from leveret.storage import CorruptJournal, CorruptSnapshot, SyncFailed
 from leveret.transport import Address, NodeId, TransportConfig
 
@@ -56,39 +61,41 @@ T = TypeVar("T")
 AMQP_PORT = 5672
 STREAM_PORT = 5552
 PEER_PORT = 25672
-SHARDS = 2
-EPOCH_MS = 1_700_000_000_000
-"""What the wall clocks show at first."""
-HASHING_S = 0.03
-"""How long it takes to hash a password."""
-RESTART_S = (0.1, 0.6)
-"""How long the init system takes to start a node that has ended."""
-LINKS = TransportConfig(whole_bytes_max=600, part_bytes=200, queue_congested_bytes=8 * 1024)
-"""Links as with messages of megabytes: much goes in parts, and now and then one is congested."""
-CALM_SYNC_S = (0.0005, 0.004)
+SHARD_COUNT = 2
+START_TIME_MS = 1_700_000_000_000
+"""The initial time of the simulated wall clocks."""
+PASSWORD_HASH_S = 0.03
+"""The simulated time that it takes to hash a password."""
+RESTART_DELAY_RANGE_S = (0.1, 0.6)
+"""The range of the delay before a host restarts a node that has exited."""
+SMALL_TRANSPORT_CONFIG = TransportConfig(
+    unfragmented_bytes_max=600, fragment_bytes=200, queue_congested_bytes=8 * 1024
+)
+"""Tiny limits, so that small messages exercise fragmentation and congestion."""
+NORMAL_SYNC_RANGE_S = (0.0005, 0.004)
 
-DISK_FAILED = (OSError, SyncFailed, CorruptJournal, CorruptSnapshot, DataLost)
-"""What a node may end with when its disk fails."""
+DISK_ERRORS = (OSError, SyncFailed, CorruptJournal, CorruptSnapshot, DataLost)
+"""The exceptions with which a node may exit when its disk fails."""
 
 
 class Tracer:
-    """Folds all events into one hash, and shows them if wanted.
+    """Hashes all events of a run, to check that the run is deterministic.
 
-    show: given each event as a line.
+    print_trace: if given, called with each event as a line.
     """
 
-    def __init__(self, show: Callable[[str], None] | None = None) -> None:
+    def __init__(self, print_trace: Callable[[str], None] | None = None) -> None:
         self._hash = hashlib.blake2b(digest_size=16)
-        self._show = show
-        self.events = 0
+        self._print_trace = print_trace
+        self.event_count = 0
 
     def __call__(self, event: str) -> None:
-        """Take an event."""
-        self.events += 1
+        """Record an event."""
+        self.event_count += 1
         line = f"{trio.current_time():.6f} {event}"
         self._hash.update(line.encode())
-        if self._show is not None:
-            self._show(line)
+        if self._print_trace is not None:
+            self._print_trace(line)
 
     @property
     def digest(self) -> str:
@@ -96,43 +103,52 @@ class Tracer:
         return self._hash.hexdigest()
 
 
-class Host:
-    """A machine with a disk, a wall clock and a node that is started whenever it has ended.
+class SimulatedHost:
+    """A simulated machine with a disk and a wall clock, which restarts its node when it exits.
 
-    join: the member that its node joins by; None for a fixed member.
+    join_address: the address through which its node joins the cluster; None for an initial member.
     """
 
-    def __init__(self, number: int, disk: SimulatedDisk, *, join: Address | None = None) -> None:
-        self.join = join
+    def __init__(
+        self, number: int, disk: SimulatedDisk, *, join_address: Address | None = None
+    ) -> None:
+        self.join_address = join_address
         self.is_retired = False
-        """Its node was removed from the cluster."""
-        self.number = NodeId(number)
+        """Whether the host's node was removed from the cluster."""
+        self.node_id = NodeId(number)
         self.name = f"n{number}"
         self.address = f"127.0.0.{number}"
         self.disk = disk
-        self.process: NodeProcess | None = None
+        self.process: SimulatedNodeProcess | None = None
         self.clock_offset_ms = 0
         self.highest_offset_ms = 0
-        """At which a data folder on it may have been made."""
-        self.lives = 0
-        self.held_down = 0
-        """How many faults keep it from starting now."""
-        self.let_up = trio.Event()
+        """The highest offset that the host's clock has had so far.
+
+        A new data folder must not get an earlier creation time than a previous one."""
+        self.start_count = 0
+        self.start_blocker_count = 0
+        """The number of faults that currently keep the node from starting."""
+        self.start_allowed = trio.Event()
         self.has_bad_disk = False
-        """A fault lets its disk fail, fill up or rot, so that it may end by that."""
-        self.disks = 1
-        self.power_cuts = 0
-        """How many faults keep it without power now."""
+        """Whether a disk fault was injected. If so, the node is allowed to exit with a disk
+        error."""
+        self.disk_count = 1
+        self.power_cut_count = 0
+        """The number of faults that currently keep the host without power."""
         self.newest_format = NEWEST_FORMAT
-        """What the program knows that is installed on it."""
-        self.shards = SHARDS
-        """For its node's next start."""
-        self.machine = ""
-        """What it shares with other hosts, as its node is told."""
+        """The newest format version that the installed release supports."""
+        self.shard_count = SHARD_COUNT
+        """The number of shards to configure when the node next starts."""
+        self.machine_name = ""
+        """The value of the setting `node.host`. Simulated hosts with equal values count as one
+        machine."""
 
 
-class World:
-    """Hosts, network, faults. Made by `run`."""
+class SimulatedCluster:
+    """The hosts and network of a simulated cluster, with methods to inject faults.
+
+    Create it with `run_simulated_cluster`.
+    """
 
     def __init__(
         self,
@@ -141,239 +157,248 @@ class World:
         nursery: trio.Nursery,
         trace: Tracer,
         nodes: int,
-        weather: Weather,
+        network_conditions: NetworkConditions,
         snapshot_entries: int,
-        links: TransportConfig,
+        transport_config: TransportConfig,
         folder: Path,
     ) -> None:
         self._folder = folder
         self.seed = seed
         self.nursery = nursery
         self.trace = trace
-        self.network = Network(self.rng("network"), weather=weather, trace=trace)
-        self.ledger = Ledger()
+        self.network = SimulatedNetwork(
+            self.rng("network"), conditions=network_conditions, trace=trace
+        )
+        self.apply_recorder = ApplyRecorder()
         self.failures: list[str] = []
-        """What no fault excuses: a node that ended with an error of its own."""
-        self.exits = 0
-        """Ends of nodes by errors that a fault excuses."""
-        self.groups = SHARDS + 1
+        """A description of each node exit that no injected fault explains."""
+        self.expected_exit_count = 0
+        """The number of node exits that an injected disk fault explains."""
+        self.group_count = SHARD_COUNT + 1
         self.has_stream_port = False
-        self.machines: tuple[str, ...] = ()
-        """Of the hosts by their numbers, as far as they share any."""
+        self.machine_names: tuple[str, ...] = ()
+        """The value of the setting `node.host` for each host; empty if each has its own machine."""
         self.replace_after_s = ConsensusSection().replace_after_s
-        """How long a node may be away until others get its copies."""
+        """How long a node may be down before its replicas are replaced."""
         self._snapshot_entries = snapshot_entries
-        self._links = links
-        self._init = self.rng("init")
+        self._transport_config = transport_config
+        self._restart_rng = self.rng("init")
         self.hosts = {
-            NodeId(number): Host(
+            NodeId(number): SimulatedHost(
                 number, SimulatedDisk(self.rng(f"disk {number}"), faults=DiskFaults())
             )
             for number in range(1, nodes + 1)
         }
 
     def rng(self, purpose: str) -> Random:
-        """Return a source of chance that no other purpose disturbs."""
+        """Return a seeded random generator that is independent of those for other purposes."""
         return Random(f"{self.seed}/{purpose}")
 
-    # Life.
+    # The following methods start the nodes.
 
-    def share_one_log(self) -> None:
-        """Give the nodes only one shard, so that all queues are in one log; before `start`."""
-        self.groups = 2
+    def use_single_shard(self) -> None:
+        """Use only one shard, so that all queues share one log. Call this before `start`."""
+        self.group_count = 2
         for host in self.hosts.values():
-            host.shards = 1
+            host.shard_count = 1
 
     def start(self) -> None:
         """Switch all hosts on."""
-        for host, machine in zip(self.hosts.values(), self.machines, strict=False):
-            host.machine = machine
+        for host, machine in zip(self.hosts.values(), self.machine_names, strict=False):
+            host.machine_name = machine
         self.nursery.start_soon(self.network.run)
         for host in self.hosts.values():
-            self.nursery.start_soon(self._init_system, host)
+            self.nursery.start_soon(self._supervise_node, host)
 
-    async def _init_system(self, host: Host) -> None:
+    async def _supervise_node(self, host: SimulatedHost) -> None:
         while not host.is_retired:
-            while host.held_down:
-                host.let_up = trio.Event()
-                await host.let_up.wait()
-            await self._live(host)
-            await trio.sleep(self._init.uniform(*RESTART_S))
+            while host.start_blocker_count:
+                host.start_allowed = trio.Event()
+                await host.start_allowed.wait()
+            await self._run_node(host)
+            await trio.sleep(self._restart_rng.uniform(*RESTART_DELAY_RANGE_S))
 
-    async def _live(self, host: Host) -> None:
-        host.lives += 1
-        process = host.process = NodeProcess(host.name, host.address, self.ledger)
-        self.trace(f"{host.name} starts, life {host.lives}")
+    async def _run_node(self, host: SimulatedHost) -> None:
+        host.start_count += 1
+        process = host.process = SimulatedNodeProcess(host.name, host.address, self.apply_recorder)
+        self.trace(f"{host.name} starts, life {host.start_count}")
 
-        def ready(_: Endpoints) -> None:
+        def on_ready(_: Endpoints) -> None:
             process.is_serving = True
             self.trace(f"{host.name} serves clients")
 
-        token = HERE.set(process)
+        token = CURRENT_PROCESS.set(process)
         try:
-            with process.scope:
+            with process.cancel_scope:
                 await boot.serve_until(
-                    process.end_in_order,
-                    self._config(host),
-                    on_ready=ready,
-                    outside=self._outside(host),
+                    process.stop_requested,
+                    self._make_config(host),
+                    on_ready=on_ready,
+                    environment=self._make_environment(host),
                 )
         except BaseException as error:
             if not isinstance(error, (Exception, BaseExceptionGroup)):
                 raise
-            self._judge_end(host, process, error)
+            self._check_exit(host, process, error)
         finally:
-            HERE.reset(token)
+            CURRENT_PROCESS.reset(token)
         process.is_serving = False
         if not process.is_dead:
-            # It ended by itself: what it wrote stays, and its system closes its sockets.
-            process.die(tell_peers=True)
+            # The node exited by itself, so its writes survive and its sockets are closed.
+            process.kill(notify_peers=True)
             host.disk = host.disk.crash()
         process.replicas = None
 
-    def _judge_end(self, host: Host, process: NodeProcess, error: BaseException) -> None:
+    def _check_exit(
+        self, host: SimulatedHost, process: SimulatedNodeProcess, error: BaseException
+    ) -> None:
         if process.is_dead or host.is_retired:
-            return  # a crashed process has no last words
-        causes = list(_leaves(error))
+            return  # errors of a killed process don't count
+        causes = list(_leaf_exceptions(error))
         if any(isinstance(cause, (trio.Cancelled, KeyboardInterrupt)) for cause in causes):
             raise error
         text = "; ".join(f"{type(cause).__name__}: {cause}" for cause in causes)
         self.trace(f"{host.name} ended: {text}")
-        if host.has_bad_disk and all(isinstance(cause, DISK_FAILED) for cause in causes):
-            self.exits += 1
+        if host.has_bad_disk and all(isinstance(cause, DISK_ERRORS) for cause in causes):
+            self.expected_exit_count += 1
             return
         self.failures.append(f"{trio.current_time():.3f} {host.name} ended: {text}")
         logging.getLogger(__name__).error("a node ended", exc_info=error)
 
-    # What is done to nodes.
+    # The following methods inject faults.
 
     def kill(self, node: NodeId) -> None:
-        """Kill a node's process; what it wrote stays in the system's cache."""
+        """Kill a node's process. Its unsynced writes survive in the page cache."""
         host = self.hosts[node]
         process = host.process
         if process is not None and not process.is_dead:
             host.disk = host.disk.crash()
-            process.die(tell_peers=True)
+            process.kill(notify_peers=True)
             self.trace(f"{host.name} killed")
 
     def cut_power(self, node: NodeId) -> None:
-        """Switch a host off; `power_on` must follow."""
+        """Cut a host's power. The caller must later call `power_on`."""
         host = self.hosts[node]
         process = host.process
-        host.power_cuts += 1
-        if host.power_cuts == 1:
+        host.power_cut_count += 1
+        if host.power_cut_count == 1:
             host.disk = host.disk.power_loss()
-        self.network.dark[host.address] = None
-        self.hold_down(node)
+        self.network.powered_off_addresses[host.address] = None
+        self.block_start(node)
         if process is not None and not process.is_dead:
-            process.die(tell_peers=False)
+            process.kill(notify_peers=False)
         self.trace(f"{host.name} has no power")
 
     def power_on(self, node: NodeId) -> None:
         """Switch a host on again."""
         host = self.hosts[node]
-        host.power_cuts -= 1
-        if not host.power_cuts:
-            del self.network.dark[host.address]
-            self.network.let_flow()
-        self.let_up(node)
+        host.power_cut_count -= 1
+        if not host.power_cut_count:
+            del self.network.powered_off_addresses[host.address]
+            self.network.resume_stalled()
+        self.allow_start(node)
 
     def replace_disk(self, node: NodeId) -> None:
-        """Kill a node and give its host an empty disk; the operator sets its clock, too."""
+        """Kill a node and give its host an empty disk, correcting the clock if necessary."""
         self.kill(node)
         host = self.hosts[node]
-        host.disks += 1
-        host.disk = SimulatedDisk(self.rng(f"disk {node} {host.disks}"), faults=host.disk.faults)
+        host.disk_count += 1
+        host.disk = SimulatedDisk(
+            self.rng(f"disk {node} {host.disk_count}"), faults=host.disk.faults
+        )
         self.shift_clock(node, 0)
         self.trace(f"{host.name} has an empty disk")
 
-    def shift_clock(self, node: NodeId, by_ms: int) -> None:
-        """Put a host's wall clock forward, or back unless its data folder is yet to be made.
+    def shift_clock(self, node: NodeId, offset_ms: int) -> None:
+        """Shift a host's wall clock by `offset_ms`.
 
-        A folder's life is told by the wall clock at its begin, and must be later than that of any
-        before it.
+        If the host has no data folder yet, its clock is never set below its highest value so far. A
+        new folder's incarnation number comes from the wall clock, and must exceed that of earlier
+        folders.
         """
         host = self.hosts[node]
-        host.clock_offset_ms += by_ms
-        if not host.disk.holds(MEMBER_FILE):
+        host.clock_offset_ms += offset_ms
+        if not host.disk.has_file(MEMBER_FILE):
             host.clock_offset_ms = max(host.clock_offset_ms, host.highest_offset_ms)
         host.highest_offset_ms = max(host.clock_offset_ms, host.highest_offset_ms)
 
-    def add_host(self, by: NodeId) -> NodeId:
-        """Switch on a new host whose node joins by the member `by`; return its number to be."""
+    def add_host(self, via: NodeId) -> NodeId:
+        """Start a new host whose node joins through `via`, and return its future node ID."""
         number = max(self.hosts) + 1
-        host = Host(
+        host = SimulatedHost(
             number,
             SimulatedDisk(self.rng(f"disk {number}"), faults=DiskFaults()),
-            join=Address(self.hosts[by].address, PEER_PORT),
+            join_address=Address(self.hosts[via].address, PEER_PORT),
         )
-        host.shards = self.hosts[by].shards
-        host.machine = self.machines[number - 1] if number <= len(self.machines) else ""
+        host.shard_count = self.hosts[via].shard_count
+        host.machine_name = (
+            self.machine_names[number - 1] if number <= len(self.machine_names) else ""
+        )
         self.hosts[NodeId(number)] = host
-        self.nursery.start_soon(self._init_system, host)
+        self.nursery.start_soon(self._supervise_node, host)
         return NodeId(number)
 
     def retire(self, node: NodeId) -> None:
-        """Switch a machine off for ever: its node was removed."""
+        """Switch a host off permanently, after its node was removed."""
         host = self.hosts[node]
         host.is_retired = True
         self.kill(node)
         self.trace(f"{host.name} is retired")
 
-    def end_in_order(self, node: NodeId) -> None:
-        """Let a node stop as for SIGTERM."""
+    def stop_gracefully(self, node: NodeId) -> None:
+        """Stop a node gracefully, as SIGTERM would."""
         process = self.hosts[node].process
         if process is not None:
-            process.end_in_order.set()
+            process.stop_requested.set()
             self.trace(f"{process.name} is told to stop")
 
-    def install(self, node: NodeId, newest_format: int) -> None:
-        """Put another program on a host, and let its node stop, to start with that."""
+    def install_release(self, node: NodeId, newest_format: int) -> None:
+        """Install another release on a host, and restart its node gracefully."""
         self.hosts[node].newest_format = newest_format
         self.trace(f"{self.hosts[node].name} gets a program that knows format {newest_format}")
-        self.end_in_order(node)
+        self.stop_gracefully(node)
 
-    def hold_down(self, node: NodeId) -> None:
-        """Do not start a node that has ended until `let_up`."""
-        self.hosts[node].held_down += 1
+    def block_start(self, node: NodeId) -> None:
+        """Keep a node from restarting until `allow_start` is called."""
+        self.hosts[node].start_blocker_count += 1
 
-    def let_up(self, node: NodeId) -> None:
-        """Let a node start again."""
+    def allow_start(self, node: NodeId) -> None:
+        """Undo one call of `block_start`."""
         host = self.hosts[node]
-        host.held_down -= 1
-        if not host.held_down:
-            host.let_up.set()
+        host.start_blocker_count -= 1
+        if not host.start_blocker_count:
+            host.start_allowed.set()
 
-    def freeze(self, node: NodeId) -> Process | None:
-        """Stop a node's process where it is; resume what is returned."""
+    def pause(self, node: NodeId) -> SimulatedProcess | None:
+        """Pause a node's process, and return it so that the caller can resume it."""
         process = self.hosts[node].process
-        if process is None or process.is_dead or process.is_stopped:
+        if process is None or process.is_dead or process.is_paused:
             return None
-        process.stop()
+        process.pause()
         self.trace(f"{process.name} frozen")
         return process
 
-    # What is seen of nodes.
+    # The following methods inspect the nodes.
 
     @property
     def nodes(self) -> tuple[NodeId, ...]:
-        """The numbers of all nodes that are or are to be members."""
+        """The IDs of all nodes that are members or are joining."""
         return tuple(node for node, host in self.hosts.items() if not host.is_retired)
 
     @property
-    def are_serving(self) -> bool:
+    def are_all_serving(self) -> bool:
         """Whether all nodes serve clients."""
         processes = [self.hosts[node].process for node in self.nodes]
         return all(process is not None and process.is_serving for process in processes)
 
-    def replicas(self, node: NodeId) -> WatchedReplicas | None:
-        """Return a living node's replicas."""
+    def replicas(self, node: NodeId) -> InstrumentedReplicas | None:
+        """Return a node's replicas, or None if it isn't running."""
         process = self.hosts[node].process
         return None if process is None or process.is_dead else process.replicas
 
     def leader(self, group: int) -> NodeId | None:
-        """Return the node that leads a group by its own account, in the highest term if several."""
-        group %= self.groups
+        """Return the node that considers itself the group's leader in the highest term, if any."""
+        group %= self.group_count
         leaders = [
             (replicas.groups[group].term, node)
             for node in self.nodes
@@ -381,40 +406,40 @@ class World:
         ]
         return max(leaders)[1] if leaders else None
 
-    def wall_clock_ms(self, host: Host) -> int:
-        """Return what a host's wall clock shows."""
-        return EPOCH_MS + host.clock_offset_ms + int(trio.current_time() * 1000)
+    def wall_clock_ms(self, host: SimulatedHost) -> int:
+        """Return the time on a host's wall clock."""
+        return START_TIME_MS + host.clock_offset_ms + int(trio.current_time() * 1000)
 
-    # A node's machine.
+    # The following methods build a node's environment and configuration.
 
-    def _outside(self, host: Host) -> Outside:
-        secrets = self.rng(f"secrets {host.number} {host.lives}")
-        return Outside(
+    def _make_environment(self, host: SimulatedHost) -> Environment:
+        secrets = self.rng(f"secrets {host.node_id} {host.start_count}")
+        return Environment(
             open_disk=lambda _: host.disk,
             wall_clock_ms=lambda: self.wall_clock_ms(host),
-            secret_bytes=secrets.randbytes,
-            in_thread=_in_no_thread,
-            tune_memory=lambda: None,
-            links=self._links,
+            secure_random_bytes=secrets.randbytes,
+            in_thread=_run_without_thread,
+            tune_gc=lambda: None,
+            transport_config=self._transport_config,
             newest_format=host.newest_format,
         )
 
-    def _config(self, host: Host) -> NodeConfig:
+    def _make_config(self, host: SimulatedHost) -> NodeConfig:
         return NodeConfig(
             node=NodeSection(
-                id=host.number,
+                id=host.node_id,
                 name=host.name,
                 data_dir=self._folder / host.name,
                 cluster=tuple(
-                    Member(other.number, Address(other.address, PEER_PORT))
+                    StaticMember(other.node_id, Address(other.address, PEER_PORT))
                     for other in self.hosts.values()
-                    if other.join is None
+                    if other.join_address is None
                 )
-                if host.join is None
+                if host.join_address is None
                 else (),
-                join=host.join,
+                join=host.join_address,
                 token=b"simulated token of 32 characters",
-                host=host.machine,
+                host=host.machine_name,
             ),
             amqp=AmqpSection(listen=(Address(host.address, AMQP_PORT),), heartbeat_s=2),
             stream=StreamSection(
@@ -428,7 +453,7 @@ class World:
                 reserve_bytes=96 * 1024,
             ),
             consensus=ConsensusSection(
-                shards=host.shards,
+                shards=host.shard_count,
                 replace_after_s=self.replace_after_s,
                 heartbeat_s=0.2,
                 snapshot_entries=self._snapshot_entries,
@@ -438,10 +463,10 @@ class World:
 
 
 def _virtual_clock() -> MockClock:
-    """Return a clock that jumps to the next deadline whenever nothing else can happen.
+    """Return a clock that jumps to the next deadline whenever all tasks are blocked.
 
-    Trio's, but for two methods that would take a tenth of a run's time: it asks the real clock how
-    often zero has passed, and makes a whole statistic to find the next deadline.
+    The clock is trio's `MockClock` with faster versions of two methods, which saves a tenth of the
+    run time.
     """
     clock = MockClock(autojump_threshold=0)
     now_s = 0.0
@@ -457,29 +482,29 @@ def _virtual_clock() -> MockClock:
     return clock
 
 
-async def _in_no_thread(
+async def _run_without_thread(
     work: Callable[[], T],
     /,
     *,
     limiter: trio.CapacityLimiter | None = None,  # noqa: ARG001 - the real one takes it
 ) -> T:
-    await trio.sleep(HASHING_S)
+    await trio.sleep(PASSWORD_HASH_S)
     return work()
 
 
-def _leaves(error: BaseException) -> Iterator[BaseException]:
+def _leaf_exceptions(error: BaseException) -> Iterator[BaseException]:
     if isinstance(error, BaseExceptionGroup):
         for inner in error.exceptions:
-            yield from _leaves(inner)
+            yield from _leaf_exceptions(inner)
     else:
         yield error
 
 
-class _ShowTime(logging.Filter):
-    """Puts the virtual time and the node before a log line."""
+class _LogContextFilter(logging.Filter):
+    """Adds the virtual time, the node's name and the extra fields to each log record."""
 
     def filter(self, record: logging.LogRecord) -> bool:
-        process = HERE.get(None)
+        process = CURRENT_PROCESS.get(None)
         record.now_s = trio.current_time()
         record.process_name = process.name if process is not None else "-"
         known = logging.makeLogRecord({}).__dict__
@@ -492,73 +517,74 @@ class _ShowTime(logging.Filter):
         return True
 
 
-async def until(is_so: Callable[[], bool], *, within_s: float) -> bool:
-    """Look again and again whether something is so; False if it is not in time."""
+async def wait_until(condition: Callable[[], bool], *, within_s: float) -> bool:
+    """Poll until `condition()` is true. Return False on a timeout."""
     until_s = trio.current_time() + within_s
     while trio.current_time() < until_s:
         await trio.sleep(0.1)
-        if is_so():
+        if condition():
             return True
     return False
 
 
-def run(
+def run_simulated_cluster(
     seed: int,
-    main: Callable[[World], Awaitable[T]],
+    main: Callable[[SimulatedCluster], Awaitable[T]],
     *,
     nodes: int = 3,
-    weather: Weather | None = None,
+    network_conditions: NetworkConditions | None = None,
     snapshot_entries: int = 100,
-    links: TransportConfig = LINKS,
-    show: Callable[[str], None] | None = None,
+    transport_config: TransportConfig = SMALL_TRANSPORT_CONFIG,
+    print_trace: Callable[[str], None] | None = None,
 ) -> tuple[T, Tracer]:
-    """Run `main` in a new world, and return what it returns and the trace of all that happened."""
-    trace = Tracer(show)
+    """Run `main` with a new simulated cluster. Return its result and the trace of all events."""
+    trace = Tracer(print_trace)
 
     async def start(folder: Path) -> T:
-        hold_tasks_of_stopped_processes()
+        install_pausable_run_queue()
         async with trio.open_nursery() as nursery:
-            world = World(
+            world = SimulatedCluster(
                 seed,
                 nursery=nursery,
                 trace=trace,
                 nodes=nodes,
-                weather=weather or Weather(),
+                network_conditions=network_conditions or NetworkConditions(),
                 snapshot_entries=snapshot_entries,
-                links=links,
+                transport_config=transport_config,
                 folder=folder,
             )
-            HERE.set(Process("world", "127.0.9.9"))
+            CURRENT_PROCESS.set(SimulatedProcess("world", "127.0.9.9"))
             result = await main(world)
             for host in world.hosts.values():
                 if host.process is not None:
-                    host.process.die(tell_peers=False)
+                    host.process.kill(notify_peers=False)
             nursery.cancel_scope.cancel()
         return result
 
-    # Who joins keeps the cluster's token in a real folder.
+    # The temporary folder is needed because a joining node saves the cluster's token in a real
+    # file.
     with (
         tempfile.TemporaryDirectory(prefix="leveret-sim-") as folder,
         _deterministic(seed),
-        _small(),
-        _logging(show),
-        watched(),
+        _reduced_constants(),
+        _capture_logs(print_trace),
+        instrumented(),
     ):
         result = trio.run(start, Path(folder), clock=_virtual_clock())
     return result, trace
 
 
 @contextmanager
-def _logging(show: Callable[[str], None] | None) -> Iterator[None]:
-    """Show the nodes' logs, or spare the work of making them."""
+def _capture_logs(print_trace: Callable[[str], None] | None) -> Iterator[None]:
+    """Pass the nodes' log lines to `print_trace`, or disable logging for speed if it is None."""
     root = logging.getLogger()
     level, disabled = root.level, root.manager.disable
     handler: logging.Handler | None = None
-    if show is None:
+    if print_trace is None:
         logging.disable(logging.CRITICAL)
     else:
-        handler = _Shown(show)
-        handler.addFilter(_ShowTime())
+        handler = _CallbackLogHandler(print_trace)
+        handler.addFilter(_LogContextFilter())
         handler.setFormatter(
             logging.Formatter(
                 "{now_s:.6f} {process_name} {levelname} {message} {extra_text}", style="{"
@@ -575,20 +601,20 @@ def _logging(show: Callable[[str], None] | None) -> Iterator[None]:
             root.removeHandler(handler)
 
 
-class _Shown(logging.Handler):
-    """Gives log lines to a function."""
+class _CallbackLogHandler(logging.Handler):
+    """Passes each formatted log line to a function."""
 
-    def __init__(self, show: Callable[[str], None]) -> None:
+    def __init__(self, print_trace: Callable[[str], None]) -> None:
         super().__init__()
-        self._show = show
+        self._print_trace = print_trace
 
     def emit(self, record: logging.LogRecord) -> None:
-        self._show(self.format(record))
+        self._print_trace(self.format(record))
 
 
 @contextmanager
 def _deterministic(seed: int) -> Iterator[None]:
-    """Let trio schedule by the seed, and nothing happen that memory use decides."""
+    """Seed trio's scheduler and disable the garbage collector, to make the run repeatable."""
     is_deterministic, is_collecting = trio_run._ALLOW_DETERMINISTIC_SCHEDULING, gc.isenabled()  # noqa: SLF001
     trio_run._ALLOW_DETERMINISTIC_SCHEDULING = True  # type: ignore[misc]  # noqa: SLF001
     trio_run._r.seed(seed)  # noqa: SLF001
@@ -601,25 +627,25 @@ def _deterministic(seed: int) -> Iterator[None]:
             gc.enable()
 
 
-SMALL: Final[tuple[tuple[object, str, int], ...]] = (
-    # A password's price is real time, which the virtual clock does not count.
+REDUCED_CONSTANTS: Final[tuple[tuple[object, str, int], ...]] = (
+    # Hashing passwords takes real time, which would only slow the simulation down.
     (passwords, "_SLOW_COST", 2),
     (passwords, "_QUICK_COST", 2),
-    # A run has hundreds of messages, and several of these steps should happen in it.
-    (tracker, "MARK_STEP", 12),
-    (tracker, "MARK_AHEAD", 6),
-    (stream_lead, "RETENTION_STEP", 8),
+    # A run has only hundreds of messages, so shrink these step sizes to make it take several steps.
+    (tracker, "WATERMARK_STEP", 12),
+    (tracker, "WATERMARK_MARGIN", 6),
+    (stream_leader, "RETENTION_STEP_MAX", 8),
 )
-"""Constants of the product that are smaller here, so that little work reaches what is rare."""
+"""The constants of Leveret that the simulation lowers, so that short runs reach rare code paths."""
 
 
 @contextmanager
-def _small() -> Iterator[None]:
-    before = [getattr(module, name) for module, name, _ in SMALL]
-    for module, name, value in SMALL:
+def _reduced_constants() -> Iterator[None]:
+    before = [getattr(module, name) for module, name, _ in REDUCED_CONSTANTS]
+    for module, name, value in REDUCED_CONSTANTS:
         setattr(module, name, value)
     try:
         yield
     finally:
-        for (module, name, _), value in zip(SMALL, before, strict=True):
+        for (module, name, _), value in zip(REDUCED_CONSTANTS, before, strict=True):
             setattr(module, name, value)

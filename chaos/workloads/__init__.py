@@ -1,1 +1,1 @@
-"""Clients of a real cluster, which write down what they saw; they judge nothing."""
+"""The clients that run against a real cluster and record events for the checkers."""

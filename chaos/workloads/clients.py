@@ -1,4 +1,4 @@
-"""What all clients of a run share: the queues, the cluster's addresses, the history, the clock."""
+"""The queues and state that all clients of a run share."""
 
 from __future__ import annotations
 
@@ -8,39 +8,40 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Final, NamedTuple
 
-from chaos.history import MessageId, body_of
-from chaos.members import Members
-from chaos.recorder import Recorder
+from chaos.history import MessageId, make_body
+from chaos.process_cluster import ProcessCluster
+from chaos.recorder import HistoryRecorder
 
-ORDERS: Final = "orders"
-"""One consumer at a time, of either kind: the order of all its deliveries can be told."""
-WORK: Final = "work"
-"""Two consumers, one of each kind."""
-KEPT: Final = "kept"
-"""Nobody consumes from it until the faults are over; all its messages are published exactly once,
-whatever its publisher had to send again."""
-SINGLE: Final = "single"
-"""Two consumers, of which the broker lets one at a time have messages."""
-QUEUES: Final = (ORDERS, WORK, KEPT, SINGLE)
-ONE_CONSUMER: Final = (ORDERS, KEPT)
-EXCHANGE: Final = "both"
-SIZES: Final = (60, 60, 200, 200, 1000, 6000)
-"""Octets of bodies."""
+ORDERS_QUEUE: Final = "orders"
+"""A queue with one consumer at a time, so that the order of all deliveries can be checked."""
+WORK_QUEUE: Final = "work"
+"""A queue with several competing consumers."""
+BACKLOG_QUEUE: Final = "kept"
+"""A queue that isn't consumed until the faults are over.
+
+Each message must be stored in it exactly once, even if the message was resent."""
+SINGLE_ACTIVE_QUEUE: Final = "single"
+"""A queue with two consumers, of which only one is active at a time."""
+QUEUES: Final = (ORDERS_QUEUE, WORK_QUEUE, BACKLOG_QUEUE, SINGLE_ACTIVE_QUEUE)
+SINGLE_CONSUMER_QUEUES: Final = (ORDERS_QUEUE, BACKLOG_QUEUE)
+FANOUT_EXCHANGE: Final = "both"
+BODY_SIZES: Final = (60, 60, 200, 200, 1000, 6000)
+"""The sizes in bytes from which each message body's size is chosen at random."""
 
 
-class Pace(NamedTuple):
-    """How a publisher publishes: messages a second, and how many of them at once."""
+class PublishPace(NamedTuple):
+    """A publisher's rate in messages per second, and the burst sizes that it picks from."""
 
     rate: float
-    bursts: tuple[int, ...] = (1, 1, 2, 5, 12, 40)
+    burst_sizes: tuple[int, ...] = (1, 1, 2, 5, 12, 40)
 
     def pause_s(self, rng: Random) -> float:
-        """Draw the time until the next burst."""
-        return rng.expovariate(self.rate * len(self.bursts) / sum(self.bursts))
+        """Return a random delay until the next burst."""
+        return rng.expovariate(self.rate * len(self.burst_sizes) / sum(self.burst_sizes))
 
 
 class Route(NamedTuple):
-    """Where a message may be published to."""
+    """An exchange and routing key, and the queues that they route to."""
 
     exchange: str
     routing_key: str
@@ -48,43 +49,47 @@ class Route(NamedTuple):
 
 
 ROUTES: Final = (
-    Route("", ORDERS, (ORDERS,)),
-    Route("", WORK, (WORK,)),
-    Route(EXCHANGE, "", (ORDERS, WORK)),
+    Route("", ORDERS_QUEUE, (ORDERS_QUEUE,)),
+    Route("", WORK_QUEUE, (WORK_QUEUE,)),
+    Route(FANOUT_EXCHANGE, "", (ORDERS_QUEUE, WORK_QUEUE)),
 )
-KEPT_ROUTES: Final = (Route("", KEPT, (KEPT,)),)
-ALL_ROUTES: Final = (*ROUTES, *KEPT_ROUTES, Route("", SINGLE, (SINGLE,)))
+BACKLOG_ROUTES: Final = (Route("", BACKLOG_QUEUE, (BACKLOG_QUEUE,)),)
+ALL_ROUTES: Final = (
+    *ROUTES,
+    *BACKLOG_ROUTES,
+    Route("", SINGLE_ACTIVE_QUEUE, (SINGLE_ACTIVE_QUEUE,)),
+)
 
 
 @dataclass
-class Clients:
-    """The clients of one run. Those in threads read the flags, too.
+class ClientContext:
+    """The state that all clients of one run share, including those in threads.
 
-    run: in all bodies, so that another run's messages are known.
+    run_id: included in every body, to recognize messages from other runs.
     """
 
-    cluster: Members
-    history: Recorder
-    run: str
+    cluster: ProcessCluster
+    history: HistoryRecorder
+    run_id: str
     seed: int
-    publishing: bool = True
-    consuming: bool = True
+    is_publishing: bool = True
+    is_consuming: bool = True
     is_draining: bool = False
-    """Consumers acknowledge at once and stay."""
-    confirmed_by: Counter[int] = field(default_factory=Counter)
-    """Confirms by the number of the node through which they came."""
-    trouble: Counter[str] = field(default_factory=Counter)
-    """Errors that clients met and went on from, by their kind; for the report alone."""
-    began_s: float = field(default_factory=time.monotonic)
+    """Whether the final drain has begun. Consumers then acknowledge at once and stay connected."""
+    confirms_by_node: Counter[int] = field(default_factory=Counter)
+    """The number of confirms received through each node."""
+    client_errors: Counter[str] = field(default_factory=Counter)
+    """The number of errors that clients recovered from, by kind. It is reported but not checked."""
+    started_s: float = field(default_factory=time.monotonic)
 
     def now(self) -> float:
-        """Return the time since the begin of the run, in any thread."""
-        return round(time.monotonic() - self.began_s, 6)
+        """Return the seconds since the run started. This is safe in any thread."""
+        return round(time.monotonic() - self.started_s, 6)
 
     def rng(self, name: str) -> Random:
-        """Return the source of all that the client of this name draws."""
+        """Return the seeded random generator for the client `name`."""
         return Random(f"chaos/{self.seed}/{name}")
 
-    def body(self, id_: MessageId, queues: tuple[str, ...], rng: Random) -> bytes:
-        """Return the body of a message."""
-        return body_of(self.run, id_, queues, rng.choice(SIZES))
+    def make_body(self, id_: MessageId, queues: tuple[str, ...], rng: Random) -> bytes:
+        """Return a body of random size for the message `id_`."""
+        return make_body(self.run_id, id_, queues, rng.choice(BODY_SIZES))

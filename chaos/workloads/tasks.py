@@ -1,4 +1,4 @@
-"""Tasks beside the messages: workers in this process, and callers that wait for results."""
+"""A task workload: workers in this process, and callers that wait for the results."""
 
 from __future__ import annotations
 
@@ -7,20 +7,20 @@ from typing import Final
 import trio
 
 from chaos.history import Called
-from chaos.workloads.clients import Clients
+from chaos.workloads.clients import ClientContext
 from leveret.client import ClientError
 from leveret.tasks import App
 from leveret.tasks.exceptions import OperationalError
 from leveret.tasks.worker import Worker
 
-RATE: Final = 5.0
-"""Calls a second, of each caller."""
-WITHIN_S: Final = 60.0
-"""From a call to its result, whatever is broken meanwhile."""
-AGAIN_S: Final = 1.0
+CALLS_PER_S: Final = 5.0
+"""The number of task calls per second that each caller makes."""
+RESULT_TIMEOUT_S: Final = 60.0
+"""The timeout for a task's result, which must be met even during faults."""
+RETRY_DELAY_S: Final = 1.0
 
 
-def _farm(clients: Clients) -> App:
+def _make_app(clients: ClientContext) -> App:
     app = App("farm", broker=";".join(clients.cluster.urls), backend="rpc://", set_as_current=False)
 
     @app.task(name="add")
@@ -30,40 +30,40 @@ def _farm(clients: Clients) -> App:
     return app
 
 
-async def work_forever(clients: Clients, name: str) -> None:
-    """Run tasks for longer than anybody calls them."""
-    while clients.consuming:
-        worker = Worker(_farm(clients), hostname=name, concurrency=4)
+async def run_worker_forever(clients: ClientContext, name: str) -> None:
+    """Run a task worker until consuming stops, which happens after the last task call."""
+    while clients.is_consuming:
+        worker = Worker(_make_app(clients), hostname=name, concurrency=4)
         try:
             async with trio.open_nursery() as nursery:
                 await nursery.start(worker.run)
-                while clients.consuming:  # noqa: ASYNC110 - threads read the flag, too
-                    await trio.sleep(AGAIN_S)
+                while clients.is_consuming:  # noqa: ASYNC110 - threads read the flag, too
+                    await trio.sleep(RETRY_DELAY_S)
                 worker.stop()
         except* ClientError:
-            clients.trouble["worker without a broker"] += 1
-            await trio.sleep(AGAIN_S)
+            clients.client_errors["worker without a broker"] += 1
+            await trio.sleep(RETRY_DELAY_S)
 
 
-async def call_forever(clients: Clients, name: str) -> None:
-    """Call a task, wait for its result, and call the next one."""
+async def call_tasks_forever(clients: ClientContext, name: str) -> None:
+    """Call a task and wait for its result, repeatedly, until publishing stops."""
     rng = clients.rng(name)
-    app = _farm(clients)
-    while clients.publishing:
+    app = _make_app(clients)
+    while clients.is_publishing:
         try:
             async with app.open():
-                while clients.publishing:
-                    await trio.sleep(rng.expovariate(RATE))
-                    await _call(clients, app, rng.randrange(1000), rng.randrange(1000))
+                while clients.is_publishing:
+                    await trio.sleep(rng.expovariate(CALLS_PER_S))
+                    await _call_and_record(clients, app, rng.randrange(1000), rng.randrange(1000))
         except (ClientError, OperationalError) as error:
-            clients.trouble[type(error).__name__] += 1
-            await trio.sleep(AGAIN_S)
+            clients.client_errors[type(error).__name__] += 1
+            await trio.sleep(RETRY_DELAY_S)
 
 
-async def _call(clients: Clients, app: App, left: int, right: int) -> None:
+async def _call_and_record(clients: ClientContext, app: App, left: int, right: int) -> None:
     result = await app.tasks["add"].send(left, right)
     began, value = clients.now(), None
-    with trio.move_on_after(WITHIN_S) as limit:
+    with trio.move_on_after(RESULT_TIMEOUT_S) as limit:
         value = await result
     until = float("inf") if limit.cancelled_caught else clients.now()
     clients.history.add(Called(began, until, is_right=value == left + right))

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
-from leveret.actors import Actor, Timers, supervise
+from leveret.actors import Actor, TimerWheel, supervise
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -88,11 +88,11 @@ async def test_a_burst_costs_the_actor_one_step_and_a_told_message_no_object() -
 async def test_cancelled_timers_leave_nothing_behind(autojump_clock: MockClock) -> None:
     async with supervise() as supervisor:
         ref = supervisor.spawn(Sink, "sink")
-        timers = Timers()
+        timers = TimerWheel()
         count = traced()
         try:
             for number in range(5_000):
-                timers.after(60 + number, ref, 0).cancel()  # each in a slot of its own
+                timers.send_after(60 + number, ref, 0).cancel()  # each in a slot of its own
             held = count()
         finally:
             tracemalloc.stop()

@@ -6,7 +6,7 @@ import pytest
 import trio
 from trio.testing import wait_all_tasks_blocked
 
-from leveret.actors import Actor, ActorStopped, EndBatch, MailboxFull, Probe, Ref, supervise
+from leveret.actors import Actor, ActorObserver, ActorStopped, EndBatch, MailboxFull, Ref, supervise
 
 
 class Ledger(Actor[int]):
@@ -69,7 +69,7 @@ async def test_an_actor_that_tells_itself_yields_to_its_neighbours() -> None:
 
 async def test_tell_raises_at_the_hard_limit_and_queues_nothing() -> None:
     async with supervise() as supervisor:
-        ref = supervisor.spawn(Ledger, "ledger", high=1, limit=2)
+        ref = supervisor.spawn(Ledger, "ledger", high_watermark=1, limit=2)
         ref.tell(0)
         ref.tell(1)
 
@@ -88,7 +88,7 @@ async def test_tell_raises_once_the_actor_is_closed() -> None:
 
 
 async def enter(ref: Ref[int], entered: list[int], number: int) -> None:
-    await ref.room()
+    await ref.wait_for_room()
     entered.append(number)
 
 
@@ -96,13 +96,13 @@ async def test_edges_wait_above_the_high_mark_and_go_on_at_half_of_it() -> None:
     gate, entered = trio.Semaphore(0), list[int]()
     ledger = Ledger(gate)
     async with supervise() as supervisor, trio.open_nursery() as edges:
-        ref = supervisor.spawn(lambda: ledger, "ledger", high=400)
+        ref = supervisor.spawn(lambda: ledger, "ledger", high_watermark=400)
         for message in range(600):  # batches of 256, 256 and 88
             ref.tell(message)
         for number in range(3):
             edges.start_soon(enter, ref, entered, number)
         await wait_all_tasks_blocked()
-        assert (entered, ref.statistics().waiting_edges) == ([], 3)
+        assert (entered, ref.statistics().blocked_senders) == ([], 3)
 
         gate.release()  # 344 are left: below the high mark, yet above half of it
         await wait_all_tasks_blocked()
@@ -117,7 +117,7 @@ async def test_edges_wait_above_the_high_mark_and_go_on_at_half_of_it() -> None:
 async def test_room_is_made_only_when_the_batch_is_flushed() -> None:
     gate, entered = trio.Semaphore(0), list[int]()
     async with supervise() as supervisor, trio.open_nursery() as edges:
-        ref = supervisor.spawn(lambda: Ledger(gate), "ledger", high=2)
+        ref = supervisor.spawn(lambda: Ledger(gate), "ledger", high_watermark=2)
         for message in range(3):
             ref.tell(message)
         edges.start_soon(enter, ref, entered, 1)
@@ -132,7 +132,7 @@ async def test_room_is_made_only_when_the_batch_is_flushed() -> None:
 async def test_closing_lets_waiting_edges_go() -> None:
     gate, entered = trio.Semaphore(0), list[int]()
     async with supervise() as supervisor, trio.open_nursery() as edges:
-        ref = supervisor.spawn(lambda: Ledger(gate), "ledger", high=1)
+        ref = supervisor.spawn(lambda: Ledger(gate), "ledger", high_watermark=1)
         for message in range(2):
             ref.tell(message)
         edges.start_soon(enter, ref, entered, 1)
@@ -146,17 +146,17 @@ async def test_closing_lets_waiting_edges_go() -> None:
 
 async def test_room_returns_at_once_when_there_is_room() -> None:
     async with supervise() as supervisor:
-        ref = supervisor.spawn(Ledger, "ledger", high=1)
+        ref = supervisor.spawn(Ledger, "ledger", high_watermark=1)
         with trio.testing.assert_no_checkpoints():
-            await ref.room()
+            await ref.wait_for_room()
 
 
 async def test_statistics_and_probe_agree_on_what_was_handled() -> None:
-    class Meter(Probe):
+    class Meter(ActorObserver):
         def __init__(self) -> None:
             self.counts: list[int] = []
 
-        def batch(self, ref: object, count: int, busy_s: float) -> None:
+        def on_batch(self, ref: object, count: int, busy_s: float) -> None:
             assert busy_s >= 0
             self.counts.append(count)
 
@@ -180,10 +180,10 @@ async def test_busy_time_is_that_of_the_flush(autojump_clock: trio.testing.MockC
         async def flush(self) -> None:
             await trio.sleep(2)
 
-    class Meter(Probe):
+    class Meter(ActorObserver):
         busy_s = 0.0
 
-        def batch(self, ref: object, count: int, busy_s: float) -> None:
+        def on_batch(self, ref: object, count: int, busy_s: float) -> None:
             self.busy_s = busy_s
 
     meter = Meter()

@@ -32,7 +32,7 @@ async def test_an_ask_returns_the_reply() -> None:
         ref = supervisor.spawn(Doubler, "doubler")
 
         assert await ref.ask(Double(21), within_s=1) == 42
-        assert ref.statistics().owed == 0
+        assert ref.statistics().pending_requests == 0
 
 
 async def test_an_ask_raises_what_the_request_was_failed_with_and_the_first_answer_wins() -> None:
@@ -51,7 +51,7 @@ async def test_an_ask_gives_up_at_its_deadline(autojump_clock: MockClock) -> Non
         with pytest.raises(trio.TooSlowError):
             await ref.ask(Double(-1), within_s=2)
         assert trio.current_time() - began_s == pytest.approx(2)
-        assert ref.statistics().owed == 0
+        assert ref.statistics().pending_requests == 0
 
 
 async def asked(ref: Ref[Double], number: int, answers: dict[int, object]) -> None:
@@ -98,7 +98,7 @@ async def test_asking_a_stopped_actor_raises_and_is_owed_nothing() -> None:
 
         with pytest.raises(ActorStopped):
             await ref.ask(Double(1), within_s=1)
-        assert ref.statistics().owed == 0
+        assert ref.statistics().pending_requests == 0
 
 
 async def test_an_answer_may_come_long_after_the_batch() -> None:

@@ -8,7 +8,7 @@ import pytest
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
-from leveret.actors import Actor, ActorStopped, Probe, Request, Supervisor, supervise
+from leveret.actors import Actor, ActorObserver, ActorStopped, Request, Supervisor, supervise
 
 
 class Bug(Exception):
@@ -159,7 +159,7 @@ async def test_an_heir_takes_the_place_of_who_crashed_too_often_and_nobody_else_
 
     async with supervise() as supervisor:
         sibling = supervisor.spawn(lambda: Fragile([]), "sibling")
-        ref = supervisor.spawn(lambda: Fragile(lines), "fragile", heir=inherit)
+        ref = supervisor.spawn(lambda: Fragile(lines), "fragile", fallback=inherit)
         for message in ("crash", "crash", "crash", "a", "crash", "b"):
             ref.tell(message)
         await wait_all_tasks_blocked()
@@ -175,7 +175,7 @@ async def test_an_heir_takes_the_place_of_who_crashed_too_often_and_nobody_else_
 
 async def test_an_heir_that_crashes_too_often_has_an_heir(lines: list[str]) -> None:
     async with supervise() as supervisor:
-        ref = supervisor.spawn(lambda: Fragile(lines), "fragile", heir=lambda _: Fragile(lines))
+        ref = supervisor.spawn(lambda: Fragile(lines), "fragile", fallback=lambda _: Fragile(lines))
         for _ in range(20):
             ref.tell("crash")
         ref.tell("a")
@@ -191,8 +191,8 @@ async def test_an_error_that_is_not_the_actors_own_is_the_supervisors_at_once(
             ref = supervisor.spawn(
                 lambda: Fragile(lines),
                 "fragile",
-                heir=lambda _: Fragile(lines),
-                escalates=lambda error: isinstance(error, Bug),
+                fallback=lambda _: Fragile(lines),
+                is_fatal=lambda error: isinstance(error, Bug),
             )
             ref.tell("crash")
             await trio.sleep_forever()
@@ -206,8 +206,8 @@ async def test_escalation_cancels_the_siblings_and_reaches_the_supervisor_around
 ) -> None:
     gone: list[str] = []
 
-    class Watch(Probe):
-        def stopped(self, ref: object) -> None:
+    class Watch(ActorObserver):
+        def on_stopped(self, ref: object) -> None:
             gone.append(repr(ref))
 
     with pytest.raises(ExceptionGroup) as caught:
@@ -313,27 +313,27 @@ async def test_an_actor_that_is_closed_ends_alone_and_tells_who_waits(lines: lis
         ref = supervisor.spawn(lambda: Fragile(lines), "fragile")
         ref.tell("a")
         ref.close()
-        await ref.stopped()
+        await ref.wait_stopped()
 
         assert lines == ["made", "0 a"]
         older.tell("still here")
 
 
 async def test_the_probe_sees_a_life_in_order() -> None:
-    class Diary(Probe):
+    class Diary(ActorObserver):
         def __init__(self) -> None:
             self.lines: list[str] = []
 
-        def started(self, ref: object) -> None:
+        def on_started(self, ref: object) -> None:
             self.lines.append("started")
 
-        def batch(self, ref: object, count: int, busy_s: float) -> None:
+        def on_batch(self, ref: object, count: int, busy_s: float) -> None:
             self.lines.append(f"batch of {count}")
 
-        def crashed(self, ref: object, error: Exception) -> None:
+        def on_crashed(self, ref: object, error: Exception) -> None:
             self.lines.append(f"crashed: {error}")
 
-        def stopped(self, ref: object) -> None:
+        def on_stopped(self, ref: object) -> None:
             self.lines.append("stopped")
 
     diary = Diary()

@@ -9,7 +9,7 @@ import pytest
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
-from leveret.actors import Actor, Ref, Supervisor, Timers, supervise
+from leveret.actors import Actor, Ref, Supervisor, TimerWheel, supervise
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator
@@ -30,9 +30,11 @@ class Bench:
     """A running wheel and one actor."""
 
     def __init__(self, supervisor: Supervisor, nursery: trio.Nursery) -> None:
-        self.timers = Timers()
+        self.timers = TimerWheel()
         self.clocked = Clocked()
-        self.ref: Ref[str] = supervisor.spawn(lambda: self.clocked, "clocked", high=1, limit=2)
+        self.ref: Ref[str] = supervisor.spawn(
+            lambda: self.clocked, "clocked", high_watermark=1, limit=2
+        )
         nursery.start_soon(self.timers.run, name="timers")
 
     def messages(self) -> list[str]:
@@ -52,7 +54,7 @@ async def test_a_timer_is_told_never_early_and_at_most_a_slot_late(
     delay_s: float, autojump_clock: MockClock
 ) -> None:
     async with running() as bench:
-        bench.timers.after(delay_s, bench.ref, "a")
+        bench.timers.send_after(delay_s, bench.ref, "a")
         await trio.sleep(delay_s + 1)
 
         [(_, told_s)] = bench.clocked.told
@@ -64,7 +66,7 @@ async def test_timers_are_told_in_the_order_of_their_deadlines_then_of_setting(
 ) -> None:
     async with running() as bench:
         for delay_s, message in ((3.0, "d"), (1.0, "a"), (2.0, "b"), (2.0, "c")):
-            bench.timers.after(delay_s, bench.ref, message)
+            bench.timers.send_after(delay_s, bench.ref, message)
         await trio.sleep(4)
 
         assert bench.messages() == ["a", "b", "c", "d"]
@@ -72,9 +74,9 @@ async def test_timers_are_told_in_the_order_of_their_deadlines_then_of_setting(
 
 async def test_an_earlier_timer_shortens_the_running_sleep(autojump_clock: MockClock) -> None:
     async with running() as bench:
-        bench.timers.after(100, bench.ref, "late")
+        bench.timers.send_after(100, bench.ref, "late")
         await trio.sleep(1)
-        bench.timers.after(1, bench.ref, "early")
+        bench.timers.send_after(1, bench.ref, "early")
         await trio.sleep(2)
 
         [(message, told_s)] = bench.clocked.told
@@ -84,8 +86,8 @@ async def test_an_earlier_timer_shortens_the_running_sleep(autojump_clock: MockC
 
 async def test_a_cancelled_timer_is_not_told(autojump_clock: MockClock) -> None:
     async with running() as bench:
-        timer = bench.timers.after(1, bench.ref, "a")
-        bench.timers.after(1, bench.ref, "b")
+        timer = bench.timers.send_after(1, bench.ref, "a")
+        bench.timers.send_after(1, bench.ref, "b")
         timer.cancel()
         timer.cancel()
         await trio.sleep(2)
@@ -97,8 +99,8 @@ async def test_a_cancelled_timer_is_not_told(autojump_clock: MockClock) -> None:
 async def test_telling_a_stopped_actor_is_ignored(autojump_clock: MockClock) -> None:
     async with running() as bench, supervise() as supervisor:
         gone = supervisor.spawn(Clocked, "gone")
-        bench.timers.after(1, gone, "nobody hears")
-        bench.timers.after(1, bench.ref, "a")
+        bench.timers.send_after(1, gone, "nobody hears")
+        bench.timers.send_after(1, bench.ref, "a")
         gone.close()
         await trio.sleep(2)
 
@@ -114,11 +116,11 @@ async def test_a_full_mailbox_is_told_with_a_later_slot(autojump_clock: MockCloc
 
     async with running() as bench, supervise() as supervisor:
         slow = Slow()
-        ref = supervisor.spawn(lambda: slow, "slow", high=1, limit=1)
+        ref = supervisor.spawn(lambda: slow, "slow", high_watermark=1, limit=1)
         ref.tell("in hand")
         await wait_all_tasks_blocked()
         ref.tell("queued")
-        bench.timers.after(1, ref, "timed")
+        bench.timers.send_after(1, ref, "timed")
         await trio.sleep(1.5)
         gate.set()
         await trio.sleep(0.5)
@@ -140,7 +142,7 @@ async def test_an_idle_wheel_never_wakes(autojump_clock: MockClock) -> None:
         await trio.sleep(3_600)
         assert steps.count == 0
 
-        bench.timers.after(60, bench.ref, "a")
+        bench.timers.send_after(60, bench.ref, "a")
         await trio.sleep(3_600)
         trio.lowlevel.remove_instrument(steps)
         assert bench.messages() == ["a"]
@@ -148,9 +150,9 @@ async def test_an_idle_wheel_never_wakes(autojump_clock: MockClock) -> None:
 
 
 async def test_timers_set_before_the_wheel_runs_are_told(autojump_clock: MockClock) -> None:
-    timers, clocked = Timers(), Clocked()
+    timers, clocked = TimerWheel(), Clocked()
     async with supervise() as supervisor, trio.open_nursery() as nursery:
-        timers.after(1, supervisor.spawn(lambda: clocked, "clocked"), "a")
+        timers.send_after(1, supervisor.spawn(lambda: clocked, "clocked"), "a")
         await trio.sleep(5)
         nursery.start_soon(timers.run)
         await wait_all_tasks_blocked()

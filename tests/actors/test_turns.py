@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 import trio
 from trio.testing import wait_all_tasks_blocked
 
-from leveret.actors import Actor, Ref, supervise, this_turn
-from leveret.actors.turn import MESSAGES_MAX
+from leveret.actors import Actor, Ref, current_turn, supervise
+from leveret.actors.turn import MESSAGES_PER_TURN_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
@@ -73,7 +73,7 @@ async def test_an_edge_needs_no_step_at_all() -> None:
         first = supervisor.spawn(lambda: Hop("a", lines, last), "a")
         await wait_all_tasks_blocked()
 
-        with trio.testing.assert_no_checkpoints(), this_turn():
+        with trio.testing.assert_no_checkpoints(), current_turn():
             first.tell(1)
             assert [] == lines  # not in the middle of who tells
 
@@ -93,10 +93,10 @@ async def test_who_waits_holds_up_nobody_else() -> None:
         last = supervisor.spawn(lambda: Hop("b", lines), "b")
         slow = supervisor.spawn(lambda: Slow("a", lines, last), "a")
         await wait_all_tasks_blocked()
-        with this_turn():
+        with current_turn():
             slow.tell(1)
             slow.tell(2)
-        with this_turn():
+        with current_turn():
             slow.tell(3)
         assert ["a1", "a2", "b1", "b2"] == lines
 
@@ -115,7 +115,7 @@ async def test_a_crash_is_that_of_who_crashed() -> None:
         fragile = supervisor.spawn(Fragile, "fragile")
         first = supervisor.spawn(lambda: Hop("a", lines, fragile), "a")
         await wait_all_tasks_blocked()
-        with this_turn():
+        with current_turn():
             first.tell(1)
         await wait_all_tasks_blocked()
 
@@ -134,7 +134,7 @@ async def test_what_an_actor_leaves_for_itself_is_for_a_later_turn() -> None:
     async with supervise() as supervisor:
         ref = supervisor.spawn(lambda: restless, "restless")
         await wait_all_tasks_blocked()
-        with this_turn():
+        with current_turn():
             ref.tell(1)
         assert 1 == restless.count
 
@@ -150,11 +150,11 @@ async def test_actors_that_tell_each_other_for_ever_do_not_hold_the_loop() -> No
         second = supervisor.spawn(lambda: two, "b")
         one, two = Hop("a", lines, second), Hop("b", lines, first)
         await wait_all_tasks_blocked()
-        with this_turn():
+        with current_turn():
             first.tell(1)
 
-        assert MESSAGES_MAX == len(lines)
-        while MESSAGES_MAX == len(lines):
+        assert MESSAGES_PER_TURN_MAX == len(lines)
+        while MESSAGES_PER_TURN_MAX == len(lines):
             await trio.lowlevel.checkpoint()
         await supervisor.stop(within_s=0)
 
@@ -167,15 +167,15 @@ async def test_what_is_put_off_to_the_end_is_done_once_and_behind_all_actors() -
 
     class Writer(Hop):
         def flush(self) -> Coroutine[None, None, None] | None:
-            assert this_turn().at_end(write)
+            assert current_turn().call_at_end(write)
             return super().flush()
 
     async with supervise() as supervisor:
         last = supervisor.spawn(lambda: Writer("b", lines), "b")
         first = supervisor.spawn(lambda: Writer("a", lines, last), "a")
         await wait_all_tasks_blocked()
-        with this_turn():
+        with current_turn():
             first.tell(1)
 
         assert ["a1", "b1", "write"] == lines
-        assert not this_turn().at_end(write)
+        assert not current_turn().call_at_end(write)

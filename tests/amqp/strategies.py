@@ -53,7 +53,7 @@ scalars: st.SearchStrategy[Value] = st.one_of(
     _signed(32).map(Long),
     _signed(64).map(LongLong),
     _unsigned(64).map(Timestamp),
-    st.binary(min_size=4, max_size=4).map(Float.from_octets),
+    st.binary(min_size=4, max_size=4).map(Float.from_bytes),
     st.binary(min_size=8, max_size=8).map(lambda b: float(struct.unpack(">d", b)[0])),
     st.builds(
         lambda scale, value: Decimal((0, tuple(map(int, str(value))), -scale)),

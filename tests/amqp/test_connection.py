@@ -22,7 +22,7 @@ from leveret.amqp import (
     errors,
     spec,
 )
-from leveret.amqp.content import BEGUN_BYTES
+from leveret.amqp.content import ASSEMBLY_OVERHEAD_BYTES
 from leveret.amqp.events import ChannelFailed, ConnectionFailed
 from tests.amqp.peers import (
     SERVER_PROPERTIES,
@@ -409,7 +409,7 @@ def test_arbitrary_octets_give_at_most_one_error_and_little_memory(
     events = _feed(server, octets * 4, [5, 77, 300])
 
     assert sum(isinstance(e, ConnectionFailed) for e in events) <= 1
-    assert server._kept_size <= 4 * 300
+    assert server._buffered_bytes <= 4 * 300
 
 
 _PIECE = st.one_of(
@@ -454,9 +454,9 @@ def test_a_body_that_comes_in_tiny_frames_costs_no_more_than_its_size() -> None:
 
     server.receive_data(frame(3, 1, b"xy") * 49_999)
 
-    assembly = server._channels[1].content
+    assembly = server._channels[1].assembler
     assert assembly is not None
-    assert 99_998 == assembly.kept_bytes - BEGUN_BYTES - len(assembly.header)
+    assert 99_998 == assembly.buffered_bytes - ASSEMBLY_OVERHEAD_BYTES - len(assembly.header)
     assert len(assembly._fragments) < 50
 
 
@@ -467,5 +467,5 @@ def test_a_frame_that_comes_octet_by_octet_is_kept_in_few_pieces() -> None:
     for position in range(0, 50_000, 10):
         server.receive_data(octets[position : position + 10])
 
-    assert len(server._kept) < 30
+    assert len(server._buffer) < 30
     assert isinstance(server.receive_data(octets[50_000:])[0], Publish)

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 
 from leveret.amqp import AmqpError, Properties
-from leveret.amqp.editing import EditedHeader
+from leveret.amqp.editing import HeaderEditor
 from leveret.amqp.fields import Value
 from tests.amqp.strategies import properties
 
@@ -26,12 +26,12 @@ def nested(depth: int) -> bytes:
 def test_what_nobody_changes_comes_back_octet_for_octet(given: Properties) -> None:
     header = given.encode(7)
 
-    assert EditedHeader(header).encode() == header
+    assert HeaderEditor(header).encode() == header
 
 
 @given(properties)
 def test_a_header_is_set_and_taken_away_beside_the_others(given: Properties) -> None:
-    edited = EditedHeader(given.encode(7))
+    edited = HeaderEditor(given.encode(7))
     edited["x-own"] = 5
     assert "x-own" in edited
     assert edited.get("x-own") == 5
@@ -46,16 +46,16 @@ def test_a_header_is_set_and_taken_away_beside_the_others(given: Properties) -> 
 
 
 def test_the_expiration_is_taken_away() -> None:
-    edited = EditedHeader(Properties(priority=1, expiration="60", app_id="a").encode(0))
+    edited = HeaderEditor(Properties(priority=1, expiration="60", app_id="a").encode(0))
 
-    assert edited.take_expiration() == "60"
-    assert edited.take_expiration() is None
+    assert edited.pop_expiration() == "60"
+    assert edited.pop_expiration() is None
     assert Properties.decode(edited.encode()) == Properties(priority=1, app_id="a")
 
 
 def test_values_of_any_depth_are_kept_and_not_read() -> None:
     header = nested(10_000)
-    edited = EditedHeader(header)
+    edited = HeaderEditor(header)
 
     assert edited.names == ("k",)
     assert edited.get("k") is None
@@ -73,11 +73,11 @@ def test_a_malformed_table_is_an_amqp_error(table: bytes) -> None:
     header = struct.pack(">HHQHI", 60, 0, 1, 1 << 13, len(table)) + table
 
     with pytest.raises(AmqpError):
-        EditedHeader(header)
+        HeaderEditor(header)
 
 
 def test_a_value_that_has_no_wire_form_is_an_error() -> None:
-    edited = EditedHeader(Properties().encode(0))
+    edited = HeaderEditor(Properties().encode(0))
     value: list[Value] = []
     value.append(value)
 

@@ -428,7 +428,7 @@ def test_a_large_frame_before_login_is_refused() -> None:
 def test_unfinished_messages_of_many_channels_are_limited_together(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("leveret.amqp.conversation.UNFINISHED_BYTES_MAX", 15_000)
+    monkeypatch.setattr("leveret.amqp.state_machine.UNFINISHED_BYTES_MAX", 15_000)
     server = server_with_channel(message_size_max=1000)
     for number in range(2, 20):
         server.receive_data(method(number, spec.ChannelOpen()))

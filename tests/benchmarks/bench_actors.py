@@ -18,7 +18,7 @@ import trio.testing
 from rich.console import Console
 from rich.table import Table
 
-from leveret.actors import Actor, Ref, Request, Supervisor, Timers, supervise
+from leveret.actors import Actor, Ref, Request, Supervisor, TimerWheel, supervise
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -66,9 +66,9 @@ async def ask_one_by_one(ref: Ref[object]) -> None:
         await ref.ask(request, within_s=60)
 
 
-async def set_and_cancel(timers: Timers, ref: Ref[object]) -> None:
+async def set_and_cancel(timers: TimerWheel, ref: Ref[object]) -> None:
     for number in range(TELLS_A_ROUND):
-        timers.after(number % 1_000, ref, None).cancel()
+        timers.send_after(number % 1_000, ref, None).cancel()
 
 
 async def idle_bytes(supervisor: Supervisor) -> float:
@@ -102,7 +102,7 @@ async def main() -> None:
 
             row(f"tell, bursts of {burst}", await best_us(TELLS_A_ROUND, work))
         row("ask", await best_us(ASKS_A_ROUND, lambda: ask_one_by_one(ref)))
-        timers = Timers()
+        timers = TimerWheel()
         row("timer, cancelled", await best_us(TELLS_A_ROUND, lambda: set_and_cancel(timers, ref)))
         table.add_row("idle actor", f"{await idle_bytes(supervisor) / 1024:.2f} KiB", "")
     Console().print(table)

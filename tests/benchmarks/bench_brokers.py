@@ -46,9 +46,9 @@ import trio
 
 sys.path.insert(0, str(Path(__file__).parents[2]))
 
-from chaos.cluster import Cluster
-from chaos.machine.hosts import Loopback
-from chaos.members import Members
+from chaos.cluster import LeveretCluster
+from chaos.machine.hosts import LoopbackHosts
+from chaos.process_cluster import ProcessCluster
 from chaos.rabbitmq import PROGRAM, RabbitCluster
 from leveret.amqp import (
     Ack,
@@ -106,7 +106,7 @@ class Client:
         self.events: list[Event] = []
         self.socket.sendall(self.protocol.begin())
         self.version = self.expect(spec.ConnectionStart).server_properties["version"]
-        self.say(
+        self.send_frame(
             0,
             spec.ConnectionStartOk(
                 client_properties={},
@@ -117,13 +117,13 @@ class Client:
         )
         tune = self.expect(spec.ConnectionTune)
         assert isinstance(tune, spec.ConnectionTune)
-        self.say(0, _tune_ok(tune))
-        self.say(0, spec.ConnectionOpen(virtual_host="/"))
+        self.send_frame(0, _tune_ok(tune))
+        self.send_frame(0, spec.ConnectionOpen(virtual_host="/"))
         self.expect(spec.ConnectionOpenOk)
-        self.say(1, spec.ChannelOpen())
+        self.send_frame(1, spec.ChannelOpen())
         self.expect(spec.ChannelOpenOk)
 
-    def say(self, channel: int, method: Method) -> None:
+    def send_frame(self, channel: int, method: Method) -> None:
         self.socket.sendall(self.protocol.send_method(channel, method))
         self.events += self.protocol.receive_data(b"")
 
@@ -154,13 +154,13 @@ def _tune_ok(tune: spec.ConnectionTune) -> Method:
 
 def declare(url: str, load: Load, *, quorum: bool) -> None:
     client = Client(url)
-    client.say(1, spec.QueueDelete(queue=QUEUE))
+    client.send_frame(1, spec.QueueDelete(queue=QUEUE))
     client.expect(spec.QueueDeleteOk)
     is_quorum = quorum and load.is_durable
     arguments = {"x-queue-type": "quorum"} if is_quorum else {}
     if not load.is_synced:
         arguments["x-durability"] = "written"
-    client.say(
+    client.send_frame(
         1, spec.QueueDeclare(queue=QUEUE, durable=load.is_durable, arguments=dict(arguments))
     )
     client.expect(spec.QueueDeclareOk)
@@ -172,7 +172,7 @@ def produce(url: str, load: Load, until: float, pipe: Connection) -> None:
     client = Client(url)
     client.socket.settimeout(SILENCE_S)
     if load.window:
-        client.say(1, spec.ConfirmSelect())
+        client.send_frame(1, spec.ConfirmSelect())
         client.expect(spec.ConfirmSelectOk)
     header = Properties(delivery_mode=2 if load.is_durable else 1).encode(load.size)
     publish = spec.BasicPublish(exchange="", routing_key=QUEUE)
@@ -219,9 +219,9 @@ def produce(url: str, load: Load, until: float, pipe: Connection) -> None:
 def consume(url: str, load: Load, until: float, pipe: Connection) -> None:
     """Consume, and acknowledge if `load` says so; report the count and latencies (s)."""
     client = Client(url)
-    client.say(1, spec.BasicQos(prefetch_count=PREFETCH))
+    client.send_frame(1, spec.BasicQos(prefetch_count=PREFETCH))
     client.expect(spec.BasicQosOk)
-    client.say(1, spec.BasicConsume(queue=QUEUE, no_ack=not load.is_durable))
+    client.send_frame(1, spec.BasicConsume(queue=QUEUE, no_ack=not load.is_durable))
     client.expect(spec.BasicConsumeOk)
     client.socket.settimeout(3)
     count = 0
@@ -238,7 +238,7 @@ def consume(url: str, load: Load, until: float, pipe: Connection) -> None:
                 if event.delivery_tag % every == 0:
                     latencies.append(now - STAMP.unpack_from(event.body)[0])
             if load.is_durable:
-                client.say(1, spec.BasicAck(delivery_tag=event.delivery_tag, multiple=True))
+                client.send_frame(1, spec.BasicAck(delivery_tag=event.delivery_tag, multiple=True))
     except TimeoutError:
         pass
     pipe.send((count, latencies))
@@ -301,7 +301,7 @@ def declare_many(urls: list[str], count: int, pids: list[int]) -> str:
         if number is not None:
             arguments = {"x-queue-type": "quorum"}
             queue = spec.QueueDeclare(queue=f"q-{number}", durable=True, arguments=arguments)
-            client.say(1, queue)
+            client.send_frame(1, queue)
         return number is not None
 
     waiting = {client.socket: client for client in clients if declare_next(client)}
@@ -343,25 +343,27 @@ def processes_of(groups: list[int]) -> list[int]:
     return found
 
 
-def start(folder: Path, count: int, program: Path) -> dict[str, Members]:
+def start(folder: Path, count: int, program: Path) -> dict[str, ProcessCluster]:
     """Start a cluster of `count` nodes of each broker; the caller closes them.
 
     program: RabbitMQ's server; without it there is only Leveret.
     """
-    clusters: dict[str, Members] = {}
+    clusters: dict[str, ProcessCluster] = {}
     try:
         for name in (LEVERET, RABBITMQ):
             place = folder / f"{name}-{count}"
             place.mkdir()
             if name == LEVERET:
-                clusters[name] = Cluster(place, Loopback(count), count=count, settings=DEFAULTS)
+                clusters[name] = LeveretCluster(
+                    place, LoopbackHosts(count), count=count, settings=DEFAULTS
+                )
             elif program.exists():
                 clusters[name] = RabbitCluster(place, count=count, program=program)
         for cluster in clusters.values():
             cluster.launch()
         for name, cluster in clusters.items():
             print(f"starting {name}, {count} node{'s' * (count > 1)}", flush=True)
-            trio.run(partial(cluster.wait_well, within_s=START_WITHIN_S))
+            trio.run(partial(cluster.wait_healthy, within_s=START_WITHIN_S))
         time.sleep(SETTLE_S)
     except BaseException:
         stop(clusters)
@@ -369,7 +371,7 @@ def start(folder: Path, count: int, program: Path) -> dict[str, Members]:
     return clusters
 
 
-def stop(clusters: dict[str, Members]) -> None:
+def stop(clusters: dict[str, ProcessCluster]) -> None:
     for cluster in clusters.values():
         cluster.close()
 

@@ -19,7 +19,7 @@ from pathlib import Path
 import trio
 
 from leveret.consensus import Group, Replicas
-from leveret.storage import Journal, JournalConfig, RealDisk, Snapshots
+from leveret.storage import Journal, JournalConfig, RealDisk, SnapshotFiles
 from leveret.transport import Address, ClusterCredentials, Identity, NodeId, Peers
 
 COMMAND = bytes(1024)
@@ -30,17 +30,17 @@ class Counter:
     """A machine that counts."""
 
     def __init__(self) -> None:
-        self.count = 0
+        self.applied_count = 0
 
     def apply(self, index: int, stamp_ms: int, command: bytes, offset: int) -> object:
-        self.count += 1
-        return self.count
+        self.applied_count += 1
+        return self.applied_count
 
     def snapshot(self) -> bytes:
-        return b"%d" % self.count
+        return b"%d" % self.applied_count
 
     def restore(self, state: bytes) -> None:
-        self.count = int(state)
+        self.applied_count = int(state)
 
     def live_entries(self) -> list[int]:
         return []
@@ -60,7 +60,7 @@ async def run_node(
             incarnation=1,
             boot=1,
             software="bench",
-            instance=b"%d" % node,
+            instance_id=b"%d" % node,
         ),
         ClusterCredentials("bench", bytes(32)),
         listen=members[node],
@@ -70,10 +70,10 @@ async def run_node(
     replicas = Replicas(
         node=node,
         incarnation=1,
-        desired=lambda: dict.fromkeys(MEMBERS, 1),
+        cluster_members=lambda: dict.fromkeys(MEMBERS, 1),
         boot=1,
         journal=journal,
-        snapshots=Snapshots(disk),
+        snapshots=SnapshotFiles(disk),
         machines=[Counter() for _ in range(groups)],
         peers=peers,
         wall_clock_ms=lambda: int(time.time() * 1000),
@@ -84,7 +84,7 @@ async def run_node(
         nursery.start_soon(journal.run)
         await nursery.start(replicas.run)
         if node == MEMBERS[0]:
-            replicas.found()
+            replicas.bootstrap()
         nursery.start_soon(peers.run)
 
 

@@ -52,10 +52,10 @@ class InLine:
         os.fdatasync(fd)
         await trio.lowlevel.checkpoint()
 
-    def begin(self, fd: int) -> bool:
+    def start_sync(self, fd: int) -> bool:
         return False
 
-    async def ended(self) -> None:
+    async def wait_finished(self) -> None:
         await trio.sleep_forever()
 
     def close(self) -> None:
@@ -65,7 +65,7 @@ class InLine:
 async def syncs(folder: Path, syncer: Syncer, *, busy: bool) -> tuple[float, float, float, float]:
     """Return syncs/s, p50 and p99 in µs, and CPU µs a sync, of 4 KiB appends."""
     disk = RealDisk(folder, syncer=syncer)
-    file = disk.append_file("segments/bench", preallocate_bytes=SEGMENT_BYTES)
+    file = disk.open_for_append("segments/bench", preallocate_bytes=SEGMENT_BYTES)
     taken: list[float] = []
 
     async def spin() -> None:
@@ -114,8 +114,8 @@ async def appends(disk: RealDisk, *, size: int, count: int, gather: int) -> tupl
         for index in range(first, first + count):
             log.append(command, index, 1)
             if index % gather == 0:
-                await journal.wait_durable(journal.appended - gather)
-        await journal.wait_durable(journal.appended)
+                await journal.wait_durable(journal.appended_count - gather)
+        await journal.wait_durable(journal.appended_count)
         wall, cpu = time.perf_counter() - start, cpu_s() - start_cpu
         nursery.cancel_scope.cancel()
     journal.close()
@@ -125,7 +125,8 @@ async def appends(disk: RealDisk, *, size: int, count: int, gather: int) -> tupl
 async def recovery(disk: RealDisk) -> tuple[float, float, float]:
     """Return GB read, s/GB and bytes of memory an entry."""
     size = sum(
-        len(disk.read_file(f"segments/{name}").read(0, 1 << 30)) for name in disk.list("segments")
+        len(disk.open_for_read(f"segments/{name}").read(0, 1 << 30))
+        for name in disk.list("segments")
     )
     start = time.perf_counter()
     journal = await Journal.open(disk, JournalConfig(segment_bytes=SEGMENT_BYTES))

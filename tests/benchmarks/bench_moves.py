@@ -19,9 +19,9 @@ import trio
 
 sys.path.insert(0, str(Path(__file__).parents[2]))
 
-from leveret.cli.ask import ask_node
+from leveret.cli.control_client import call_node
 from leveret.client import connect
-from leveret.management.operations.replies import CopiesMove, NodeStatus
+from leveret.management.operations.replies import NodeStatus, ReplicaMove
 from tests.benchmarks.bench_mqtt import cpu_s
 from tests.support.nodes import LeveretProcess, free_port, members
 
@@ -83,9 +83,9 @@ async def measure(cluster: list[LeveretProcess], newcomer: LeveretProcess, messa
         folder = newcomer.data
         assert folder is not None
         got: list[int] = []
-        while len(got) < SHARE or await ask_node(folder, "cluster copies", list[CopiesMove]):
+        while len(got) < SHARE or await call_node(folder, "cluster copies", list[ReplicaMove]):
             await trio.sleep(0.2)
-            status = await ask_node(folder, "status", NodeStatus)
+            status = await call_node(folder, "status", NodeStatus)
             got = [group.group for group in status.groups[1:] if status.node in group.voters]
         took_s = time.monotonic() - began
         size_bytes = sum(file.stat().st_size for file in folder.rglob("*") if file.is_file())

@@ -24,7 +24,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[2]))
 
-from leveret.protocols.mqtt.packets import Connect, Publish, Subscribe, Wish
+from leveret.protocols.mqtt.packets import Connect, Publish, Subscribe, SubscriptionRequest
 from tests.client.brokers import RabbitMq, is_rabbitmq_installed
 from tests.protocols.mqtt.talk import encode
 from tests.support import nodes
@@ -55,7 +55,7 @@ class Client:
         return octets
 
     def subscribe(self, topic: str, qos: int) -> None:
-        self.socket.sendall(encode(Subscribe(1, [Wish(topic, qos)])))
+        self.socket.sendall(encode(Subscribe(1, [SubscriptionRequest(topic, qos)])))
         self.read(5)
 
     def take(self, count: int, qos: int) -> None:

@@ -27,7 +27,7 @@ from typing import NamedTuple
 
 sys.path.insert(0, str(Path(__file__).parents[2]))
 
-from chaos.members import USER
+from chaos.process_cluster import USER
 from chaos.rabbitmq import RabbitCluster
 from leveret.protocols.stream import codec, frames
 from tests.support import nodes

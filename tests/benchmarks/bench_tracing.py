@@ -21,9 +21,9 @@ import trio
 
 sys.path.insert(0, str(Path(__file__).parents[2]))
 
-from leveret.cli.ask import ask_node
+from leveret.cli.control_client import call_node
 from leveret.client import Channel, Properties, connect
-from leveret.management.operations.tracing.search import Found
+from leveret.management.operations.tracing.search import SearchResult
 from leveret.management.operations.tracing.timeline import Timeline
 from tests.benchmarks.bench_mqtt import cpu_s
 from tests.support.nodes import LeveretProcess, members
@@ -75,7 +75,9 @@ async def costs(cluster: list[LeveretProcess], count: int, rounds: int) -> None:
             await channel.declare_queue(f"q{number}", durable=True)
             if percent:
                 policy = {"pattern": f"^q{number}$", "definition": f'{{"trace": {percent}}}'}
-                await ask_node(folder, "set_policy", object, vhost="/", name=f"p{number}", **policy)
+                await call_node(
+                    folder, "set_policy", object, vhost="/", name=f"p{number}", **policy
+                )
     print("window  case        messages/s  µs of all nodes' CPU a message")
     for window in (100, 1000):
         taken: dict[str, list[tuple[float, float]]] = {case: [] for case in CASES}
@@ -90,7 +92,7 @@ async def costs(cluster: list[LeveretProcess], count: int, rounds: int) -> None:
             rate, cpu_us = map(statistics.median, zip(*results, strict=True))
             print(f"{window:6}  {case:10}  {rate:10,.0f}  {cpu_us:5.1f}", flush=True)
     began = time.monotonic()
-    found = await ask_node(folder, "trace", Timeline, value=messages[0].correlation_id)
+    found = await call_node(folder, "trace", Timeline, value=messages[0].correlation_id)
     print(f"a timeline of {len(found.steps)} steps: {time.monotonic() - began:.2f} s", flush=True)
 
 
@@ -115,7 +117,7 @@ async def search(broker: LeveretProcess, count: int) -> None:
                 nursery.start_soon(probe, channel, waits)
                 while not is_done:
                     asked = {"vhost": "/", "queue": "full", **criteria, **where}
-                    found = await ask_node(broker.data, "search_messages", Found, **asked)
+                    found = await call_node(broker.data, "search_messages", SearchResult, **asked)
                     where, is_done = {"after": found.after, "until": found.until}, found.is_done
                     matched += found.matched
                 nursery.cancel_scope.cancel()

@@ -44,7 +44,7 @@ def make(node: int, members: dict[NodeId, Address], tls: TlsFiles | None) -> Pee
             incarnation=1,
             boot=1,
             software="x",
-            instance=b"x",
+            instance_id=b"x",
         ),
         ClusterCredentials("bench", TOKEN, tls),
         listen=Address("127.0.0.1", 0),

@@ -28,7 +28,7 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).parents[2]))
 
 from leveret.client.blocking import connect
-from leveret.histories.records import wakeups
+from leveret.histories.records import wakeup_queue_name
 from leveret.tasks import App
 from tests.benchmarks.bench_lists import Caller
 from tests.benchmarks.bench_tasks import ROOT, cpu_s
@@ -201,7 +201,7 @@ def replay(folder: Path, options: argparse.Namespace) -> None:
     """Time a query of a run that is in no worker's memory: it is read and replayed for that."""
     with leveret(folder) as (_, worker):
         run = count.delay(options.steps, waits=True)
-        while fill(run._queue)[1] or fill(run._queue)[0] < options.steps:
+        while fill(run._history_queue)[1] or fill(run._history_queue)[0] < options.steps:
             time.sleep(0.5)
         times, before_s = [], cpu_s(worker)
         for _ in range(options.rounds):
@@ -256,7 +256,7 @@ def sleeping(folder: Path, options: argparse.Namespace) -> None:
         with ThreadPoolExecutor(8) as pool:
             for _ in pool.map(lambda number: sleeper.start(number, number).id, range(options.runs)):
                 pass
-        while fill(wakeups(sleeper.name))[0]:
+        while fill(wakeup_queue_name(sleeper.name))[0]:
             time.sleep(0.5)
         print(f"start {options.runs:,} runs until all sleep: {time.perf_counter() - began:.0f} s")
         node_s, worker_s = cpu_s(node.pid) - node_s, cpu_s(worker) - worker_s

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from leveret.perf.picture import Picture, log_axis
+from leveret.perf.svg import SvgCanvas, log_axis
 
 LEVERET, RABBITMQ = "Leveret", "RabbitMQ"
 COLORS = {LEVERET: "#0072b2", RABBITMQ: "#e69f00"}
@@ -125,29 +125,29 @@ def plot_of(rows: Sequence[Row]) -> str:
         ("messages a second", lambda one: one.rate),
         ("delivery p50, ms", lambda one: one.delivery_ms[0]),
     ]
-    picture = Picture(960)
+    picture = SvgCanvas(960)
     left, gap, top, bar = 300, 40, 70, 13
     width = (picture.width - left - gap - 24) / 2
     height = top + len(rows) * (2 * bar + 14) + 30
     for place, (broker, color) in enumerate(COLORS.items()):
-        picture.bar(24 + 100 * place, 20, 14, BAR, color)
-        picture.text(44 + 100 * place, 31, broker)
+        picture.draw_rectangle(24 + 100 * place, 20, 14, BAR, color)
+        picture.draw_text(44 + 100 * place, 31, broker)
     for place, (title, value) in enumerate(charts):
         begin = left + place * (width + gap)
         axis = log_axis([value(one) for row in rows for one in row.figures.values()])
-        picture.text(begin, 31, title, weight="bold")
+        picture.draw_text(begin, 31, title, weight="bold")
         for tick in axis.ticks:
-            x = begin + axis.place(tick) * width
-            picture.rule((x, top - 8), (x, height - 24))
-            picture.text(x, height - 8, f"{tick:,g}", anchor="middle", size=10)
+            x = begin + axis.position(tick) * width
+            picture.draw_line((x, top - 8), (x, height - 24))
+            picture.draw_text(x, height - 8, f"{tick:,g}", anchor="middle", size=10)
         for number, row in enumerate(rows):
             y = top + number * (2 * bar + 14)
             if not place:
-                picture.text(left - 10, y + bar + 4, row.load.name, anchor="end")
+                picture.draw_text(left - 10, y + bar + 4, row.load.name, anchor="end")
             for line, (broker, one) in enumerate(row.figures.items()):
-                length = max(axis.place(value(one)) * width, 1)
-                picture.bar(begin, y + line * bar, length, BAR, COLORS[broker])
-    return picture.svg(height)
+                length = max(axis.position(value(one)) * width, 1)
+                picture.draw_rectangle(begin, y + line * bar, length, BAR, COLORS[broker])
+    return picture.to_svg(height)
 
 
 def save(page: Path, rows: Sequence[Row], *, seconds: float) -> None:

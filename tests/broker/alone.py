@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
-from leveret.broker.queues.dead_letters import Reason
+from leveret.broker.queues.dead_letters import DeadLetterReason
 from leveret.broker.queues.replicated.machine import ShardMachine
 from leveret.broker.queues.replicated.state import QueueState
 
@@ -14,7 +14,7 @@ NODE = 1
 class Unrecorded:
     """A recorder that forgets all reports."""
 
-    quiet = range(1 << 62)
+    untraced_queues = range(1 << 62)
 
     def __getattr__(self, name: str) -> object:
         return lambda *_, **__: None
@@ -30,18 +30,18 @@ class Alone:
     leader = NODE
     is_durable = True
     is_leader = True
-    reign = term = 0
+    leader_epoch = term = 0
 
     def __init__(self, clock_ms: int) -> None:
         self.machine = ShardMachine()
         self.entries: list[bytes] = []
         self.clock_ms = clock_ms
-        self.deaths: Counter[Reason] = Counter()
+        self.dead_letter_counts: Counter[DeadLetterReason] = Counter()
         self.recorder = Unrecorded()
 
     # Of the log
 
-    def state(self, uid: int) -> QueueState | None:
+    def queue_state(self, uid: int) -> QueueState | None:
         return self.machine.queues.get(uid)
 
     def read(self, entry: int) -> memoryview:
@@ -58,14 +58,14 @@ class Alone:
     def is_congested(self, node: int) -> bool:
         return False
 
-    def send(self, node: int, uid: int, body: tuple[object, ...]) -> bool:
+    def send_to_peer(self, node: int, uid: int, body: tuple[object, ...]) -> bool:
         raise AssertionError("there is one node")
 
     def delete_queue(self, uid: int, done: object) -> None:
         raise AssertionError("the queue does not end by itself")
 
-    def park(self, vhost: str, letter: object) -> bool:
+    def park_dead_letter(self, vhost: str, letter: object) -> bool:
         return False
 
-    def destination(self, source: int, uid: int) -> None:
+    def move_destination(self, source: int, uid: int) -> None:
         raise AssertionError("nobody moves messages")

@@ -13,33 +13,33 @@ from typing import Any, TypeVar, cast
 import trio
 from trio.testing import wait_all_tasks_blocked
 
-from leveret.actors import Actor, Ref, Supervisor, Timers, supervise
+from leveret.actors import Actor, Ref, Supervisor, TimerWheel, supervise
 from leveret.amqp import ClientConnection, ServerConnection, spec
 from leveret.amqp.events import Event, MethodReceived
 from leveret.amqp.method import Method
-from leveret.broker.access import Access
+from leveret.broker.access import AccessControl
 from leveret.broker.arguments import decode_arguments
 from leveret.broker.catalog_follower import CatalogFollower
-from leveret.broker.clients.flow import Flow
-from leveret.broker.clients.services import Services
+from leveret.broker.clients.flow_control import FlowControl
+from leveret.broker.clients.services import BrokerServices
 from leveret.broker.clients.session import Session
-from leveret.broker.connections.conversation import Conversation
-from leveret.broker.connections.messages import Received
-from leveret.broker.connections.serving import CONNECTION_MAILBOX_MAX
-from leveret.broker.directory import Directory
-from leveret.broker.policies.in_force import Policies
+from leveret.broker.connections.context import ConnectionContext
+from leveret.broker.connections.messages import EventsReceived
+from leveret.broker.connections.reader import CONNECTION_MAILBOX_MAX
+from leveret.broker.directory import ActorDirectory
+from leveret.broker.policies.resolver import PolicyResolver
 from leveret.broker.queues.messages import Settle
 from leveret.broker.queues.queue import QueueActor
 from leveret.broker.queues.replicated.machine import ShardMachine
-from leveret.broker.routing.router import Routers
+from leveret.broker.routing.router import RouterRegistry
 from leveret.catalog import Catalog, CatalogMachine
 from leveret.catalog.commands import AnyCommand, Bootstrap, RegisterNode
 from leveret.catalog.model import PasswordHash, Queue
 from leveret.consensus import Durability
 from leveret.protocols.amqp091.connection import Amqp091Connection
 from leveret.protocols.amqp10.filters import compile_selector
-from leveret.protocols.stream.messages import record_of
-from leveret.server.environment import REAL
+from leveret.protocols.stream.messages import to_stored_record
+from leveret.server.environment import SYSTEM_ENVIRONMENT
 from leveret.transport import NodeId
 from tests.support.links import carried
 
@@ -69,31 +69,31 @@ class Group:
     def submit(
         self,
         command: bytes,
-        done: Callable[[object], None],
+        on_done: Callable[[object], None],
         durability: Durability = Durability.SYNCED,
         *,
-        needs: int = 1,
+        required_format: int = 1,
     ) -> None:
-        self._pending.append((command, done))
+        self._pending.append((command, on_done))
         self._work.set()
 
     @property
     def applied_index(self) -> int:
         return len(self.entries)
 
-    def barrier(self, done: Callable[[], None]) -> None:
-        self.submit(b"", lambda _: done())
+    def barrier(self, on_done: Callable[[], None]) -> None:
+        self.submit(b"", lambda _: on_done())
 
     def now_ms(self) -> int:
         return wall_clock_ms() + self.clock_ahead_ms
 
-    def entry(self, index: int, *, is_passing: bool = False) -> memoryview:
+    def read_entry(self, index: int, *, skip_cache: bool = False) -> memoryview:
         return memoryview(self.entries[index - 1])
 
     def on_applied(self, listener: Callable[[], None]) -> None:
         self._applied.append(listener)
 
-    def on_role(self, listener: Callable[[], None]) -> None:
+    def on_role_change(self, listener: Callable[[], None]) -> None:
         self._role.append(listener)
 
     def lose_leader(self) -> None:
@@ -148,8 +148,8 @@ class Links:
     """The links to other nodes, whose part the test plays."""
 
     def __init__(self) -> None:
-        self.up: frozenset[int] = frozenset()
-        self.overdue: frozenset[int] = frozenset()
+        self.up_nodes: frozenset[int] = frozenset()
+        self.overdue_nodes: frozenset[int] = frozenset()
         self.full: set[int] = set()
         """Nodes to which too much is on its way."""
         self.sent: list[tuple[int, object]] = []
@@ -160,13 +160,13 @@ class Links:
         self._down: list[Callable[[NodeId], None]] = []
 
     def send(self, node: NodeId, channel: str, payload: object, *, is_urgent: bool = True) -> bool:
-        if node in self.up:
+        if node in self.up_nodes:
             self.sent.append((node, carried(payload)))
             if not is_urgent:
                 self.late.append(self.sent[-1][1])
-        return node in self.up
+        return node in self.up_nodes
 
-    def congested(self, node: NodeId) -> bool:
+    def is_congested(self, node: NodeId) -> bool:
         return node in self.full
 
     def on_message(self, channel: str, handler: Callable[[NodeId, object], None]) -> None:
@@ -189,12 +189,12 @@ class Links:
         self.handlers["queue"](NodeId(node), (uid, body))
 
     def connect(self, node: int) -> None:
-        self.up |= {node}
+        self.up_nodes |= {node}
         for listener in self._up:
             listener(NodeId(node))
 
     def cut(self, node: int) -> None:
-        self.up -= {node}
+        self.up_nodes -= {node}
         for listener in self._down:
             listener(NodeId(node))
 
@@ -202,7 +202,7 @@ class Links:
 class Client:
     """A client and its connection's actor, and the stream between them."""
 
-    def __init__(self, ref: Ref[object], flow: Flow, protocol: ServerConnection) -> None:
+    def __init__(self, ref: Ref[object], flow: FlowControl, protocol: ServerConnection) -> None:
         self.ref = ref
         self.flow = flow
         self.frames = bytearray()
@@ -242,9 +242,9 @@ class Client:
         self.send(self.own.send_content(channel, method, HEADER, b"x") * count)
 
     def send(self, octets: bytes) -> None:
-        received = Received(self.server.receive_data(octets))
+        received = EventsReceived(self.server.receive_data(octets))
         received.queued_bytes = len(octets)
-        self.flow.enqueue(len(octets))
+        self.flow.charge_queued_input(len(octets))
         self.ref.tell(received)
 
     async def hears(self) -> list[Event]:
@@ -276,7 +276,7 @@ class Spawner:
             actor = self.actors[name] = make()
             return actor
 
-        return self._supervisor.spawn(watched, name, limit=limit, heir=heir)
+        return self._supervisor.spawn(watched, name, limit=limit, fallback=heir)
 
 
 class Lab:
@@ -292,16 +292,16 @@ class Lab:
         self.links = Links()
         self.catalog = Catalog(self.catalog_group, machine, self.links)
         self.spawner = Spawner(supervisor)
-        self.timers = Timers()
-        policies = Policies(self.catalog.model)
-        self.directory = Directory(
+        self.timers = TimerWheel()
+        policies = PolicyResolver(self.catalog.model)
+        self.directory = ActorDirectory(
             compile_selector=compile_selector,
-            record_of=record_of,
+            record_of=to_stored_record,
             node=1,
             boot=1,
             catalog=self.catalog,
-            routers=Routers(
-                self.catalog.model, decode=decode_arguments, alternate=policies.alternate
+            routers=RouterRegistry(
+                self.catalog.model, decode=decode_arguments, alternate=policies.alternate_exchange
             ),
             policies=policies,
             links=self.links,
@@ -311,10 +311,12 @@ class Lab:
         )
         CatalogFollower(self.directory)
         self.directory.logs.add_shard(1, self.shard_group, shard_machine)
-        self.services = Services(
+        self.services = BrokerServices(
             catalog=self.catalog,
             directory=self.directory,
-            access=Access(self.catalog.model, cache_key=b"k", in_thread=REAL.in_thread),
+            access=AccessControl(
+                self.catalog.model, cache_key=b"k", in_thread=SYSTEM_ENVIRONMENT.in_thread
+            ),
             timers=self.timers,
             random_bytes=bytes,
         )
@@ -347,10 +349,10 @@ class Lab:
         assert ref is not None
         ref.tell(Settle(cast("list[int]", None)))
 
-    async def connect(self, *, heartbeat_s: int = 0, flow: Flow | None = None) -> Client:
+    async def connect(self, *, heartbeat_s: int = 0, flow: FlowControl | None = None) -> Client:
         """Return a client with channel 1 open."""
         self._number += 1
-        protocol, flow = ServerConnection(), flow or Flow()
+        protocol, flow = ServerConnection(), flow or FlowControl()
         session = Session(
             number=self._number,
             name=f"client {self._number}",
@@ -361,12 +363,12 @@ class Lab:
             can_block=True,
             protocol="AMQP 0-9-1",
         )
-        self.directory.tallies.enter(session.number, session.user, session.vhost)
+        self.directory.connection_counts.add_connection(session.number, session.user, session.vhost)
         holder: list[Client] = []
 
         def make() -> Amqp091Connection:
             actor = Amqp091Connection(
-                Conversation(
+                ConnectionContext(
                     session, protocol, holder[0], flow, self.services, self.nursery, hang_up
                 )
             )

@@ -17,37 +17,37 @@ from typing import Any, cast
 from weakref import WeakMethod
 
 from leveret.actors import Ref
-from leveret.broker.publishing.run import PublishRun
+from leveret.broker.publishing.batch import PublishBatch
 from leveret.broker.queues import protocol
-from leveret.broker.queues.dead_letters import Reason
-from leveret.broker.queues.features import PLAIN, QueueFeatures
+from leveret.broker.queues.dead_letters import DeadLetterReason
+from leveret.broker.queues.features import DEFAULT_FEATURES, QueueFeatures
+from leveret.broker.queues.interfaces import QueueActorState, TimerHandle
 from leveret.broker.queues.messages import (
-    Adjust,
-    Applied,
+    AdjustPrefetch,
     Attach,
     Cancel,
+    CommandsApplied,
     ConsumerCancelled,
-    Count,
     Deliver,
+    DeliveriesWritten,
     Detach,
     Get,
-    GiveBack,
+    GetCounts,
     LeaderChanged,
     LocalConsumer,
     PeerDown,
     PeerMessage,
     PeerUp,
     QueueRequest,
+    Requeue,
     RoleChanged,
     Settle,
     StreamPosition,
-    Written,
-    unseen,
+    split_by_redelivered,
 )
 from leveret.broker.queues.queue import QueueActor, QueueMessage
 from leveret.broker.queues.replicated.machine import Effect, ShardMachine
 from leveret.broker.queues.replicated.state import QueueState
-from leveret.broker.queues.seams import Alarm, Desk
 from leveret.consensus import NEWEST_FORMAT
 from tests.broker.alone import Unrecorded
 from tests.support.links import carried
@@ -66,7 +66,7 @@ class Mailbox:
     def tell(self, message: object) -> None:
         self.queue.append(message)
 
-    def waiting(self) -> list[object]:
+    def queued_messages(self) -> list[object]:
         return list(self.queue)
 
 
@@ -87,22 +87,24 @@ class Node:
         self.cluster = cluster
         self.machine = ShardMachine()
         self.applied = 0
-        self.deaths: Counter[Reason] = Counter()
+        self.deaths: Counter[DeadLetterReason] = Counter()
         self.recorder = Unrecorded()
         self.view: tuple[int, int | None] = (0, None)
-        self.reign = 0
+        self.leader_epoch = 0
         self.outbox: deque[tuple[bytes, Callable[[object], None]]] = deque()
         self.waiting: dict[int, Callable[[object], None]] = {}
         self.up: set[int] = set()
         self.mailbox = Mailbox()
-        self.desk = Desk()
+        self.desk = QueueActorState()
         self.features = cluster.features
         self.effects: list[Effect] = []
         self.was_ready = False
         self.actor = self.new_actor()
 
     def new_actor(self) -> QueueActor:
-        actor = QueueActor(UID, features=self.features, log=self, context=self, desk=self.desk)
+        actor = QueueActor(
+            UID, features=self.features, log=self, context=self, actor_state=self.desk
+        )
         actor.ref = cast("Ref[QueueMessage]", self.mailbox)
         run_now(cast("Coroutine[object, object, None]", actor.start()))
         return actor
@@ -127,7 +129,7 @@ class Node:
     def submit(self, command: bytes, done: Callable[[object], None], *_: object) -> None:
         self.outbox.append((command, done))
 
-    def state(self, uid: int) -> QueueState | None:
+    def queue_state(self, uid: int) -> QueueState | None:
         return self.machine.queues.get(uid)
 
     def read(self, entry: int) -> memoryview:
@@ -147,17 +149,17 @@ class Node:
         return self.up
 
     def send(
-        self, node: int, uid: int, message: protocol.OnLink, *, is_urgent: bool = True
+        self, node: int, uid: int, message: protocol.LinkMessage, *, is_urgent: bool = True
     ) -> bool:
         if node not in self.up:
             return False
         link = self.cluster.links[self.node, node]
         if link is not None:
-            said = protocol.parse(cast("tuple[object, ...]", carried(message)))
+            said = protocol.parse_peer_message(cast("tuple[object, ...]", carried(message)))
             assert said is not None
             link.append(said)
             self.cluster.recalls += isinstance(said, protocol.Reply) and isinstance(
-                said.answer, protocol.Recall
+                said.answer, protocol.RecallReadAhead
             )
         return True
 
@@ -176,7 +178,7 @@ class Node:
     def now_ms(self) -> int:
         return self.cluster.now_ms
 
-    def after(self, delay_s: float, ref: object, message: object) -> Alarm:
+    def after(self, delay_s: float, ref: object, message: object) -> TimerHandle:
         alarm = Bell(self.cluster.now_ms + round(delay_s * 1000), self.mailbox, message)
         self.cluster.bells.append(alarm)
         return alarm
@@ -190,7 +192,7 @@ class Node:
 
     def _role_changed(self) -> None:
         self.was_ready = self.is_leader
-        self.reign += 1
+        self.leader_epoch += 1
         self.mailbox.tell(RoleChanged())
 
     def apply(self) -> None:
@@ -208,7 +210,7 @@ class Node:
             self.waiting.pop(number)(reply)
         effects = self.machine.take_effects()
         if effects and self.is_leader:
-            self.mailbox.tell(Applied(effects))
+            self.mailbox.tell(CommandsApplied(effects))
 
     def step(self, count: int) -> None:
         """Let the actor handle a batch."""
@@ -280,7 +282,7 @@ class Client:
             priority=0,
             stream=stream,
         )
-        self.consumer.holding = WeakMethod(self.held_by)
+        self.consumer.get_unacked_sequences = WeakMethod(self.held_by)
         self.held: dict[int, tuple[int, bytes]] = {}
         """By delivery tag: sequence number and body."""
         self.tag = 0
@@ -291,7 +293,7 @@ class Client:
 
     def held_by(self, consumer: LocalConsumer) -> list[int]:
         held = [sequence for sequence, _ in self.held.values()]
-        return held if consumer.got is None else [*held, consumer.got]
+        return held if consumer.pending_get is None else [*held, consumer.pending_get]
 
     def tell(self, message: object) -> None:
         self.node.mailbox.tell(message)
@@ -300,7 +302,9 @@ class Client:
 class Cluster:
     """All of it, and what is known of every message."""
 
-    def __init__(self, seed: int, *, is_calm: bool, features: QueueFeatures = PLAIN) -> None:
+    def __init__(
+        self, seed: int, *, is_calm: bool, features: QueueFeatures = DEFAULT_FEATURES
+    ) -> None:
         self.features = features
         self.random = Random(seed)
         self.is_calm = is_calm
@@ -329,7 +333,7 @@ class Cluster:
         self.consumer_numbers = 0
         self.published = 0
         self.confirmed: set[bytes] = set()
-        self.open_runs: dict[int, PublishRun] = {}
+        self.open_runs: dict[int, PublishBatch] = {}
         self.acked: set[bytes] = set()
         self.seen_fresh: set[bytes] = set()
         self.seen: set[bytes] = set()
@@ -399,7 +403,7 @@ class Cluster:
     # Clients
 
     def publish(self, number: int, count: int) -> None:
-        run = PublishRun(
+        run = PublishBatch(
             connection=cast("Ref[object]", self.publishers[number]),
             channel=1,
             epoch=1,
@@ -408,7 +412,7 @@ class Cluster:
             mandatory=False,
             first_confirm=1,
         )
-        run.waiting = 1
+        run.pending_queue_count = 1
         for _ in range(count):
             self.published += 1
             run.records.append(b"%d:%d" % (number, self.published))
@@ -454,9 +458,9 @@ class Cluster:
             case LeaderChanged():
                 if not client.is_gone:
                     held = client.held_by(client.consumer)
-                    client.tell(Attach(client.consumer, held, again=True))
+                    client.tell(Attach(client.consumer, held, is_reattach=True))
                     if client.is_paused:
-                        client.tell(Adjust(client.consumer, paused=True))
+                        client.tell(AdjustPrefetch(client.consumer, paused=True))
             case ConsumerCancelled():
                 raise AssertionError("nobody deleted the queue")
 
@@ -465,15 +469,17 @@ class Cluster:
             return
         size_bytes = sum(map(len, message.records))
         client.tell(
-            Written(client.consumer, message.attachment, len(message.sequences), size_bytes)
+            DeliveriesWritten(
+                client.consumer, message.attachment, len(message.sequences), size_bytes
+            )
         )
         has_limit = not client.consumer.no_ack and not client.consumer.reads_ahead
         if has_limit and self.random.random() < self.limit_hits:
             # The channel is at its limit.
             self.given_back_unseen.update(map(bytes, message.records))
-            for was_delivered, sequences in unseen(message):
-                client.tell(GiveBack(client.consumer, sequences, delivered=was_delivered))
-            client.tell(Adjust(client.consumer, paused=True))
+            for was_delivered, sequences in split_by_redelivered(message):
+                client.tell(Requeue(client.consumer, sequences, delivered=was_delivered))
+            client.tell(AdjustPrefetch(client.consumer, paused=True))
             client.is_paused = True
             return
         for sequence, record, redelivered in zip(
@@ -513,7 +519,7 @@ class Cluster:
         assert result is not None
         if type(result).__name__ == "Error":
             return
-        got, client.consumer.got = result.unwrap(), None
+        got, client.consumer.pending_get = result.unwrap(), None
         if got is not None and not client.is_gone:
             self.saw(client, got.sequence, bytes(got.record), redelivered=got.redelivered)
 
@@ -524,11 +530,11 @@ class Cluster:
 
     def requeue(self, client: Client, tags: list[int]) -> None:
         sequences = [client.held.pop(tag)[0] for tag in tags]
-        client.tell(GiveBack(client.consumer, sequences, delivered=True))
+        client.tell(Requeue(client.consumer, sequences, delivered=True))
 
     def unpause(self, client: Client) -> None:
         client.is_paused = False
-        client.tell(Adjust(client.consumer, paused=False))
+        client.tell(AdjustPrefetch(client.consumer, paused=False))
 
     def leave(self, client: Client) -> None:
         """Close the client's channel."""
@@ -540,7 +546,7 @@ class Cluster:
         self.ask(client.node, Cancel(client.consumer))
 
     def count(self, number: int) -> None:
-        self.ask(self.nodes[number], Count())
+        self.ask(self.nodes[number], GetCounts())
 
     def get(self, client: Client) -> Asked:
         return self.ask(client.node, Get(client.consumer))
@@ -549,9 +555,9 @@ class Cluster:
         for mailbox in self.publishers.values():
             while mailbox.queue:
                 run = mailbox.queue.popleft()
-                assert isinstance(run, PublishRun)
+                assert isinstance(run, PublishBatch)
                 del self.open_runs[id(run)]
-                if not run.refused:
+                if not run.is_refused:
                     self.confirmed.update(run.records)
 
     # To an end

@@ -12,13 +12,13 @@ import trio
 from leveret.broker import access as access_module
 from leveret.broker import password_checks
 from leveret.broker.access import (
-    Access,
+    AccessControl,
+    AccessRight,
     LoginRefused,
     ResourceKind,
     ResourceRefused,
-    Right,
     VirtualHostRefused,
-    check_pattern,
+    validate_permission_pattern,
 )
 from leveret.broker.passwords import (
     export_password_hash,
@@ -30,7 +30,7 @@ from leveret.broker.passwords import (
 from leveret.catalog import commands as c
 from leveret.catalog.machine import CatalogMachine
 from leveret.catalog.model import PasswordHash
-from leveret.server.environment import REAL
+from leveret.server.environment import SYSTEM_ENVIRONMENT
 
 GUEST = hash_password(b"guest", b"0123456789abcdef")
 
@@ -53,24 +53,24 @@ class World:
 
     def __init__(self, *, loopback_only_users: bool = True) -> None:
         self.machine = CatalogMachine()
-        self.access = Access(
+        self.access = AccessControl(
             self.machine.model,
             cache_key=b"k" * 32,
-            in_thread=REAL.in_thread,
+            in_thread=SYSTEM_ENVIRONMENT.in_thread,
             loopback_only_users=loopback_only_users,
         )
         self.do(c.Bootstrap("lab", 1, "guest", GUEST))
         self.do(c.PutUser("bob", GUEST, ()))
 
     def do(self, command: c.AnyCommand) -> None:
-        assert isinstance(self.machine.apply(1, 0, c.encode(command), 0), c.Done)
+        assert isinstance(self.machine.apply(1, 0, c.encode(command), 0), c.CommandResult)
 
     def permit(self, configure: str, write: str, read: str) -> None:
         self.do(c.SetPermission("bob", "/", configure, write, read))
 
-    def allows(self, right: Right, name: str, kind: ResourceKind = "queue") -> bool:
+    def allows(self, right: AccessRight, name: str, kind: ResourceKind = "queue") -> bool:
         try:
-            self.access.check("bob", "/", kind, name, right)
+            self.access.check_resource("bob", "/", kind, name, right)
         except ResourceRefused:
             return False
         return True
@@ -211,7 +211,7 @@ async def test_a_wrong_password_is_hashed_once_for_all_who_repeat_it(
         for _ in range(20):
             nursery.start_soon(retry)
 
-    assert hashing.count <= password_checks.HASHING_MAX
+    assert hashing.count <= password_checks.CONCURRENT_HASHES_MAX
 
 
 async def test_a_name_that_nobody_has_is_not_hashed(world: World, hashing: CountedHashing) -> None:
@@ -235,10 +235,10 @@ async def test_a_login_passes_all_who_wait_and_guessers_come_last(
         checked.append(password)
         return password == b"guest"
 
-    checks = password_checks.PasswordChecks(world.machine.model, secret=b"k", verify=verify)
+    checks = password_checks.PasswordChecker(world.machine.model, secret=b"k", verify=verify)
     old = PasswordHash("scrypt", bytes(16), bytes(64))
     places.release()
-    assert not await checks.is_right(GUEST, b"zeroth", name="bob", address="192.0.2.1")
+    assert not await checks.is_correct(GUEST, b"zeroth", name="bob", address="192.0.2.1")
     checked.clear()
 
     async with trio.open_nursery() as nursery:
@@ -250,7 +250,7 @@ async def test_a_login_passes_all_who_wait_and_guessers_come_last(
             (b"other", GUEST, "guest", "192.0.2.1"),
             (b"slow", old, "old", "192.0.2.1"),
         ):
-            check = partial(checks.is_right, record, password, name=name, address=address)
+            check = partial(checks.is_correct, record, password, name=name, address=address)
             nursery.start_soon(check)
             await trio.testing.wait_all_tasks_blocked()
         for _ in range(6):
@@ -321,7 +321,7 @@ async def test_a_password_changed_while_the_old_one_is_hashed_counts(
 async def test_what_is_remembered_of_passwords_is_bounded(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(password_checks, "WRONG_MAX", 2)
+    monkeypatch.setattr(password_checks, "CACHED_WRONG_PASSWORDS_MAX", 2)
     for number in range(9):
         record = hash_as_rabbitmq(b"pw", b"%4d" % number)
         world.do(c.PutUser(f"u{number}", record, ()))
@@ -330,9 +330,9 @@ async def test_what_is_remembered_of_passwords_is_bounded(
             await world.access.authenticate(f"u{number}", b"wp", is_loopback=True)
         world.do(c.DeleteUser(f"u{number}"))
 
-    checks = world.access._checks
-    assert 2 * len(world.machine.model.users()) >= len(checks._right)
-    assert 2 == len(checks._wrong)
+    checks = world.access._password_checker
+    assert 2 * len(world.machine.model.users()) >= len(checks._correct_digests)
+    assert 2 == len(checks._wrong_digests)
 
 
 def test_a_missing_virtual_host_and_a_forbidden_one_have_rabbitmqs_texts(world: World) -> None:
@@ -352,9 +352,9 @@ def test_a_refused_resource_has_rabbitmqs_text(world: World) -> None:
     world.permit("^$", "^$", "^$")
 
     with pytest.raises(ResourceRefused) as queue:
-        world.access.check("bob", "/", "queue", "x", "read")
+        world.access.check_resource("bob", "/", "queue", "x", "read")
     with pytest.raises(ResourceRefused) as exchange:
-        world.access.check("bob", "/", "exchange", "", "write")
+        world.access.check_resource("bob", "/", "exchange", "", "write")
 
     assert str(queue.value) == "access to queue 'x' in vhost '/' refused for user 'bob'"
     assert str(exchange.value) == (
@@ -403,7 +403,7 @@ def test_a_changed_permission_counts_at_once(world: World) -> None:
 @pytest.mark.parametrize("pattern", ["[", "(", "[[:nope:]]", r"\C"])
 def test_what_is_no_expression_is_refused_and_allows_nothing(world: World, pattern: str) -> None:
     with pytest.raises(ValueError, match="not a regular expression"):
-        check_pattern(pattern)
+        validate_permission_pattern(pattern)
     world.permit(pattern, pattern, pattern)
 
     assert not world.allows("read", "a")
@@ -411,7 +411,7 @@ def test_what_is_no_expression_is_refused_and_allows_nothing(world: World, patte
 
 
 def test_remembered_answers_are_bounded(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(access_module, "NAMES_MAX", 3)
+    monkeypatch.setattr(access_module, "CACHED_NAMES_MAX", 3)
     world.permit("q", "q", "q")
 
     assert all(world.allows("read", f"q{n}") for n in range(10))

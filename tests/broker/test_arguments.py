@@ -6,14 +6,18 @@ import pytest
 
 from leveret.amqp import AmqpError
 from leveret.amqp.fields import Long, Timestamp, Value, decode_table, encode_table
-from leveret.broker.arguments import check_queue, check_same, check_same_arguments
-from leveret.broker.stream_arguments import start_of
+from leveret.broker.arguments import (
+    check_equivalent_arguments,
+    check_equivalent_properties,
+    check_queue_arguments,
+)
+from leveret.broker.stream_arguments import parse_start_position
 
 
 def refusal(arguments: dict[str, object], **changes: object) -> str:
     kinds = {"name": "q", "durable": True, "exclusive": False} | changes
     with pytest.raises(AmqpError) as caught:
-        check_queue(arguments, vhost="/", **kinds)  # type: ignore[arg-type]
+        check_queue_arguments(arguments, vhost="/", **kinds)  # type: ignore[arg-type]
     assert caught.value.reply_code == 406
     return caught.value.reply_text
 
@@ -44,7 +48,7 @@ def test_a_known_argument_of_a_wrong_value_is_refused(
 
 
 def test_unknown_arguments_are_kept_and_good_ones_accepted() -> None:
-    check_queue(
+    check_queue_arguments(
         {"x-foo": object(), "x-message-ttl": 0, "x-max-length": 5, "x-queue-type": "classic"},
         name="q",
         vhost="/",
@@ -63,8 +67,8 @@ def test_a_quorum_queue_is_durable_named_and_shared() -> None:
 def test_no_type_is_classic() -> None:
     classic = {"x-queue-type": "classic"}
 
-    check_same_arguments("queue", "q", "/", wanted=classic, current={})
-    check_same_arguments("queue", "q", "/", wanted={}, current=classic)
+    check_equivalent_arguments("queue", "q", "/", requested=classic, current={})
+    check_equivalent_arguments("queue", "q", "/", requested={}, current=classic)
 
 
 @pytest.mark.parametrize(
@@ -81,7 +85,9 @@ def test_an_equal_value_of_another_kind_is_another_argument(
     key: str, current: Value, wanted: Value, received: str
 ) -> None:
     with pytest.raises(AmqpError) as caught:
-        check_same_arguments("queue", "q", "/", wanted={key: wanted}, current={key: current})
+        check_equivalent_arguments(
+            "queue", "q", "/", requested={key: wanted}, current={key: current}
+        )
 
     present = "true" if current is True else str(current)
     assert caught.value.reply_text.endswith(f": received '{received}' but current is '{present}'")
@@ -91,8 +97,8 @@ def test_equal_integers_are_equal_on_every_wire_type() -> None:
     short, _ = decode_table(b"\x00\x00\x00\x10\x0cx-max-lengths\x00\x05", 0)
     wide, _ = decode_table(encode_table({"x-max-length": 5}), 0)
 
-    check_same_arguments("queue", "q", "/", wanted=short, current=wide)
-    check_same_arguments("queue", "q", "/", wanted=wide, current=short)
+    check_equivalent_arguments("queue", "q", "/", requested=short, current=wide)
+    check_equivalent_arguments("queue", "q", "/", requested=wide, current=short)
 
 
 def test_a_differing_argument_is_named_with_both_values() -> None:
@@ -102,7 +108,7 @@ def test_a_differing_argument_is_named_with_both_values() -> None:
         ({"x-max-length": 4}, {"x-max-length": 5}, "'4'", "'5'"),
     ):
         with pytest.raises(AmqpError) as caught:
-            check_same_arguments("queue", "q", "/", wanted=wanted, current=current)
+            check_equivalent_arguments("queue", "q", "/", requested=wanted, current=current)
         assert caught.value.reply_text == (
             "PRECONDITION_FAILED - inequivalent arg 'x-max-length' for queue 'q' in vhost '/': "
             f"received {received} but current is {present}"
@@ -111,7 +117,9 @@ def test_a_differing_argument_is_named_with_both_values() -> None:
 
 def test_a_differing_property_is_named_in_rabbitmqs_words() -> None:
     with pytest.raises(AmqpError) as caught:
-        check_same("queue", "q", "/", wanted={"durable": True}, current={"durable": False})
+        check_equivalent_properties(
+            "queue", "q", "/", requested={"durable": True}, current={"durable": False}
+        )
 
     assert caught.value.reply_text == (
         "PRECONDITION_FAILED - inequivalent arg 'durable' for queue 'q' in vhost '/': "
@@ -121,7 +129,7 @@ def test_a_differing_property_is_named_in_rabbitmqs_words() -> None:
 
 @pytest.mark.parametrize("second", [2**53, 2**64 - 1])
 def test_a_time_that_a_link_cannot_carry_is_the_latest_that_it_can(second: int) -> None:
-    kind, time_ms = start_of({"x-stream-offset": Timestamp(second)}, where="")
+    kind, time_ms = parse_start_position({"x-stream-offset": Timestamp(second)}, where="")
 
     assert kind == "time"
     assert time_ms == min(second * 1_000, 2**63 - 1)

@@ -9,10 +9,10 @@ from leveret.amqp import Properties, encode_record, encode_route, spec
 from leveret.amqp.events import Ack
 from leveret.amqp.fields import encode_table
 from leveret.broker.queues.features import QueueFeatures
-from leveret.broker.queues.messages import Count
+from leveret.broker.queues.messages import GetCounts
 from leveret.broker.queues.replicated import machine
-from leveret.broker.queues.replicated.incoming import Origin
-from leveret.broker.queues.replicated.message_life import read_lives
+from leveret.broker.queues.replicated.incoming import PublisherRange
+from leveret.broker.queues.replicated.message_attributes import read_attributes
 from leveret.catalog import CatalogMachine
 from leveret.catalog.commands import DeclareQueue, DeleteExchange, DeleteQueue, RegisterNode, encode
 from tests.broker.node_lab import Lab, lab
@@ -23,7 +23,7 @@ FAR = DeclareQueue("/", "far", False, False, False, b"", 2, 1, 0)
 
 
 def next_uid(node: Lab) -> int:
-    return node.catalog.model.uid_next
+    return node.catalog.model.next_queue_uid
 
 
 def replies(node: Lab) -> list[tuple[object, ...]]:
@@ -69,11 +69,11 @@ async def test_what_is_said_of_a_deleted_queue_is_passed_over() -> None:
         await node.change(DeleteQueue("/", "q", uid))
 
         node.links.says(2, uid, "count", 5)
-        node.links.says(2, uid, "apply", 6, machine.drop(uid))
+        node.links.says(2, uid, "apply", 6, machine.drop_queue(uid))
         await wait_all_tasks_blocked()
 
         assert replies(node) == [("applied", 6, "gone")]
-        assert node.directory.queue_numbers() == (0, 0)
+        assert node.directory.actor_counts() == (0, 0)
 
 
 async def test_a_snapshot_lets_be_heard_what_was_said_early() -> None:
@@ -90,7 +90,7 @@ async def test_a_snapshot_lets_be_heard_what_was_said_early() -> None:
             state = other.catalog._machine.snapshot()
         assert before != state
         catalog_machine.restore(state)
-        node.catalog._tell_listeners()
+        node.catalog._notify_listeners()
         await wait_all_tasks_blocked()
 
         assert replies(node) == [("reply", 5, "count", 0, 0, 0)]
@@ -106,17 +106,17 @@ async def test_a_snapshot_ends_what_it_does_not_hold() -> None:
         client.says(1, spec.ExchangeDeclare(exchange="x", type="fanout"))
         client.publishes("", exchange="x")
         await client.hears()
-        assert node.directory.queue_numbers() == (2, 1)
+        assert node.directory.actor_counts() == (2, 1)
         later = CatalogMachine()
         later.restore(node.catalog._machine.snapshot())
         for command in (DeleteQueue("/", "q", uid), DeleteExchange("/", "x", False)):
             later.apply(1, 0, encode(command), 0)
 
         node.catalog._machine.restore(later.snapshot())
-        node.catalog._tell_listeners()
+        node.catalog._notify_listeners()
 
         assert [spec.BasicCancel] == [type(m) for m in await client.hears_methods()]
-        assert node.directory.queue_numbers() == (1, 0)
+        assert node.directory.actor_counts() == (1, 0)
         assert uid not in node.shard_machine.queues
 
 
@@ -215,7 +215,7 @@ async def test_a_new_queue_has_no_actor_until_somebody_has_to_do_with_it() -> No
         client.says(1, spec.QueueDeclare(queue="q", durable=True))
         answer = spec.QueueDeclareOk(queue="q", message_count=0, consumer_count=0)
         assert [answer] == await client.hears_methods()
-        assert node.directory.queue_numbers() == (0, 0)
+        assert node.directory.actor_counts() == (0, 0)
 
         client.publishes("q")
         client.says(1, spec.QueueDeclare(queue="q", durable=True))
@@ -229,12 +229,12 @@ async def test_a_queues_actor_ends_with_it() -> None:
         uid = node.queue("q").uid
         ref = node.directory.queue(uid)
         assert ref is not None
-        await ref.ask(Count(), within_s=1)
+        await ref.ask(GetCounts(), within_s=1)
 
         await node.change(DeleteQueue("/", "q", uid))
-        await ref.stopped()
+        await ref.wait_stopped()
 
-        assert node.directory.queue_numbers() == (0, 0)
+        assert node.directory.actor_counts() == (0, 0)
         assert uid not in node.shard_machine.queues
 
 
@@ -247,8 +247,10 @@ def one_message(node: Lab) -> bytes:
     """A command that some other node submits: here nobody has had to do with the queue."""
     features = QueueFeatures(message_ttl_ms=500)
     records = [encode_record(encode_route("", "q"), Properties().encode(1), b"x")]
-    lives = read_lives(records, features)
-    return machine.enqueue_lives(node.queue("q").uid, records, [Origin("", 0, 1)], lives)
+    lives = read_attributes(records, features)
+    return machine.enqueue_with_attributes(
+        node.queue("q").uid, records, [PublisherRange("", 0, 1)], lives
+    )
 
 
 def ignore(_: object) -> None:
@@ -264,10 +266,10 @@ async def test_what_comes_from_other_nodes_expires_where_nobody_asks(
 
         node.shard_group.submit(one_message(node), ignore)
         await wait_all_tasks_blocked()
-        assert node.shard_machine.queues[uid].live == 1
+        assert node.shard_machine.queues[uid].live_count == 1
         await trio.sleep(1)
 
-        assert node.shard_machine.queues[uid].live == 0
+        assert node.shard_machine.queues[uid].live_count == 0
 
 
 async def test_a_new_leader_lets_expire_what_it_finds(autojump_clock: MockClock) -> None:
@@ -277,12 +279,12 @@ async def test_a_new_leader_lets_expire_what_it_finds(autojump_clock: MockClock)
         node.shard_group.lose_leader()
         node.shard_group.submit(one_message(node), ignore)
         await wait_all_tasks_blocked()
-        assert uid not in node.directory.awake
+        assert uid not in node.directory.queue_actors
 
         node.shard_group.find_leader()
         await trio.sleep(1)
 
-        assert node.shard_machine.queues[uid].live == 0
+        assert node.shard_machine.queues[uid].live_count == 0
 
 
 async def test_a_queue_that_nobody_used_since_the_start_expires(
@@ -291,7 +293,7 @@ async def test_a_queue_that_nobody_used_since_the_start_expires(
     async with lab() as node:
         node.shard_group.lose_leader()
         await node.change(queue_with(expires=500))
-        assert node.directory.awake == {}
+        assert node.directory.queue_actors == {}
 
         node.shard_group.find_leader()
         await trio.sleep(1)
@@ -307,4 +309,4 @@ async def test_a_new_leader_makes_no_actors_for_queues_at_rest() -> None:
         node.shard_group.find_leader()
         await wait_all_tasks_blocked()
 
-        assert node.directory.awake == {}
+        assert node.directory.queue_actors == {}

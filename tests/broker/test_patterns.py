@@ -14,21 +14,21 @@ def test_a_search_that_would_take_for_ever_is_given_up() -> None:
     pattern = Pattern(NESTED)
 
     began = perf_counter()
-    assert [False, False] == [pattern.is_in(name) for name in names]
+    assert [False, False] == [pattern.matches(name) for name in names]
 
     assert perf_counter() - began < 1
-    assert pattern.is_in("orders.created-dlq")
-    assert pattern.gives_up(names[0])
-    assert not pattern.gives_up("orders")
+    assert pattern.matches("orders.created-dlq")
+    assert pattern.exceeds_step_limit(names[0])
+    assert not pattern.exceeds_step_limit("orders")
 
 
 def test_a_name_that_was_given_up_is_not_searched_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(patterns, "GIVEN_UP_MAX", 2)
+    monkeypatch.setattr(patterns, "OVER_LIMIT_NAMES_MAX", 2)
     pattern = Pattern(NESTED)
     names = [f"{number}.shop.orders.v1.retry.later.europe-dlqx" for number in range(4)]
 
-    assert [False] * 8 == [pattern.is_in(name) for name in names * 2]
-    assert len(pattern._given_up) <= 2
+    assert [False] * 8 == [pattern.matches(name) for name in names * 2]
+    assert len(pattern._over_limit_names) <= 2
 
 
 @pytest.mark.parametrize(
@@ -50,8 +50,8 @@ def test_a_name_that_was_given_up_is_not_searched_again(monkeypatch: pytest.Monk
 def test_an_expression_is_read_as_by_rabbitmq(text: str, found: str, not_found: str) -> None:
     pattern = Pattern(text)
 
-    assert pattern.is_in(found)
-    assert not pattern.is_in(not_found)
+    assert pattern.matches(found)
+    assert not pattern.matches(not_found)
 
 
 NAMES = [
@@ -79,15 +79,15 @@ def test_what_python_reads_means_what_it_means_there(text: str) -> None:
     mine = Pattern(text)
     python = re.compile(text, 0 if text.startswith("(?u)") else re.ASCII)
 
-    assert [bool(python.search(name)) for name in NAMES] == [mine.is_in(name) for name in NAMES]
+    assert [bool(python.search(name)) for name in NAMES] == [mine.matches(name) for name in NAMES]
 
 
 def test_an_octet_that_is_no_text_is_a_character_that_is_no_letter() -> None:
     name = "Jos\udce9"
 
-    assert Pattern("^Jos.$").is_in(name)
-    assert Pattern(r"\W$").is_in(name)
-    assert not Pattern(r"^\w+$").is_in(name)
+    assert Pattern("^Jos.$").matches(name)
+    assert Pattern(r"\W$").matches(name)
+    assert not Pattern(r"^\w+$").matches(name)
 
 
 @pytest.mark.parametrize(
@@ -102,4 +102,4 @@ def test_what_is_no_expression_is_refused_with_its_place(text: str, place: int) 
 
 
 def test_a_recursion_without_an_end_finds_nothing() -> None:
-    assert not Pattern("((?R)*)+x").is_in("ax")
+    assert not Pattern("((?R)*)+x").matches("ax")

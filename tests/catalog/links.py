@@ -11,15 +11,15 @@ class Links:
     """One node's end; by itself it reaches nobody."""
 
     def __init__(self) -> None:
-        self.up: set[int] = set()
+        self.up_nodes: set[int] = set()
         self.sent: list[tuple[int, object]] = []
         self._handler: Callable[[NodeId, object], None] | None = None
         self._down: list[Callable[[NodeId], None]] = []
 
     def send(self, node: NodeId, channel: str, payload: object) -> bool:
-        if node in self.up:
+        if node in self.up_nodes:
             self.sent.append((node, payload))
-        return node in self.up
+        return node in self.up_nodes
 
     def on_message(self, channel: str, handler: Callable[[NodeId, object], None]) -> None:
         self._handler = handler
@@ -34,6 +34,6 @@ class Links:
 
     def cut(self, node: int) -> None:
         """Break the link to `node`."""
-        self.up.discard(node)
+        self.up_nodes.discard(node)
         for listener in self._down:
             listener(NodeId(node))

@@ -28,17 +28,19 @@ class OneNodeGroup:
         self._pending: list[Callable[[], None]] = []
         self._listeners: list[Callable[[], None]] = []
 
-    def submit(self, command: bytes, done: Callable[[object], None], *, needs: int = 1) -> None:
+    def submit(
+        self, command: bytes, on_done: Callable[[object], None], *, required_format: int = 1
+    ) -> None:
         def apply() -> None:
             self.applied_index += 1
-            done(self._machine.apply(self.applied_index, 0, command, 0))
+            on_done(self._machine.apply(self.applied_index, 0, command, 0))
 
         self._pending.append(apply)
         self.commit()
 
-    def barrier(self, done: Callable[[], None]) -> None:
+    def barrier(self, on_done: Callable[[], None]) -> None:
         self.barriers += 1
-        self._pending.append(done)
+        self._pending.append(on_done)
         self.commit()
 
     def on_applied(self, listener: Callable[[], None]) -> None:
@@ -134,7 +136,7 @@ def test_listeners_hear_of_a_change_before_its_submitter(catalog: Catalog) -> No
 
     catalog.submit(FOUND, heard.append)
 
-    assert isinstance(heard[-1], c.Done)
+    assert isinstance(heard[-1], c.CommandResult)
     assert heard[0] == c.Created(catalog.model.cluster)  # type: ignore[arg-type]
     assert heard[-2] == c.Created(catalog.model.permission("guest", "/"))  # type: ignore[arg-type]
 
@@ -143,7 +145,7 @@ def test_news_of_bindings_go_to_those_who_want_them(catalog: Catalog) -> None:
     some: list[object] = []
     all_: list[object] = []
     catalog.on_change(some.append)
-    catalog.on_change(all_.append, hears_bindings=True)
+    catalog.on_change(all_.append, include_bindings=True)
 
     catalog.submit(FOUND, lambda _: None)
     catalog.submit(

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from leveret.catalog import commands as c
 from leveret.catalog.machine import CatalogMachine
-from leveret.catalog.model import PasswordHash, Program
+from leveret.catalog.model import NodeVersion, PasswordHash
 
 EVERY_COMMAND: list[c.AnyCommand] = [
     c.Bootstrap("lab", 8, "guest", PasswordHash("scrypt", b"s", b"h")),
@@ -27,14 +27,14 @@ EVERY_COMMAND: list[c.AnyCommand] = [
     c.RegisterNode(3, "n3", ("amqp://h:1", "amqps://h:2"), 5, "h:3", 6),
     c.AdmitNode(0, "n4", "h:3", 2**41),
     c.RemoveNode(3),
-    c.LoseNode(3, 5),
+    c.MarkNodeLost(3, 5),
     c.SetTopicPermission("bob", "v", "x", "^a", ""),
     c.ClearTopicPermission("bob", "v", None),
     c.SetPolicy("v", False, "p", "^a", "queues", -3, b'{"max-length":1}'),
     c.ClearPolicy("v", True, "p"),
     c.UpdateVirtualHost("v", is_traced=True),
-    c.AgreeFormat(2, (Program(1, "leveret", 2),)),
-    c.TellProgram(Program(1, "leveret", 2)),
+    c.UpgradeFormat(2, (NodeVersion(1, "leveret", 2),)),
+    c.ReportNodeVersion(NodeVersion(1, "leveret", 2)),
     c.SetParameter("v", "processor", "p", b"{}"),
     c.ClearParameter("v", "processor", "p"),
 ]
@@ -90,7 +90,7 @@ def test_a_damaged_command_is_another_one_or_refused(
     data = bytearray(c.encode(command))
     data[place % len(data)] = value
 
-    assert isinstance(CatalogMachine().apply(1, 0, bytes(data), 0), c.Done | c.Refusal)
+    assert isinstance(CatalogMachine().apply(1, 0, bytes(data), 0), c.CommandResult | c.Refusal)
 
 
 def test_deep_nesting_is_malformed() -> None:

@@ -9,7 +9,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from leveret.catalog.copies import CATALOG_COPIES, Copies, place, wanted_copies
+from leveret.catalog.placement import (
+    CATALOG_REPLICAS,
+    ReplicaPlacement,
+    place_replicas,
+    target_replica_count,
+)
 
 nodes = st.sets(st.integers(1, 9), min_size=1)
 
@@ -23,23 +28,25 @@ def spread(counts: Counter[int], of: set[int]) -> int:
 def test_copies_are_even_and_stay_where_they_can(
     changes: list[set[int]], groups: int, copies: int
 ) -> None:
-    now: Copies = {group: tuple(sorted(changes[0])) for group in range(groups)}
+    now: ReplicaPlacement = {group: tuple(sorted(changes[0])) for group in range(groups)}
     for there in changes:
-        placed = place(now, there, copies)
+        placed = place_replicas(now, there, copies)
 
         for group, members in placed.items():
-            assert len(set(members)) == len(members) == wanted_copies(group, len(there), copies)
+            assert (
+                len(set(members)) == len(members) == target_replica_count(group, len(there), copies)
+            )
             assert set(members) <= there
         of_queues = Counter(node for group in placed if group for node in placed[group])
         assert spread(of_queues, there) <= 1
-        assert place(placed, there, copies) == placed
+        assert place_replicas(placed, there, copies) == placed
         now = placed
 
 
 def test_a_newcomer_gets_its_share_and_nothing_else_moves() -> None:
-    now = place(dict.fromkeys(range(1, 9), (1, 2, 3)), {1, 2, 3}, 3)
+    now = place_replicas(dict.fromkeys(range(1, 9), (1, 2, 3)), {1, 2, 3}, 3)
 
-    after = place(now, {1, 2, 3, 4}, 3)
+    after = place_replicas(now, {1, 2, 3, 4}, 3)
 
     moves = [node for group in now for node in set(after[group]) - set(now[group])]
     assert moves == [4] * 6
@@ -60,33 +67,40 @@ def test_copies_are_on_different_hosts(
         group: tuple(rng.sample(nodes, rng.randint(1, len(nodes)))) for group in range(1, groups)
     }
 
-    placed = place(now, nodes, 3, places=places)
+    placed = place_replicas(now, nodes, 3, locations=places)
 
     for members in placed.values():
         assert len({places[node][0] for node in members}) == min(len(members), hosts)
         assert len({places[node][1] for node in members}) == min(len(members), 2)
-    assert place(placed, nodes, 3, places=places) == placed
+    assert place_replicas(placed, nodes, 3, locations=places) == placed
     counts = Counter(node for members in placed.values() for node in members)
     for host in range(hosts):
         assert spread(counts, {node for node in nodes if places[node][0] == f"host {host}"}) <= 1
 
 
 def test_a_copy_stays_with_a_node_that_is_away_until_somebody_can_take_it() -> None:
-    three: Copies = dict.fromkeys(range(4), (1, 2, 3))
+    three: ReplicaPlacement = dict.fromkeys(range(4), (1, 2, 3))
 
-    assert place(three, {1, 2}, 3, away={3}) == place(three, {1, 2, 3}, 3)
-    assert all(3 not in members for members in place(three, {1, 2, 4}, 3, away={3}).values())
-    assert place({1: (1, 2, 3)}, {4, 5}, 3, full={4, 5}, away={1, 2, 3}) == {1: (1, 2, 3)}
-    assert place({1: (3,)}, {1, 2}, 1, full={1, 2}, away={3}) == {1: (3,)}
+    assert place_replicas(three, {1, 2}, 3, leaving_nodes={3}) == place_replicas(
+        three, {1, 2, 3}, 3
+    )
+    assert all(
+        3 not in members
+        for members in place_replicas(three, {1, 2, 4}, 3, leaving_nodes={3}).values()
+    )
+    assert place_replicas(
+        {1: (1, 2, 3)}, {4, 5}, 3, full_nodes={4, 5}, leaving_nodes={1, 2, 3}
+    ) == {1: (1, 2, 3)}
+    assert place_replicas({1: (3,)}, {1, 2}, 1, full_nodes={1, 2}, leaving_nodes={3}) == {1: (3,)}
 
 
 @pytest.mark.parametrize("count", [3, 4, 5, 7])
 def test_a_replacement_takes_the_replicas_of_the_lost_node_and_no_others(count: int) -> None:
     nodes, lost, new = set(range(1, count + 1)), 2, count + 1
-    before = place(dict.fromkeys(range(1, 17), (1, 2, 3)), nodes, 3)
+    before = place_replicas(dict.fromkeys(range(1, 17), (1, 2, 3)), nodes, 3)
 
-    joined = place(before, {*nodes, new}, 3, down={lost}, full={lost})
-    removed = place(joined, {*nodes, new} - {lost}, 3)
+    joined = place_replicas(before, {*nodes, new}, 3, down_nodes={lost}, full_nodes={lost})
+    removed = place_replicas(joined, {*nodes, new} - {lost}, 3)
 
     assert any(new in members for members in joined.values())
     for group, members in before.items():
@@ -94,13 +108,15 @@ def test_a_replacement_takes_the_replicas_of_the_lost_node_and_no_others(count: 
 
 
 def test_a_full_node_gets_nothing_more() -> None:
-    placed = place(dict.fromkeys(range(1, 9), (1, 2, 3)), {1, 2, 3, 4, 5}, 3, full={4})
+    placed = place_replicas(
+        dict.fromkeys(range(1, 9), (1, 2, 3)), {1, 2, 3, 4, 5}, 3, full_nodes={4}
+    )
 
     assert not any(4 in members for members in placed.values())
-    assert place({1: (1, 2)}, {1, 2, 4}, 3, full={4}) == {1: (1, 2)}
+    assert place_replicas({1: (1, 2)}, {1, 2, 4}, 3, full_nodes={4}) == {1: (1, 2)}
 
 
 def test_the_catalog_has_more_copies() -> None:
-    assert wanted_copies(0, 4, 3) == 3
-    assert wanted_copies(0, 9, 3) == CATALOG_COPIES
-    assert wanted_copies(1, 9, 3) == 3
+    assert target_replica_count(0, 4, 3) == 3
+    assert target_replica_count(0, 9, 3) == CATALOG_REPLICAS
+    assert target_replica_count(1, 9, 3) == 3

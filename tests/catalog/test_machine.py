@@ -14,8 +14,8 @@ from leveret.catalog.model import (
     Entity,
     Exchange,
     Node,
+    NodeVersion,
     PasswordHash,
-    Program,
     Queue,
     VirtualHost,
 )
@@ -32,7 +32,7 @@ def reply(machine: CatalogMachine, command: c.Command[Entity]) -> c.Reply:
 
 def do(machine: CatalogMachine, command: c.Command[E]) -> E:
     answer = reply(machine, command)
-    assert isinstance(answer, c.Done), answer
+    assert isinstance(answer, c.CommandResult), answer
     assert answer.entity is not None
     return answer.entity  # type: ignore[return-value]  # the machine answers with the command's entity
 
@@ -101,7 +101,7 @@ def test_a_second_bootstrap_changes_nothing(machine: CatalogMachine) -> None:
 
     answer = reply(machine, c.Bootstrap("other", 9, "root", PASSWORD))
 
-    assert answer == c.Done("exists", machine.model.cluster)
+    assert answer == c.CommandResult("exists", machine.model.cluster)
     assert machine.snapshot() == before
 
 
@@ -258,7 +258,7 @@ def test_declaring_an_exchange_again_answers_with_the_first_one(machine: Catalog
 
     answer = reply(machine, c.DeclareExchange("/", "x", "topic", False, True, True, b"z"))
 
-    assert answer == c.Done("exists", first)
+    assert answer == c.CommandResult("exists", first)
 
 
 @pytest.mark.parametrize("name", ["", "amq.direct", "amq.rabbitmq.trace"])
@@ -398,7 +398,7 @@ def test_a_late_delete_spares_the_queue_declared_since(machine: CatalogMachine) 
 def test_declaring_a_queue_again_answers_with_the_first_one(machine: CatalogMachine) -> None:
     first = do(machine, declare_queue("q"))
 
-    assert reply(machine, declare_queue("q", durable=False)) == c.Done("exists", first)
+    assert reply(machine, declare_queue("q", durable=False)) == c.CommandResult("exists", first)
 
 
 def test_durable_queues_spread_over_the_shards(machine: CatalogMachine) -> None:
@@ -426,7 +426,7 @@ def test_other_queues_live_where_they_were_declared(
 
     assert (queue.shard, queue.home, queue.boot) == (0, 1, 1)
     assert queue.owner == command.owner
-    assert list(machine.model.queues_at(1)) == [queue]
+    assert list(machine.model.local_queues(1)) == [queue]
 
 
 def test_a_new_start_of_a_node_removes_the_queues_of_its_older_starts(
@@ -534,7 +534,7 @@ def test_a_snapshot_of_the_first_version_is_read_with_its_nodes_numbers_as_used(
     restored.restore(first_version)
 
     assert restored.model.node(3) == Node(3, "n3", (), 1, peer="", incarnation=0)
-    assert (restored.model.node_next, restored.model.removed_nodes) == (4, ())
+    assert (restored.model.next_node_id, restored.model.removed_nodes) == (4, ())
 
 
 def test_the_indexes_keep_nothing_of_what_was_unbound(machine: CatalogMachine) -> None:
@@ -555,7 +555,7 @@ def test_a_restored_model_iterates_in_the_order_of_the_original(machine: Catalog
 
     restored.restore(machine.snapshot())
 
-    assert [queue.name for queue in restored.model.queues_at(1)] == ["1", "2", "3", "4"]
+    assert [queue.name for queue in restored.model.local_queues(1)] == ["1", "2", "3", "4"]
 
 
 def test_a_format_is_agreed_on_once_and_what_each_member_runs_is_kept(
@@ -563,22 +563,22 @@ def test_a_format_is_agreed_on_once_and_what_each_member_runs_is_kept(
 ) -> None:
     do(machine, c.RegisterNode(2, "n2", (), 1))
     before = machine.snapshot()
-    programs = tuple(Program(node, "leveret 2", 2) for node in (1, 2, 3))
+    programs = tuple(NodeVersion(node, "leveret 2", 2) for node in (1, 2, 3))
     assert 3 == before[0], "the version that the first release reads"
 
-    assert "changed" == outcome(machine, c.AgreeFormat(2, programs))
-    assert "exists" == outcome(machine, c.AgreeFormat(2, ()))
-    assert "changed" == outcome(machine, c.TellProgram(Program(2, "leveret 3", 3)))
-    assert "not_found" == outcome(machine, c.TellProgram(Program(3, "leveret 3", 3)))
+    assert "changed" == outcome(machine, c.UpgradeFormat(2, programs))
+    assert "exists" == outcome(machine, c.UpgradeFormat(2, ()))
+    assert "changed" == outcome(machine, c.ReportNodeVersion(NodeVersion(2, "leveret 3", 3)))
+    assert "not_found" == outcome(machine, c.ReportNodeVersion(NodeVersion(3, "leveret 3", 3)))
 
     again = CatalogMachine()
     again.restore(machine.snapshot())
     assert again.snapshot() == machine.snapshot()
     assert 2 == again.model.format
-    assert [programs[0], Program(2, "leveret 3", 3), None] == [
-        again.model.program(node) for node in (1, 2, 3)
+    assert [programs[0], NodeVersion(2, "leveret 3", 3), None] == [
+        again.model.node_version(node) for node in (1, 2, 3)
     ]
     again.restore(before)
-    assert (1, None) == (again.model.format, again.model.program(1))
+    assert (1, None) == (again.model.format, again.model.node_version(1))
     outcome(machine, c.RemoveNode(2))
-    assert machine.model.program(2) is None
+    assert machine.model.node_version(2) is None

@@ -73,7 +73,7 @@ COMMANDS: st.SearchStrategy[c.AnyCommand] = st.one_of(
     st.builds(c.RegisterNode, NODES, NODE_NAMES, st.just(()), BOOTS, st.just("p"), INCARNATIONS),
     st.builds(c.AdmitNode, st.sampled_from([0, 1, 2]), NODE_NAMES, st.just("p"), st.integers(1, 2)),
     st.builds(c.RemoveNode, NODES),
-    st.builds(c.LoseNode, NODES, BOOTS),
+    st.builds(c.MarkNodeLost, NODES, BOOTS),
     st.builds(
         c.SetPolicy,
         VHOSTS,
@@ -302,7 +302,7 @@ class Naive:
                     del self.nodes[node]
                     self.removed.append(node)
                     self.drop_queues_at(node)
-            case c.LoseNode(node, boot):
+            case c.MarkNodeLost(node, boot):
                 if node in self.nodes and self.nodes[node].boot <= boot:
                     self.drop_queues_at(node)
             case c.SetPolicy(vhost, is_operator, name):
@@ -342,7 +342,7 @@ def test_the_machine_holds_what_a_naive_model_holds(history: list[c.AnyCommand])
             number: (m.name, m.incarnation, m.boot) for number, m in naive.nodes.items()
         }
         assert list(state.removed_nodes) == naive.removed
-        assert state.node_next == max(naive.numbers_used) + 1
+        assert state.next_node_id == max(naive.numbers_used) + 1
         assert set(state.exchanges) == set(naive.exchanges)
         assert set(state.queues) == set(naive.queues)
         assert set(state.bindings) == set(naive.bindings)
@@ -358,8 +358,8 @@ def test_every_index_of_the_model_agrees_with_its_tables(history: list[c.AnyComm
     for queue in state.queues:
         assert model.queue(queue.vhost, queue.name) is queue
         assert model.queue_by_uid(queue.uid) is queue
-    numbers = range(model.node_next)
-    by_place = [q for n in numbers for q in (*model.queues_in_shard(n), *model.queues_at(n))]
+    numbers = range(model.next_node_id)
+    by_place = [q for n in numbers for q in (*model.queues_in_shard(n), *model.local_queues(n))]
     assert {q.uid for q in by_place} == {q.uid for q in state.queues}
     assert len(by_place) == len(state.queues)
     # Nothing is kept for what has no bindings any more.

@@ -20,7 +20,7 @@ def outcome(machine: CatalogMachine, command: c.AnyCommand) -> str:
 
 def admitted(machine: CatalogMachine, command: c.AdmitNode) -> Node:
     answer = reply(machine, command)
-    assert isinstance(answer, c.Done), answer
+    assert isinstance(answer, c.CommandResult), answer
     assert isinstance(answer.entity, Node)
     return answer.entity
 
@@ -66,7 +66,7 @@ def test_a_newcomer_that_asks_again_is_the_same_node(machine: CatalogMachine) ->
 
     answer = reply(machine, c.AdmitNode(0, "n2", "h2:7000", 200))
 
-    assert answer == c.Done("exists", first)
+    assert answer == c.CommandResult("exists", first)
 
 
 def test_newcomers_of_the_same_millisecond_are_different_nodes(machine: CatalogMachine) -> None:
@@ -85,7 +85,7 @@ def test_a_number_that_was_given_by_hand_is_not_given_to_a_newcomer(
 
 
 def test_no_newcomer_is_admitted_when_the_numbers_are_used_up(machine: CatalogMachine) -> None:
-    reply(machine, c.AdmitNode(c.NODES_MAX, "last", "h:7000", 200))
+    reply(machine, c.AdmitNode(c.NODE_ID_MAX, "last", "h:7000", 200))
 
     answer = reply(machine, c.AdmitNode(0, "n8", "h8:7000", 300))
 
@@ -101,7 +101,7 @@ def test_a_new_data_folder_replaces_the_older_one_with_its_queues(machine: Catal
     answer = reply(machine, c.AdmitNode(2, "n2", "h2:7001", 300))
 
     new = Node(2, "n2", (), 0, peer="h2:7001", incarnation=300)
-    assert answer == c.Done("changed", new)
+    assert answer == c.CommandResult("changed", new)
     deleted, changed = machine.take_events()
     assert isinstance(deleted, c.Deleted)
     assert isinstance(deleted.entity, Queue)
@@ -146,7 +146,7 @@ def test_a_removed_node_takes_its_queues_with_it_and_never_comes_back(
     declare(machine, "there", node=2, boot=201)
     node = machine.model.node(2)
 
-    assert reply(machine, c.RemoveNode(2)) == c.Done("deleted", node)
+    assert reply(machine, c.RemoveNode(2)) == c.CommandResult("deleted", node)
 
     assert queue_names(machine) == {"here"}
     assert [n.id for n in machine.model.nodes()] == [1]
@@ -168,16 +168,16 @@ def test_a_lost_node_loses_its_queues_and_stays_a_member(machine: CatalogMachine
     declare(machine, "there", node=2, boot=201)
     node = machine.model.node(2)
 
-    assert reply(machine, c.LoseNode(2, 201)) == c.Done("changed", node)
+    assert reply(machine, c.MarkNodeLost(2, 201)) == c.CommandResult("changed", node)
 
     assert queue_names(machine) == {"here"}
-    assert reply(machine, c.LoseNode(2, 201)) == c.Done("exists", node)
-    assert reply(machine, c.LoseNode(3, 201)) == c.Done("absent", None)
+    assert reply(machine, c.MarkNodeLost(2, 201)) == c.CommandResult("exists", node)
+    assert reply(machine, c.MarkNodeLost(3, 201)) == c.CommandResult("absent", None)
 
 
 def test_a_node_that_was_lost_by_mistake_goes_on(machine: CatalogMachine) -> None:
     reply(machine, c.RegisterNode(2, "n2", (), 201, "h2:7000", 200))
-    reply(machine, c.LoseNode(2, 201))
+    reply(machine, c.MarkNodeLost(2, 201))
 
     assert declare(machine, "again", node=2, boot=201) == "created"
 
@@ -187,7 +187,7 @@ def test_a_late_loss_spares_the_queues_of_the_next_start(machine: CatalogMachine
     reply(machine, c.RegisterNode(2, "n2", (), 202, "h2:7000", 200))
     declare(machine, "there", node=2, boot=202)
 
-    assert reply(machine, c.LoseNode(2, 201)) == c.Refusal("stale", "node", "n2")
+    assert reply(machine, c.MarkNodeLost(2, 201)) == c.Refusal("stale", "node", "n2")
     assert queue_names(machine) == {"there"}
 
 

@@ -17,7 +17,7 @@ def apply(machine: CatalogMachine, command: c.AnyCommand) -> c.Reply:
 def machine() -> CatalogMachine:
     machine = CatalogMachine()
     apply(machine, c.Bootstrap("lab", 3, "guest", PasswordHash("scrypt", b"s", b"h")))
-    apply(machine, c.AgreeFormat(2, ()))
+    apply(machine, c.UpgradeFormat(2, ()))
     machine.take_events()
     return machine
 
@@ -25,11 +25,11 @@ def machine() -> CatalogMachine:
 def test_a_parameter_is_set_changed_and_cleared_and_each_is_told(machine: CatalogMachine) -> None:
     first, second = Parameter("/", "k", "p", b"1"), Parameter("/", "k", "p", b"2")
 
-    assert c.Done("created", first) == apply(machine, c.SetParameter("/", "k", "p", b"1"))
-    assert c.Done("exists", first) == apply(machine, c.SetParameter("/", "k", "p", b"1"))
-    assert c.Done("changed", second) == apply(machine, c.SetParameter("/", "k", "p", b"2"))
-    assert c.Done("absent", None) == apply(machine, c.ClearParameter("/", "other", "p"))
-    assert c.Done("deleted", second) == apply(machine, c.ClearParameter("/", "k", "p"))
+    assert c.CommandResult("created", first) == apply(machine, c.SetParameter("/", "k", "p", b"1"))
+    assert c.CommandResult("exists", first) == apply(machine, c.SetParameter("/", "k", "p", b"1"))
+    assert c.CommandResult("changed", second) == apply(machine, c.SetParameter("/", "k", "p", b"2"))
+    assert c.CommandResult("absent", None) == apply(machine, c.ClearParameter("/", "other", "p"))
+    assert c.CommandResult("deleted", second) == apply(machine, c.ClearParameter("/", "k", "p"))
 
     assert [c.Created(first), c.Changed(second), c.Deleted(second)] == machine.take_events()
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from leveret.catalog.copies import pick_shard
+from leveret.catalog.placement import pick_shard
 
 
 def test_the_emptiest_shard_is_picked_and_the_lowest_of_equals() -> None:
@@ -11,5 +11,5 @@ def test_the_emptiest_shard_is_picked_and_the_lowest_of_equals() -> None:
 
 
 def test_a_near_shard_is_picked_only_if_no_other_shard_has_fewer_queues() -> None:
-    assert pick_shard([1, 1, 1], near=(3,)) == 3
-    assert pick_shard([1, 1, 2], near=(3,)) == 1
+    assert pick_shard([1, 1, 1], preferred_shards=(3,)) == 3
+    assert pick_shard([1, 1, 2], preferred_shards=(3,)) == 1

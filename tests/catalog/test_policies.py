@@ -32,11 +32,11 @@ def test_a_policy_is_set_changed_and_cleared_and_each_is_told(machine: CatalogMa
     first = Policy("/", False, "p", "^a", "queues", 0, LIMIT)
     second = Policy("/", False, "p", "^a", "queues", 7, LIMIT)
 
-    assert c.Done("created", first) == apply(machine, set_policy())
-    assert c.Done("exists", first) == apply(machine, set_policy())
-    assert c.Done("changed", second) == apply(machine, set_policy(priority=7))
-    assert c.Done("deleted", second) == apply(machine, c.ClearPolicy("/", False, "p"))
-    assert c.Done("absent", None) == apply(machine, c.ClearPolicy("/", False, "p"))
+    assert c.CommandResult("created", first) == apply(machine, set_policy())
+    assert c.CommandResult("exists", first) == apply(machine, set_policy())
+    assert c.CommandResult("changed", second) == apply(machine, set_policy(priority=7))
+    assert c.CommandResult("deleted", second) == apply(machine, c.ClearPolicy("/", False, "p"))
+    assert c.CommandResult("absent", None) == apply(machine, c.ClearPolicy("/", False, "p"))
 
     assert [c.Created(first), c.Changed(second), c.Deleted(second)] == machine.take_events()
 
@@ -71,13 +71,13 @@ def test_policies_go_with_their_virtual_host(machine: CatalogMachine) -> None:
 
 
 def test_each_change_of_a_policy_is_counted(machine: CatalogMachine) -> None:
-    seen = [machine.model.policy_changes]
+    seen = [machine.model.policy_version]
     for command in (set_policy(), set_policy(priority=1), c.ClearPolicy("/", False, "p")):
         apply(machine, command)
-        seen.append(machine.model.policy_changes)
+        seen.append(machine.model.policy_version)
     machine.restore(machine.snapshot())
 
-    assert sorted({*seen, machine.model.policy_changes}) == [*seen, machine.model.policy_changes]
+    assert sorted({*seen, machine.model.policy_version}) == [*seen, machine.model.policy_version]
 
 
 def test_a_snapshot_of_the_second_version_has_no_policies(machine: CatalogMachine) -> None:

@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from chaos.checkers.linear import explain
+from chaos.checkers.linearizability import search_linearization
 from chaos.history import (
     Deliver,
     Depth,
@@ -19,10 +19,10 @@ from chaos.history import (
     Publish,
     Recovered,
     Replica,
-    body_of,
-    id_of,
+    make_body,
+    parse_body,
 )
-from chaos.simulation.scenario import RECOVERY_S, judge
+from chaos.simulation.scenario import RECOVERY_TIMEOUT_S, check_history
 
 ZEROTH, FIRST, SECOND, THIRD = (MessageId("p", 1, number) for number in range(4))
 ENDLESS = float("inf")
@@ -68,7 +68,7 @@ def changed(kind: type[Event], at: int, **values: object) -> list[Event]:
 
 
 def test_a_clean_history_has_no_complaint() -> None:
-    assert [] == list(judge(clean()))
+    assert [] == list(check_history(clean()))
 
 
 @pytest.mark.parametrize(
@@ -86,14 +86,14 @@ def test_a_clean_history_has_no_complaint() -> None:
         ("depth", changed(Depth, 0, count=-1)),
         ("resurrected", changed(Depth, 1, count=1)),
         ("recovery", changed(Recovered, 0, after_s=None)),
-        ("recovery", changed(Recovered, 0, after_s=RECOVERY_S + 1)),
+        ("recovery", changed(Recovered, 0, after_s=RECOVERY_TIMEOUT_S + 1)),
         ("replicas", changed(Replica, 1, digest="abd")),
         ("replicas", changed(Replica, 1, applied_index=76)),
         ("not linearizable", changed(Operation, 1, result="missing")),
     ],
 )
 def test_a_planted_mistake_is_found(word: str, events: list[Event]) -> None:
-    assert {word} == {complaint.split(":")[0] for complaint in judge(events)}
+    assert {word} == {complaint.split(":")[0] for complaint in check_history(events)}
 
 
 def test_order_is_not_promised_between_two_consumers_of_a_queue() -> None:
@@ -104,30 +104,31 @@ def test_order_is_not_promised_between_two_consumers_of_a_queue() -> None:
         replace(other, queue="q1", session="d.1"),
     ]
 
-    assert [] == list(judge(events))
+    assert [] == list(check_history(events))
 
 
 def test_an_unmarked_delivery_may_be_late_on_its_way_to_another_client() -> None:
     marked, late = delivered(FIRST, 0.5, redelivered=True), delivered(FIRST, 0.6)
     events: list[Event] = [Publish(0.1, FIRST, ("q0",)), marked, replace(late, session="d.1")]
 
-    assert [] == list(judge(events))
+    assert [] == list(check_history(events))
     assert ["unmarked duplicate"] == [
-        complaint.split(":")[0] for complaint in judge([*events, replace(late, session="e.1")])
+        complaint.split(":")[0]
+        for complaint in check_history([*events, replace(late, session="e.1")])
     ]
 
 
 def test_a_body_tells_whose_it_is_unless_it_is_damaged_or_elsewhere() -> None:
-    body = body_of("run", FIRST, ("q0", "q1"), 60)
+    body = make_body("run", FIRST, ("q0", "q1"), 60)
 
     assert len(body) == 60
-    assert id_of("run", "q1", body) == FIRST
-    assert id_of("run", "q2", body) is None
-    assert id_of("other", "q1", body) is None
+    assert parse_body("run", "q1", body) == FIRST
+    assert parse_body("run", "q2", body) is None
+    assert parse_body("other", "q1", body) is None
     for at in range(len(body)):
-        assert id_of("run", "q1", body[:at] + bytes([body[at] ^ 1]) + body[at + 1 :]) is None
-    assert id_of("run", "q1", body[:-1]) is None
-    assert id_of("run", "q1", b"") is None
+        assert parse_body("run", "q1", body[:at] + bytes([body[at] ^ 1]) + body[at + 1 :]) is None
+    assert parse_body("run", "q1", body[:-1]) is None
+    assert parse_body("run", "q1", b"") is None
 
 
 def histories(rng: Random) -> tuple[list[Operation], list[Operation]]:
@@ -189,7 +190,7 @@ def test_what_happened_in_some_order_is_explained_and_the_search_misses_nothing(
     for _ in range(300):
         real, wrong = histories(rng)
 
-        assert explain(real) is None
-        assert (explain(wrong) is None) == by_force(wrong)
-        refused += explain(wrong) is not None
+        assert search_linearization(real) is None
+        assert (search_linearization(wrong) is None) == by_force(wrong)
+        refused += search_linearization(wrong) is not None
     assert refused > 100

@@ -4,27 +4,27 @@ from __future__ import annotations
 
 import trio
 
-from chaos.simulation.client import Client, Refused
-from chaos.simulation.world import AMQP_PORT, World, run, until
+from chaos.simulation.client import ChannelClosed, SimulationClient
+from chaos.simulation.world import AMQP_PORT, SimulatedCluster, run_simulated_cluster, wait_until
 from leveret.amqp import spec
 from leveret.transport import NodeId
 
 
-async def open_client(world: World, node: NodeId) -> Client:
-    client = Client(world.hosts[node].address, AMQP_PORT)
+async def open_client(world: SimulatedCluster, node: NodeId) -> SimulationClient:
+    client = SimulationClient(world.hosts[node].address, AMQP_PORT)
     await client.open(within_s=10)
     return client
 
 
-async def declare(client: Client, *, passive: bool = False) -> spec.QueueDeclareOk:
+async def declare(client: SimulationClient, *, passive: bool = False) -> spec.QueueDeclareOk:
     method = spec.QueueDeclare(queue="q", durable=True, passive=passive)
     return await client.call(method, spec.QueueDeclareOk, within_s=30)
 
 
-async def is_there(client: Client) -> bool:
+async def is_there(client: SimulationClient) -> bool:
     try:
         await declare(client, passive=True)
-    except Refused:
+    except ChannelClosed:
         return False
     return True
 
@@ -32,9 +32,9 @@ async def is_there(client: Client) -> bool:
 def test_a_queue_that_was_made_and_deleted_is_not_made_again_for_a_slow_answer() -> None:
     """A chaos run found it: the deletion was answered, and the queue was back."""
 
-    async def main(world: World) -> None:
+    async def main(world: SimulatedCluster) -> None:
         world.start()
-        assert await until(lambda: world.are_serving, within_s=20)
+        assert await wait_until(lambda: world.are_all_serving, within_s=20)
         leader = world.leader(0)
         assert leader is not None
         deaf = next(node for node in world.nodes if node != leader)
@@ -61,11 +61,11 @@ def test_a_queue_that_was_made_and_deleted_is_not_made_again_for_a_slow_answer()
                     await trio.sleep(0.01)
             for address in others:
                 world.network.unblock(address, world.hosts[deaf].address)
-            world.network.let_flow()
+            world.network.resume_stalled()
 
         assert 0 == answers[0].message_count
         assert not await is_there(looking)
         for client in (slow, quick, looking):
             await client.close()
 
-    run(1, main)
+    run_simulated_cluster(1, main)

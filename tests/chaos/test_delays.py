@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from chaos.checkers.delays import delays
+from chaos.checkers.delays import check_confirm_delays
 from chaos.history import Event, Fault, MessageId, Outcome, Publish
 
 
@@ -27,4 +27,4 @@ def test_a_late_confirm_through_a_healthy_node_is_found(
     if confirmed_s is not None:
         events.append(Outcome(confirmed_s, message, "ok"))
 
-    assert is_delayed == any(delays(events, within_s=3.0))
+    assert is_delayed == any(check_confirm_delays(events, within_s=3.0))

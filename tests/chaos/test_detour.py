@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from chaos.capabilities import into_namespaces
+from chaos.capabilities import unshare_prefix
 from tests.chaos.two_hosts import DELAY_S, NUMBERS
 
 ROOT = Path(__file__).parents[2]
@@ -25,7 +25,7 @@ WAIT_S = 30.0
 @pytest.fixture(scope="module")
 def into() -> list[str]:
     """What stands before a command that is to run in namespaces of its own."""
-    command, reason = into_namespaces()
+    command, reason = unshare_prefix()
     if not command:
         pytest.skip(reason)
     return command

@@ -4,9 +4,9 @@ from xml.etree import ElementTree as ET
 
 import pytest
 
-from chaos.checkers.growth import growth, tasks
+from chaos.checkers.growth import check_resource_growth, check_task_results
 from chaos.history import Called, Level, MessageId, Outcome, Publish, Recovered
-from chaos.report.levels import levels
+from chaos.report.usage_chart import render_usage_chart
 
 MIB = 1024 * 1024
 
@@ -30,7 +30,7 @@ def noted(name, at):
     ],
 )
 def test_what_grows_all_through_a_run_is_told(name, at):
-    [complaint] = growth(noted(name, at))
+    [complaint] = check_resource_growth(noted(name, at))
 
     assert complaint.startswith(f"growth: {name} of node 2 went from ")
 
@@ -44,11 +44,13 @@ def test_what_grows_all_through_a_run_is_told(name, at):
     ],
 )
 def test_what_stays_level_is_not(at):
-    assert [] == list(growth(noted("memory", at)))
+    assert [] == list(check_resource_growth(noted("memory", at)))
 
 
 def test_a_node_that_came_late_is_not_judged():
-    assert [] == list(growth([Level(900.0 + t, 4, t * 100 * MIB, 0, 0) for t in range(100)]))
+    assert [] == list(
+        check_resource_growth([Level(900.0 + t, 4, t * 100 * MIB, 0, 0) for t in range(100)])
+    )
 
 
 def test_a_task_without_its_result_is_told():
@@ -57,7 +59,7 @@ def test_a_task_without_its_result_is_told():
     assert [
         "task: a wrong result of a call at 3.0",
         "task: no result of a call at 5.0",
-    ] == list(tasks(calls))
+    ] == list(check_task_results(calls))
 
 
 def test_the_picture_has_a_line_a_node_and_a_dot_a_recovery():
@@ -69,10 +71,10 @@ def test_the_picture_has_a_line_a_node_and_a_dot_a_recovery():
         Recovered(9.0, 1, "q", 2.0),
     ]
 
-    drawn = ET.fromstring(levels(events, title="a & b"))
+    drawn = ET.fromstring(render_usage_chart(events, title="a & b"))
     assert 3 * 2 + 1 == len(drawn.findall("{*}polyline"))
     assert 1 == len(drawn.findall("{*}circle"))
 
 
 def test_a_run_without_any_of_it_has_an_empty_picture():
-    assert [] == ET.fromstring(levels([], title="")).findall("{*}polyline")
+    assert [] == ET.fromstring(render_usage_chart([], title="")).findall("{*}polyline")

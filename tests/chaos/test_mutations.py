@@ -7,15 +7,22 @@ from array import array
 import pytest
 from trio.testing import MockClock
 
-from chaos.simulation.client import Client, Gone
-from chaos.simulation.mutations import MUTATIONS, DoesNotFit, Edit, Mutation, find, mutated
-from chaos.simulation.world import AMQP_PORT, World, run, until
+from chaos.simulation.client import ConnectionLost, SimulationClient
+from chaos.simulation.mutations import (
+    MUTATIONS,
+    Mutation,
+    SourceEdit,
+    StaleEditError,
+    find_function,
+    mutated,
+)
+from chaos.simulation.world import AMQP_PORT, SimulatedCluster, run_simulated_cluster, wait_until
 from leveret.amqp import spec
 from leveret.broker.queues.leader.consumer import Consumer
 from leveret.broker.queues.leader.dispatch import Dispatcher
 from leveret.broker.queues.replicated.state import QueueState
 from leveret.consensus.config import EngineConfig
-from leveret.consensus.messages import Vote, VoteRequest
+from leveret.consensus.messages import VoteGranted, VoteRequest
 from leveret.storage import Journal
 from leveret.storage.segments import segment_name
 from leveret.transport import NodeId
@@ -31,7 +38,7 @@ from tests.storage.support import SMALL, command, new_disk, running, settle
 
 @pytest.mark.parametrize("name", MUTATIONS)
 def test_a_mistake_is_planted_and_taken_away_again(name: str) -> None:
-    functions = [find(edit) for edit in MUTATIONS[name].edits]
+    functions = [find_function(edit) for edit in MUTATIONS[name].edits]
     before = [function.__code__ for function in functions]
     with mutated(name):
         assert all(
@@ -42,10 +49,10 @@ def test_a_mistake_is_planted_and_taken_away_again(name: str) -> None:
 
 
 def test_an_edit_that_the_product_has_outgrown_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
-    edit = Edit("leveret.storage.segments:segment_name", "what was there once", "x")
+    edit = SourceEdit("leveret.storage.segments:segment_name", "what was there once", "x")
     monkeypatch.setitem(MUTATIONS, "old", Mutation("a test's", edit))
 
-    with pytest.raises(DoesNotFit), mutated("old"):
+    with pytest.raises(StaleEditError), mutated("old"):
         pass
 
     assert segment_name(1).endswith("1.log")
@@ -65,11 +72,11 @@ def votes_in_one_term(cluster: Cluster) -> int:
         disk = cluster[3].journal.disk
         again = cluster.members[NodeId(3)] = Member(cluster, 3, disk=disk)
         for other in (1, 2):
-            again.engine.connected(NodeId(other), 0)
+            again.engine.on_connected(NodeId(other), 0)
         last = again.log.last_index
         again.step(candidate, VoteRequest(2, last + 1, 1, is_transfer=True))
         again.sync()
-        given += sum(isinstance(sent, Vote) for sent in cluster.waiting(3, candidate))
+        given += sum(isinstance(sent, VoteGranted) for sent in cluster.waiting(3, candidate))
     return given
 
 
@@ -155,13 +162,13 @@ def unmarked_twice() -> set[int]:
     """Messages that two leaders, one after the other, deliver without the mark."""
     state = QueueState(1)
     state.append(1, 0, array("I", [10] * 5))
-    state.mark = 1
+    state.delivery_watermark = 1
     unmarked: list[int] = []
     for mark in (4, 100):
         state = QueueState.from_wire(state.to_wire())  # each leader starts from a snapshot
         dispatcher = Dispatcher(state)
-        state.mark = mark
-        dispatcher.add(Consumer((1, 1), prefetch=0, no_ack=False, exclusive=False))
+        state.delivery_watermark = mark
+        dispatcher.add_consumer(Consumer((1, 1), prefetch=0, no_ack=False, exclusive=False))
         # The first round takes new messages in one step, and the second one reaches the mark.
         for _, deliveries in (*dispatcher.dispatch(), *dispatcher.dispatch()):
             unmarked += [delivery.sequence for delivery in deliveries if not delivery.redelivered]
@@ -187,11 +194,11 @@ def test_a_reader_never_holds_more_than_its_prefetch_whoever_leads() -> None:
 def sees_what_is_gone() -> bool:
     """Whether a node that is cut off still shows an exchange that the others have deleted."""
 
-    async def main(world: World) -> bool:
+    async def main(world: SimulatedCluster) -> bool:
         world.start()
-        assert await until(lambda: world.are_serving, within_s=30)
+        assert await wait_until(lambda: world.are_all_serving, within_s=30)
         here, there, _ = world.hosts.values()
-        cut_off, other = (Client(host.address, AMQP_PORT) for host in (here, there))
+        cut_off, other = (SimulationClient(host.address, AMQP_PORT) for host in (here, there))
         for client in (cut_off, other):
             await client.open(within_s=10)
         await other.call(spec.ExchangeDeclare(exchange="x", type="fanout"), spec.ExchangeDeclareOk)
@@ -204,11 +211,11 @@ def sees_what_is_gone() -> bool:
         await other.call(spec.ExchangeDelete(exchange="x"), spec.ExchangeDeleteOk, within_s=20)
         try:
             await cut_off.call(look, spec.ExchangeDeclareOk, within_s=1)
-        except Gone:  # there was no answer
+        except ConnectionLost:  # there was no answer
             return False
         return True
 
-    return run(3, main)[0]
+    return run_simulated_cluster(3, main)[0]
 
 
 def test_a_passive_declare_waits_until_its_node_knows_what_was_committed() -> None:

@@ -10,17 +10,25 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from chaos.simulation.network import CLIENTS, WINDOW_BYTES, Network, Socket, Weather
-from chaos.simulation.process import HERE, Process, hold_tasks_of_stopped_processes
+from chaos.simulation.network import (
+    CLIENT_ADDRESS_PREFIX,
+    WINDOW_BYTES,
+    NetworkConditions,
+    SimulatedNetwork,
+    SimulatedSocket,
+)
+from chaos.simulation.process import CURRENT_PROCESS, SimulatedProcess, install_pausable_run_queue
 
-HERE_AT, THERE_AT = f"{CLIENTS}0.1", "127.0.0.2"
+HERE_AT, THERE_AT = f"{CLIENT_ADDRESS_PREFIX}0.1", "127.0.0.2"
 DELAY_S = 0.01
 
 
 class Pair:
     """A connection from one process to another."""
 
-    def __init__(self, network: Network, near: Socket, far: Socket) -> None:
+    def __init__(
+        self, network: SimulatedNetwork, near: SimulatedSocket, far: SimulatedSocket
+    ) -> None:
         self.network = network
         self.near, self.far = near, far
 
@@ -28,14 +36,16 @@ class Pair:
 @asynccontextmanager
 async def connected() -> AsyncIterator[Pair]:
     events: list[str] = []
-    network = Network(Random(1), weather=Weather((DELAY_S, DELAY_S)), trace=events.append)
+    network = SimulatedNetwork(
+        Random(1), conditions=NetworkConditions((DELAY_S, DELAY_S)), trace=events.append
+    )
     async with trio.open_nursery() as nursery:
         nursery.start_soon(network.run)
-        HERE.set(Process("there", THERE_AT))
+        CURRENT_PROCESS.set(SimulatedProcess("there", THERE_AT))
         listener = network.socket()
         await listener.bind((THERE_AT, 5))
         listener.listen()
-        HERE.set(Process("here", HERE_AT))
+        CURRENT_PROCESS.set(SimulatedProcess("here", HERE_AT))
         near = network.socket()
         await near.connect((THERE_AT, 5))
         far, address = await listener.accept()
@@ -88,7 +98,7 @@ async def test_what_is_sent_into_a_partition_arrives_after_it(autojump_clock: Mo
         assert await pair.near.recv(100) == b"the other way"
 
         pair.network.unblock(HERE_AT, THERE_AT)
-        pair.network.let_flow()
+        pair.network.resume_stalled()
 
         assert await pair.far.recv(100) == b"kept"
 
@@ -101,7 +111,7 @@ async def test_a_partition_does_not_reorder_what_was_on_its_way(autojump_clock: 
         await trio.sleep(2 * DELAY_S)
         pair.network.unblock(HERE_AT, THERE_AT)
         await pair.near.send(b"after")
-        pair.network.let_flow()
+        pair.network.resume_stalled()
         await trio.sleep(1)
 
         assert await pair.far.recv(100) == b"before, within, after"
@@ -119,7 +129,7 @@ async def test_nobody_connects_through_a_partition(autojump_clock: MockClock) ->
 
 async def test_a_killed_process_resets_its_connections(autojump_clock: MockClock) -> None:
     async with connected() as pair:
-        pair.far.process.die(tell_peers=True)
+        pair.far.process.kill(notify_peers=True)
 
         with pytest.raises(ConnectionResetError):
             await pair.near.recv(100)
@@ -131,15 +141,15 @@ async def test_a_host_without_power_says_nothing_until_it_is_back(
     autojump_clock: MockClock,
 ) -> None:
     async with connected() as pair:
-        pair.network.dark[THERE_AT] = None
-        pair.far.process.die(tell_peers=False)
+        pair.network.powered_off_addresses[THERE_AT] = None
+        pair.far.process.kill(notify_peers=False)
         await pair.near.send(b"anybody?")
         with trio.move_on_after(10) as scope:
             await pair.near.recv(100)
         assert scope.cancelled_caught
 
-        del pair.network.dark[THERE_AT]
-        pair.network.let_flow()
+        del pair.network.powered_off_addresses[THERE_AT]
+        pair.network.resume_stalled()
 
         with pytest.raises(ConnectionResetError):
             await pair.near.recv(100)
@@ -147,7 +157,7 @@ async def test_a_host_without_power_says_nothing_until_it_is_back(
 
 async def test_a_forgotten_connection_is_silent_for_ever(autojump_clock: MockClock) -> None:
     async with connected() as pair:
-        pair.network.forget(pair.network.of_clients(THERE_AT))
+        pair.network.blackhole(pair.network.client_connections(THERE_AT))
         await pair.near.send(b"lost")
         with trio.move_on_after(1000) as scope:
             await pair.far.recv(100)
@@ -155,9 +165,12 @@ async def test_a_forgotten_connection_is_silent_for_ever(autojump_clock: MockClo
         assert scope.cancelled_caught
 
 
-@pytest.mark.parametrize("end", [Socket.close, lambda socket: socket.orphan(tell_peer=False)])
+@pytest.mark.parametrize(
+    "end",
+    [SimulatedSocket.close, lambda socket: socket.close_after_process_death(notify_peer=False)],
+)
 async def test_whoever_waits_on_a_socket_that_is_closed_meanwhile_is_told(
-    autojump_clock: MockClock, end: Callable[[Socket], None]
+    autojump_clock: MockClock, end: Callable[[SimulatedSocket], None]
 ) -> None:
     async with connected() as pair, trio.open_nursery() as nursery:
 
@@ -177,8 +190,8 @@ async def test_whoever_waits_on_a_socket_that_is_closed_meanwhile_is_told(
 async def test_a_stopped_process_does_nothing_while_time_and_others_go_on(
     autojump_clock: MockClock,
 ) -> None:
-    hold_tasks_of_stopped_processes()
-    process, ticks = Process("stopped", THERE_AT), []
+    install_pausable_run_queue()
+    process, ticks = SimulatedProcess("stopped", THERE_AT), []
 
     async def tick(name: str) -> None:
         while True:
@@ -187,11 +200,11 @@ async def test_a_stopped_process_does_nothing_while_time_and_others_go_on(
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(tick, "other")
-        HERE.set(process)
+        CURRENT_PROCESS.set(process)
         nursery.start_soon(tick, "stopped")
-        HERE.set(Process("test", HERE_AT))
+        CURRENT_PROCESS.set(SimulatedProcess("test", HERE_AT))
         await trio.sleep(2.5)
-        process.stop()
+        process.pause()
         await trio.sleep(3)
         assert [("other", 3), ("other", 4), ("other", 5)] == ticks[4:]
 

@@ -8,18 +8,18 @@ from itertools import islice
 
 import pytest
 
-from chaos.nemesis.kinds import KINDS
-from chaos.plan import SHAPES, Step, draw, steps_of_json, steps_to_json
+from chaos.nemesis.kinds import FAULT_KINDS
+from chaos.plan import FAULT_PARAMETERS, FaultStep, generate_steps, steps_from_json, steps_to_json
 
-ALL = tuple(SHAPES)
+ALL = tuple(FAULT_PARAMETERS)
 
 
-def steps(seed: int, *, nodes: int = 3, count: int = 200) -> list[Step]:
-    return list(islice(draw(seed, nodes=nodes, kinds=ALL), count))
+def steps(seed: int, *, nodes: int = 3, count: int = 200) -> list[FaultStep]:
+    return list(islice(generate_steps(seed, nodes=nodes, kinds=ALL), count))
 
 
 def test_every_kind_of_fault_has_a_shape_and_a_maker() -> None:
-    assert set(SHAPES) == set(KINDS)
+    assert set(FAULT_PARAMETERS) == set(FAULT_KINDS)
 
 
 def test_a_seed_is_the_same_faults_and_another_one_is_not() -> None:
@@ -44,7 +44,7 @@ def test_no_fault_hits_more_nodes_than_its_kind_may(nodes: int) -> None:
                 "majority": nodes,
                 "any": nodes,
                 "all": nodes,
-            }[SHAPES[fault.kind].hits]
+            }[FAULT_PARAMETERS[fault.kind].scope]
             assert 1 <= len(set(fault.nodes)) == len(fault.nodes) <= most
             assert set(fault.nodes) <= set(range(nodes))
 
@@ -52,7 +52,7 @@ def test_no_fault_hits_more_nodes_than_its_kind_may(nodes: int) -> None:
 def test_a_host_dies_with_all_its_nodes_and_no_other() -> None:
     hosts = {(0, 3), (1, 4), (2,)}
     hit = set()
-    for step in islice(draw(1, nodes=5, hosts=3, kinds=("host", "lost-host")), 300):
+    for step in islice(generate_steps(1, nodes=5, hosts=3, kinds=("host", "lost-host")), 300):
         for fault in step.faults:
             assert fault.nodes in hosts
             hit.add((fault.kind, fault.nodes))
@@ -77,7 +77,7 @@ def test_two_faults_at_once_hit_different_nodes_unless_one_hits_all() -> None:
 
 def test_what_hits_any_number_of_nodes_spares_those_that_another_fault_hits() -> None:
     pairs = 0
-    for step in islice(draw(7, nodes=5, kinds=("delay", "reorder")), 1000):
+    for step in islice(generate_steps(7, nodes=5, kinds=("delay", "reorder")), 1000):
         one, *rest = (set(fault.nodes) for fault in step.faults)
         for other in rest:
             pairs += 1
@@ -88,4 +88,4 @@ def test_what_hits_any_number_of_nodes_spares_those_that_another_fault_hits() ->
 def test_steps_outlive_a_file() -> None:
     drawn = steps(6)
 
-    assert drawn == steps_of_json(json.loads(json.dumps(steps_to_json(drawn))))
+    assert drawn == steps_from_json(json.loads(json.dumps(steps_to_json(drawn))))

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from chaos.plan import steps_of_json
+from chaos.plan import steps_from_json
 from tests.chaos.command import chaos
 
 SEED = 3
@@ -58,7 +58,7 @@ def test_a_run_is_kept_so_that_it_can_be_judged_and_done_again(
     saved = json.loads((folder / "run.json").read_text())
     assert SEED == saved["seed"]
     assert [] == saved["failures"]
-    assert steps_of_json(saved["steps"])
+    assert steps_from_json(saved["steps"])
 
 
 def test_a_host_with_two_nodes_is_lost_for_ever_and_all_goes_on(tmp_path: Path) -> None:

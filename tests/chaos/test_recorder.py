@@ -21,10 +21,10 @@ from chaos.history import (
     Recovered,
     Replica,
     Settle,
-    event_of,
-    line_of,
+    decode_event,
+    encode_event,
 )
-from chaos.recorder import Recorder, read
+from chaos.recorder import HistoryRecorder, read_history
 
 ID = MessageId("p", 1, 7)
 ONE_OF_EACH: list[Event] = [
@@ -44,35 +44,35 @@ ONE_OF_EACH: list[Event] = [
 
 
 def test_every_kind_of_event_comes_back_from_its_line() -> None:
-    assert ONE_OF_EACH == [event_of(line_of(event)) for event in ONE_OF_EACH]
+    assert ONE_OF_EACH == [decode_event(encode_event(event)) for event in ONE_OF_EACH]
 
 
 @pytest.mark.parametrize("line", ["", "{}", "[]", '{"event": "Publish"}', '{"event": "No"}'])
 def test_what_is_no_line_of_a_history_is_refused(line: str) -> None:
     with pytest.raises(ValueError, match=r"line|Expecting"):
-        event_of(line)
+        decode_event(line)
 
 
 def test_an_event_is_in_the_file_before_the_next_one_happens(tmp_path: Path) -> None:
     path = tmp_path / "history.jsonl"
-    with Recorder(path) as recorder:
+    with HistoryRecorder(path) as recorder:
         for count, event in enumerate(ONE_OF_EACH, 1):
             recorder.add(event)
-            assert ONE_OF_EACH[:count] == list(read(path))
+            assert ONE_OF_EACH[:count] == list(read_history(path))
     packed = tmp_path / "history.jsonl.gz"
     packed.write_bytes(gzip.compress(path.read_bytes()))
-    assert ONE_OF_EACH == list(read(packed))
+    assert ONE_OF_EACH == list(read_history(packed))
 
 
 def test_what_is_confirmed_is_missing_until_each_of_its_queues_delivered_it(
     tmp_path: Path,
 ) -> None:
-    with Recorder(tmp_path / "history.jsonl") as recorder:
+    with HistoryRecorder(tmp_path / "history.jsonl") as recorder:
         recorder.add(Publish(0.1, ID, ("q", "r")))
-        assert set() == recorder.missing
+        assert set() == recorder.undelivered
         recorder.add(Deliver(0.2, "q", "c.1", False, ID, 1))
         recorder.add(Outcome(0.3, ID, "ok"))
-        assert {("r", ID)} == recorder.missing
+        assert {("r", ID)} == recorder.undelivered
         recorder.add(Deliver(0.4, "r", "c.2", False, ID, 1))
-        assert set() == recorder.missing
+        assert set() == recorder.undelivered
     assert {"published": 1, "confirmed": 1, "delivered": 2} == dict(recorder.counts)

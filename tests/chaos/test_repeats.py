@@ -2,7 +2,7 @@
 
 import pytest
 
-from chaos.checkers.repeats import repeats
+from chaos.checkers.redeliveries import check_maintenance_redeliveries
 from chaos.history import Deliver, Ended, Fault, MessageId, Settle
 
 ID = MessageId("p", 1, 1)
@@ -20,11 +20,11 @@ def history(*, fault="rolling-restart", first="ack", ended=("a", "b")):
 
 
 def test_a_message_that_comes_again_while_it_is_held_is_a_repeat():
-    [complaint] = repeats(history())
+    [complaint] = check_maintenance_redeliveries(history())
 
     assert complaint.startswith("repeated: 1, such as p/1/1 from q to a")
 
 
 @pytest.mark.parametrize("excuse", [{"fault": "kill"}, {"first": "requeue"}, {"ended": ("b",)}])
 def test_a_failure_a_return_or_a_lost_connection_excuses_it(excuse):
-    assert not list(repeats(history(**excuse)))
+    assert not list(check_maintenance_redeliveries(history(**excuse)))

@@ -18,9 +18,9 @@ from chaos.history import (
     Recovered,
     Replica,
 )
-from chaos.judge import Limits, Verdict, judge
-from chaos.report.page import page, table
-from chaos.report.timeline import timeline
+from chaos.judge import LivenessLimits, Verdict, check_history
+from chaos.report.page import render_page, summary_lines
+from chaos.report.timeline import render_timeline
 
 IDS = [MessageId("p", 1, number) for number in range(4)]
 
@@ -41,11 +41,17 @@ def clean() -> list[Event]:
 
 
 def judged(events: list[Event], *failures: str) -> Verdict:
-    return judge(events, nodes=3, limits=Limits(), one_consumer=["q"], failures=failures)
+    return check_history(
+        events,
+        node_count=3,
+        limits=LivenessLimits(),
+        single_consumer_queues=["q"],
+        failures=failures,
+    )
 
 
 def test_the_last_line_says_what_was_proved() -> None:
-    assert judged(clean()).line(7) == (
+    assert judged(clean()).summary_line(7) == (
         "PASS seed=7 faults=1 confirmed=4 lost=0 phantom=0 dup=0+1 order=0 depth=0 other=0"
         " gap=0.1s recovery=1.5s"
     )
@@ -73,7 +79,7 @@ def test_the_last_line_says_what_was_proved() -> None:
 def test_each_mistake_fails_the_run_and_stands_in_its_last_line(
     field: str, planted: list[Event]
 ) -> None:
-    line = judged(planted).line(7)
+    line = judged(planted).summary_line(7)
 
     assert line.startswith("FAIL seed=7 ")
     assert f" {field} " in line
@@ -83,21 +89,21 @@ def test_a_process_that_ended_by_itself_fails_the_run() -> None:
     verdict = judged(clean(), "node 2 ended by itself with code 70")
 
     assert not verdict.is_pass
-    assert " other=1 " in verdict.line(7)
+    assert " other=1 " in verdict.summary_line(7)
 
 
 def test_the_picture_is_well_formed_and_marks_what_was_lost() -> None:
     events = [event for event in clean() if not isinstance(event, Deliver) or event.redelivered]
 
     for shown in (clean(), events, []):
-        ET.fromstring(timeline(shown, title="a <run> & its end", nodes=3))
-    assert "LOST" not in timeline(clean(), title="", nodes=3)
-    assert "3 LOST" in timeline(events, title="", nodes=3)
+        ET.fromstring(render_timeline(shown, title="a <run> & its end", nodes=3))
+    assert "LOST" not in render_timeline(clean(), title="", nodes=3)
+    assert "3 LOST" in render_timeline(events, title="", nodes=3)
 
 
 def test_the_page_tells_verdict_complaints_and_faults() -> None:
     events = [*clean(), Depth(11.0, "drained", 1, "<q>", 1)]
-    text = page(events, judged(events), title="run", seed=7, nodes=3)
+    text = render_page(events, judged(events), title="run", seed=7, nodes=3)
 
     assert "FAIL seed=7" in text
     assert "&lt;q&gt; has 1" in text
@@ -106,9 +112,9 @@ def test_the_page_tells_verdict_complaints_and_faults() -> None:
 
 
 def test_the_table_has_silence_and_recovery() -> None:
-    text = "\n".join(table(judged(clean())))
+    text = "\n".join(summary_lines(judged(clean())))
 
     assert "silence    q 0.1 s" in text
     assert "recovery   1.5 s" in text
     [gap] = judged(clean()).gaps
-    assert ("q", 0.1) == (gap.queue, gap.began)
+    assert ("q", 0.1) == (gap.queue, gap.start_s)

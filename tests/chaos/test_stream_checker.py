@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from chaos.checkers.streams import streams
+from chaos.checkers.streams import check_streams
 from chaos.history import (
     CaughtUp,
     Event,
@@ -21,7 +21,7 @@ from chaos.history import (
     Settle,
     StreamDeclared,
 )
-from chaos.simulation.scenario import judge
+from chaos.simulation.scenario import check_history
 
 MESSAGES = tuple(MessageId("p", 1, number) for number in range(1, 7))
 """The message of each offset; the last one was never answered for."""
@@ -105,13 +105,13 @@ def changed(which: Callable[[Event], bool], **values: object) -> list[Event]:
 
 
 def kinds(events: list[Event]) -> list[str]:
-    return [complaint.split(":")[0] for complaint in streams(events)]
+    return [complaint.split(":")[0] for complaint in check_streams(events)]
 
 
 @pytest.mark.parametrize("events", [clean(), limited()])
 def test_a_clean_history_has_no_complaint(events: list[Event]) -> None:
-    assert [] == list(streams(events))
-    assert [] == list(judge(events))
+    assert [] == list(check_streams(events))
+    assert [] == list(check_history(events))
 
 
 def exchanged() -> list[Event]:

@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from chaos.machine.unsynced import Changes, Named, inode_of
+from chaos.machine.unsynced_changes import DirectoryChange, UnsyncedChanges, inode_of
 
 
 @pytest.fixture
@@ -19,44 +19,48 @@ def root(tmp_path: Path) -> Path:
 
 
 class Disk:
-    """Changes a folder as the file system does, and tells `Changes` before."""
+    """Changes a folder as the file system does, and tells `UnsyncedChanges` before."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
-        self.changes = Changes(root)
+        self.changes = UnsyncedChanges(root)
 
     def create(self, name: str) -> None:
         path = self.root / name
         path.touch()
-        self.changes.names.append(Named(str(self.root), "made", str(path)))
+        self.changes.directory_changes.append(DirectoryChange(str(self.root), "made", str(path)))
         self.changes.paths[inode_of(str(path))] = str(path)
 
     def write(self, name: str, data: bytes) -> None:
         """Append."""
         path = self.root / name
         offset = path.stat().st_size
-        self.changes.before(inode_of(str(path)), offset, data, len(data))
+        self.changes.record_write(inode_of(str(path)), offset, data, len(data))
         with path.open("ab") as file:
             file.write(data)
 
     def unlink(self, name: str) -> None:
         path = str(self.root / name)
-        kept = self.changes.keep(path)
-        self.changes.names.append(Named(str(self.root), "gone", path, kept=kept))
+        kept = self.changes.make_backup_link(path)
+        self.changes.directory_changes.append(
+            DirectoryChange(str(self.root), "gone", path, backup_link=kept)
+        )
         (self.root / name).unlink()
 
     def rename(self, name: str, to: str) -> None:
         path, target = str(self.root / name), str(self.root / to)
-        kept = self.changes.keep(target)
-        self.changes.names.append(Named(str(self.root), "moved", path, target, kept))
+        kept = self.changes.make_backup_link(target)
+        self.changes.directory_changes.append(
+            DirectoryChange(str(self.root), "moved", path, target, kept)
+        )
         (self.root / name).rename(target)
-        self.changes.moved(path, target)
+        self.changes.on_renamed(path, target)
 
     def sync(self, name: str) -> None:
-        self.changes.synced(inode_of(str(self.root / name)))
+        self.changes.on_file_synced(inode_of(str(self.root / name)))
 
     def sync_folder(self) -> None:
-        self.changes.synced_folder(str(self.root), used=())
+        self.changes.on_folder_synced(str(self.root), open_inodes=())
 
     def files(self) -> dict[str, bytes]:
         return {path.name: path.read_bytes() for path in self.root.iterdir()}
@@ -74,7 +78,7 @@ def test_what_was_synced_stays_and_the_rest_is_a_torn_part_of_what_was_written(
     for letter in b"bcdef":
         disk.write("log", bytes([letter]) * 600)
 
-    disk.changes.cut(Random(seed))
+    disk.changes.cut_power(Random(seed))
 
     data = disk.files()["log"]
     assert data.startswith(b"a" * 700)
@@ -92,7 +96,7 @@ def test_chance_leaves_all_or_nothing_or_a_part(root: Path) -> None:
         disk.sync_folder()
         disk.write("log", b"b" * 1000)
         disk.write("log", b"c" * 1000)
-        disk.changes.cut(Random(seed))
+        disk.changes.cut_power(Random(seed))
         sizes.add(len(disk.files()["log"]))
         (root / "log").unlink()
 
@@ -105,7 +109,7 @@ def test_a_name_is_lost_unless_its_folder_was_synced(root: Path) -> None:
         disk = Disk(root)
         disk.create("new")
         disk.sync("new")
-        disk.changes.cut(Random(seed))
+        disk.changes.cut_power(Random(seed))
         left.add("new" in disk.files())
         (root / "new").unlink(missing_ok=True)
 
@@ -124,7 +128,7 @@ def test_a_file_that_replaced_another_is_the_old_or_the_new_one(seed: int, root:
     disk.sync("state.new")
     disk.rename("state.new", "state")
 
-    disk.changes.cut(Random(seed))
+    disk.changes.cut_power(Random(seed))
 
     assert disk.files()["state"] in {b"old", b"new"}
     assert disk.files().get("state.new", b"new") == b"new"
@@ -141,13 +145,13 @@ def test_a_removed_file_may_come_back_whole_until_its_folder_was_synced(
     disk.sync_folder()
     disk.unlink("segment")
 
-    disk.changes.cut(Random(seed))
+    disk.changes.cut_power(Random(seed))
     assert disk.files() in ({}, {"segment": b"data"})
 
     if disk.files():
         disk.unlink("segment")
     disk.sync_folder()
-    disk.changes.cut(Random(seed))
+    disk.changes.cut_power(Random(seed))
     assert {} == disk.files()
 
 
@@ -159,9 +163,9 @@ def test_a_truncation_that_was_not_synced_is_taken_back(root: Path) -> None:
         disk.write("log", b"x" * 100)
         disk.sync("log")
         disk.sync_folder()
-        disk.changes.before(inode_of(str(root / "log")), 40, None, 60)
+        disk.changes.record_write(inode_of(str(root / "log")), 40, None, 60)
         os.truncate(root / "log", 40)
-        disk.changes.cut(Random(seed))
+        disk.changes.cut_power(Random(seed))
         assert disk.files()["log"] in {b"x" * 40, b"x" * 100}
         sizes.add(len(disk.files()["log"]))
         (root / "log").unlink()

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from chaos.workspace import PREFIX, workspace
+from chaos.workspace import FOLDER_PREFIX, workspace
 
 
 def test_a_folder_is_gone_at_the_end(tmp_path: Path) -> None:
@@ -21,7 +21,7 @@ def test_a_folder_is_gone_at_the_end(tmp_path: Path) -> None:
 def test_what_a_killed_run_left_is_taken_away_by_the_next_and_what_is_used_is_not(
     tmp_path: Path,
 ) -> None:
-    left = tmp_path / f"{PREFIX}of-a-killed-run"
+    left = tmp_path / f"{FOLDER_PREFIX}of-a-killed-run"
     left.mkdir()
     others = tmp_path / "of-another-program"
     others.mkdir()

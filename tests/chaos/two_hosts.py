@@ -18,10 +18,10 @@ from contextlib import contextmanager
 from dataclasses import asdict
 from typing import Final
 
-from chaos.capabilities import possible
-from chaos.machine.delayed_wire import Holding
-from chaos.machine.detour import Detour
-from chaos.machine.hosts import CLIENTS, CommandFailed, Host, Namespaces, run_command
+from chaos.capabilities import supported_faults
+from chaos.machine.delay_route import DelayRoute
+from chaos.machine.delayed_wire import DelaySpec
+from chaos.machine.hosts import CLIENT_ADDRESS, CommandFailed, Host, NamespaceHosts, run_command
 
 PORT: Final = 4000
 WAIT_S: Final = 30.0
@@ -50,7 +50,14 @@ def serve(address: str) -> None:
 def serving(host: Host) -> Iterator[subprocess.Popen[str]]:
     """Have `serve` run on a host."""
     with subprocess.Popen(
-        [*host.prefix, sys.executable, "-m", "tests.chaos.two_hosts", "serve", host.address],
+        [
+            *host.command_prefix,
+            sys.executable,
+            "-m",
+            "tests.chaos.two_hosts",
+            "serve",
+            host.address,
+        ],
         stdout=subprocess.PIPE,
         text=True,
     ) as server:
@@ -96,13 +103,13 @@ def delayed(one: Host, other: Host) -> dict[str, object]:
         echo, beside = Echo(one), Echo(other)
         before = links()
         echo.round_trip_s()
-        detour = Detour([one], seed=1)
-        detour.begin(Holding(DELAY_S, JITTER_S))
+        detour = DelayRoute([one], seed=1)
+        detour.start(DelaySpec(DELAY_S, JITTER_S))
         late = [echo.round_trip_s() for _ in range(3)]
         beside.round_trip_s()
         whole = echo.carries()
         counts = asdict(detour.counts())
-        detour.end()
+        detour.stop()
         after = links()
         echo.round_trip_s()
         return {
@@ -117,32 +124,32 @@ def delayed(one: Host, other: Host) -> dict[str, object]:
 def reordered(one: Host, _: Host) -> dict[str, object]:
     """Have some of many datagrams, and of a connection's segments, be overtaken."""
     with serving(one), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as receiver:
-        receiver.bind((CLIENTS, PORT))
+        receiver.bind((CLIENT_ADDRESS, PORT))
         receiver.settimeout(WAIT_S)
         echo = Echo(one)
-        detour = Detour([one], seed=1)
-        detour.begin(Holding(share=0.3, late_s=0.02))
+        detour = DelayRoute([one], seed=1)
+        detour.start(DelaySpec(late_share=0.3, late_s=0.02))
         whole = echo.carries()
         echo.close()
         numbers = [int.from_bytes(receiver.recv(4), "big") for _ in range(NUMBERS)]
         counts = asdict(detour.counts())
-        detour.end()
+        detour.stop()
         return {"whole": whole, "numbers": numbers, "counts": counts}
 
 
 def twice(one: Host, other: Host) -> dict[str, object]:
     """Try to put a host behind a second wire."""
     before = links()
-    first = Detour([one], seed=1)
-    first.begin(Holding(0.01))
+    first = DelayRoute([one], seed=1)
+    first.start(DelaySpec(0.01))
     between = links()
     refused = ""
     try:
-        Detour([other, one], seed=1).begin(Holding(0.01))
+        DelayRoute([other, one], seed=1).start(DelaySpec(0.01))
     except CommandFailed as failure:
         refused = str(failure)
     is_undone = between == links()
-    first.end()
+    first.stop()
     return {"refused": refused, "undone": is_undone, "as_before": before == links()}
 
 
@@ -151,13 +158,13 @@ def killed(one: Host, other: Host) -> dict[str, object]:
     with serving(one):
         echo = Echo(one)
         before = links()
-        detour = Detour([one, other], seed=1)
-        detour.begin(Holding(0.01))
+        detour = DelayRoute([one, other], seed=1)
+        detour.start(DelaySpec(0.01))
         [wire] = run_command("pgrep", "-P", str(os.getpid()), "-f", "delayed_wire").split()
         os.kill(int(wire), signal.SIGKILL)
         told = ""
         try:
-            detour.end()
+            detour.stop()
         except CommandFailed as failure:
             told = str(failure)
         return {"told": told, "as_before": before == links(), "whole": echo.carries()}
@@ -185,7 +192,7 @@ def orphaned(one: Host, _: Host) -> dict[str, object]:
 
 def stay(one: Host, seed: int = 1) -> None:
     """Put a host behind a wire, say so, and stay until somebody ends this."""
-    Detour([one], seed=seed).begin(Holding(0.01))
+    DelayRoute([one], seed=seed).start(DelaySpec(0.01))
     print("stays", flush=True)
     signal.pause()
 
@@ -212,13 +219,13 @@ def main() -> None:
         return
     run_command("mount", "-t", "tmpfs", "tmpfs", "/run")
     if what == "why-not":
-        print(json.dumps(possible(["delay"], why_no_hosts="")[1].get("delay", "")))
+        print(json.dumps(supported_faults(["delay"], no_sandbox_reason="")[1].get("delay", "")))
         return
-    hosts = Namespaces()
+    hosts = NamespaceHosts()
     if what == "stay-there":
-        stay(hosts.new(), int(arguments[0]))
+        stay(hosts.new_host(), int(arguments[0]))
         return
-    print(json.dumps(DOINGS[what](hosts.new(), hosts.new())))
+    print(json.dumps(DOINGS[what](hosts.new_host(), hosts.new_host())))
 
 
 if __name__ == "__main__":

@@ -12,18 +12,18 @@ import msgspec
 import trio
 
 from leveret.management.control_socket import ControlServer
-from leveret.management.operations.controls import Arguments, ControlError, Controls
 from leveret.management.operations.replies import (
     ClusterStatus,
-    GroupHere,
-    GroupSeen,
+    GroupInfo,
+    LocalGroupStatus,
+    MemberInfo,
     MemberLag,
-    MemberSeen,
-    NodeSeen,
+    NodeInfo,
     NodeStatus,
     Rates,
     Totals,
 )
+from leveret.management.operations.table import Arguments, OperationError, OperationTable
 
 
 class Anything(Arguments, frozen=True, forbid_unknown_fields=False):
@@ -32,19 +32,19 @@ class Anything(Arguments, frozen=True, forbid_unknown_fields=False):
 
 @contextmanager
 def canned_node(
-    folder: Path, answers: Mapping[str, object], *, controls: Controls | None = None
+    folder: Path, answers: Mapping[str, object], *, controls: OperationTable | None = None
 ) -> Iterator[None]:
-    """Serve in a thread: each request gets its answer, or the `ControlError` that is one.
+    """Serve in a thread: each request gets its answer, or the `OperationError` that is one.
 
     An iterator gives one answer after the other.
     """
     folder.mkdir(parents=True, exist_ok=True)
-    table = controls or Controls()
+    table = controls or OperationTable()
 
     def handler(answer: object) -> Callable[[Anything], Awaitable[object]]:
         async def reply(**_: object) -> object:
             given = next(answer) if isinstance(answer, Iterator) else answer
-            if isinstance(given, ControlError):
+            if isinstance(given, OperationError):
                 raise given
             return given
 
@@ -78,10 +78,10 @@ def recording_node(folder: Path, answers: Mapping[str, object]) -> Iterator[list
     """Serve likewise; the list is of what was asked for, as it came."""
     asked: list[dict[str, Any]] = []
 
-    class Recording(Controls):
-        async def answer(self, request: bytes) -> bytes:
+    class Recording(OperationTable):
+        async def handle_line(self, request: bytes) -> bytes:
             asked.append(msgspec.json.decode(request))
-            return await super().answer(request)
+            return await super().handle_line(request)
 
     with canned_node(folder, answers, controls=Recording()):
         yield asked
@@ -122,9 +122,9 @@ def node_status(**fields: object) -> NodeStatus:
 
 def group_here(
     role: str, *, group: int = 1, term: int = 1, lags: Mapping[int, int] | None = None
-) -> GroupHere:
+) -> LocalGroupStatus:
     """Return a group with ten entries; `lags` of the others as a leader tells them."""
-    return GroupHere(
+    return LocalGroupStatus(
         group=group,
         role=role,
         term=term,
@@ -148,7 +148,7 @@ def cluster_status() -> ClusterStatus:
         cluster="hares",
         asked=1,
         nodes=[
-            NodeSeen(
+            NodeInfo(
                 node=node,
                 name=f"node-{node}",
                 is_up=node != 3,
@@ -162,7 +162,7 @@ def cluster_status() -> ClusterStatus:
             for node, phase in names.items()
         ],
         groups=[
-            GroupSeen(
+            GroupInfo(
                 group=0,
                 leader=1,
                 term=4,
@@ -170,12 +170,12 @@ def cluster_status() -> ClusterStatus:
                 applied_index=100,
                 last_index=100,
                 members=[
-                    MemberSeen(node=1, is_voter=True, role="leader", applied_index=100, lag=0),
-                    MemberSeen(node=2, is_voter=True, role="follower", applied_index=98, lag=2),
-                    MemberSeen(node=3, is_voter=True, role=None, applied_index=None, lag=40),
+                    MemberInfo(node=1, is_voter=True, role="leader", applied_index=100, lag=0),
+                    MemberInfo(node=2, is_voter=True, role="follower", applied_index=98, lag=2),
+                    MemberInfo(node=3, is_voter=True, role=None, applied_index=None, lag=40),
                 ],
             ),
-            GroupSeen(
+            GroupInfo(
                 group=1,
                 leader=None,
                 term=2,
@@ -183,7 +183,7 @@ def cluster_status() -> ClusterStatus:
                 applied_index=5,
                 last_index=6,
                 members=[
-                    MemberSeen(node=1, is_voter=True, role="candidate", applied_index=5, lag=None)
+                    MemberInfo(node=1, is_voter=True, role="candidate", applied_index=5, lag=None)
                 ],
             ),
         ],

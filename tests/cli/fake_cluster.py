@@ -7,7 +7,7 @@ from pathlib import Path
 
 import click
 
-from leveret.cli.local.command import Plan, run_cluster
+from leveret.cli.local.command import ClusterOptions, run_cluster
 
 NODE = str(Path(__file__).with_name("fake_node.py"))
 
@@ -19,8 +19,14 @@ NODE = str(Path(__file__).with_name("fake_node.py"))
 @click.option("--restart", is_flag=True)
 @click.option("--fresh", is_flag=True)
 def main(*, base_port: int, folder: Path, nodes: int, restart: bool, fresh: bool) -> None:
-    plan = Plan(folder=folder, nodes=nodes, base_port=base_port, restarts=restart, is_fresh=fresh)
-    run_cluster(plan, program=[sys.executable, NODE, "node"])
+    plan = ClusterOptions(
+        folder=folder,
+        node_count=nodes,
+        base_port=base_port,
+        auto_restart=restart,
+        deletes_old_data=fresh,
+    )
+    run_cluster(plan, node_command=[sys.executable, NODE, "node"])
 
 
 if __name__ == "__main__":

@@ -17,9 +17,9 @@ import pytest
 from rich.console import Console
 
 from leveret.cli.exits import BadConfiguration
-from leveret.cli.local.children import State
+from leveret.cli.local.children import ProcessState
 from leveret.cli.local.nodes import LocalNode, prepare_folder
-from leveret.cli.local.screen import Row, Screen
+from leveret.cli.local.screen import ClusterScreen, NodeRow
 from leveret.management.operations.replies import Rates
 from leveret.node.configuration.sources import load_config
 from leveret.transport.identity import Address
@@ -158,20 +158,20 @@ def test_a_log_that_cannot_be_written_is_told(tmp_path: Path) -> None:
 
 
 def test_a_folder_of_another_size_is_refused(tmp_path: Path) -> None:
-    prepare_folder(tmp_path, nodes=3, base_port=5672, is_fresh=False)
+    prepare_folder(tmp_path, node_count=3, base_port=5672, deletes_old_data=False)
 
     with pytest.raises(BadConfiguration, match="use --nodes 3"):
-        prepare_folder(tmp_path, nodes=5, base_port=5672, is_fresh=False)
+        prepare_folder(tmp_path, node_count=5, base_port=5672, deletes_old_data=False)
 
 
 def test_fresh_deletes_the_clusters_data_and_nothing_else(tmp_path: Path) -> None:
-    prepare_folder(tmp_path, nodes=3, base_port=5672, is_fresh=False)
+    prepare_folder(tmp_path, node_count=3, base_port=5672, deletes_old_data=False)
     (tmp_path / "node-1" / "journal").mkdir(parents=True)
     (tmp_path / "node-1.log").write_text("old")
     (tmp_path / "mine").write_text("keep")
     token = (tmp_path / "token").read_text()
 
-    prepare_folder(tmp_path, nodes=5, base_port=5672, is_fresh=True)
+    prepare_folder(tmp_path, node_count=5, base_port=5672, deletes_old_data=True)
 
     assert {path.name for path in tmp_path.iterdir()} == {"cluster.toml", "token", "mine"}
     assert (tmp_path / "token").read_text() != token
@@ -181,16 +181,16 @@ def test_fresh_leaves_a_folder_that_is_not_a_clusters_alone(tmp_path: Path) -> N
     (tmp_path / "node-1").mkdir()
 
     with pytest.raises(BadConfiguration, match="choose another"):
-        prepare_folder(tmp_path, nodes=3, base_port=5672, is_fresh=True)
+        prepare_folder(tmp_path, node_count=3, base_port=5672, deletes_old_data=True)
 
     assert (tmp_path / "node-1").is_dir()
 
 
 def test_a_second_start_keeps_the_token(tmp_path: Path) -> None:
-    prepare_folder(tmp_path, nodes=3, base_port=5672, is_fresh=False)
+    prepare_folder(tmp_path, node_count=3, base_port=5672, deletes_old_data=False)
     token = (tmp_path / "token").read_text()
 
-    prepare_folder(tmp_path, nodes=3, base_port=6672, is_fresh=False)
+    prepare_folder(tmp_path, node_count=3, base_port=6672, deletes_old_data=False)
 
     assert (tmp_path / "token").read_text() == token
 
@@ -199,7 +199,7 @@ def test_a_second_start_keeps_the_token(tmp_path: Path) -> None:
 def test_the_written_configuration_is_valid_for_each_node(
     tmp_path: Path, base_port: int, peer_port: int
 ) -> None:
-    prepare_folder(tmp_path, nodes=3, base_port=base_port, is_fresh=False)
+    prepare_folder(tmp_path, node_count=3, base_port=base_port, deletes_old_data=False)
 
     config = load_config(
         folder=tmp_path,
@@ -221,10 +221,12 @@ def terminal(kind: str, *, width: int = 80) -> Console:
     )
 
 
-def shown(rows: list[Row], *, width: int) -> str:
+def shown(rows: list[NodeRow], *, width: int) -> str:
     console = terminal("xterm", width=width)
     footer = ["every group has a leader"]
-    screen = Screen(has_table=True, rows=lambda: rows, footer=lambda: footer, console=console)
+    screen = ClusterScreen(
+        has_table=True, rows=lambda: rows, footer=lambda: footer, console=console
+    )
     with screen:
         screen.refresh()
     assert isinstance(console.file, io.StringIO)
@@ -232,17 +234,19 @@ def shown(rows: list[Row], *, width: int) -> str:
 
 
 def test_a_terminal_that_cannot_move_its_cursor_has_lines_alone() -> None:
-    with Screen(has_table=True, rows=list, footer=list, console=terminal("dumb")) as screen:
+    with ClusterScreen(has_table=True, rows=list, footer=list, console=terminal("dumb")) as screen:
         assert not screen.is_live
 
 
-def up(number: int, **fields: object) -> Row:
-    node = LocalNode(number, Address("127.0.0.1", 5671 + number), Path("log"), state=State.UP)
-    return Row(node, node_status(node=number, **fields), 0)
+def up(number: int, **fields: object) -> NodeRow:
+    node = LocalNode(
+        number, Address("127.0.0.1", 5671 + number), Path("log"), state=ProcessState.UP
+    )
+    return NodeRow(node, node_status(node=number, **fields), 0)
 
 
-DEAD = Row(
-    LocalNode(2, Address("127.0.0.1", 5673), Path("node-2.log"), ending="killed by SIGKILL"),
+DEAD = NodeRow(
+    LocalNode(2, Address("127.0.0.1", 5673), Path("node-2.log"), exit_reason="killed by SIGKILL"),
     None,
     1234,
 )

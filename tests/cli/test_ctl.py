@@ -12,25 +12,25 @@ import pytest
 from click.testing import CliRunner, Result
 from msgspec.structs import replace
 
-from leveret.cli.ctl.command import LONG, ctl, subjects
-from leveret.cli.figures import bytes_text, duration_text, rate_text
-from leveret.cli.find import find_node
+from leveret.cli.ctl.command import NO_TRUNCATION_WIDTH, commands_by_subject, ctl
+from leveret.cli.formatting import format_bytes, format_duration, format_rate
 from leveret.cli.main import cli
+from leveret.cli.node_discovery import find_node
 from leveret.management.click_commands import OperationCommand
-from leveret.management.operations.controls import ControlError
 from leveret.management.operations.replies import (
     ClusterStatus,
-    GroupSeen,
-    JoinGuide,
-    Leaving,
-    MemberSeen,
-    Moved,
-    NotMoved,
-    Rebalanced,
-    Removed,
-    Token,
-    Transferred,
+    ClusterToken,
+    GroupInfo,
+    JoinInfo,
+    LeaderMoved,
+    LeaderNotMoved,
+    LeavingNode,
+    MemberInfo,
+    RebalanceResult,
+    RemovedNode,
+    TransferResult,
 )
+from leveret.management.operations.table import OperationError
 from tests.cli.canned_node import canned_node, cluster_status, node_status
 
 
@@ -103,7 +103,7 @@ def test_the_cluster_is_shown_with_who_is_down_who_is_behind_and_who_leads(
 
 
 def test_a_refusal_ends_with_its_text_and_remedy(tmp_path: Path) -> None:
-    refusal = ControlError("refused", "not that one", remedy="take another")
+    refusal = OperationError("refused", "not that one", remedy="take another")
     with canned_node(tmp_path / ".leveret/node-1", {"status": refusal}):
         result = run("status")
 
@@ -182,8 +182,8 @@ def test_a_node_and_a_cluster_that_run_side_by_side_are_not_confused(tmp_path: P
         assert tmp_path / ".leveret/cluster/node-1" == find_node(None, "node-1")
 
 
-def group(number: int, *members: int) -> GroupSeen:
-    return GroupSeen(
+def group(number: int, *members: int) -> GroupInfo:
+    return GroupInfo(
         group=number,
         leader=members[0],
         term=1,
@@ -191,7 +191,7 @@ def group(number: int, *members: int) -> GroupSeen:
         applied_index=1,
         last_index=1,
         members=[
-            MemberSeen(node=node, is_voter=True, role="follower", applied_index=1, lag=0)
+            MemberInfo(node=node, is_voter=True, role="follower", applied_index=1, lag=0)
             for node in members
         ],
     )
@@ -223,7 +223,7 @@ def test_cluster_status_says_what_an_upgrade_waits_for_and_what_was_put_aside(
     assert "skipped 3 commands in its Raft log" in after
 
 
-def groups(*seen: GroupSeen) -> ClusterStatus:
+def groups(*seen: GroupInfo) -> ClusterStatus:
     return ClusterStatus(cluster="hares", asked=1, nodes=[], groups=list(seen))
 
 
@@ -236,8 +236,8 @@ def test_the_status_of_a_cluster_that_has_not_begun_is_a_table_without_nodes(
     assert (0, True) == (result.exit_code, "Format 1" in result.output)
 
 
-def leaving(*groups: int, waits_for: str = "") -> Leaving:
-    return Leaving(node=3, name="node-3", groups=list(groups), waits_for=waits_for)
+def leaving(*groups: int, waits_for: str = "") -> LeavingNode:
+    return LeavingNode(node=3, name="node-3", groups=list(groups), waits_for=waits_for)
 
 
 def test_a_removal_is_followed_until_no_group_has_the_node(tmp_path: Path) -> None:
@@ -253,7 +253,7 @@ def test_a_removal_is_followed_until_no_group_has_the_node(tmp_path: Path) -> No
     ]
     answers = {
         "cluster let_go": iter(counting),
-        "cluster remove": Removed(node=3, name="node-3"),
+        "cluster remove": RemovedNode(node=3, name="node-3"),
         "cluster status": iter(stages),
     }
     with canned_node(tmp_path / ".leveret/node-1", answers):
@@ -271,7 +271,7 @@ def test_a_removal_is_followed_until_no_group_has_the_node(tmp_path: Path) -> No
 
 
 def test_a_removal_that_is_refused_ends_with_the_reason(tmp_path: Path) -> None:
-    refused = ControlError("unavailable", "it is needed", remedy="start node-2 again")
+    refused = OperationError("unavailable", "it is needed", remedy="start node-2 again")
     with canned_node(tmp_path / ".leveret/node-1", {"cluster let_go": refused}):
         result = run("cluster", "remove", "node-3", "--yes")
 
@@ -295,15 +295,15 @@ def test_a_removal_asks_first(tmp_path: Path) -> None:
     ],
 )
 def test_a_transfer_says_what_it_did(before: int, text: str, tmp_path: Path) -> None:
-    reply = Transferred(group=3, before=before, now=2)
+    reply = TransferResult(group=3, before=before, now=2)
     with canned_node(tmp_path / ".leveret/node-1", {"cluster transfer": reply}):
         assert text == run("cluster", "transfer", "3", "node-2").output
 
 
 def test_a_rebalance_that_could_not_move_all_says_so_and_fails(tmp_path: Path) -> None:
-    reply = Rebalanced(
-        moved=[Moved(group=3, before=2, now=1)],
-        failed=[NotMoved(group=4, text="the group has no leader at the moment")],
+    reply = RebalanceResult(
+        moved=[LeaderMoved(group=3, before=2, now=1)],
+        failed=[LeaderNotMoved(group=4, text="the group has no leader at the moment")],
         leads={1: 3, 2: 2},
     )
     with canned_node(tmp_path / ".leveret/node-1", {"cluster rebalance": reply}):
@@ -334,18 +334,18 @@ def test_each_verbs_help_has_examples(verb: tuple[str, ...]) -> None:
 
 def test_figures_are_for_people() -> None:
     assert ["0 B", "999 B", "1.0 kB", "83.7 GB"] == [
-        bytes_text(size) for size in (0, 999, 1000, 83_700_000_000)
+        format_bytes(size) for size in (0, 999, 1000, 83_700_000_000)
     ]
     assert ["12 s", "5 min 12 s", "3 h 0 min", "2 d 1 h"] == [
-        duration_text(seconds) for seconds in (12.9, 312, 10_800, 176_400)
+        format_duration(seconds) for seconds in (12.9, 312, 10_800, 176_400)
     ]
     assert ["0/s", "0.5/s", "12/s", "1,235/s"] == [
-        rate_text(rate) for rate in (0, 0.5, 12.3, 1234.6)
+        format_rate(rate) for rate in (0, 0.5, 12.3, 1234.6)
     ]
 
 
 def test_the_command_for_another_machine_leaves_open_its_own_address_only(tmp_path: Path) -> None:
-    guide = JoinGuide(cluster="hares", address="192.0.2.1:25672", token="ab" * 32, is_local=False)
+    guide = JoinInfo(cluster="hares", address="192.0.2.1:25672", token="ab" * 32, is_local=False)
     with canned_node(tmp_path / ".leveret/node-1", {"cluster add": guide}):
         text = run("cluster", "add").output
 
@@ -356,7 +356,7 @@ def test_the_command_for_another_machine_leaves_open_its_own_address_only(tmp_pa
 
 
 def test_a_node_on_loopback_says_how_others_could_reach_it(tmp_path: Path) -> None:
-    guide = JoinGuide(cluster="hares", address="127.0.0.1:25672", token="ab" * 32, is_local=True)
+    guide = JoinInfo(cluster="hares", address="127.0.0.1:25672", token="ab" * 32, is_local=True)
     with canned_node(tmp_path / ".leveret/node-1", {"cluster add": guide}):
         text = run("cluster", "add").output
 
@@ -365,21 +365,23 @@ def test_a_node_on_loopback_says_how_others_could_reach_it(tmp_path: Path) -> No
 
 
 def test_the_token_is_printed_alone_for_a_file(tmp_path: Path) -> None:
-    with canned_node(tmp_path / ".leveret/node-1", {"cluster token": Token(token="ab" * 32)}):
+    with canned_node(
+        tmp_path / ".leveret/node-1", {"cluster token": ClusterToken(token="ab" * 32)}
+    ):
         assert f"{'ab' * 32}\n" == run("cluster", "token").output
 
 
 def test_the_help_describes_every_verb_by_its_subject() -> None:
     text = " ".join(run("--help").output.split())
 
-    for title, verbs in subjects().items():
+    for title, verbs in commands_by_subject().items():
         assert f" {title}: {verbs[0].name} " in text
         for verb in verbs:
-            assert f" {verb.name} {verb.get_short_help_str(LONG)} " in f"{text} "
+            assert f" {verb.name} {verb.get_short_help_str(NO_TRUNCATION_WIDTH)} " in f"{text} "
 
 
 def test_only_the_listed_commands_belong_to_no_operation() -> None:
-    top = [one for commands in subjects().values() for one in commands]
+    top = [one for commands in commands_by_subject().values() for one in commands]
     commands = [one for group in top for one in getattr(group, "commands", {"": group}).values()]
 
     # These work on folders or on the node's process, also while no broker is running.

@@ -9,7 +9,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from leveret.cli.main import cli
-from leveret.management.operations.cluster.node import AlarmSeen, MemoryLimit
+from leveret.management.operations.cluster.node import AlarmInfo, MemoryLimit
 from tests.cli.canned_node import canned_node, recording_node
 
 
@@ -24,7 +24,7 @@ def run(*arguments: str) -> Result:
 
 
 def test_alarms_are_listed_with_their_nodes(folder: Path) -> None:
-    with canned_node(folder, {"alarms": [AlarmSeen(node="node-2", reason="low on memory")]}):
+    with canned_node(folder, {"alarms": [AlarmInfo(node="node-2", reason="low on memory")]}):
         assert run("alarms", "-q").output == "node-2\tlow on memory\n"
         expected = [{"node": "node-2", "reason": "low on memory"}]
         assert json.loads(run("alarms", "--json").output) == expected

@@ -11,11 +11,11 @@ from click.testing import CliRunner, Result
 
 from leveret.cli.main import cli
 from leveret.management.control_socket import LINE_BYTES_MAX
-from leveret.management.operations.definitions import Imported
+from leveret.management.operations.definitions import ImportResult
 from leveret.node.definitions import files as definition_files
 from tests.cli.canned_node import canned_node, recording_node
 
-DONE = Imported(created=1, changed=0, exists=2, refused=[])
+DONE = ImportResult(created=1, changed=0, exists=2, refused=[])
 
 
 @pytest.fixture
@@ -118,7 +118,9 @@ def test_a_file_with_a_mistake_changes_nothing(folder: Path) -> None:
 
 def test_what_is_left_out_and_what_is_refused_are_named(folder: Path) -> None:
     content = {"vhosts": [{"name": "shop"}], "runtime": [{}, {}]}
-    told = Imported(created=0, changed=0, exists=0, refused=["binding of 'q' to 'x' in '/': no"])
+    told = ImportResult(
+        created=0, changed=0, exists=0, refused=["binding of 'q' to 'x' in '/': no"]
+    )
     with canned_node(folder, {"import_definitions": told}):
         result = run("import_definitions", typed=json.dumps(content))
 

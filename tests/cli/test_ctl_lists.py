@@ -11,17 +11,17 @@ from click.testing import CliRunner, Result
 
 from leveret.cli.main import cli
 from leveret.management.operations.clients import (
-    ChannelSeen,
-    ClientSeen,
-    Closed,
-    ConnectionSeen,
-    ConsumerSeen,
+    ChannelInfo,
+    ClientInfo,
+    ClosedCount,
+    ConnectionInfo,
+    ConsumerInfo,
 )
-from leveret.management.operations.controls import ControlError
-from leveret.management.operations.exchanges import BindingSeen, ExchangeSeen
-from leveret.management.operations.queues.listing import QueueSeen
-from leveret.management.operations.replies import Listed
-from leveret.node.visible import visible
+from leveret.management.operations.exchanges import BindingInfo, ExchangeInfo
+from leveret.management.operations.queues.listing import QueueInfo
+from leveret.management.operations.replies import ClusterListing
+from leveret.management.operations.table import OperationError
+from leveret.node.escaping import escape_invisible
 from tests.cli.canned_node import canned_node, recording_node
 
 
@@ -35,8 +35,8 @@ def run(*arguments: str) -> Result:
     return CliRunner().invoke(cli, ["ctl", *arguments], prog_name="leveret")
 
 
-def queue(name: str, *, messages: int | None = 3, leader: str | None = "node-2") -> QueueSeen:
-    return QueueSeen(
+def queue(name: str, *, messages: int | None = 3, leader: str | None = "node-2") -> QueueInfo:
+    return QueueInfo(
         name=name,
         type="quorum",
         messages=messages,
@@ -61,8 +61,8 @@ def queue(name: str, *, messages: int | None = 3, leader: str | None = "node-2")
     )
 
 
-def client() -> ClientSeen:
-    connection = ConnectionSeen(
+def client() -> ClientInfo:
+    connection = ConnectionInfo(
         pid="node-1.17",
         user="ada",
         peer_host="192.0.2.7",
@@ -78,7 +78,7 @@ def client() -> ClientSeen:
         ssl=False,
         timeout=60,
     )
-    channel = ChannelSeen(
+    channel = ChannelInfo(
         pid="node-1.17.1",
         user="ada",
         consumer_count=1,
@@ -91,7 +91,7 @@ def client() -> ClientSeen:
         prefetch_count=10,
         global_prefetch_count=0,
     )
-    consumer = ConsumerSeen(
+    consumer = ConsumerInfo(
         queue_name="orders",
         channel_pid="node-1.17.1",
         consumer_tag="ctag",
@@ -101,12 +101,12 @@ def client() -> ClientSeen:
         exclusive=False,
         vhost="shop",
     )
-    return ClientSeen(connection=connection, channels=[channel], consumers=[consumer])
+    return ClientInfo(connection=connection, channels=[channel], consumers=[consumer])
 
 
 def test_queues_are_shown_with_counts_and_leaders(folder: Path) -> None:
     rows = [queue("orders"), queue("lost", messages=None, leader=None)]
-    with canned_node(folder, {"list_queues": Listed(rows=rows, silent=[])}):
+    with canned_node(folder, {"list_queues": ClusterListing(rows=rows, silent=[])}):
         text = run("list_queues").output
 
     assert re.search(r"name +type +messages_ready .* consumers +leader", text)
@@ -115,7 +115,7 @@ def test_queues_are_shown_with_counts_and_leaders(folder: Path) -> None:
 
 
 def test_columns_are_chosen_in_their_order_and_cost_no_more_than_they_need(folder: Path) -> None:
-    listed = Listed(rows=[queue("orders")], silent=[])
+    listed = ClusterListing(rows=[queue("orders")], silent=[])
     with recording_node(folder, {"list_queues": listed}) as asked:
         lines = run("list_queues", "-p", "shop", "-q", "messages", "name").output
         rows = json.loads(run("list_queues", "name", "arguments", "--json").output)
@@ -133,7 +133,7 @@ def test_a_column_that_there_is_not_is_refused_with_those_that_there_are(folder:
 
 
 def test_nodes_that_tell_nothing_are_named_beside_the_list(folder: Path) -> None:
-    listed = Listed(rows=[queue("orders")], silent=["node-3"])
+    listed = ClusterListing(rows=[queue("orders")], silent=["node-3"])
     with canned_node(folder, {"list_queues": listed}):
         result = run("list_queues", "-q", "name")
 
@@ -146,7 +146,7 @@ def test_nodes_that_tell_nothing_are_named_beside_the_list(folder: Path) -> None
 
 
 def test_connections_channels_and_consumers_have_rabbitmqs_columns(folder: Path) -> None:
-    listed = Listed(rows=[client()], silent=[])
+    listed = ClusterListing(rows=[client()], silent=[])
     with canned_node(folder, {"list_clients": listed}):
         assert "node-1.17\tada\t192.0.2.7\t40000\trunning\t1\n" == (
             run("list_connections", "-q").output
@@ -160,7 +160,7 @@ def test_connections_channels_and_consumers_have_rabbitmqs_columns(folder: Path)
 
 
 def test_exchanges_and_bindings_have_rabbitmqs_columns(folder: Path) -> None:
-    exchange = ExchangeSeen(
+    exchange = ExchangeInfo(
         name="events",
         type="topic",
         durable=True,
@@ -170,7 +170,7 @@ def test_exchanges_and_bindings_have_rabbitmqs_columns(folder: Path) -> None:
         policy=None,
         vhost="/",
     )
-    binding = BindingSeen(
+    binding = BindingInfo(
         source_name="events",
         source_kind="exchange",
         destination_name="orders",
@@ -192,7 +192,9 @@ def test_exchanges_and_bindings_have_rabbitmqs_columns(folder: Path) -> None:
 def test_all_connections_are_those_of_one_virtual_host_unless_it_says_global(
     folder: Path,
 ) -> None:
-    listed = Listed(rows=[Closed(connections=2), Closed(connections=3)], silent=[])
+    listed = ClusterListing(
+        rows=[ClosedCount(connections=2), ClosedCount(connections=3)], silent=[]
+    )
     with recording_node(folder, {"close_all_connections": listed}) as asked:
         assert "5 connections are closing\n" == (
             run("close_all_connections", "-p", "shop", "late").output
@@ -206,14 +208,14 @@ def test_all_connections_are_those_of_one_virtual_host_unless_it_says_global(
 
 def test_queues_are_shown_with_their_policies(folder: Path) -> None:
     columns = ("name", "policy", "operator_policy", "effective_policy_definition")
-    with canned_node(folder, {"list_queues": Listed(rows=[queue("q")], silent=[])}):
+    with canned_node(folder, {"list_queues": ClusterListing(rows=[queue("q")], silent=[])}):
         assert 'q\tlimits\t\t{"max-length":5}\n' == run("list_queues", "-q", *columns).output
 
 
 def test_hidden_characters_in_names_are_escapes_and_exact_in_json(folder: Path) -> None:
     name = "a\x1b[2J\x9b\x85\u2028\u202e\u200b[red]\n\\z"
-    listed = Listed(rows=[queue(name)], silent=["node\x1b3"])
-    refusal = ControlError("refused", f"no queue {name}")
+    listed = ClusterListing(rows=[queue(name)], silent=["node\x1b3"])
+    refusal = OperationError("refused", f"no queue {name}")
     with canned_node(folder, {"list_queues": listed, "purge_queue": refusal}):
         table = run("list_queues", "name")
         line = run("list_queues", "-q", "name")
@@ -227,4 +229,4 @@ def test_hidden_characters_in_names_are_escapes_and_exact_in_json(folder: Path) 
     assert "leveret: no queue " + shown.replace(r"\n", "\n") + "\\z\n" == refused.stderr
     assert [{"name": name}] == json.loads(document.stdout)
     for result in (table, line, document, refused):
-        assert visible(result.output, keep="\n") == result.output
+        assert escape_invisible(result.output, keep="\n") == result.output

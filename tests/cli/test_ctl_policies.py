@@ -9,13 +9,13 @@ import pytest
 from click.testing import CliRunner, Result
 
 from leveret.cli.main import cli
-from leveret.management.operations.changes import Outcome
-from leveret.management.operations.controls import ControlError
-from leveret.management.operations.policies import PolicySeen
+from leveret.management.operations.catalog_access import ChangeOutcome
+from leveret.management.operations.policies import PolicyInfo
+from leveret.management.operations.table import OperationError
 from tests.cli.canned_node import canned_node, recording_node
 
 LIMIT = '{"max-length":5}'
-SEEN = PolicySeen(
+SEEN = PolicyInfo(
     vhost="/", name="p", pattern="^a", apply_to="queues", definition={"max-length": 5}, priority=7
 )
 
@@ -33,7 +33,7 @@ def run(*arguments: str) -> Result:
 @pytest.mark.parametrize("kind", ["policy", "operator_policy"])
 def test_a_policy_is_set_with_rabbitmqctls_options(kind: str, folder: Path) -> None:
     options = ("-p", "shop", "--priority", "7", "--apply-to", "queues")
-    with recording_node(folder, {"set_policy": Outcome(outcome="created")}) as asked:
+    with recording_node(folder, {"set_policy": ChangeOutcome(outcome="created")}) as asked:
         assert 0 == run(f"set_{kind}", *options, "p", "^a", LIMIT).exit_code
         assert 0 == run(f"set_{kind}", "p", "^a", LIMIT).exit_code
 
@@ -47,7 +47,7 @@ def test_a_policy_is_set_with_rabbitmqctls_options(kind: str, folder: Path) -> N
 
 @pytest.mark.parametrize(("kind", "is_operator"), [("policy", False), ("operator_policy", True)])
 def test_a_policy_is_cleared_by_its_name(kind: str, is_operator: bool, folder: Path) -> None:
-    with recording_node(folder, {"clear_policy": Outcome(outcome="deleted")}) as asked:
+    with recording_node(folder, {"clear_policy": ChangeOutcome(outcome="deleted")}) as asked:
         assert 0 == run(f"clear_{kind}", "-p", "shop", "p").exit_code
 
     operator = {"is_operator": True} if is_operator else {}
@@ -78,7 +78,7 @@ def test_policies_are_listed_as_a_table_as_lines_and_as_json(verb: str, folder: 
 
 
 def test_a_refused_policy_ends_with_the_reason_and_what_is_so(folder: Path) -> None:
-    refused = ControlError("refused", "Validation failed\n\nno", remedy="nothing was changed")
+    refused = OperationError("refused", "Validation failed\n\nno", remedy="nothing was changed")
     with canned_node(folder, {"set_policy": refused}):
         result = run("set_policy", "p", "^a", "{}")
 

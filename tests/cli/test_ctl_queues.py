@@ -9,7 +9,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from leveret.cli.main import cli
-from leveret.management.operations.queues.messages import Holder, MessageSeen
+from leveret.management.operations.queues.messages import HoldingConsumer, MessageInfo
 from tests.cli.canned_node import recording_node
 
 
@@ -23,8 +23,10 @@ def run(*arguments: str) -> Result:
     return CliRunner().invoke(cli, ["ctl", *arguments], prog_name="leveret")
 
 
-def message(position: int, *, holder: Holder | None = None, due: int | None = None) -> MessageSeen:
-    return MessageSeen(
+def message(
+    position: int, *, holder: HoldingConsumer | None = None, due: int | None = None
+) -> MessageInfo:
+    return MessageInfo(
         position=position,
         sequence=position + 7,
         state="unacknowledged" if holder else "delayed" if due else "ready",
@@ -44,10 +46,10 @@ def message(position: int, *, holder: Holder | None = None, due: int | None = No
 
 
 def test_a_peek_shows_who_holds_what_and_what_is_due_when(folder: Path) -> None:
-    holder = Holder(
+    holder = HoldingConsumer(
         node=1, connection="node-1.17", channel=2, consumer_tag="till", since_ms=1_000_000_000_500
     )
-    nobody = Holder(node=3, connection=None, channel=None, consumer_tag=None, since_ms=0)
+    nobody = HoldingConsumer(node=3, connection=None, channel=None, consumer_tag=None, since_ms=0)
     rows = [
         message(0, holder=holder),
         message(1, holder=nobody),
@@ -71,7 +73,7 @@ def test_a_peek_for_programs_has_all_there_is(folder: Path) -> None:
     with recording_node(folder, {"peek": [message(0)]}):
         (row,) = json.loads(run("peek", "orders", "--json").output)
 
-    assert set(MessageSeen.__struct_fields__) == row.keys()
+    assert set(MessageInfo.__struct_fields__) == row.keys()
     assert ({"message_id": "m"}, {"tenant": "a"}) == (row["properties"], row["headers"])
 
 

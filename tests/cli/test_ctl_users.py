@@ -10,15 +10,15 @@ import pytest
 from click.testing import CliRunner, Result
 
 from leveret.cli.main import cli
-from leveret.management.operations.changes import Outcome
-from leveret.management.operations.controls import ControlError
-from leveret.management.operations.limits import UserLimitsSeen
-from leveret.management.operations.topic_permissions import TopicPermissionSeen
-from leveret.management.operations.users import PermissionSeen, UserSeen
-from leveret.management.operations.virtual_hosts import VirtualHostSeen
+from leveret.management.operations.catalog_access import ChangeOutcome
+from leveret.management.operations.limits import UserLimitsInfo
+from leveret.management.operations.table import OperationError
+from leveret.management.operations.topic_permissions import TopicPermissionInfo
+from leveret.management.operations.users import PermissionInfo, UserInfo
+from leveret.management.operations.virtual_hosts import VirtualHostInfo
 from tests.cli.canned_node import canned_node, recording_node
 
-CREATED = Outcome(outcome="created")
+CREATED = ChangeOutcome(outcome="created")
 
 
 @pytest.fixture
@@ -49,7 +49,7 @@ def test_who_adds_a_user_is_told_how_to_let_it_in(folder: Path) -> None:
 
 
 def test_permissions_are_asked_for_in_rabbitmqs_order(folder: Path) -> None:
-    with recording_node(folder, {"set_permissions": Outcome(outcome="changed")}) as asked:
+    with recording_node(folder, {"set_permissions": ChangeOutcome(outcome="changed")}) as asked:
         assert 0 == run("set_permissions", "-p", "shop", "ada", "c", "w", "r").exit_code
         assert 0 == run("set_permissions", "ada", "c", "w", "").exit_code
 
@@ -59,7 +59,7 @@ def test_permissions_are_asked_for_in_rabbitmqs_order(folder: Path) -> None:
 
 
 def test_tags_are_given_one_by_one_and_none_takes_all(folder: Path) -> None:
-    with recording_node(folder, {"set_user_tags": Outcome(outcome="changed")}) as asked:
+    with recording_node(folder, {"set_user_tags": ChangeOutcome(outcome="changed")}) as asked:
         run("set_user_tags", "ada", "administrator", "monitoring")
         run("set_user_tags", "ada")
 
@@ -68,8 +68,8 @@ def test_tags_are_given_one_by_one_and_none_takes_all(folder: Path) -> None:
 
 def test_lists_are_tables_lines_or_json(folder: Path) -> None:
     users = [
-        UserSeen(user="ada", tags=["administrator", "monitoring"]),
-        UserSeen(user="[bold]till", tags=[]),
+        UserInfo(user="ada", tags=["administrator", "monitoring"]),
+        UserInfo(user="[bold]till", tags=[]),
     ]
     with canned_node(folder, {"list_users": users}):
         table = run("list_users").output
@@ -86,12 +86,12 @@ def test_lists_are_tables_lines_or_json(folder: Path) -> None:
 
 
 def test_a_tab_or_an_end_of_line_in_a_name_does_not_break_lines(folder: Path) -> None:
-    with canned_node(folder, {"list_users": [UserSeen(user="a\tb\nc\\", tags=[])]}):
+    with canned_node(folder, {"list_users": [UserInfo(user="a\tb\nc\\", tags=[])]}):
         assert "a\\tb\\nc\\\\\t[]\n" == run("list_users", "-q").output
 
 
 def test_permissions_are_listed_in_rabbitmqs_columns(folder: Path) -> None:
-    seen = [PermissionSeen(user="ada", vhost="shop", configure="c", write="w", read="")]
+    seen = [PermissionInfo(user="ada", vhost="shop", configure="c", write="w", read="")]
     answers = {"list_permissions": seen, "list_user_permissions": seen}
     with canned_node(folder, answers):
         assert "ada\tc\tw\t\n" == run("list_permissions", "-p", "shop", "-q").output
@@ -99,10 +99,10 @@ def test_permissions_are_listed_in_rabbitmqs_columns(folder: Path) -> None:
 
 
 def test_topic_permissions_are_asked_for_and_listed_in_rabbitmqs_order(folder: Path) -> None:
-    seen = [TopicPermissionSeen(user="ada", vhost="shop", exchange="x", write="w", read="")]
+    seen = [TopicPermissionInfo(user="ada", vhost="shop", exchange="x", write="w", read="")]
     answers = {
-        "set_topic_permissions": Outcome(outcome="changed"),
-        "clear_topic_permissions": Outcome(outcome="deleted"),
+        "set_topic_permissions": ChangeOutcome(outcome="changed"),
+        "clear_topic_permissions": ChangeOutcome(outcome="deleted"),
         "list_topic_permissions": seen,
         "list_user_topic_permissions": seen,
     }
@@ -121,8 +121,8 @@ def test_topic_permissions_are_asked_for_and_listed_in_rabbitmqs_order(folder: P
 
 def test_limits_are_json_and_listed_as_json(folder: Path) -> None:
     answers = {
-        "set_vhost_limits": Outcome(outcome="changed"),
-        "list_user_limits": [UserLimitsSeen(user="ada", limits={"max-channels": 3})],
+        "set_vhost_limits": ChangeOutcome(outcome="changed"),
+        "list_user_limits": [UserLimitsInfo(user="ada", limits={"max-channels": 3})],
     }
     with recording_node(folder, answers) as asked:
         assert 0 == run("set_vhost_limits", "-p", "shop", '{"max-queues": 5}').exit_code
@@ -134,7 +134,7 @@ def test_limits_are_json_and_listed_as_json(folder: Path) -> None:
 
 
 def test_what_no_option_says_of_a_virtual_host_stays(folder: Path) -> None:
-    changed = Outcome(outcome="changed")
+    changed = ChangeOutcome(outcome="changed")
     with recording_node(folder, {"update_vhost_metadata": changed}) as asked:
         assert 0 == run("update_vhost_metadata", "shop", "--tags", "eu, sales").exit_code
 
@@ -144,7 +144,7 @@ def test_what_no_option_says_of_a_virtual_host_stays(folder: Path) -> None:
 
 
 def test_virtual_hosts_have_columns_to_choose(folder: Path) -> None:
-    seen = [VirtualHostSeen(name="/", exchanges=7, queues=2)]
+    seen = [VirtualHostInfo(name="/", exchanges=7, queues=2)]
     with canned_node(folder, {"list_vhosts": seen}):
         assert "/\n" == run("list_vhosts", "-q").output
         assert "2\t/\n" == run("list_vhosts", "queues", "name", "-q").output
@@ -152,19 +152,19 @@ def test_virtual_hosts_have_columns_to_choose(folder: Path) -> None:
 
 
 def test_a_virtual_host_that_is_there_is_no_error(folder: Path) -> None:
-    with canned_node(folder, {"add_vhost": Outcome(outcome="exists")}):
+    with canned_node(folder, {"add_vhost": ChangeOutcome(outcome="exists")}):
         result = run("add_vhost", "shop")
 
     assert (0, 'virtual host "shop" exists already\n') == (result.exit_code, result.output)
 
 
 def test_quiet_changes_print_nothing_and_json_ones_their_outcome(folder: Path) -> None:
-    with canned_node(folder, {"delete_user": Outcome(outcome="deleted")}):
+    with canned_node(folder, {"delete_user": ChangeOutcome(outcome="deleted")}):
         assert "" == run("delete_user", "ada", "-q").output
         assert {"outcome": "deleted"} == json.loads(run("delete_user", "ada", "--json").output)
 
 
 def test_a_wrong_password_ends_with_exit_code_6(folder: Path) -> None:
-    refusal = ControlError("refused", 'user "ada" does not exist, or the password is wrong')
+    refusal = OperationError("refused", 'user "ada" does not exist, or the password is wrong')
     with canned_node(folder, {"authenticate_user": refusal}):
         assert 6 == run("authenticate_user", "ada", "wrong").exit_code

@@ -128,14 +128,14 @@ def test_a_task_that_kills_its_process_fails_and_all_others_are_done(farm):
 def test_a_task_does_not_run_again_if_its_caller_has_the_result(farm, name):
     Path("slow.py").write_text(
         "import time\n"
-        "from leveret.tasks.worker import answers, lanes\n"
-        "from leveret.tasks.worker.credit import Credit\n"
-        "from leveret.tasks.worker.record import Record\n"
-        "answers.STORED_WITHIN_S = lanes.STORED_WITHIN_S = 600.0\n"
-        "answers.is_recent = bool\n"
-        "Credit.ahead = 100\n"
-        "note = Record.answers\n"
-        "Record.answers = lambda *args: time.sleep(0.3) or note(*args)\n"
+        "from leveret.tasks.worker import direct_reply, thread_pool\n"
+        "from leveret.tasks.worker.prefetch import AdaptivePrefetch\n"
+        "from leveret.tasks.worker.crash_journal import CrashJournal\n"
+        "direct_reply.STORE_DELAY_S = thread_pool.STORE_DELAY_S = 600.0\n"
+        "direct_reply.was_called_recently = bool\n"
+        "AdaptivePrefetch.extra_count = 100\n"
+        "note = CrashJournal.task_replied\n"
+        "CrashJournal.task_replied = lambda *args: time.sleep(0.3) or note(*args)\n"
     )
     with worker("-I", "slow", "-l", "info", "-f", "w.log"):
         result = getattr(farm, name).delay()

@@ -83,9 +83,9 @@ def test_the_reference_has_a_row_for_every_setting_with_its_default() -> None:
         (row,) = [
             line
             for line in page.splitlines()
-            if line.startswith(f"| `{name.partition('.')[2]}` |") and described.about in line
+            if line.startswith(f"| `{name.partition('.')[2]}` |") and described.description in line
         ]
-        assert described.shown_default in row
+        assert described.display_default in row
         assert described.at_limit in row
         assert row.count("|") == 6
 

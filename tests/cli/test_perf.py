@@ -13,22 +13,28 @@ import pytest
 from click.testing import CliRunner, Result
 from rich.console import Console
 
-from leveret.cli.figures import sparkline
+from leveret.cli.formatting import sparkline
 from leveret.cli.main import cli
 from leveret.cli.perf.screen import PerfScreen
 from leveret.cli.perf.tables import (
-    HEADER,
-    cells_of,
-    line_of,
-    ms_text,
-    remarks_of,
-    table_of,
-    verdict_text,
+    INTERVAL_TABLE_HEADER,
+    format_interval_line,
+    format_ms,
+    format_verdict,
+    summary_caveats,
+    summary_table,
+    table_rows,
 )
-from leveret.perf.plan import Plan
-from leveret.perf.receipts import Verdict
-from leveret.perf.reports import Interval
-from leveret.perf.result import Frame, Latency, Phase, Summary, frame_of
+from leveret.perf.plan import LoadPlan
+from leveret.perf.reports import IntervalReport
+from leveret.perf.result import (
+    BrokerSummary,
+    IntervalResult,
+    LatencyStats,
+    Phase,
+    build_interval_result,
+)
+from leveret.perf.verification import VerificationResult
 from tests.support.nodes import free_port
 from tests.support.programs import Program
 
@@ -120,12 +126,14 @@ def test_ctrl_c_ends_the_wait_for_a_broker_that_does_not_answer() -> None:
 # Figures as text
 
 
-def frame(*, phase: Phase = "load", at_s: float = 1, **fields: object) -> Frame:
-    interval = Interval(1, published=12_345, confirmed=12_000, consumed=11_000, unconfirmed=100)
+def frame(*, phase: Phase = "load", at_s: float = 1, **fields: object) -> IntervalResult:
+    interval = IntervalReport(
+        1, published=12_345, confirmed=12_000, consumed=11_000, unconfirmed=100
+    )
     for name, value in fields.items():
         setattr(interval, name, value)
     interval.confirm.record(1234)
-    return frame_of(
+    return build_interval_result(
         interval, at_s=at_s, span_s=1.0, phase=phase, broker_cpu_s=0.5, broker_memory_bytes=10**8
     )
 
@@ -133,13 +141,13 @@ def frame(*, phase: Phase = "load", at_s: float = 1, **fields: object) -> Frame:
 def test_a_line_has_rates_and_percentiles_below_the_header() -> None:
     assert (
         "   1.0 s 12,345 12,000 11,000    1.23  1.23  1.23       -     -     -     100"
-        == line_of(frame())
+        == format_interval_line(frame())
     )
-    assert len(HEADER.splitlines()[1]) == len(line_of(frame())) <= 80
+    assert len(INTERVAL_TABLE_HEADER.splitlines()[1]) == len(format_interval_line(frame())) <= 80
 
 
 def test_a_line_ends_with_what_is_unusual() -> None:
-    text = line_of(frame(phase="warm-up", disconnected=2, blocked=1, refused=1500))
+    text = format_interval_line(frame(phase="warm-up", disconnected=2, blocked=1, refused=1500))
 
     assert text.endswith("  warm-up  2 without a broker  1 blocked by the broker  1,500 refused")
 
@@ -150,14 +158,14 @@ def test_a_line_ends_with_what_is_unusual() -> None:
      (1234.5, "1,234"), (123_456, "123k")],
 )  # fmt: skip
 def test_milliseconds_take_at_most_five_characters(ms: float, text: str) -> None:
-    assert text == ms_text(ms)
+    assert text == format_ms(ms)
 
 
-def latency(p50: float) -> Latency:
-    return Latency(count=1, mean=p50, p50=p50, p95=p50, p99=p50, p999=p50, max=p50)
+def latency(p50: float) -> LatencyStats:
+    return LatencyStats(count=1, mean=p50, p50=p50, p95=p50, p99=p50, p999=p50, max=p50)
 
 
-def summary(broker: str = "A", **fields: object) -> Summary:
+def summary(broker: str = "A", **fields: object) -> BrokerSummary:
     whole: dict[str, object] = {
         "broker": broker, "published": 1000, "confirmed": 1000, "consumed": 1000, "refused": 0,
         "returned": 0, "published_per_s": 100.0, "confirmed_per_s": 100.0,
@@ -167,11 +175,11 @@ def summary(broker: str = "A", **fields: object) -> Summary:
         "broker_cpu_us": 50.0, "broker_memory_bytes": 10**7, "client_cpu_us": 40.0,
         "client_busiest": 0.1, "verdict": None,
     }  # fmt: skip
-    return Summary(**{**whole, **fields})  # type: ignore[arg-type]
+    return BrokerSummary(**{**whole, **fields})  # type: ignore[arg-type]
 
 
 def test_the_table_shows_what_there_is_and_nothing_else() -> None:
-    labels = [cells[0] for cells in cells_of([summary()])]
+    labels = [cells[0] for cells in table_rows([summary()])]
 
     assert "published/s" in labels
     assert not {"reconnects", "refused (basic.nack)", "lost"} & set(labels)
@@ -180,7 +188,7 @@ def test_the_table_shows_what_there_is_and_nothing_else() -> None:
 def test_two_brokers_stand_side_by_side_with_the_first_ones_part_of_the_second() -> None:
     rows = {
         cells[0]: cells[1:]
-        for cells in cells_of(
+        for cells in table_rows(
             [
                 summary(published_slices_per_s=[90.0, 110.0]),
                 summary("B", published_per_s=200.0, confirm_ms=latency(2.0), reconnects=3),
@@ -197,7 +205,7 @@ def test_the_side_by_side_table_fits_into_eighty_columns() -> None:
     spread = {"published_slices_per_s": [10_000.0, 20_000.0], "published_per_s": 15_000.0}
     console = Console(file=io.StringIO(), width=80)
     console.print(
-        table_of([summary("Leveret 0.1.0", **spread), summary("RabbitMQ 3.10.8", **spread)])
+        summary_table([summary("Leveret 0.1.0", **spread), summary("RabbitMQ 3.10.8", **spread)])
     )
 
     assert isinstance(console.file, io.StringIO)
@@ -205,35 +213,35 @@ def test_the_side_by_side_table_fits_into_eighty_columns() -> None:
 
 
 def test_a_busy_client_and_an_unknown_broker_are_remarked_on() -> None:
-    assert [] == remarks_of(summary())
-    (unknown, busy) = remarks_of(summary(broker_cpu_us=None, client_busiest=0.97))
+    assert [] == summary_caveats(summary())
+    (unknown, busy) = summary_caveats(summary(broker_cpu_us=None, client_busiest=0.97))
     assert "are unknown" in unknown
     assert "97% of a core" in busy
     assert "--processes" in busy
 
 
 def test_a_verdict_names_what_is_wrong_alone() -> None:
-    clean = Verdict(1000, 1000, 0, 0, 0, 0, 0, 5, 0)
-    broken = Verdict(1000, 990, 10, 0, 3, 0, 0, 5, 0)
+    clean = VerificationResult(1000, 1000, 0, 0, 0, 0, 0, 5, 0)
+    broken = VerificationResult(1000, 990, 10, 0, 3, 0, 0, 5, 0)
 
-    assert "all 1,000 messages arrived exactly once, complete and in order" == verdict_text(clean)
-    assert "of 1,000 expected messages: 10 lost, 3 out of order" == verdict_text(broken)
-    rows = {cells[0]: cells[1] for cells in cells_of([summary(verdict=broken)])}
+    assert "all 1,000 messages arrived exactly once, complete and in order" == format_verdict(clean)
+    assert "of 1,000 expected messages: 10 lost, 3 out of order" == format_verdict(broken)
+    rows = {cells[0]: cells[1] for cells in table_rows([summary(verdict=broken)])}
     assert ("10", "0", "5") == (rows["lost"], rows["duplicated"], rows["marked as redelivered"])
 
 
 # The screen
 
 
-PLAN = Plan(urls=("amqp://a",), run=1, queues=("q",), duration_s=20, warm_up_s=5)
+PLAN = LoadPlan(urls=("amqp://a",), run=1, queues=("q",), duration_s=20, warm_up_s=5)
 
 
-def shown(width: int, *frames: Frame) -> list[str]:
+def shown(width: int, *frames: IntervalResult) -> list[str]:
     console = Console(file=io.StringIO(), width=width, force_terminal=True, color_system=None)
     screen = PerfScreen(is_plain=False, console=console)
-    screen.begin("Leveret 0.1.0", PLAN, "slice 1 of 2")
+    screen.start_run("Leveret 0.1.0", PLAN, "slice 1 of 2")
     for one in frames:
-        screen.add(one)
+        screen.add_frame(one)
     console.print(screen)
     assert isinstance(console.file, io.StringIO)
     return console.file.getvalue().splitlines()
@@ -258,16 +266,16 @@ def test_the_live_table_says_what_is_unusual() -> None:
 def test_without_a_terminal_there_are_lines() -> None:
     console = Console(file=io.StringIO(), width=80)
     with PerfScreen(is_plain=False, console=console) as screen:
-        screen.begin("Leveret 0.1.0", PLAN, "")
-        screen.add(frame())
+        screen.start_run("Leveret 0.1.0", PLAN, "")
+        screen.add_frame(frame())
     assert isinstance(console.file, io.StringIO)
     lines = console.file.getvalue().splitlines()
 
     assert [
         "1 producer, 1 consumer, 1 durable queue, 1,024 B, window 100, prefetch 200",
         "Leveret 0.1.0",
-        *HEADER.splitlines(),
-        line_of(frame()),
+        *INTERVAL_TABLE_HEADER.splitlines(),
+        format_interval_line(frame()),
     ] == [line.rstrip("\n") for line in lines]
 
 

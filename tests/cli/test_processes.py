@@ -14,28 +14,28 @@ import trio
 import trio.lowlevel
 
 from leveret.cli import processes
-from leveret.cli.exits import PortUnusable, failure_in
-from leveret.cli.local.children import State
-from leveret.cli.processes import Member, Processes
+from leveret.cli.exits import PortUnusable, first_command_error
+from leveret.cli.local.children import ProcessState
+from leveret.cli.processes import NodeProcess, ProcessSupervisor
 from leveret.node.configuration.sections import NodeConfig, NodeSection
 
 SERVES = ["sh", "-c", "trap 'exit 0' TERM; while :; do sleep 0.01; done"]
 WITHIN_S = 20
 
 
-async def serves(_: Member) -> bool:
+async def serves(_: NodeProcess) -> bool:
     return True
 
 
 def node(
     folder: Path, *, command: Callable[[int], list[str]] = lambda _: SERVES, serves=serves
-) -> Processes:
+) -> ProcessSupervisor:
     config = replace(NodeConfig(), node=NodeSection(data_dir=folder))
-    return Processes(config, [1, 2, 3], command=command, serves=serves)
+    return ProcessSupervisor(config, [1, 2, 3], build_command=command, is_serving=serves)
 
 
 @asynccontextmanager
-async def running(node: Processes) -> AsyncIterator[None]:
+async def running(node: ProcessSupervisor) -> AsyncIterator[None]:
     """Run a node whose processes all serve; stop it at the end."""
     ready = trio.Event()
 
@@ -57,15 +57,17 @@ async def until(condition: Callable[[], bool]) -> None:
 
 @pytest.fixture(autouse=True)
 def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(processes, "POLL_S", 0.01)
-    monkeypatch.setattr(processes, "AGAIN_S", (0.02, 0.04))
+    monkeypatch.setattr(processes, "POLL_INTERVAL_S", 0.01)
+    monkeypatch.setattr(processes, "RESTART_DELAY_RANGE_S", (0.02, 0.04))
 
 
 async def test_new_processes_start_after_those_before_them_serve(tmp_path: Path) -> None:
     running_then: dict[int, list[int]] = {}
 
-    async def note(member: Member) -> bool:
-        running_then[member.number] = [one.number for one in parent.members if one.process]
+    async def note(member: NodeProcess) -> bool:
+        running_then[member.process_number] = [
+            one.process_number for one in parent.children if one.process
+        ]
         return True
 
     parent = node(tmp_path, serves=note)
@@ -73,35 +75,39 @@ async def test_new_processes_start_after_those_before_them_serve(tmp_path: Path)
         pass
 
     assert running_then == {1: [1], 2: [1, 2], 3: [1, 2, 3]}
-    assert [one.process for one in parent.members] == [None] * 3
+    assert [one.process for one in parent.children] == [None] * 3
 
 
 async def test_a_process_that_dies_is_started_again_and_rests_longer_each_time(
     tmp_path: Path,
 ) -> None:
     parent = node(tmp_path)
-    second, rests = parent.members[1], []
+    second, rests = parent.children[1], []
     async with running(parent):
         for deaths in range(1, 4):
             assert second.process is not None
             second.process.kill()
-            await until(lambda: second.starts == deaths + 1 and second.state is State.UP)  # noqa: B023
-            rests.append(second.rest_s)
+            await until(
+                lambda: second.start_count == deaths + 1 and second.state is ProcessState.UP,  # noqa: B023
+            )
+            rests.append(second.restart_delay_s)
 
     assert rests == [0.02, 0.04, 0.04]
-    assert [one.starts for one in parent.members] == [1, 4, 1]
+    assert [one.start_count for one in parent.children] == [1, 4, 1]
 
 
 async def test_a_renewal_has_one_process_down_at_a_time(tmp_path: Path) -> None:
     parent = node(tmp_path)
     down: set[int] = set()
     async with running(parent):
-        before = [one.pid for one in parent.members]
-        parent.renew()
-        while any(one.starts < 2 or one.state is not State.UP for one in parent.members):
-            down.add(sum(one.state is not State.UP for one in parent.members))
+        before = [one.pid for one in parent.children]
+        parent.request_rolling_restart()
+        while any(
+            one.start_count < 2 or one.state is not ProcessState.UP for one in parent.children
+        ):
+            down.add(sum(one.state is not ProcessState.UP for one in parent.children))
             await trio.lowlevel.checkpoint()
-        after = [one.pid for one in parent.members]
+        after = [one.pid for one in parent.children]
 
     assert not set(before) & set(after)
     assert max(down) == 1
@@ -114,8 +120,8 @@ async def test_one_that_cannot_start_ends_all_with_its_code(tmp_path: Path) -> N
         async with running(parent):
             pass
 
-    assert isinstance(failure_in(ended.value), PortUnusable)
-    assert parent.members[0].process is None
+    assert isinstance(first_command_error(ended.value), PortUnusable)
+    assert parent.children[0].process is None
 
 
 def test_a_hangup_renews_where_the_terminal_is_still_there_or_never_was(
@@ -126,7 +132,7 @@ def test_a_hangup_renews_where_the_terminal_is_still_there_or_never_was(
     monkeypatch.setattr(processes, "_has_terminal", lambda: next(terminals))
 
     for _ in range(3):
-        with processes._renewed_by_hangup(lambda: told.append("renew"), lambda: told.append("end")):
+        with processes._restart_on_sighup(lambda: told.append("renew"), lambda: told.append("end")):
             os.kill(os.getpid(), signal.SIGHUP)
 
     assert told == ["renew", "renew", "end"]

@@ -9,7 +9,7 @@ import trio
 from click.testing import CliRunner
 
 from leveret.cli.main import cli
-from leveret.cli.tasks.app import in_words
+from leveret.cli.tasks.app import translate_task_errors
 from leveret.tasks import App
 
 FARM = """
@@ -241,7 +241,7 @@ def test_ctrl_c_before_a_command_listens_for_it_is_no_internal_failure():
             signal.raise_signal(signal.SIGINT)
             await trio.sleep_forever()
 
-    with pytest.raises(KeyboardInterrupt), in_words():
+    with pytest.raises(KeyboardInterrupt), translate_task_errors():
         trio.run(start)
 
 
@@ -250,7 +250,7 @@ def test_ctrl_c_ends_the_view_of_events_without_an_error(farm, monkeypatch):
         signal.raise_signal(signal.SIGINT)
         await trio.sleep_forever()
 
-    monkeypatch.setattr("leveret.cli.tasks.events._watch", stopped)
+    monkeypatch.setattr("leveret.cli.tasks.events._consume_events", stopped)
 
     ended = run("events", "-A", "farm")
 

@@ -24,7 +24,7 @@ from leveret.client import (
     connect,
 )
 from leveret.client.address import Address
-from leveret.client.streams import Stream, dial
+from leveret.client.sockets import Stream, dial
 from tests.client.brokers import Target
 
 pytestmark = pytest.mark.usefixtures("_within_a_minute")

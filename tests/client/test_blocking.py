@@ -467,7 +467,7 @@ def test_a_message_that_is_sent_again_declares_its_queue_again(
     with connection.together():
         done = channel.publish_soon(b"hare", name, mandatory=True, declare={})
         connection._core.wire.take_output()
-        connection._core.wire.broken("the network has lost the message")
+        connection._core.wire.fail_on_protocol_error("the network has lost the message")
     assert connection._transport is not None
     connection._transport.wake()
 

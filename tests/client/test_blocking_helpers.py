@@ -24,9 +24,14 @@ from leveret.client import (
     Serializer,
     Unroutable,
 )
+from leveret.client.base_consumer import (
+    ATTEMPTS_HEADER,
+    ERROR_HEADER,
+    ORIGIN_QUEUE_HEADER,
+    ROUTING_KEY_HEADER,
+)
+from leveret.client.base_publisher import RateLimiter
 from leveret.client.blocking import Channel, Connection, Consumer, Message, Producer, connect
-from leveret.client.handling import ATTEMPTS, ERROR, ORIGIN, ROUTING_KEY
-from leveret.client.outgoing import Pace
 from leveret.testing import blocking
 
 WITHIN_S = 30
@@ -118,13 +123,13 @@ def test_many_threads_use_one_producer(connection: Connection, channel: Channel)
 
 
 def test_a_rate_gives_each_message_its_turn_and_lets_a_burst_through() -> None:
-    pace = Pace(rate_per_s=10, burst=5)
+    pace = RateLimiter(rate_per_s=10, burst=5)
 
-    turns = [pace.turn(now=100.0) for _ in range(25)]
+    turns = [pace.reserve(now=100.0) for _ in range(25)]
 
     assert [turn <= 100 for turn in turns] == [True] * 5 + [False] * 20
     assert turns[24] == pytest.approx(102)
-    assert pace.turn(now=200.0) <= 200
+    assert pace.reserve(now=200.0) <= 200
 
 
 def test_a_producer_with_a_rate_sends_everything(connection: Connection, channel: Channel) -> None:
@@ -192,8 +197,8 @@ def test_a_failed_message_comes_again_and_others_are_not_held_up(
     handled: list[tuple[object, object]] = []
 
     def handle(value: object, message: Message) -> None:
-        handled.append((value, message.headers.get(ATTEMPTS)))
-        if value == "bad" and message.headers.get(ATTEMPTS) != 2:
+        handled.append((value, message.headers.get(ATTEMPTS_HEADER)))
+        if value == "bad" and message.headers.get(ATTEMPTS_HEADER) != 2:
             raise ValueError("not yet")
         if len(handled) == 4:
             ours.stop()
@@ -232,7 +237,13 @@ def test_what_fails_for_good_goes_to_the_dead_letters(
         "m",
         "text/x",
     )
-    wanted = {"mine": 1, ATTEMPTS: 3, ERROR: "ValueError: never", ORIGIN: "q", ROUTING_KEY: "key"}
+    wanted = {
+        "mine": 1,
+        ATTEMPTS_HEADER: 3,
+        ERROR_HEADER: "ValueError: never",
+        ORIGIN_QUEUE_HEADER: "q",
+        ROUTING_KEY_HEADER: "key",
+    }
     assert wanted.items() <= dead.headers.items()
     assert (ours.statistics().dead, left(channel)) == (1, [])
 
@@ -251,9 +262,9 @@ def test_a_body_that_cannot_be_decoded_is_given_up_at_once(
     dead = channel.get("dead", no_ack=True)
 
     assert dead is not None
-    assert dead.headers[ATTEMPTS] == 1
+    assert dead.headers[ATTEMPTS_HEADER] == 1
     assert "the body cannot be decoded with the content type application/json" in str(
-        dead.headers[ERROR]
+        dead.headers[ERROR_HEADER]
     )
 
 

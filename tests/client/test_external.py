@@ -86,7 +86,9 @@ class Certified:
         url = f"amqps://localhost:{self.port}/?auth_mechanism=external&cacertfile={self._ca}"
         return url if certificate is None else f"{url}&certfile={certificate}&keyfile={certificate}"
 
-    def starts(self, *, certificate: Path | None, mechanism: str, is_told: bool) -> list[Method]:
+    def start_count(
+        self, *, certificate: Path | None, mechanism: str, is_told: bool
+    ) -> list[Method]:
         """What a bare client hears: the greeting, and the answer to its log-in."""
         context = ssl.create_default_context(cafile=str(self._ca))
         if certificate is not None:
@@ -175,7 +177,9 @@ def test_external_is_offered_where_certificates_are_asked_for(
     certified: Callable[..., Certified],
 ) -> None:
     broker = certified()
-    start, close = broker.starts(certificate=broker.stranger, mechanism="EXTERNAL", is_told=True)
+    start, close = broker.start_count(
+        certificate=broker.stranger, mechanism="EXTERNAL", is_told=True
+    )
 
     assert isinstance(start, spec.ConnectionStart)
     assert start.mechanisms == b"EXTERNAL AMQPLAIN PLAIN"
@@ -187,7 +191,7 @@ def test_a_client_that_is_not_to_be_told_finds_the_connection_closed(
     certified: Callable[..., Certified],
 ) -> None:
     broker = certified()
-    answers = broker.starts(certificate=broker.stranger, mechanism="EXTERNAL", is_told=False)
+    answers = broker.start_count(certificate=broker.stranger, mechanism="EXTERNAL", is_told=False)
 
     assert [type(answer) for answer in answers] == [spec.ConnectionStart]
 

@@ -23,7 +23,9 @@ async def test_an_idle_client_beats_twice_an_interval(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     beats: list[float] = []
-    monkeypatch.setattr(ConnectionCore, "beat", noting(ConnectionCore.beat, beats))
+    monkeypatch.setattr(
+        ConnectionCore, "send_heartbeat", noting(ConnectionCore.send_heartbeat, beats)
+    )
     cluster = FakeCluster()
     cluster.heartbeat = 10
     async with fake_connect(cluster):

@@ -27,7 +27,12 @@ from leveret.client import (
     Serializer,
     Unroutable,
 )
-from leveret.client.handling import ATTEMPTS, ERROR, ORIGIN, ROUTING_KEY
+from leveret.client.base_consumer import (
+    ATTEMPTS_HEADER,
+    ERROR_HEADER,
+    ORIGIN_QUEUE_HEADER,
+    ROUTING_KEY_HEADER,
+)
 from tests.client.conftest import fake_connect
 from tests.client.fake_broker import FakeCluster
 
@@ -189,7 +194,7 @@ async def test_a_failed_message_comes_again_later_and_others_are_not_held_up(
     handled: list[tuple[float, object, object]] = []
 
     async def handle(value: object, message: Message) -> None:
-        handled.append((trio.current_time() - begin, value, message.headers.get(ATTEMPTS)))
+        handled.append((trio.current_time() - begin, value, message.headers.get(ATTEMPTS_HEADER)))
         if value == "bad" and len(handled) < 4:
             raise ValueError("not yet")
 
@@ -227,8 +232,8 @@ async def test_what_fails_for_good_goes_to_the_dead_letters(autojump_clock: Mock
 
     assert dead.body == b"body"
     assert (dead.properties.message_id, dead.properties.content_type) == ("m", "text/x")
-    wanted: Table = {"mine": 1, ATTEMPTS: 3, ERROR: "ValueError: never", ORIGIN: "q",
-                     ROUTING_KEY: "key"}  # fmt: skip
+    wanted: Table = {"mine": 1, ATTEMPTS_HEADER: 3, ERROR_HEADER: "ValueError: never",
+                     ORIGIN_QUEUE_HEADER: "q", ROUTING_KEY_HEADER: "key"}  # fmt: skip
     assert wanted.items() <= dead.headers.items()
     assert cluster.bodies["q"] == []
 
@@ -249,9 +254,9 @@ async def test_a_body_that_cannot_be_decoded_is_given_up_at_once(
             await consumer(connection, handle, dead_letter="dead").run()
         dead = await get(channel, "dead")
 
-    assert dead.headers[ATTEMPTS] == 1
+    assert dead.headers[ATTEMPTS_HEADER] == 1
     assert "the body cannot be decoded with the content type application/json" in str(
-        dead.headers[ERROR]
+        dead.headers[ERROR_HEADER]
     )
 
 

@@ -21,13 +21,13 @@ from leveret.client import (
     InvalidUrl,
 )
 from leveret.client.address import parse_url, without_password
-from leveret.client.attempts import Attempts
-from leveret.client.core.content import octets_of, template_of
-from leveret.client.core.settlements import Life
+from leveret.client.core.content import body_bytes, header_template
+from leveret.client.core.settlements import DeliveryEpoch
 from leveret.client.core.topology import Topology
+from leveret.client.reconnect import ReconnectPolicy
 
 
-def acks(life: Life) -> list[tuple[int, bool]]:
+def acks(life: DeliveryEpoch) -> list[tuple[int, bool]]:
     out: list[bytes] = []
     life.write_acks(out)
     frames = [struct.unpack(">BHIIQBB", octets) for octets in out]
@@ -39,12 +39,12 @@ def acks(life: Life) -> list[tuple[int, bool]]:
 def test_acknowledgements_settle_each_delivery_once_and_no_other(
     batches: list[list[int]], collapses: bool
 ) -> None:
-    life = Life(7, collapses=collapses)
+    life = DeliveryEpoch(7, merges_acks=collapses)
     open_, wanted = set(range(1, 31)), set[int]()
     for batch in batches:
         new = [tag for tag in dict.fromkeys(batch) if tag not in wanted]
         wanted |= set(new)
-        life.acks.extend(new)
+        life.unsent_acks.extend(new)
         for tag, multiple in acks(life):
             settled = {t for t in open_ if t == tag or (multiple and t < tag)}
             assert tag in settled
@@ -53,17 +53,17 @@ def test_acknowledgements_settle_each_delivery_once_and_no_other(
 
 
 def test_a_run_from_the_lowest_is_one_frame() -> None:
-    life = Life(7)
-    life.acks.extend([2, 1, 3, 5])
+    life = DeliveryEpoch(7)
+    life.unsent_acks.extend([2, 1, 3, 5])
     assert sorted(acks(life)) == [(3, True), (5, False)]
-    life.acks.extend([4, 6])
+    life.unsent_acks.extend([4, 6])
     assert acks(life) == [(6, True)]
 
 
 def test_rejections_fill_the_gaps_between_acknowledgements() -> None:
-    life = Life(7)
-    life.skip(2)
-    life.acks.extend([1, 3])
+    life = DeliveryEpoch(7)
+    life.mark_settled(2)
+    life.unsent_acks.extend([1, 3])
     assert acks(life) == [(3, True)]
 
 
@@ -72,16 +72,16 @@ def test_a_template_encodes_as_the_properties_do(text: str, priority: int, size:
     tables: list[Table | None] = [None, {"x": text}]
     for headers in tables:
         properties = Properties(message_id=text, priority=priority, headers=headers)
-        assert template_of(properties).encode(size) == properties.encode(size)
-    assert template_of(None).encode(size) == Properties(delivery_mode=2).encode(size)
+        assert header_template(properties).encode(size) == properties.encode(size)
+    assert header_template(None).encode(size) == Properties(delivery_mode=2).encode(size)
 
 
 def test_a_changed_properties_object_is_not_mistaken_for_its_former_self() -> None:
     properties = Properties(message_id="one")
-    first = template_of(properties).encode(1)
+    first = header_template(properties).encode(1)
     properties.message_id = "two"
 
-    assert template_of(properties).encode(1) == properties.encode(1) != first
+    assert header_template(properties).encode(1) == properties.encode(1) != first
 
 
 @pytest.mark.parametrize(
@@ -131,11 +131,11 @@ def test_the_parameters_of_rabbitmq_and_of_other_clients_are_taken() -> None:
 
     assert login.mechanisms == ("EXTERNAL", "AMQPLAIN")
     assert (login.heartbeat_s, login.channel_max, login.frame_max) == (65_535, 7, 8192)
-    assert (target.connect_timeout_s, login.name) == (1.5, "hare")
+    assert (target.connect_timeout_s, login.connection_name) == (1.5, "hare")
     assert tls is not None
     assert (tls.verify_mode, tls.check_hostname) == (ssl.CERT_REQUIRED, False)
-    assert target.addresses[0].certified_as(target.server_hostname) is None
-    assert target.addresses[0].certified_as(None) == "h"
+    assert target.addresses[0].tls_server_name(target.server_hostname) is None
+    assert target.addresses[0].tls_server_name(None) == "h"
 
 
 @pytest.mark.parametrize(
@@ -169,7 +169,7 @@ def test_the_first_mechanism_that_the_broker_has_is_taken(
     offered: bytes, wanted: str, expected: tuple[str, bytes]
 ) -> None:
     login = parse_url(f"amqp://u:p@h/?{wanted}" if wanted else "amqp://u:p@h").login
-    answer = login.start_ok(spec.ConnectionStart(server_properties={}, mechanisms=offered))
+    answer = login.build_start_ok(spec.ConnectionStart(server_properties={}, mechanisms=offered))
 
     assert expected == (answer.mechanism, answer.response)
 
@@ -218,9 +218,12 @@ def test_no_error_and_no_repr_shows_a_part_of_the_password(password: str, end: s
     except InvalidUrl as error:
         shown.append(str(error))
     else:
-        attempts = Attempts(target, Random(1), give_up_after_s=1)
-        address = attempts.next(0)
-        shown += [repr(target.login), str(attempts.failed(address, ConnectionLost("refused"), 0))]
+        attempts = ReconnectPolicy(target, Random(1), give_up_after_s=1)
+        address = attempts.next_address(0)
+        shown += [
+            repr(target.login),
+            str(attempts.on_attempt_failed(address, ConnectionLost("refused"), 0)),
+        ]
 
     assert re.findall("quux|corge|grault|1234", " ".join(shown)) == []
 
@@ -241,54 +244,54 @@ def test_methods_with_a_password_do_not_show_it() -> None:
 )
 def test_what_is_no_body_is_refused_in_words(body: object, says: str) -> None:
     with pytest.raises(TypeError, match=says):
-        octets_of(body)  # type: ignore[arg-type]
+        body_bytes(body)  # type: ignore[arg-type]
 
 
 def test_a_property_that_does_not_fit_is_named() -> None:
     with pytest.raises(TypeError, match="the property priority cannot be 'high'"):
-        template_of(Properties(priority="high"))  # type: ignore[arg-type]
+        header_template(Properties(priority="high"))  # type: ignore[arg-type]
     with pytest.raises(ValueError, match="the property type cannot be"):
-        template_of(Properties(type="t" * 300))
+        header_template(Properties(type="t" * 300))
     with pytest.raises(TypeError, match="the class Properties, not of dict"):
-        template_of({"type": "t"})  # type: ignore[arg-type]
+        header_template({"type": "t"})  # type: ignore[arg-type]
 
 
 def test_a_queue_with_a_new_name_is_asked_for_by_it() -> None:
     topology = Topology()
-    topology.note(
+    topology.record(
         spec.QueueDeclare(), spec.QueueDeclareOk(queue="a", message_count=0, consumer_count=0)
     )
-    topology.renamed("a", "b")
-    topology.note(spec.QueueBind(queue="a", exchange="x"), spec.QueueBindOk())
+    topology.record_rename("a", "b")
+    topology.record(spec.QueueBind(queue="a", exchange="x"), spec.QueueBindOk())
 
     [bind] = topology.bindings()
     assert isinstance(bind, spec.QueueBind)
     assert bind.queue == "a"
-    asked = topology.on_wire(bind)
+    asked = topology.with_current_name(bind)
     assert isinstance(asked, spec.QueueBind)
     assert asked.queue == "b"
-    topology.note(spec.QueueDelete(queue="b"), spec.QueueDeleteOk(message_count=0))
+    topology.record(spec.QueueDelete(queue="b"), spec.QueueDeleteOk(message_count=0))
     assert len(topology) == 0
 
 
 # Attempts
 
 
-def attempts(*, give_up_after_s: float = 60) -> Attempts:
-    made = Attempts(parse_url("amqp://a,b"), Random(1), give_up_after_s=give_up_after_s)
-    made.begin(100)
+def attempts(*, give_up_after_s: float = 60) -> ReconnectPolicy:
+    made = ReconnectPolicy(parse_url("amqp://a,b"), Random(1), give_up_after_s=give_up_after_s)
+    made.reset(100)
     return made
 
 
-def fail(made: Attempts, *, now_s: float = 100, error: ClientError | None = None) -> object:
-    return made.failed(made.next(now_s), error or ConnectionLost("gone"), now_s)
+def fail(made: ReconnectPolicy, *, now_s: float = 100, error: ClientError | None = None) -> object:
+    return made.on_attempt_failed(made.next_address(now_s), error or ConnectionLost("gone"), now_s)
 
 
 def test_every_address_is_tried_before_the_first_connect_fails() -> None:
     made = attempts()
 
     assert fail(made) is None
-    assert made.pause_s() == 0
+    assert made.next_delay_s() == 0
     end = fail(made)
 
     assert isinstance(end, ConnectFailed)
@@ -297,22 +300,22 @@ def test_every_address_is_tried_before_the_first_connect_fails() -> None:
 
 def test_after_a_loss_there_are_rounds_with_pauses_until_it_is_enough() -> None:
     made = attempts(give_up_after_s=60)
-    made.next(100)
-    made.succeeded(200)
+    made.next_address(100)
+    made.on_session_ended(200)
 
     for now_s in (200, 230, 260):
         assert fail(made, now_s=now_s) is None
-        assert made.pause_s() == 0
+        assert made.next_delay_s() == 0
         assert fail(made, now_s=now_s) is None
-        assert made.pause_s() > 0
+        assert made.next_delay_s() > 0
     assert fail(made, now_s=261) is None
     assert isinstance(fail(made, now_s=261), ConnectFailed)
 
 
 def test_a_login_that_is_refused_ends_the_attempts_at_once() -> None:
     made = attempts()
-    made.next(100)
-    made.succeeded(200)
+    made.next_address(100)
+    made.on_session_ended(200)
     refused = AuthenticationRefused("no")
 
     assert fail(made, error=refused) is refused
@@ -320,17 +323,22 @@ def test_a_login_that_is_refused_ends_the_attempts_at_once() -> None:
 
 def test_announced_addresses_are_tried_behind_the_given_ones() -> None:
     made = attempts()
-    made.learn(["amqp://c:5672", "amqps://d:5671", "amqp://a:5672"])
+    made.add_announced_addresses(["amqp://c:5672", "amqps://d:5671", "amqp://a:5672"])
 
-    assert [str(made.next(100)) for _ in range(4)] == ["a:5672", "b:5672", "c:5672", "a:5672"]
+    assert [str(made.next_address(100)) for _ in range(4)] == [
+        "a:5672",
+        "b:5672",
+        "c:5672",
+        "a:5672",
+    ]
 
 
 def test_a_fork_begins_with_a_first_round() -> None:
     made = attempts()
-    made.next(99)
-    made.succeeded(100)
+    made.next_address(99)
+    made.on_session_ended(100)
     assert fail(made) is None
-    made.begin(300)
+    made.reset(300)
 
     assert fail(made) is None
     assert isinstance(fail(made), ConnectFailed)
@@ -338,23 +346,23 @@ def test_a_fork_begins_with_a_first_round() -> None:
 
 def test_a_loss_is_followed_by_another_attempt_at_once() -> None:
     made = attempts()
-    made.next(100)
-    made.succeeded(300)
+    made.next_address(100)
+    made.on_session_ended(300)
 
-    assert made.pause_s() == 0
+    assert made.next_delay_s() == 0
 
 
 def test_conversations_that_end_at_once_are_followed_by_longer_and_longer_pauses() -> None:
     made = attempts()
     pauses = []
     for _ in range(12):
-        made.next(100)
-        made.succeeded(100.1)
-        pauses.append(made.pause_s())
+        made.next_address(100)
+        made.on_session_ended(100.1)
+        pauses.append(made.next_delay_s())
 
     assert pauses[0] == 0
     assert 0 < pauses[1] <= 0.05
     assert 5 <= pauses[-1] <= 10
-    made.next(200)
-    made.succeeded(210)
-    assert made.pause_s() == 0
+    made.next_address(200)
+    made.on_session_ended(210)
+    assert made.next_delay_s() == 0

@@ -21,7 +21,7 @@ from leveret.client import (
     Misuse,
     connect,
 )
-from leveret.client.streams import Stream
+from leveret.client.sockets import Stream
 from tests.client.conftest import fake_connect
 from tests.client.fake_broker import FakeCluster
 

@@ -11,7 +11,7 @@ from typing import TypeVar
 import pika
 import pytest
 
-from chaos.load import Consumer, Publisher
+from chaos.pika_load import Consumer, Publisher
 from tests.support import nodes
 from tests.support.leaders import wait_spread
 from tests.support.nodes import LeveretProcess

@@ -11,7 +11,7 @@ from contextlib import ExitStack
 import pika
 import pytest
 
-from chaos.load import Publisher
+from chaos.pika_load import Publisher
 from tests.cluster.conftest import NodeMaker, Opener
 from tests.support import nodes
 from tests.support.nodes import LeveretProcess
@@ -195,4 +195,4 @@ def test_a_client_that_never_reads_costs_bounded_memory_and_hinders_nobody(
 
         assert left > 1500
         assert single.rss_bytes() < 48 * MIB + 64 * MIB + 64 * MIB
-        publish(single.urls[0], "q", count=1000).wait_all(within_s=15)
+        publish(single.urls[0], "q", count=1000).wait_all_confirmed(within_s=15)

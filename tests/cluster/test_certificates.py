@@ -12,9 +12,9 @@ import pika
 import pytest
 import trustme
 
-from leveret.cli.ask import ask_once
-from leveret.cli.exits import NotDone
-from leveret.management.operations.changes import Outcome
+from leveret.cli.control_client import call_node_blocking
+from leveret.cli.exits import OperationFailed
+from leveret.management.operations.catalog_access import ChangeOutcome
 from tests.cluster.test_operating import data_of
 from tests.support import nodes
 
@@ -82,7 +82,10 @@ def test_the_next_connections_get_a_new_certificate_and_open_ones_stay(secured: 
     channel = secured.connect(secured.authority).channel()
     new = secured.replace()
 
-    assert "changed" == ask_once(data_of(secured.node), "reload_certificates", Outcome).outcome
+    assert (
+        "changed"
+        == call_node_blocking(data_of(secured.node), "reload_certificates", ChangeOutcome).outcome
+    )
 
     assert secured.is_of(new)
     assert not secured.is_of(secured.authority)
@@ -102,7 +105,7 @@ def test_changed_files_are_read_without_being_asked_for(secured: Secured) -> Non
 def test_files_that_cannot_be_used_change_nothing(secured: Secured) -> None:
     secured.spoil()
 
-    with pytest.raises(NotDone, match="the node keeps the old ones"):
-        ask_once(data_of(secured.node), "reload_certificates", Outcome)
+    with pytest.raises(OperationFailed, match="the node keeps the old ones"):
+        call_node_blocking(data_of(secured.node), "reload_certificates", ChangeOutcome)
 
     assert secured.is_of(secured.authority)

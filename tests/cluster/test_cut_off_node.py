@@ -11,8 +11,8 @@ from urllib.parse import urlsplit
 import pika
 import pytest
 
-from chaos.load import Consumer, LoadEnded, Publisher
-from chaos.verdict import judge
+from chaos.delivery_check import check_deliveries
+from chaos.pika_load import Consumer, LoadFailed, Publisher
 from tests.cluster.conftest import Cluster
 from tests.support.wire import QUEUE_DECLARE, QUEUE_DECLARE_OK, Wire, shortstr, table
 
@@ -83,26 +83,26 @@ def test_a_cut_off_node_blocks_its_publishers_and_confirms_all_once_when_it_is_b
     publisher = publish(cluster.url(place), name)
     publisher.wait_confirmed(300)
     with cut_off(cluster, place):
-        publisher.wait("block", lambda: publisher.is_blocked, within_s=BLOCKED_WITHIN_S)
+        publisher.wait_until("block", lambda: publisher.is_blocked, within_s=BLOCKED_WITHIN_S)
         confirmed = len(publisher.confirmed)
         late = publish(cluster.url(place), name, first=FAR, count=50)
-        late.wait("block", lambda: late.is_blocked, within_s=5)
-        with pytest.raises(LoadEnded, match="blocked: True"):
+        late.wait_until("block", lambda: late.is_blocked, within_s=5)
+        with pytest.raises(LoadFailed, match="blocked: True"):
             publisher.wait_confirmed(confirmed + 1, within_s=CUT_OFF_S)
         assert [] == late.confirmed
 
-    publisher.wait("end of the block", lambda: not publisher.is_blocked, within_s=15)
+    publisher.wait_until("end of the block", lambda: not publisher.is_blocked, within_s=15)
     publisher.wait_confirmed(confirmed + 1000)
     publisher.finish()
-    late.wait_all(within_s=15)
+    late.wait_all_confirmed(within_s=15)
     assert [] == publisher.nacked + late.nacked
-    assert publisher.next + 50 == declare(cluster.url(place + 1), name)
+    assert publisher.next_number + 50 == declare(cluster.url(place + 1), name)
     consumer = consume(cluster.url(place + 1), name)
-    consumer.wait_distinct(publisher.next + 50)
+    consumer.wait_distinct(publisher.next_number + 50)
     consumer.close()
-    assert len(consumer.distinct) == len(consumer.deliveries)
+    assert len(consumer.distinct_numbers) == len(consumer.deliveries)
     near = [delivery for delivery in consumer.deliveries if delivery[0] < FAR]
-    verdict = judge(publisher.next, publisher.confirmed, near)
-    assert verdict.is_clean, verdict
-    assert list(range(publisher.next)) == [number for number, _ in near]
-    assert set(range(FAR, FAR + 50)) <= consumer.distinct
+    verdict = check_deliveries(publisher.next_number, publisher.confirmed, near)
+    assert verdict.is_pass, verdict
+    assert list(range(publisher.next_number)) == [number for number, _ in near]
+    assert set(range(FAR, FAR + 50)) <= consumer.distinct_numbers

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from leveret.cli.ask import ask_once
-from leveret.management.operations.queues.listing import QueueSeen
-from leveret.management.operations.replies import Listed
+from leveret.cli.control_client import call_node_blocking
+from leveret.management.operations.queues.listing import QueueInfo
+from leveret.management.operations.replies import ClusterListing
 from tests.cluster.conftest import Opener
 from tests.support.nodes import LeveretProcess
 
@@ -33,7 +33,7 @@ def test_dead_letters_that_go_round_are_counted(
 
     deadline_s = time.monotonic() + WITHIN_S
     while True:
-        [row] = ask_once(data, "list_queues", Listed[QueueSeen], vhost="/").rows
+        [row] = call_node_blocking(data, "list_queues", ClusterListing[QueueInfo], vhost="/").rows
         if row.dead_letter_cycles == 3:
             break
         assert time.monotonic() < deadline_s, row

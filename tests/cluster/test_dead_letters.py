@@ -8,7 +8,7 @@ from collections.abc import Callable
 import pika
 import pytest
 
-from chaos.load import body_of, number_of
+from chaos.pika_load import make_body, parse_body
 from tests.cluster.conftest import Cluster
 from tests.cluster.test_killed_leader import ready_at
 
@@ -27,7 +27,7 @@ def fill(url: str, queue: str) -> None:
     with pika.BlockingConnection(pika.URLParameters(url)) as connection:
         channel = connection.channel()
         for number in range(MESSAGES):
-            channel.basic_publish("", queue, body_of(number))
+            channel.basic_publish("", queue, make_body(number))
         # The answer comes when all that was published before is stored.
         channel.queue_declare(queue, passive=True)
 
@@ -37,7 +37,7 @@ def drain(url: str, queue: str, meanwhile: Callable[[], None]) -> list[int]:
     got: list[int] = []
     with pika.BlockingConnection(pika.URLParameters(url)) as connection:
         channel = connection.channel()
-        channel.basic_consume(queue, lambda *d: got.append(number_of(d[3])), auto_ack=True)
+        channel.basic_consume(queue, lambda *d: got.append(parse_body(d[3])), auto_ack=True)
         deadline = time.monotonic() + WITHIN_S
         while len(set(got)) < MESSAGES:
             meanwhile()
@@ -70,7 +70,7 @@ def test_every_dead_letter_arrives(why: str, kills: bool, cluster: Cluster, name
 
         def reject(_c: object, method: pika.spec.Basic.Deliver, _p: object, body: bytes) -> None:
             channel.basic_reject(method.delivery_tag, requeue=False)
-            rejected.add(number_of(body))
+            rejected.add(parse_body(body))
 
         channel.basic_qos(prefetch_count=200)
         channel.basic_consume(name, reject)

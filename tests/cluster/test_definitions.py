@@ -10,11 +10,11 @@ from typing import Any
 import pika
 import pytest
 
-from leveret.cli.ask import ask_once
-from leveret.cli.exits import NotDone
-from leveret.management.operations.definitions import Imported
-from leveret.management.operations.queues.listing import QueueSeen
-from leveret.management.operations.replies import Listed
+from leveret.cli.control_client import call_node_blocking
+from leveret.cli.exits import OperationFailed
+from leveret.management.operations.definitions import ImportResult
+from leveret.management.operations.queues.listing import QueueInfo
+from leveret.management.operations.replies import ClusterListing
 from leveret.node.definitions.files import read_definitions
 from tests.cluster.conftest import Cluster, NodeMaker
 from tests.cluster.test_operating import ctl, data_of
@@ -25,7 +25,7 @@ SAME = ("vhosts", "users", "permissions", "policies", "exchanges", "queues", "bi
 
 
 def export(member: LeveretProcess) -> dict[str, Any]:
-    return ask_once(data_of(member), "export_definitions", dict[str, Any])
+    return call_node_blocking(data_of(member), "export_definitions", dict[str, Any])
 
 
 def test_a_team_moves_from_rabbitmq_with_its_definitions_and_passwords(
@@ -106,7 +106,9 @@ def test_what_one_node_takes_in_all_nodes_give_out(cluster: Cluster) -> None:
             }
         ],
     }
-    told = ask_once(data_of(cluster[0]), "import_definitions", Imported, definitions=definitions)
+    told = call_node_blocking(
+        data_of(cluster[0]), "import_definitions", ImportResult, definitions=definitions
+    )
     assert (8, []) == (told.created, told.refused)
 
     exports = [export(member) for member in cluster.members]
@@ -122,11 +124,13 @@ def test_what_one_node_takes_in_all_nodes_give_out(cluster: Cluster) -> None:
     assert {"x-match": "any", "n": 1} == binding["arguments"]
     (mover,) = [one for one in exports[1]["users"] if one["name"] == "mover"]
     assert ["management"] == mover["tags"]
-    ask_once(data_of(cluster[2]), "authenticate_user", object, user="mover", password="pw")
+    call_node_blocking(
+        data_of(cluster[2]), "authenticate_user", object, user="mover", password="pw"
+    )
     for part in ("policies", "parameters"):
         assert definitions[part] == [one for one in exports[1][part] if one["vhost"] == "moved"]
-    listed = ask_once(
-        data_of(cluster[2]), "list_queues", Listed[QueueSeen], vhost="moved", counts=False
+    listed = call_node_blocking(
+        data_of(cluster[2]), "list_queues", ClusterListing[QueueInfo], vhost="moved", counts=False
     )
     assert [{"max-length": 3, "message-ttl": 60_000}] == [
         seen.effective_policy_definition for seen in listed.rows
@@ -144,17 +148,17 @@ def test_a_binding_that_a_client_made_is_not_made_again_by_its_export(make_node:
     before = export(node)
     parts = {part: before[part] for part in SAME}
 
-    told = ask_once(data_of(node), "import_definitions", Imported, definitions=parts)
+    told = call_node_blocking(data_of(node), "import_definitions", ImportResult, definitions=parts)
 
     assert (0, []) == (told.created, told.refused)
     assert before == export(node)
 
 
 def test_what_has_no_place_is_refused_alone(cluster: Cluster) -> None:
-    told = ask_once(
+    told = call_node_blocking(
         data_of(cluster[0]),
         "import_definitions",
-        Imported,
+        ImportResult,
         definitions={
             "queues": [{"name": "q", "vhost": "nowhere"}, {"name": "q-alone", "vhost": "/"}],
             "bindings": [
@@ -178,11 +182,13 @@ def test_what_has_no_place_is_refused_alone(cluster: Cluster) -> None:
 def test_what_cannot_be_made_changes_nothing(cluster: Cluster) -> None:
     users = [{"name": "fine"}, {"name": "broken", "password_hash": "AAAA"}]
     with pytest.raises(
-        NotDone,
+        OperationFailed,
         match="user 'broken': the password hash has 3 bytes, which is the wrong length "
         "for the algorithm sha256",
     ):
-        ask_once(data_of(cluster[0]), "import_definitions", Imported, definitions={"users": users})
+        call_node_blocking(
+            data_of(cluster[0]), "import_definitions", ImportResult, definitions={"users": users}
+        )
 
     assert "fine" not in [user["name"] for user in export(cluster[0])["users"]]
 

@@ -8,7 +8,7 @@ from collections.abc import Callable
 import pika
 import pytest
 
-from chaos.load import Consumer, Publisher
+from chaos.pika_load import Consumer, Publisher
 from tests.cluster.conftest import Cluster, NodeMaker
 from tests.cluster.test_killed_leader import leader_with_backlog
 

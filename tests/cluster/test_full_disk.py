@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 import trio
 
-from chaos.load import WITHIN_S, Consumer, Publisher
-from chaos.verdict import judge
+from chaos.delivery_check import check_deliveries
+from chaos.pika_load import DEFAULT_TIMEOUT_S, Consumer, Publisher
 from leveret.storage import Journal, JournalConfig, RealDisk
 from tests.cluster.conftest import NodeMaker, Opener
 
@@ -57,18 +57,20 @@ def test_a_full_disk_blocks_publishers_and_consuming_makes_room_again(
     connect(url).channel().queue_declare("q", durable=True)
     publisher = publish(url, "q", window=1000)
 
-    publisher.wait("connection.blocked", lambda: publisher.is_blocked, within_s=WITHIN_S)
+    publisher.wait_until(
+        "connection.blocked", lambda: publisher.is_blocked, within_s=DEFAULT_TIMEOUT_S
+    )
     assert not publisher.nacked
     confirmed = len(publisher.confirmed)
     consumer = consume(url, "q", prefetch=500)
-    publisher.wait("unblocked", lambda: not publisher.is_blocked, within_s=WITHIN_S)
-    publisher.wait_confirmed(confirmed + 2000, within_s=WITHIN_S)
+    publisher.wait_until("unblocked", lambda: not publisher.is_blocked, within_s=DEFAULT_TIMEOUT_S)
+    publisher.wait_confirmed(confirmed + 2000, within_s=DEFAULT_TIMEOUT_S)
     publisher.finish()
-    consumer.wait_distinct(publisher.next)
+    consumer.wait_distinct(publisher.next_number)
     consumer.close()
 
-    verdict = judge(publisher.next, publisher.confirmed, consumer.deliveries)
-    assert verdict.is_clean, verdict
+    verdict = check_deliveries(publisher.next_number, publisher.confirmed, consumer.deliveries)
+    assert verdict.is_pass, verdict
     assert node.is_running
 
 
@@ -88,21 +90,29 @@ def test_a_disk_filled_by_somebody_else_costs_nothing_confirmed(
 
     ballast = small_disk / "ballast"
     fill(ballast)
-    publisher.wait("connection.blocked", lambda: publisher.is_blocked, within_s=WITHIN_S)
+    publisher.wait_until(
+        "connection.blocked", lambda: publisher.is_blocked, within_s=DEFAULT_TIMEOUT_S
+    )
     ballast.unlink()
     publisher.wait_confirmed(len(publisher.confirmed) + 1000)
     fill(ballast)
-    publisher.wait("connection.blocked", lambda: publisher.is_blocked, within_s=WITHIN_S)
+    publisher.wait_until(
+        "connection.blocked", lambda: publisher.is_blocked, within_s=DEFAULT_TIMEOUT_S
+    )
     node.kill()
-    publisher.wait_ended()
+    publisher.wait_closed()
     fill(ballast)  # again: what the journal sealed meanwhile gave some room back
     node.start()
 
     consumer = consume(url, "q")
-    consumer.wait("all", lambda: consumer.distinct >= set(publisher.confirmed), within_s=WITHIN_S)
+    consumer.wait_until(
+        "all",
+        lambda: consumer.distinct_numbers >= set(publisher.confirmed),
+        within_s=DEFAULT_TIMEOUT_S,
+    )
     consumer.close()
-    verdict = judge(publisher.next, publisher.confirmed, consumer.deliveries)
-    assert verdict.is_clean, verdict
+    verdict = check_deliveries(publisher.next_number, publisher.confirmed, consumer.deliveries)
+    assert verdict.is_pass, verdict
 
 
 def test_a_disk_without_a_byte_left_takes_what_is_acknowledged(
@@ -122,9 +132,15 @@ def test_a_disk_without_a_byte_left_takes_what_is_acknowledged(
 
     ballast = small_disk / "ballast"
     fill(ballast)
-    publisher.wait("connection.blocked", lambda: publisher.is_blocked, within_s=WITHIN_S)
+    publisher.wait_until(
+        "connection.blocked", lambda: publisher.is_blocked, within_s=DEFAULT_TIMEOUT_S
+    )
     consumer = consume(url, "q")
-    consumer.wait("all", lambda: consumer.distinct >= set(publisher.confirmed), within_s=WITHIN_S)
+    consumer.wait_until(
+        "all",
+        lambda: consumer.distinct_numbers >= set(publisher.confirmed),
+        within_s=DEFAULT_TIMEOUT_S,
+    )
     # Goes when what was in it is settled, its group's snapshot saved, and the drop itself stored.
     wait_gone(oldest)
     assert publisher.is_blocked
@@ -132,10 +148,10 @@ def test_a_disk_without_a_byte_left_takes_what_is_acknowledged(
     ballast.unlink()
     publisher.wait_confirmed(len(publisher.confirmed) + 2000)
     publisher.finish()
-    consumer.wait_distinct(publisher.next)
+    consumer.wait_distinct(publisher.next_number)
     consumer.close()
-    verdict = judge(publisher.next, publisher.confirmed, consumer.deliveries)
-    assert verdict.is_clean, verdict
+    verdict = check_deliveries(publisher.next_number, publisher.confirmed, consumer.deliveries)
+    assert verdict.is_pass, verdict
     assert node.is_running
 
 
@@ -169,10 +185,10 @@ async def test_a_segment_is_smaller_where_a_whole_one_has_no_room(small_disk: Pa
         nursery.start_soon(journal.run)
         journal.log(1).append(b"settled", 1, 1)
         with trio.fail_after(5):
-            await journal.wait_durable(journal.appended)
+            await journal.wait_durable(journal.appended_count)
         nursery.cancel_scope.cancel()
 
-    assert not journal.blocked
+    assert not journal.is_blocked
     assert disk.free_bytes() > 0
     journal.close()
     disk.close()
@@ -180,7 +196,7 @@ async def test_a_segment_is_smaller_where_a_whole_one_has_no_room(small_disk: Pa
 
 def wait_gone(path: Path) -> None:
     """Wait until there is no such file."""
-    deadline = time.monotonic() + WITHIN_S
+    deadline = time.monotonic() + DEFAULT_TIMEOUT_S
     while path.exists():
         assert time.monotonic() < deadline, f"{path} is still there"
         time.sleep(0.05)

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from chaos.load import Consumer, Publisher
-from chaos.verdict import judge
+from chaos.delivery_check import check_deliveries
+from chaos.pika_load import Consumer, Publisher
 from tests.cluster.conftest import Cluster
 from tests.cluster.test_lost_disks import drain, publish_some
 from tests.support.nodes import LeveretProcess, free_port
@@ -85,11 +85,13 @@ def test_a_cluster_grows_under_load_and_nothing_is_lost_or_doubled(
         growing.join()
     publisher.wait_confirmed(len(publisher.confirmed) + 300)
     publisher.finish()
-    consumer.wait("all", lambda: consumer.distinct >= set(publisher.confirmed), within_s=15)
+    consumer.wait_until(
+        "all", lambda: consumer.distinct_numbers >= set(publisher.confirmed), within_s=15
+    )
     consumer.close()
 
-    verdict = judge(publisher.next, publisher.confirmed, consumer.deliveries)
-    assert verdict.is_clean, verdict
+    verdict = check_deliveries(publisher.next_number, publisher.confirmed, consumer.deliveries)
+    assert verdict.is_pass, verdict
 
 
 def test_members_that_joined_start_again_from_their_folders_alone(growing: Growing) -> None:

@@ -8,9 +8,9 @@ from pathlib import Path
 import pika
 import pytest
 
-from chaos.load import Consumer, Publisher
-from chaos.verdict import judge
-from leveret.cli.ask import ask_once
+from chaos.delivery_check import check_deliveries
+from chaos.pika_load import Consumer, Publisher
+from leveret.cli.control_client import call_node_blocking
 from leveret.management.operations.replies import NodeStatus
 from tests.cluster.conftest import Cluster
 
@@ -21,7 +21,7 @@ ATTEMPTS = 10
 def ready_at(cluster: Cluster) -> list[int]:
     """Return for each node how many messages are in the queues that it leads."""
     return [
-        ask_once(
+        call_node_blocking(
             Path(member.arguments[member.arguments.index("--data-dir") + 1]), "status", NodeStatus
         ).messages_ready
         for member in cluster.members
@@ -39,7 +39,7 @@ def leader_with_backlog(cluster: Cluster, name: str, publish: Callable[..., Publ
     declare(cluster.url(0), name)
     for _ in range(ATTEMPTS):
         before = ready_at(cluster)
-        publish(cluster.url(0), name, count=BACKLOG).wait_all(within_s=15)
+        publish(cluster.url(0), name, count=BACKLOG).wait_all_confirmed(within_s=15)
         grown = [after - count for after, count in zip(ready_at(cluster), before, strict=True)]
         if BACKLOG in grown:
             return grown.index(BACKLOG)
@@ -69,11 +69,11 @@ def test_what_was_in_flight_to_a_killed_leader_is_stored_once_and_in_order(
     publisher.finish()
     assert [] == publisher.nacked
     for survivor in (leader + 1, leader + 2):
-        assert publisher.next == declare(cluster.url(survivor), name)
+        assert publisher.next_number == declare(cluster.url(survivor), name)
     consumer = consume(cluster.url(leader + 3 - publishes_at), name)
-    consumer.wait_distinct(publisher.next)
+    consumer.wait_distinct(publisher.next_number)
     consumer.close()
-    assert list(range(publisher.next)) == [number for number, _ in consumer.deliveries]
+    assert list(range(publisher.next_number)) == [number for number, _ in consumer.deliveries]
     assert 0 == declare(cluster.url(leader + 1), name)
 
 
@@ -94,15 +94,19 @@ def test_a_consumer_elsewhere_gets_all_in_order_while_each_node_dies_the_leader_
 
         publisher.wait_confirmed(len(publisher.confirmed) + 500)
         publisher.finish()
-        published = publisher.next
+        published = publisher.next_number
         confirmed += publisher.confirmed
-        consumer.wait("all", lambda: consumer.distinct >= set(publisher.confirmed), within_s=15)  # noqa: B023
+        consumer.wait_until(
+            "all",
+            lambda: consumer.distinct_numbers >= set(publisher.confirmed),  # noqa: B023
+            within_s=15,
+        )
         consumer.close()
         deliveries += consumer.deliveries
         cluster.heal()
 
-    verdict = judge(published, confirmed, deliveries)
-    assert verdict.is_clean, verdict
+    verdict = check_deliveries(published, confirmed, deliveries)
+    assert verdict.is_pass, verdict
     firsts = list(dict.fromkeys(number for number, _ in deliveries))
     assert list(range(published)) == firsts
     assert 0 == declare(cluster.url(0), name)

@@ -7,10 +7,10 @@ import contextlib
 import pika
 import pytest
 
-from leveret.cli.ask import ask_once
-from leveret.cli.exits import NotDone
-from leveret.management.operations.limits import UserLimitsSeen, VirtualHostLimitsSeen
-from leveret.management.operations.virtual_hosts import VirtualHostSeen
+from leveret.cli.control_client import call_node_blocking
+from leveret.cli.exits import OperationFailed
+from leveret.management.operations.limits import UserLimitsInfo, VirtualHostLimitsInfo
+from leveret.management.operations.virtual_hosts import VirtualHostInfo
 from tests.cluster.conftest import Cluster
 from tests.cluster.test_operating import data_of
 from tests.cluster.test_users import EVERYTHING, client, do, parameters, wait_until
@@ -35,8 +35,10 @@ def test_connections_are_counted_over_all_nodes(cluster: Cluster) -> None:
         with client(cluster[1], "many", "pw", "counted"):
             wait_until(lambda: is_refused(cluster, 2, "many", "counted"))
         wait_until(lambda: not is_refused(cluster, 2, "many", "counted"))
-    assert [VirtualHostLimitsSeen(vhost="counted", limits={"max-connections": 2})] == ask_once(
-        data_of(cluster[2]), "list_vhost_limits", list[VirtualHostLimitsSeen], vhost="counted"
+    assert [
+        VirtualHostLimitsInfo(vhost="counted", limits={"max-connections": 2})
+    ] == call_node_blocking(
+        data_of(cluster[2]), "list_vhost_limits", list[VirtualHostLimitsInfo], vhost="counted"
     )
 
 
@@ -59,8 +61,8 @@ def test_channels_of_a_user_are_counted_over_all_nodes(cluster: Cluster) -> None
     with client(cluster[0], "wide", "pw"), client(cluster[1], "wide", "pw"):
         wait_until(is_refused_a_channel)
     wait_until(lambda: not is_refused_a_channel())
-    assert [UserLimitsSeen(user="wide", limits={"max-channels": 2})] == ask_once(
-        data_of(cluster[1]), "list_user_limits", list[UserLimitsSeen], user="wide"
+    assert [UserLimitsInfo(user="wide", limits={"max-channels": 2})] == call_node_blocking(
+        data_of(cluster[1]), "list_user_limits", list[UserLimitsInfo], user="wide"
     )
 
 
@@ -81,7 +83,8 @@ def test_queues_get_the_type_of_their_virtual_host(cluster: Cluster) -> None:
     assert caught.value.reply_code == 406
     assert "inequivalent arg 'x-queue-type'" in caught.value.reply_text
     seen = {
-        one.name: one for one in ask_once(data_of(cluster[0]), "list_vhosts", list[VirtualHostSeen])
+        one.name: one
+        for one in call_node_blocking(data_of(cluster[0]), "list_vhosts", list[VirtualHostInfo])
     }
     assert (["eu"], "classic") == (seen["typed"].tags, seen["typed"].default_queue_type)
 
@@ -90,7 +93,7 @@ def test_a_protected_virtual_host_is_not_deleted(cluster: Cluster) -> None:
     do(cluster[0], "add_vhost", vhost="precious", description="orders")
     do(cluster[0], "enable_vhost_deletion_protection", vhost="precious")
 
-    with pytest.raises(NotDone, match="protected from deletion"):
+    with pytest.raises(OperationFailed, match="protected from deletion"):
         do(cluster[1], "delete_vhost", vhost="precious")
 
     do(cluster[1], "disable_vhost_deletion_protection", vhost="precious")

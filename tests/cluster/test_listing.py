@@ -11,13 +11,13 @@ import pika
 import pytest
 from pika.adapters.blocking_connection import BlockingChannel
 
-from leveret.cli.ask import ask_once
-from leveret.cli.exits import NotDone
-from leveret.management.operations.changes import Outcome
-from leveret.management.operations.clients import ClientSeen, Closed
-from leveret.management.operations.exchanges import BindingSeen, ExchangeSeen
-from leveret.management.operations.queues.listing import Purged, QueueSeen
-from leveret.management.operations.replies import Listed
+from leveret.cli.control_client import call_node_blocking
+from leveret.cli.exits import OperationFailed
+from leveret.management.operations.catalog_access import ChangeOutcome
+from leveret.management.operations.clients import ClientInfo, ClosedCount
+from leveret.management.operations.exchanges import BindingInfo, ExchangeInfo
+from leveret.management.operations.queues.listing import PurgeResult, QueueInfo
+from leveret.management.operations.replies import ClusterListing
 from tests.cluster.conftest import Cluster
 from tests.cluster.test_operating import data_of
 from tests.support.nodes import LeveretProcess
@@ -39,8 +39,8 @@ def shelf(cluster: Cluster) -> Iterator[Cluster]:
     do(cluster[0], "delete_vhost", vhost=VHOST)
 
 
-def do(member: LeveretProcess, verb: str, **arguments: object) -> Outcome:
-    return ask_once(data_of(member), verb, Outcome, **arguments)
+def do(member: LeveretProcess, verb: str, **arguments: object) -> ChangeOutcome:
+    return call_node_blocking(data_of(member), verb, ChangeOutcome, **arguments)
 
 
 @contextlib.contextmanager
@@ -72,22 +72,24 @@ def client(member: LeveretProcess, name: str = "") -> Iterator[BlockingChannel]:
 def told_by_all(member: LeveretProcess, verb: str, kind: type[T], **arguments: object) -> list[T]:
     """Ask until all nodes tell: one that has just started has no links for a moment."""
     deadline_s = time.monotonic() + WITHIN_S
-    while (listed := ask_once(data_of(member), verb, Listed[kind], **arguments)).silent:  # type: ignore[valid-type]
+    while (
+        listed := call_node_blocking(data_of(member), verb, ClusterListing[kind], **arguments)
+    ).silent:  # type: ignore[valid-type]
         assert time.monotonic() < deadline_s, listed.silent
         time.sleep(0.05)
     return list(listed.rows)
 
 
-def queues(member: LeveretProcess) -> dict[str, QueueSeen]:
-    listed = told_by_all(member, "list_queues", QueueSeen, vhost=VHOST)
+def queues(member: LeveretProcess) -> dict[str, QueueInfo]:
+    listed = told_by_all(member, "list_queues", QueueInfo, vhost=VHOST)
     return {queue.name: queue for queue in listed}
 
 
-def clients(member: LeveretProcess) -> dict[str, ClientSeen]:
+def clients(member: LeveretProcess) -> dict[str, ClientInfo]:
     """Return the clients of the virtual host by the names that they gave themselves."""
     return {
         seen.connection.user_provided_name: seen
-        for seen in told_by_all(member, "list_clients", ClientSeen)
+        for seen in told_by_all(member, "list_clients", ClientInfo)
         if seen.connection.vhost == VHOST
     }
 
@@ -159,10 +161,10 @@ def test_exchanges_and_bindings_are_listed_with_their_arguments(shelf: Cluster) 
         expected,
         lambda: [
             (b.source_name, b.destination_name, b.destination_kind, b.routing_key, b.arguments)
-            for b in ask_once(folder, "list_bindings", list[BindingSeen], vhost=VHOST)
+            for b in call_node_blocking(folder, "list_bindings", list[BindingInfo], vhost=VHOST)
         ],
     )
-    exchanges = ask_once(folder, "list_exchanges", list[ExchangeSeen], vhost=VHOST)
+    exchanges = call_node_blocking(folder, "list_exchanges", list[ExchangeInfo], vhost=VHOST)
     assert 8 == len(exchanges)
     assert {"alternate-exchange": "amq.fanout"} == next(
         exchange.arguments for exchange in exchanges if exchange.name == "events"
@@ -223,25 +225,27 @@ def expect_forced(channel: BlockingChannel, reason: str) -> None:
 def test_a_connection_is_closed_through_any_node_and_told_why(shelf: Cluster) -> None:
     with client(shelf[0], "one") as one, client(shelf[1], "two") as two:
         pid = clients(shelf[2])["two"].connection.pid
-        assert Closed(connections=1) == ask_once(
-            data_of(shelf[2]), "close_connection", Closed, pid=pid, reason="enough"
+        assert ClosedCount(connections=1) == call_node_blocking(
+            data_of(shelf[2]), "close_connection", ClosedCount, pid=pid, reason="enough"
         )
 
         expect_forced(two, "enough")
         wait_for({"one"}, lambda: clients(shelf[0]).keys())
         one.queue_declare("", exclusive=True)
-        with pytest.raises(NotDone, match=f"no connection {pid}"):
-            ask_once(data_of(shelf[0]), "close_connection", Closed, pid=pid, reason="enough")
+        with pytest.raises(OperationFailed, match=f"no connection {pid}"):
+            call_node_blocking(
+                data_of(shelf[0]), "close_connection", ClosedCount, pid=pid, reason="enough"
+            )
 
 
 def test_all_connections_to_a_virtual_host_are_closed_and_no_others(shelf: Cluster) -> None:
     other = pika.BlockingConnection(pika.URLParameters(shelf.url(0)))
     with client(shelf[0], "one") as one, client(shelf[1], "two") as two:
         wait_for({"one", "two"}, lambda: clients(shelf[2]).keys())
-        listed = ask_once(
+        listed = call_node_blocking(
             data_of(shelf[2]),
             "close_all_connections",
-            Listed[Closed],
+            ClusterListing[ClosedCount],
             reason="closed for the night",
             vhost=VHOST,
         )
@@ -261,15 +265,15 @@ def test_a_queue_is_purged_and_deleted_through_any_node(shelf: Cluster) -> None:
             channel.basic_publish("", "orders", b"one")
 
     folder = data_of(shelf[1])
-    with pytest.raises(NotDone, match="has 3 messages"):
+    with pytest.raises(OperationFailed, match="has 3 messages"):
         do(shelf[1], "delete_queue", vhost=VHOST, queue="orders", if_empty=True)
-    assert Purged(messages=3) == ask_once(
-        folder, "purge_queue", Purged, vhost=VHOST, queue="orders"
+    assert PurgeResult(messages=3) == call_node_blocking(
+        folder, "purge_queue", PurgeResult, vhost=VHOST, queue="orders"
     )
     do(shelf[1], "delete_queue", vhost=VHOST, queue="orders", if_empty=True)
     assert {} == queues(shelf[2])
     for verb in ("purge_queue", "delete_queue"):
-        with pytest.raises(NotDone, match='no queue "orders" in virtual host "listing"'):
+        with pytest.raises(OperationFailed, match='no queue "orders" in virtual host "listing"'):
             do(shelf[2], verb, vhost=VHOST, queue="orders")
 
 
@@ -278,7 +282,7 @@ def test_a_queue_with_consumers_is_not_deleted_as_unused(shelf: Cluster) -> None
         channel.queue_declare("orders", durable=True)
         channel.basic_consume("orders", lambda *_: None)
 
-        with pytest.raises(NotDone, match="has 1 consumers"):
+        with pytest.raises(OperationFailed, match="has 1 consumers"):
             do(shelf[1], "delete_queue", vhost=VHOST, queue="orders", if_unused=True)
         do(shelf[1], "delete_queue", vhost=VHOST, queue="orders")
         wait_for({}, lambda: queues(shelf[0]))
@@ -297,12 +301,16 @@ def test_a_node_that_is_down_is_named_and_its_own_queues_are_gone_or_down(
         def seen() -> object:
             try:
                 return look()
-            except NotDone as error:  # there may be an election now
+            except OperationFailed as error:  # there may be an election now
                 return error
 
         def look() -> object:
-            clients_ = ask_once(data_of(shelf[1]), "list_clients", Listed[ClientSeen])
-            listed = ask_once(data_of(shelf[1]), "list_queues", Listed[QueueSeen], vhost=VHOST)
+            clients_ = call_node_blocking(
+                data_of(shelf[1]), "list_clients", ClusterListing[ClientInfo]
+            )
+            listed = call_node_blocking(
+                data_of(shelf[1]), "list_queues", ClusterListing[QueueInfo], vhost=VHOST
+            )
             names = {c.connection.user_provided_name for c in clients_.rows}
             counts = [(queue.name, queue.messages, queue.state) for queue in listed.rows]
             return (clients_.silent, "left" in names, counts)
@@ -312,8 +320,8 @@ def test_a_node_that_is_down_is_named_and_its_own_queues_are_gone_or_down(
 
 @pytest.mark.parametrize("verb", ["list_queues", "list_exchanges", "list_bindings"])
 def test_a_list_of_no_virtual_host_says_so(verb: str, cluster: Cluster) -> None:
-    with pytest.raises(NotDone, match='virtual host "nowhere" does not exist'):
-        ask_once(data_of(cluster[0]), verb, object, vhost="nowhere")
+    with pytest.raises(OperationFailed, match='virtual host "nowhere" does not exist'):
+        call_node_blocking(data_of(cluster[0]), verb, object, vhost="nowhere")
 
 
 @pytest.mark.parametrize(
@@ -326,5 +334,7 @@ def test_a_list_of_no_virtual_host_says_so(verb: str, cluster: Cluster) -> None:
     ],
 )
 def test_a_connection_that_is_none_is_refused(pid: str, text: str, cluster: Cluster) -> None:
-    with pytest.raises(NotDone, match=text):
-        ask_once(data_of(cluster[1]), "close_connection", Closed, pid=pid, reason="x")
+    with pytest.raises(OperationFailed, match=text):
+        call_node_blocking(
+            data_of(cluster[1]), "close_connection", ClosedCount, pid=pid, reason="x"
+        )

@@ -10,8 +10,8 @@ from pathlib import Path
 import pika
 import pytest
 
-from chaos.load import Consumer, Publisher
-from chaos.verdict import judge
+from chaos.delivery_check import check_deliveries
+from chaos.pika_load import Consumer, Publisher
 from tests.cluster.conftest import Cluster
 from tests.support import nodes
 from tests.support.nodes import LeveretProcess, answers_amqp
@@ -100,14 +100,18 @@ def test_each_disk_may_be_lost_in_turn(
         fragile.heal()
         publisher.wait_confirmed(len(publisher.confirmed) + 300)
         publisher.finish()
-        consumer.wait("all", lambda: consumer.distinct >= set(publisher.confirmed), within_s=30)  # noqa: B023
+        consumer.wait_until(
+            "all",
+            lambda: consumer.distinct_numbers >= set(publisher.confirmed),  # noqa: B023
+            within_s=30,
+        )
         consumer.close()
-        published = publisher.next
+        published = publisher.next_number
         confirmed += publisher.confirmed
         deliveries += consumer.deliveries
 
-    verdict = judge(published, confirmed, deliveries)
-    assert verdict.is_clean, verdict
+    verdict = check_deliveries(published, confirmed, deliveries)
+    assert verdict.is_pass, verdict
     # No node is left that had them from the beginning.
     assert kept == drain(fragile, 1, "kept", 50)
     if harm is rot:

@@ -9,7 +9,7 @@ from collections.abc import Callable
 import pika
 import pytest
 
-from chaos.load import Consumer, Publisher
+from chaos.pika_load import Consumer, Publisher
 from tests.cluster.conftest import Cluster, Opener
 
 LOST_WITHIN_S = 9.0
@@ -71,7 +71,7 @@ def test_what_a_consumer_of_a_killed_node_held_comes_again_in_its_place_and_mark
     consume: Callable[..., Consumer],
 ) -> None:
     declare(cluster.url(0), name)
-    publish(cluster.url(victim + 1), name, count=100).wait_all(within_s=15)
+    publish(cluster.url(victim + 1), name, count=100).wait_all_confirmed(within_s=15)
     holder = consume(cluster.url(victim), name, prefetch=50, acknowledges=False)
     holder.wait_distinct(50)
     other = consume(cluster.url(victim + 1), name, prefetch=10, acknowledges=False)
@@ -97,7 +97,7 @@ def test_what_a_dead_connection_held_comes_again_in_its_place_and_it_alone_is_ma
     consume: Callable[..., Consumer],
 ) -> None:
     declare(cluster.url(0), name)
-    publish(cluster.url(0), name, count=100).wait_all(within_s=15)
+    publish(cluster.url(0), name, count=100).wait_all_confirmed(within_s=15)
     holder = consume(cluster.url(place), name, prefetch=50, acknowledges=False)
     holder.wait_distinct(50)
 

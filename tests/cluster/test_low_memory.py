@@ -6,10 +6,10 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from chaos.load import Consumer, Publisher
-from chaos.verdict import judge
-from leveret.cli.ask import ask_once
-from leveret.management.operations.cluster.node import AlarmSeen, MemoryLimit
+from chaos.delivery_check import check_deliveries
+from chaos.pika_load import Consumer, Publisher
+from leveret.cli.control_client import call_node_blocking
+from leveret.management.operations.cluster.node import AlarmInfo, MemoryLimit
 from leveret.management.operations.replies import NodeStatus
 from tests.cluster.conftest import Cluster, NodeMaker, Opener
 from tests.support.nodes import LeveretProcess
@@ -22,7 +22,7 @@ def data_of(member: LeveretProcess) -> Path:
 
 def set_watermark(member: LeveretProcess, watermark: str) -> MemoryLimit:
     verb = "set_vm_memory_high_watermark"
-    return ask_once(data_of(member), verb, MemoryLimit, watermark=watermark)
+    return call_node_blocking(data_of(member), verb, MemoryLimit, watermark=watermark)
 
 
 def test_a_node_low_on_memory_blocks_publishers_of_all_nodes_and_consumers_go_on(
@@ -38,24 +38,24 @@ def test_a_node_low_on_memory_blocks_publishers_of_all_nodes_and_consumers_go_on
 
     try:
         assert 0 == set_watermark(cluster[0], "0").memory_limit_bytes
-        publisher.wait("connection.blocked", lambda: publisher.is_blocked, within_s=30)
+        publisher.wait_until("connection.blocked", lambda: publisher.is_blocked, within_s=30)
         wait_for(
-            [AlarmSeen(node="node-1", reason="low on memory")],
-            lambda: ask_once(data_of(cluster[2]), "alarms", list[AlarmSeen]),
+            [AlarmInfo(node="node-1", reason="low on memory")],
+            lambda: call_node_blocking(data_of(cluster[2]), "alarms", list[AlarmInfo]),
         )
         consumer = consume(cluster.url(2), name)
-        consumer.wait("500", lambda: len(consumer.distinct) >= 500, within_s=30)
+        consumer.wait_until("500", lambda: len(consumer.distinct_numbers) >= 500, within_s=30)
         assert publisher.is_blocked
     finally:
         set_watermark(cluster[0], "0.6")
-    publisher.wait("unblocked", lambda: not publisher.is_blocked, within_s=30)
+    publisher.wait_until("unblocked", lambda: not publisher.is_blocked, within_s=30)
     publisher.wait_confirmed(len(publisher.confirmed) + 500, within_s=30)
     publisher.finish()
-    consumer.wait_distinct(publisher.next)
+    consumer.wait_distinct(publisher.next_number)
     consumer.close()
 
-    verdict = judge(publisher.next, publisher.confirmed, consumer.deliveries)
-    assert verdict.is_clean, verdict
+    verdict = check_deliveries(publisher.next_number, publisher.confirmed, consumer.deliveries)
+    assert verdict.is_pass, verdict
 
 
 def test_the_watermark_of_the_settings_holds_from_the_start(
@@ -66,10 +66,10 @@ def test_the_watermark_of_the_settings_holds_from_the_start(
     connect(node.urls[0]).channel().queue_declare("q", durable=True)
     publisher = publish(node.urls[0], "q")
 
-    publisher.wait("connection.blocked", lambda: publisher.is_blocked, within_s=30)
+    publisher.wait_until("connection.blocked", lambda: publisher.is_blocked, within_s=30)
 
     set_watermark(node, "0.6")
-    publisher.wait("unblocked", lambda: not publisher.is_blocked, within_s=30)
+    publisher.wait_until("unblocked", lambda: not publisher.is_blocked, within_s=30)
     publisher.wait_confirmed(100, within_s=30)
     publisher.finish()
 
@@ -79,13 +79,13 @@ def test_a_transient_queue_that_fills_the_memory_blocks_publishers_until_it_is_c
 ) -> None:
     node = make_node()
     node.start()
-    used_bytes = ask_once(data_of(node), "status", NodeStatus).memory_bytes
+    used_bytes = call_node_blocking(data_of(node), "status", NodeStatus).memory_bytes
     assert used_bytes is not None
     set_watermark(node, str(used_bytes + (24 << 20)))
     consuming = connect(node.urls[0]).channel()
     consuming.queue_declare("q", exclusive=False)
     publisher = publish(node.urls[0], "q")
-    publisher.wait("connection.blocked", lambda: publisher.is_blocked, within_s=60)
+    publisher.wait_until("connection.blocked", lambda: publisher.is_blocked, within_s=60)
 
     deadline_s = time.monotonic() + 60
     for _ in consuming.consume("q", auto_ack=True, inactivity_timeout=0.1):

@@ -10,11 +10,11 @@ from collections.abc import Iterator
 import pika
 import pytest
 
-from leveret.cli.ask import ask_once
-from leveret.cli.exits import Failure, NotDone
-from leveret.management.operations.queues.actions import Moved
-from leveret.management.operations.queues.listing import QueueSeen
-from leveret.management.operations.replies import Listed
+from leveret.cli.control_client import call_node_blocking
+from leveret.cli.exits import CommandError, OperationFailed
+from leveret.management.operations.queues.actions import MoveResult
+from leveret.management.operations.queues.listing import QueueInfo
+from leveret.management.operations.replies import ClusterListing
 from tests.cluster.conftest import Cluster, Opener
 from tests.cluster.test_listing import wait_for
 from tests.cluster.test_operating import data_of
@@ -24,11 +24,13 @@ WITHIN_S = 60.0
 COUNT = 3_000
 
 
-def move(cluster: Cluster, place: int, source: str, destination: str, count: int = 10**6) -> Moved:
-    return ask_once(
+def move(
+    cluster: Cluster, place: int, source: str, destination: str, count: int = 10**6
+) -> MoveResult:
+    return call_node_blocking(
         data_of(cluster[place]),
         "move_messages",
-        Moved,
+        MoveResult,
         vhost="/",
         source=source,
         destination=destination,
@@ -37,8 +39,8 @@ def move(cluster: Cluster, place: int, source: str, destination: str, count: int
 
 
 def groups(cluster: Cluster) -> dict[str, int | None]:
-    listed = ask_once(
-        data_of(cluster[0]), "list_queues", Listed[QueueSeen], vhost="/", counts=False
+    listed = call_node_blocking(
+        data_of(cluster[0]), "list_queues", ClusterListing[QueueInfo], vhost="/", counts=False
     )
     return {seen.name: seen.group for seen in listed.rows}
 
@@ -85,15 +87,15 @@ def test_ready_messages_are_moved_in_their_order_as_they_are(
     publish(cluster.url(1), source, [b"%d" % n for n in range(6)], headers={"tenant": "a"})
     publish(cluster.url(1), source, [b"late"], headers={"x-delay": 3_600_000})
 
-    assert Moved(messages=2, end="done") == move(cluster, 0, source, destination, 2)
-    assert Moved(messages=4, end="empty") == move(cluster, 1, source, destination)
+    assert MoveResult(messages=2, end="done") == move(cluster, 0, source, destination, 2)
+    assert MoveResult(messages=4, end="empty") == move(cluster, 1, source, destination)
 
     assert ["there", "0", "1", "2", "3", "4", "5"] == bodies(cluster, destination)
     assert ["held", "late"] == bodies(cluster, source)
     moved = peek(cluster, 2, destination, offset=1, count=1)[0]
     assert ({"tenant": "a"}, "ready", False) == (moved.headers, moved.state, moved.redelivered)
     channel.basic_nack(held.delivery_tag)
-    wait_for(Moved(messages=1, end="empty"), lambda: move(cluster, 2, source, destination))
+    wait_for(MoveResult(messages=1, end="empty"), lambda: move(cluster, 2, source, destination))
     assert (0, "held") == (len(bodies(cluster, source)) - 1, bodies(cluster, destination)[-1])
 
 
@@ -123,12 +125,12 @@ def test_a_destination_at_its_limit_takes_no_more_and_drops_nothing(
     publish(cluster.url(0), destination, [b"there"])
     publish(cluster.url(0), source, [b"%d" % n for n in range(4)])
 
-    assert Moved(messages=2, end="full") == move(cluster, 1, source, destination)
+    assert MoveResult(messages=2, end="full") == move(cluster, 1, source, destination)
 
     assert ["there", "0", "1"] == bodies(cluster, destination)
     assert ["2", "3"] == bodies(cluster, source)
     assert ["ready", "ready"] == [seen.state for seen in peek(cluster, 0, source)]
-    assert Moved(messages=0, end="full") == move(cluster, 1, source, destination)
+    assert MoveResult(messages=0, end="full") == move(cluster, 1, source, destination)
 
 
 def test_a_move_to_nowhere_is_refused(cluster: Cluster, name: str, connect: Opener) -> None:
@@ -137,11 +139,11 @@ def test_a_move_to_nowhere_is_refused(cluster: Cluster, name: str, connect: Open
     channel.queue_declare(f"{name}-s", durable=True, arguments={"x-queue-type": "stream"})
 
     for source, destination in ((name, f"{name}-s"), (f"{name}-s", name)):
-        with pytest.raises(NotDone, match=f'queue "{name}-s" is a stream'):
+        with pytest.raises(OperationFailed, match=f'queue "{name}-s" is a stream'):
             move(cluster, 0, source, destination)
-    with pytest.raises(NotDone, match='no queue "nowhere"'):
+    with pytest.raises(OperationFailed, match='no queue "nowhere"'):
         move(cluster, 0, name, "nowhere")
-    with pytest.raises(NotDone, match="the same queue"):
+    with pytest.raises(OperationFailed, match="the same queue"):
         move(cluster, 0, name, name)
 
 
@@ -157,7 +159,9 @@ def test_nothing_is_lost_or_there_twice_when_the_leader_dies_in_the_middle(
         for number in range(COUNT):
             channel.basic_publish("", source, b"%d" % number)
         channel.tx_commit()
-    listed = ask_once(data_of(cluster[0]), "list_queues", Listed[QueueSeen], vhost="/")
+    listed = call_node_blocking(
+        data_of(cluster[0]), "list_queues", ClusterListing[QueueInfo], vhost="/"
+    )
     leader = next(seen.leader for seen in listed.rows if seen.name == source)
     place = int(str(leader).removeprefix("node-")) - 1
 
@@ -177,7 +181,7 @@ def test_nothing_is_lost_or_there_twice_when_the_leader_dies_in_the_middle(
 def _move_all(cluster: Cluster, place: int, source: str, destination: str) -> None:
     deadline_s = time.monotonic() + WITHIN_S
     while time.monotonic() < deadline_s:
-        with contextlib.suppress(Failure):
+        with contextlib.suppress(CommandError):
             if move(cluster, place, source, destination).end == "empty":
                 return
         time.sleep(0.05)

@@ -12,9 +12,9 @@ from pathlib import Path
 import pika
 import pytest
 
-from chaos.load import Publisher
-from leveret.cli.ask import ask_once
-from leveret.management.operations.replies import ClusterStatus, NodeStatus, Rebalanced
+from chaos.pika_load import Publisher
+from leveret.cli.control_client import call_node_blocking
+from leveret.management.operations.replies import ClusterStatus, NodeStatus, RebalanceResult
 from tests.cluster.conftest import Cluster
 from tests.support import nodes
 from tests.support.nodes import LeveretProcess
@@ -28,7 +28,7 @@ def data_of(member: LeveretProcess) -> Path:
 
 
 def status(member: LeveretProcess) -> NodeStatus:
-    return ask_once(data_of(member), "status", NodeStatus)
+    return call_node_blocking(data_of(member), "status", NodeStatus)
 
 
 def ctl(*arguments: str) -> subprocess.CompletedProcess[str]:
@@ -88,16 +88,16 @@ def test_a_node_that_waits_for_the_others_can_be_asked(cluster: Cluster) -> None
         assert time.monotonic() < deadline_s
 
     assert "starting" in asked.stdout
-    seen = ask_once(data_of(cluster[0]), "cluster status", ClusterStatus)
+    seen = call_node_blocking(data_of(cluster[0]), "cluster status", ClusterStatus)
     assert {None} == {group.leader for group in seen.groups}
 
 
 def test_the_cluster_is_shown_without_a_node_that_was_killed(cluster: Cluster) -> None:
     cluster[2].kill()
 
-    seen = ask_once(data_of(cluster[0]), "cluster status", ClusterStatus)
+    seen = call_node_blocking(data_of(cluster[0]), "cluster status", ClusterStatus)
     while seen.nodes[2].is_up:  # its link is noticed to be broken at once, but not before
-        seen = ask_once(data_of(cluster[0]), "cluster status", ClusterStatus)
+        seen = call_node_blocking(data_of(cluster[0]), "cluster status", ClusterStatus)
 
     assert [True, True, False] == [node.is_up for node in seen.nodes]
     assert [] == seen.nodes[2].leads
@@ -139,7 +139,7 @@ def test_what_a_dead_node_led_is_shared_out_by_a_rebalance(cluster: Cluster) -> 
         assert time.monotonic() < deadline_s
         time.sleep(0.1)
 
-    done = ask_once(folder, "cluster rebalance", Rebalanced)
+    done = call_node_blocking(folder, "cluster rebalance", RebalanceResult)
 
     assert [] == done.failed
     assert {2: 5, 3: 4} == done.leads
@@ -168,14 +168,14 @@ def test_what_cannot_be_done_is_said_with_a_remedy(
 
 def test_a_node_is_not_removed_when_those_that_remain_are_no_majority(cluster: Cluster) -> None:
     cluster[2].kill()
-    while ask_once(data_of(cluster[0]), "cluster status", ClusterStatus).nodes[2].is_up:
+    while call_node_blocking(data_of(cluster[0]), "cluster status", ClusterStatus).nodes[2].is_up:
         pass
 
     done = ctl("cluster", "remove", "node-2", "--yes", "--data-dir", str(data_of(cluster[0])))
 
     assert 6 == done.returncode
     assert "too few of the other nodes are running (1 of 2)" in done.stderr
-    assert 3 == len(ask_once(data_of(cluster[0]), "cluster status", ClusterStatus).nodes)
+    assert 3 == len(call_node_blocking(data_of(cluster[0]), "cluster status", ClusterStatus).nodes)
 
 
 def test_a_node_that_is_removed_leaves_all_groups_and_stops_and_clients_go_on(
@@ -196,7 +196,7 @@ def test_a_node_that_is_removed_leaves_all_groups_and_stops_and_clients_go_on(
         publisher.wait_confirmed(len(publisher.confirmed) + 500)
         publisher.finish()
         assert 0 == cluster[2].wait_ended()
-        seen = ask_once(data_of(cluster[1]), "cluster status", ClusterStatus)
+        seen = call_node_blocking(data_of(cluster[1]), "cluster status", ClusterStatus)
         assert [1, 2] == [node.node for node in seen.nodes]
         assert {(1, 2)} == {tuple(group.voters) for group in seen.groups}
         assert 0 == cluster[1].stop()
@@ -225,7 +225,7 @@ def test_a_node_alone_grows_to_two_by_the_command_that_it_gives(tmp_path: Path) 
         second.arguments += ["--peer-listen", f"127.0.0.1:{nodes.free_port()}"]
         second.start()
 
-        seen = ask_once(data_of(second), "cluster status", ClusterStatus)
+        seen = call_node_blocking(data_of(second), "cluster status", ClusterStatus)
         assert [(1, True), (2, True)] == [(node.node, node.is_up) for node in seen.nodes]
         assert {(1, 2)} == {tuple(group.voters) for group in seen.groups}
         tokens = {
@@ -285,11 +285,11 @@ def test_a_node_that_is_stopped_costs_clients_of_other_nodes_no_election(
 
     publisher.wait_confirmed(len(publisher.confirmed) + 500)
     publisher.finish()
-    print(f"no confirm for {publisher.gap_s:.2f} s while the leader stopped")
+    print(f"no confirm for {publisher.longest_gap_s:.2f} s while the leader stopped")
     # One term more for each group that was handed over, and none because the node is gone.
     expected = {g.group: g.term + (g.leader == stopped + 1) for g in before}
     for place in (stopped + 1, stopped + 2):
         groups = status(cluster[place]).groups
         assert expected == {g.group: g.term for g in groups}
         assert all(g.leader not in {None, stopped + 1} for g in groups)
-    assert publisher.gap_s < ELECTION_S
+    assert publisher.longest_gap_s < ELECTION_S

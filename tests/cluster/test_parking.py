@@ -9,10 +9,10 @@ import pika
 import pytest
 from pika.adapters.blocking_connection import BlockingChannel
 
-from leveret.cli.ask import ask_once
-from leveret.management.operations.queues.listing import QueueSeen
-from leveret.management.operations.queues.messages import MessageSeen
-from leveret.management.operations.replies import Listed
+from leveret.cli.control_client import call_node_blocking
+from leveret.management.operations.queues.listing import QueueInfo
+from leveret.management.operations.queues.messages import MessageInfo
+from leveret.management.operations.replies import ClusterListing
 from tests.cluster.conftest import NodeMaker, Opener
 from tests.cluster.test_listing import wait_for
 from tests.cluster.test_operating import data_of
@@ -22,14 +22,18 @@ WITHIN_S = 30.0
 
 
 def queues(node: LeveretProcess) -> list[str]:
-    listed = ask_once(data_of(node), "list_queues", Listed[QueueSeen], vhost="/", counts=False)
+    listed = call_node_blocking(
+        data_of(node), "list_queues", ClusterListing[QueueInfo], vhost="/", counts=False
+    )
     return [seen.name for seen in listed.rows]
 
 
-def parked(node: LeveretProcess) -> list[MessageSeen]:
+def parked(node: LeveretProcess) -> list[MessageInfo]:
     if "$dead" not in queues(node):
         return []
-    return ask_once(data_of(node), "peek", list[MessageSeen], vhost="/", queue="$dead", count=100)
+    return call_node_blocking(
+        data_of(node), "peek", list[MessageInfo], vhost="/", queue="$dead", count=100
+    )
 
 
 def rejected(channel: BlockingChannel, queue: str, exchange: str, count: int) -> None:
@@ -72,8 +76,8 @@ def test_by_default_a_dead_letter_that_no_queue_takes_is_dropped(
     rejected(connect(single.urls[0]).channel(), "orders", "no-such-exchange", 2)
 
     def left() -> object:
-        return ask_once(
-            data_of(single), "peek", list[MessageSeen], vhost="/", queue="orders", count=10
+        return call_node_blocking(
+            data_of(single), "peek", list[MessageInfo], vhost="/", queue="orders", count=10
         )
 
     wait_for([], left)
@@ -90,7 +94,9 @@ def test_a_letter_that_would_go_round_is_not_parked(make_node: NodeMaker, connec
     channel.basic_publish("", "round", b"x", pika.BasicProperties())
 
     def left() -> object:
-        return ask_once(data_of(node), "peek", list[MessageSeen], vhost="/", queue="round")
+        return call_node_blocking(
+            data_of(node), "peek", list[MessageInfo], vhost="/", queue="round"
+        )
 
     wait_for([], left)
     assert ["round"] == queues(node)

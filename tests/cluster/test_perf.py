@@ -10,7 +10,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from leveret.perf.result import Frame, Summary
+from leveret.perf.result import BrokerSummary, IntervalResult
 from tests.cluster.conftest import Opener
 from tests.support.nodes import LeveretProcess
 from tests.support.programs import Program
@@ -24,14 +24,14 @@ def perf(url: str, *arguments: str | Path) -> Program:
 
 
 class Slice(msgspec.Struct):
-    intervals: list[Frame]
+    intervals: list[IntervalResult]
 
 
 class Broker(msgspec.Struct):
     """What a test looks at of a broker in the file of `--json`."""
 
     processes: list[int]
-    summary: Summary
+    summary: BrokerSummary
     slices: list[Slice]
 
 

@@ -7,10 +7,10 @@ import json
 import pika
 from pika.adapters.blocking_connection import BlockingChannel
 
-from leveret.cli.ask import ask_once
-from leveret.management.operations.changes import Outcome
-from leveret.management.operations.queues.listing import QueueSeen
-from leveret.management.operations.replies import Listed, NodeStatus
+from leveret.cli.control_client import call_node_blocking
+from leveret.management.operations.catalog_access import ChangeOutcome
+from leveret.management.operations.queues.listing import QueueInfo
+from leveret.management.operations.replies import ClusterListing, NodeStatus
 from tests.cluster.conftest import Cluster
 from tests.cluster.test_operating import data_of
 from tests.support.leaders import wait_spread
@@ -20,10 +20,10 @@ from tests.support.waiting import wait_until
 
 def set_policy(member: LeveretProcess, queue: str, **definition: object) -> None:
     settings = {key.replace("_", "-"): value for key, value in definition.items()}
-    ask_once(
+    call_node_blocking(
         data_of(member),
         "set_policy",
-        Outcome,
+        ChangeOutcome,
         vhost="/",
         name=queue,
         pattern=f"^{queue}$",
@@ -32,15 +32,17 @@ def set_policy(member: LeveretProcess, queue: str, **definition: object) -> None
     )
 
 
-def seen(member: LeveretProcess, queue: str) -> QueueSeen:
-    listed = ask_once(data_of(member), "list_queues", Listed[QueueSeen], vhost="/")
+def seen(member: LeveretProcess, queue: str) -> QueueInfo:
+    listed = call_node_blocking(
+        data_of(member), "list_queues", ClusterListing[QueueInfo], vhost="/"
+    )
     (found,) = [one for one in listed.rows if one.name == queue]
     return found
 
 
 def leader_of(cluster: Cluster, queue: str) -> int:
     """Return the place of the member that leads the queue."""
-    names = [ask_once(data_of(one), "status", NodeStatus).name for one in cluster.members]
+    names = [call_node_blocking(data_of(one), "status", NodeStatus).name for one in cluster.members]
     leader = seen(cluster[0], queue).leader
     assert leader is not None
     return names.index(leader)
@@ -85,7 +87,9 @@ def test_a_policy_stays_in_force_when_the_leader_of_the_queue_dies(
         wait_count(channel, name, 3)
         # A dead letter that was under way may come twice.
         wait_until(lambda: channel.queue_declare(dead, passive=True).method.message_count >= 12)
-        ask_once(data_of(cluster[teller]), "clear_policy", Outcome, vhost="/", name=name)
+        call_node_blocking(
+            data_of(cluster[teller]), "clear_policy", ChangeOutcome, vhost="/", name=name
+        )
         wait_until(lambda: seen(cluster[other], name).policy is None)
         publish(channel, name, 5)
         wait_until(lambda: channel.queue_declare(name, passive=True).method.message_count > 3)
@@ -109,8 +113,12 @@ def test_a_policy_is_in_force_for_a_queue_of_another_node_alone(
             name
             not in {
                 one.name
-                for one in ask_once(
-                    data_of(cluster[1]), "list_queues", Listed[QueueSeen], vhost="/", counts=False
+                for one in call_node_blocking(
+                    data_of(cluster[1]),
+                    "list_queues",
+                    ClusterListing[QueueInfo],
+                    vhost="/",
+                    counts=False,
                 ).rows
             }
         )

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from leveret.cli.ask import ask_once
-from leveret.cli.find import find_node
+from leveret.cli.control_client import call_node_blocking
 from leveret.cli.main import cli
+from leveret.cli.node_discovery import find_node
 from leveret.management.operations.replies import NodeStatus
 from tests.cluster.conftest import Opener
 from tests.support.nodes import LeveretProcess, free_port, free_ports
@@ -47,7 +47,7 @@ def test_two_processes_are_one_node_and_later_one_process_has_all(
     wait_until(lambda: "is ready" in node.log_text(), explain=node.log_text)
 
     clients = [connect(node.urls[0]) for _ in range(CLIENTS)]
-    first, second = (ask_once(folder, "status", NodeStatus) for folder in folders)
+    first, second = (call_node_blocking(folder, "status", NodeStatus) for folder in folders)
     channel = clients[0].channel()
     channel.queue_declare("kept", durable=True)
     channel.confirm_delivery()
@@ -60,13 +60,14 @@ def test_two_processes_are_one_node_and_later_one_process_has_all(
     os.kill(second.pid, signal.SIGHUP)  # meant for the parent, sent to all by a supervisor
     os.kill(first.pid, signal.SIGKILL)
     wait_until(
-        lambda: find_node(node.data, None, is_any_member=True) == folders[1], explain=node.log_text
+        lambda: find_node(node.data, None, accepts_any_member=True) == folders[1],
+        explain=node.log_text,
     )
     wait_until(
         lambda: node.log_text().count("now accepts clients number=1") == 2,
         explain=node.log_text,
     )
-    assert ask_once(folders[1], "status", NodeStatus).pid == second.pid
+    assert call_node_blocking(folders[1], "status", NodeStatus).pid == second.pid
 
     cli(
         ["ctl", "cluster", "remove", "node-1.2", "--yes", "--data-dir", str(node.data)],

@@ -7,10 +7,10 @@ from collections import Counter
 
 import pika
 
-from leveret.cli.ask import ask_once
-from leveret.management.operations.changes import Outcome
-from leveret.management.operations.processors import ProcessorSeen
-from leveret.management.operations.replies import Listed
+from leveret.cli.control_client import call_node_blocking
+from leveret.management.operations.catalog_access import ChangeOutcome
+from leveret.management.operations.processors import ProcessorInfo
+from leveret.management.operations.replies import ClusterListing
 from tests.cluster.conftest import Cluster
 from tests.cluster.test_listing import wait_for
 from tests.cluster.test_operating import data_of
@@ -19,9 +19,11 @@ MESSAGES = 4_000
 PARTS = 4
 
 
-def seen(cluster: Cluster, place: int, name: str) -> ProcessorSeen:
+def seen(cluster: Cluster, place: int, name: str) -> ProcessorInfo:
     data = data_of(cluster[place])
-    rows = ask_once(data, "list_processors", Listed[ProcessorSeen], vhost="/").rows
+    rows = call_node_blocking(
+        data, "list_processors", ClusterListing[ProcessorInfo], vhost="/"
+    ).rows
     return next(row for row in rows if row.name == name)
 
 
@@ -35,10 +37,10 @@ def test_a_killed_node_leaves_its_processor_to_the_next_one(cluster: Cluster, na
             body = json.dumps([f"{number}.{part}" for part in range(PARTS)])
             channel.basic_publish("", name, body.encode())
     definition = json.dumps({"type": "split", "src-queue": name, "dest-queue": parts})
-    ask_once(
+    call_node_blocking(
         data_of(cluster[0]),
         "set_processor",
-        Outcome,
+        ChangeOutcome,
         vhost="/",
         name=name,
         definition=definition,

@@ -7,12 +7,12 @@ import time
 import pika
 import pytest
 
-from leveret.cli.ask import ask_once
-from leveret.cli.exits import NotDone
-from leveret.management.operations.queues.actions import Cancelled, PauseDone
-from leveret.management.operations.queues.listing import QueueSeen
-from leveret.management.operations.queues.messages import MessageSeen
-from leveret.management.operations.replies import Listed
+from leveret.cli.control_client import call_node_blocking
+from leveret.cli.exits import OperationFailed
+from leveret.management.operations.queues.actions import DeletedCount, PauseResult
+from leveret.management.operations.queues.listing import QueueInfo
+from leveret.management.operations.queues.messages import MessageInfo
+from leveret.management.operations.replies import ClusterListing
 from tests.cluster.conftest import Cluster, Opener
 from tests.cluster.test_listing import wait_for
 from tests.cluster.test_operating import data_of
@@ -20,9 +20,9 @@ from tests.cluster.test_operating import data_of
 DURABLE = pytest.mark.parametrize("durable", [True, False], ids=["durable", "transient"])
 
 
-def peek(cluster: Cluster, place: int, queue: str, **arguments: object) -> list[MessageSeen]:
-    return ask_once(
-        data_of(cluster[place]), "peek", list[MessageSeen], vhost="/", queue=queue, **arguments
+def peek(cluster: Cluster, place: int, queue: str, **arguments: object) -> list[MessageInfo]:
+    return call_node_blocking(
+        data_of(cluster[place]), "peek", list[MessageInfo], vhost="/", queue=queue, **arguments
     )
 
 
@@ -123,8 +123,8 @@ def test_headers_that_are_too_much_for_one_answer_come_with_the_next(
 def test_a_peek_that_makes_no_sense_is_refused(
     arguments: dict[str, object], text: str, cluster: Cluster
 ) -> None:
-    with pytest.raises(NotDone, match=text):
-        ask_once(data_of(cluster[0]), "peek", object, vhost="/", **arguments)
+    with pytest.raises(OperationFailed, match=text):
+        call_node_blocking(data_of(cluster[0]), "peek", object, vhost="/", **arguments)
 
 
 @DURABLE
@@ -138,27 +138,27 @@ def test_delayed_messages_are_listed_and_cancelled_through_any_node(
         publish(cluster.url(1), name, [b"%d" % delay_ms], headers={"x-delay": delay_ms})
 
     def listed(place: int) -> list[tuple[str, int]]:
-        seen = ask_once(
-            data_of(cluster[place]), "list_delayed", list[MessageSeen], vhost="/", queue=name
+        seen = call_node_blocking(
+            data_of(cluster[place]), "list_delayed", list[MessageInfo], vhost="/", queue=name
         )
         return [(message.payload, message.sequence) for message in seen]
 
     first, second, third = listed(2)
     assert ["1800000", "2700000", "3600000"] == [first[0], second[0], third[0]]
-    assert Cancelled(messages=1) == cancel(cluster, 1, name, second[1])
+    assert DeletedCount(messages=1) == cancel(cluster, 1, name, second[1])
     assert [first, third] == listed(0)
-    with pytest.raises(NotDone, match="has no delayed message"):
+    with pytest.raises(OperationFailed, match="has no delayed message"):
         cancel(cluster, 1, name, second[1])
-    assert Cancelled(messages=2) == cancel(cluster, 2, name, None)
+    assert DeletedCount(messages=2) == cancel(cluster, 2, name, None)
     assert [] == listed(1)
     assert ["now"] == [seen.payload for seen in peek(cluster, 1, name)]
 
 
-def cancel(cluster: Cluster, place: int, queue: str, sequence: int | None) -> Cancelled:
-    return ask_once(
+def cancel(cluster: Cluster, place: int, queue: str, sequence: int | None) -> DeletedCount:
+    return call_node_blocking(
         data_of(cluster[place]),
         "cancel_delayed",
-        Cancelled,
+        DeletedCount,
         vhost="/",
         queue=queue,
         sequence=sequence,
@@ -166,13 +166,15 @@ def cancel(cluster: Cluster, place: int, queue: str, sequence: int | None) -> Ca
 
 
 def pause(cluster: Cluster, place: int, verb: str, queue: str) -> bool:
-    done = ask_once(data_of(cluster[place]), verb, PauseDone, vhost="/", queue=queue)
+    done = call_node_blocking(data_of(cluster[place]), verb, PauseResult, vhost="/", queue=queue)
     assert (verb == "pause_queue") == done.is_paused
     return done.is_changed
 
 
 def state(cluster: Cluster, place: int, queue: str) -> str:
-    listed = ask_once(data_of(cluster[place]), "list_queues", Listed[QueueSeen], vhost="/")
+    listed = call_node_blocking(
+        data_of(cluster[place]), "list_queues", ClusterListing[QueueInfo], vhost="/"
+    )
     return next(seen.state for seen in listed.rows if seen.name == queue)
 
 

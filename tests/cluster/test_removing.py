@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from leveret.cli.ask import ask_once
+from leveret.cli.control_client import call_node_blocking
 from leveret.management.operations.replies import ClusterStatus
 from tests.cluster.conftest import Cluster
 from tests.cluster.test_lost_disks import drain, publish_some
@@ -43,7 +43,7 @@ def test_one_of_two_nodes_goes_on_alone_when_the_other_is_lost(pair: Cluster) ->
     assert 6 == refused.returncode
     assert "are still running: node-2" in refused.stderr
     pair[1].kill()
-    while ask_once(data_of(pair[0]), "cluster status", ClusterStatus).nodes[1].is_up:
+    while call_node_blocking(data_of(pair[0]), "cluster status", ClusterStatus).nodes[1].is_up:
         pass
 
     told = ctl("cluster", "survive", "--yes", "--data-dir", folder)
@@ -65,7 +65,9 @@ def test_of_two_nodes_none_is_removed_while_it_is_down(pair: Cluster) -> None:
     pair[1].kill()
     folder = data_of(pair[0])
     # A leader that has not noticed yet has all that was confirmed, and may let the other one go.
-    while any(group.leader for group in ask_once(folder, "cluster status", ClusterStatus).groups):
+    while any(
+        group.leader for group in call_node_blocking(folder, "cluster status", ClusterStatus).groups
+    ):
         pass
 
     done = ctl("cluster", "remove", "node-2", "--yes", "--data-dir", str(folder))
@@ -74,4 +76,4 @@ def test_of_two_nodes_none_is_removed_while_it_is_down(pair: Cluster) -> None:
     assert "node-2 cannot be removed, because too few nodes are running (1 of 2)" in done.stderr
     pair.heal()
     assert kept == drain(pair, 0, "kept", 50)
-    assert 2 == len(ask_once(folder, "cluster status", ClusterStatus).nodes)
+    assert 2 == len(call_node_blocking(folder, "cluster status", ClusterStatus).nodes)

@@ -15,7 +15,7 @@ import pika
 import pytest
 import trio
 
-from chaos.load import Consumer, Publisher, body_of
+from chaos.pika_load import Consumer, Publisher, make_body
 from leveret.client import connect as connect_client
 from tests.cluster.conftest import Cluster, NodeMaker
 from tests.cluster.test_killed_leader import declare, leader_with_backlog
@@ -39,7 +39,7 @@ BACKLOG = 500
 WINDOW = 2_000
 WITHIN_S = 30.0
 CHANNEL = 1
-PERSISTENT = content_header(len(body_of(0)), 0x1000, b"\x02")
+PERSISTENT = content_header(len(make_body(0)), 0x1000, b"\x02")
 
 
 class Sender:
@@ -102,7 +102,7 @@ class Sender:
         header = frame(HEADER, CHANNEL, PERSISTENT)
         self._wire.send(
             b"".join(
-                self._publish + header + frame(BODY, CHANNEL, body_of(self.first + number))
+                self._publish + header + frame(BODY, CHANNEL, make_body(self.first + number))
                 for number in range(start, stop)
             )
         )
@@ -301,7 +301,7 @@ def test_leveret_client_publishes_exactly_once_while_its_nodes_die(
             await channel.declare_queue(name)
             async with channel.publisher(name, window=1_000) as publisher:
                 for number in range(count):
-                    await publisher.send(body_of(number))
+                    await publisher.send(make_body(number))
                     if number == 2_000:
                         cluster[0].kill()
                     if number == 4_000:

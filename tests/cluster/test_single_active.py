@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pika
 
-from leveret.cli.ask import ask_once
-from leveret.management.operations.queues.listing import QueueSeen
-from leveret.management.operations.replies import Listed
+from leveret.cli.control_client import call_node_blocking
+from leveret.management.operations.queues.listing import QueueInfo
+from leveret.management.operations.replies import ClusterListing
 from tests.cluster.conftest import Cluster, Opener
 from tests.support.nodes import LeveretProcess
 
@@ -23,8 +23,10 @@ def data_of(member: LeveretProcess) -> Path:
     return Path(member.arguments[member.arguments.index("--data-dir") + 1])
 
 
-def seen(cluster: Cluster, queue: str) -> QueueSeen:
-    listed = ask_once(data_of(cluster[0]), "list_queues", Listed[QueueSeen], vhost="/")
+def seen(cluster: Cluster, queue: str) -> QueueInfo:
+    listed = call_node_blocking(
+        data_of(cluster[0]), "list_queues", ClusterListing[QueueInfo], vhost="/"
+    )
     return next(row for row in listed.rows if row.name == queue)
 
 

@@ -12,9 +12,9 @@ from collections.abc import Callable
 import pika
 import pytest
 
-from chaos.load import Consumer, Publisher
-from chaos.verdict import Verdict, judge
-from leveret.cli.welcome import program_lines
+from chaos.delivery_check import DeliveryVerdict, check_deliveries
+from chaos.pika_load import Consumer, Publisher
+from leveret.cli.banner import example_program_lines
 from tests.cluster.conftest import NodeMaker, Opener
 from tests.support.nodes import LeveretProcess
 
@@ -23,7 +23,9 @@ CONFIRMED_MAX = 4_000
 DELAY_MAX_S = 0.02
 
 
-def kill_once(node: LeveretProcess, rng: random.Random, connect: Opener, queue: str) -> Verdict:
+def kill_once(
+    node: LeveretProcess, rng: random.Random, connect: Opener, queue: str
+) -> DeliveryVerdict:
     """Publish, kill the node after some confirm and a moment more, take out what it has then."""
     connect(node.urls[0]).channel().queue_declare(queue, durable=True)
     publisher = Publisher(node.urls[0], queue, window=WINDOW)
@@ -31,7 +33,7 @@ def kill_once(node: LeveretProcess, rng: random.Random, connect: Opener, queue: 
     publisher.wait_confirmed(rng.randint(1, CONFIRMED_MAX), within_s=60)
     time.sleep(rng.random() * DELAY_MAX_S)
     node.kill()
-    publisher.wait_ended()
+    publisher.wait_closed()
     node.start()
     channel = connect(node.urls[0]).channel()
     count = channel.queue_declare(queue, passive=True).method.message_count
@@ -40,7 +42,7 @@ def kill_once(node: LeveretProcess, rng: random.Random, connect: Opener, queue: 
     consumer.wait_distinct(count, within_s=30)
     consumer.close()
     assert 0 == channel.queue_declare(queue, passive=True).method.message_count
-    return judge(publisher.next, publisher.confirmed, consumer.deliveries)
+    return check_deliveries(publisher.next_number, publisher.confirmed, consumer.deliveries)
 
 
 def test_a_confirmed_stream_survives_sigkill_in_order(
@@ -49,7 +51,7 @@ def test_a_confirmed_stream_survives_sigkill_in_order(
     rng = random.Random()
     for run in range(3):
         verdict = kill_once(single, rng, connect, f"kill-{run}")
-        assert verdict.is_clean, verdict
+        assert verdict.is_pass, verdict
         assert verdict.confirmed > 0
         assert 0 == verdict.redelivered
 
@@ -125,7 +127,7 @@ def test_a_busy_node_stops_on_sigterm_within_its_deadline(
     node.start()
     url = node.urls[0]
     connect(url).channel().queue_declare("q", durable=True)
-    publish(url, "q", count=500).wait_all(within_s=15)
+    publish(url, "q", count=500).wait_all_confirmed(within_s=15)
     holders = [connect(url).channel() for _ in range(50)]
     for holder in holders:
         holder.basic_qos(prefetch_count=10)
@@ -142,7 +144,9 @@ def test_a_busy_node_stops_on_sigterm_within_its_deadline(
 def test_the_program_that_a_node_greets_with_sends_its_message(
     single: LeveretProcess, connect: Opener
 ) -> None:
-    subprocess.run([sys.executable, "-c", "\n".join(program_lines(single.urls[0]))], check=True)
+    subprocess.run(
+        [sys.executable, "-c", "\n".join(example_program_lines(single.urls[0]))], check=True
+    )
 
     _, _, body = connect(single.urls[0]).channel().basic_get("hello", auto_ack=True)
     assert b"Hello, hare!" == body

@@ -8,7 +8,7 @@ import pika
 import pytest
 from pika.channel import Channel
 
-from chaos.load import Consumer, Publisher, number_of
+from chaos.pika_load import Consumer, Publisher, parse_body
 from tests.cluster.conftest import Cluster
 from tests.cluster.test_killed_leader import ready_at
 
@@ -25,12 +25,12 @@ class Reader(Consumer):
         self.offset = offset
         self.got: list[tuple[int, int]] = []
 
-    def _begin(self, channel: Channel) -> None:
+    def _start_work(self, channel: Channel) -> None:
         channel.basic_qos(prefetch_count=self._prefetch)
         arguments = {"x-stream-offset": self.offset}
-        channel.basic_consume(self._queue, self._delivered, arguments=arguments)
+        channel.basic_consume(self._queue, self._on_delivery, arguments=arguments)
 
-    def _delivered(
+    def _on_delivery(
         self,
         channel: Channel,
         deliver: pika.spec.Basic.Deliver,
@@ -38,8 +38,8 @@ class Reader(Consumer):
         body: bytes,
     ) -> None:
         assert properties.headers is not None
-        self.got.append((int(properties.headers["x-stream-offset"]), number_of(body)))
-        super()._delivered(channel, deliver, properties, body)
+        self.got.append((int(properties.headers["x-stream-offset"]), parse_body(body)))
+        super()._on_delivery(channel, deliver, properties, body)
 
 
 @pytest.fixture
@@ -64,7 +64,7 @@ def leader_with_backlog(cluster: Cluster, name: str, publish: Callable[..., Publ
             channel = connection.channel()
             channel.queue_declare(name, durable=True, arguments=STREAM)
             before = ready_at(cluster)
-            publish(cluster.url(0), name, count=BACKLOG).wait_all(within_s=30)
+            publish(cluster.url(0), name, count=BACKLOG).wait_all_confirmed(within_s=30)
             after = ready_at(cluster)
             grown = [now - then for now, then in zip(after, before, strict=True)]
             if BACKLOG in grown:
@@ -92,7 +92,7 @@ def test_readers_see_every_offset_once_and_in_order_while_the_leader_dies(
 
     publisher.wait_confirmed(len(publisher.confirmed) + 300)
     publisher.finish()
-    end = publisher.next
+    end = publisher.next_number
     whole.wait_distinct(end)
     late.wait_distinct(end - 300)
     cluster.heal()

@@ -11,9 +11,9 @@ import pika
 import pytest
 from pika.adapters.blocking_connection import BlockingChannel
 
-from chaos.load import Consumer, LoadEnded, Publisher, number_of
-from chaos.verdict import judge
-from leveret.broker.queues.leader.tracker import MARK_STEP
+from chaos.delivery_check import check_deliveries
+from chaos.pika_load import Consumer, LoadFailed, Publisher, parse_body
+from leveret.broker.queues.leader.tracker import WATERMARK_STEP
 from tests.cluster.conftest import Cluster, Opener
 
 PublisherMaker = Callable[..., Publisher]
@@ -59,17 +59,21 @@ def test_nothing_confirmed_is_lost_when_each_node_dies_in_turn(
 
         publisher.wait_confirmed(len(publisher.confirmed) + 1000)
         publisher.finish()
-        consumer.wait("all", lambda: consumer.distinct >= set(publisher.confirmed), within_s=15)  # noqa: B023
+        consumer.wait_until(
+            "all",
+            lambda: consumer.distinct_numbers >= set(publisher.confirmed),  # noqa: B023
+            within_s=15,
+        )
         consumer.close()
-        print(f"{blow.name} of node {victim + 1}: no confirm for {publisher.gap_s:.2f} s")
-        assert publisher.gap_s < GAP_MAX_S
-        published = publisher.next
+        print(f"{blow.name} of node {victim + 1}: no confirm for {publisher.longest_gap_s:.2f} s")
+        assert publisher.longest_gap_s < GAP_MAX_S
+        published = publisher.next_number
         confirmed += publisher.confirmed
         deliveries += consumer.deliveries
         cluster.heal()
 
-    verdict = judge(published, confirmed, deliveries)
-    assert verdict.is_clean, verdict
+    verdict = check_deliveries(published, confirmed, deliveries)
+    assert verdict.is_pass, verdict
     assert [0] * 3 == [depth(cluster.url(place), name) for place in range(3)]
 
 
@@ -81,18 +85,18 @@ def test_all_nodes_killed_at_once_come_back_with_all_that_was_confirmed(
     publisher.wait_confirmed(1500)
 
     cluster.kill_all()
-    publisher.wait_ended()
+    publisher.wait_closed()
     cluster.heal()
 
     count = depth(cluster.url(0), name)
     consumer = consume(cluster.url(2), name)
     consumer.wait_distinct(count)
     consumer.close()
-    verdict = judge(publisher.next, publisher.confirmed, consumer.deliveries)
-    assert verdict.is_clean, verdict
+    verdict = check_deliveries(publisher.next_number, publisher.confirmed, consumer.deliveries)
+    assert verdict.is_pass, verdict
     # None, if no leader moved to its own node while the consumer was at work; each such move marks
     # what its mark was ahead, without need (decision 0007).
-    assert verdict.redelivered <= MARK_STEP
+    assert verdict.redelivered <= WATERMARK_STEP
     assert 0 == depth(cluster.url(0), name)
 
 
@@ -110,7 +114,7 @@ def test_a_node_that_is_stopped_for_a_while_catches_up(
     cluster[place].signal(signal.SIGSTOP)
     until_s = time.monotonic() + STOPPED_S
     try:
-        publisher.wait("time to pass", lambda: time.monotonic() > until_s, within_s=15)
+        publisher.wait_until("time to pass", lambda: time.monotonic() > until_s, within_s=15)
     finally:
         cluster[place].signal(signal.SIGCONT)
 
@@ -119,18 +123,20 @@ def test_a_node_that_is_stopped_for_a_while_catches_up(
     publisher.wait_confirmed(len(publisher.confirmed) + 500)
     publisher.finish()
     everything = {*publisher.confirmed, *stuck.confirmed}
-    consumer.wait("all", lambda: consumer.distinct >= everything, within_s=15)
+    consumer.wait_until("all", lambda: consumer.distinct_numbers >= everything, within_s=15)
     consumer.close()
     deliveries = consumer.deliveries
-    near = judge(publisher.next, publisher.confirmed, [d for d in deliveries if d[0] < FAR])
-    far = judge(
-        stuck.next - FAR,
+    near = check_deliveries(
+        publisher.next_number, publisher.confirmed, [d for d in deliveries if d[0] < FAR]
+    )
+    far = check_deliveries(
+        stuck.next_number - FAR,
         [number - FAR for number in stuck.confirmed],
         [(number - FAR, marked) for number, marked in deliveries if number >= FAR],
     )
-    assert near.is_clean, near
-    assert far.is_clean, far
-    assert publisher.gap_s < GAP_MAX_S
+    assert near.is_pass, near
+    assert far.is_pass, far
+    assert publisher.longest_gap_s < GAP_MAX_S
     assert 0 == depth(cluster.url(place), name)
 
 
@@ -143,7 +149,7 @@ def test_a_minority_confirms_nothing_and_everything_once_it_is_a_majority_again(
     cluster[1].kill()
     cluster[2].kill()
     late = publish(cluster.url(0), name, first=FAR, count=50)
-    with pytest.raises(LoadEnded, match="0 confirmed, 0 refused, 50 outstanding"):
+    with pytest.raises(LoadFailed, match="0 confirmed, 0 refused, 50 outstanding"):
         late.wait_confirmed(1, within_s=3)
     assert cluster[0].is_running
     was_confirmed = len(publisher.confirmed)
@@ -152,19 +158,21 @@ def test_a_minority_confirms_nothing_and_everything_once_it_is_a_majority_again(
 
     publisher.wait_confirmed(was_confirmed + 200)
     publisher.finish()
-    late.wait_all(within_s=15)
+    late.wait_all_confirmed(within_s=15)
     late.close()
     consumer = consume(cluster.url(0), name)
-    consumer.wait_distinct(publisher.next + 50)
-    assert set(range(publisher.next)) | set(range(FAR, FAR + 50)) == consumer.distinct
-    assert len(consumer.distinct) == len(consumer.deliveries)
+    consumer.wait_distinct(publisher.next_number + 50)
+    assert (
+        set(range(publisher.next_number)) | set(range(FAR, FAR + 50)) == consumer.distinct_numbers
+    )
+    assert len(consumer.distinct_numbers) == len(consumer.deliveries)
 
 
 def test_what_was_acked_over_any_node_never_comes_again(
     cluster: Cluster, name: str, publish: PublisherMaker, connect: Opener
 ) -> None:
     declare(cluster.url(0), name)
-    publish(cluster.url(0), name, count=300).wait_all(within_s=15)
+    publish(cluster.url(0), name, count=300).wait_all_confirmed(within_s=15)
 
     came: list[int] = []
     for place in range(3):
@@ -173,7 +181,7 @@ def test_what_was_acked_over_any_node_never_comes_again(
         taken = itertools.islice(channel.consume(name, inactivity_timeout=15), 100)
         for method, _, body in taken:
             assert method is not None, f"nothing came after {len(came)}"
-            came.append(number_of(body))
+            came.append(parse_body(body))
             channel.basic_ack(method.delivery_tag)
         channel.connection.close()
 
@@ -185,7 +193,7 @@ def test_prefetch_holds_over_nodes(
     cluster: Cluster, name: str, publish: PublisherMaker, connect: Opener
 ) -> None:
     declare(cluster.url(0), name)
-    publish(cluster.url(0), name, count=100).wait_all(within_s=15)
+    publish(cluster.url(0), name, count=100).wait_all_confirmed(within_s=15)
     for place in range(3):
         channel = connect(cluster.url(place)).channel()
         channel.basic_qos(prefetch_count=7)

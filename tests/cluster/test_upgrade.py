@@ -9,11 +9,11 @@ from pathlib import Path
 import pika
 import pytest
 
-from chaos.load import Consumer, Publisher
-from chaos.verdict import judge
-from leveret.cli.ask import ask_once
+from chaos.delivery_check import check_deliveries
+from chaos.pika_load import Consumer, Publisher
+from leveret.cli.control_client import call_node_blocking
 from leveret.consensus import NEWEST_FORMAT
-from leveret.management.operations.replies import ClusterStatus, Digests
+from leveret.management.operations.replies import ClusterStatus, NodeDigests
 from tests.cluster.conftest import Opener
 from tests.support import nodes, released
 from tests.support.nodes import LeveretProcess
@@ -50,14 +50,16 @@ def members(tmp_path: Path, old: dict[str, str]) -> Iterator[list[LeveretProcess
 
 def status(member: LeveretProcess) -> ClusterStatus:
     assert member.data is not None
-    return ask_once(member.data, "cluster status", ClusterStatus)
+    return call_node_blocking(member.data, "cluster status", ClusterStatus)
 
 
 def wait_alike(members: list[LeveretProcess]) -> None:
     """Wait until all members have the same state in all groups, octet by octet."""
     deadline = time.monotonic() + AGREED_WITHIN_S
     while True:
-        found = [ask_once(m.data, "digests", Digests).groups for m in members if m.data]
+        found = [
+            call_node_blocking(m.data, "digests", NodeDigests).groups for m in members if m.data
+        ]
         if found[0] == found[1] == found[2]:
             return
         assert time.monotonic() < deadline, found
@@ -95,11 +97,13 @@ def test_a_cluster_is_upgraded_node_by_node_and_back_by_one_under_load(
         members[place].start()
         publisher.wait_confirmed(len(publisher.confirmed) + 100)
         publisher.finish()
-        consumer.wait("all", lambda: consumer.distinct >= set(publisher.confirmed), within_s=15)
+        consumer.wait_until(
+            "all", lambda: consumer.distinct_numbers >= set(publisher.confirmed), within_s=15
+        )
         consumer.close()
-        print(f"node {place + 1} replaced: no confirm for {publisher.gap_s:.2f} s")
-        assert publisher.gap_s < GAP_MAX_S
-        published = publisher.next
+        print(f"node {place + 1} replaced: no confirm for {publisher.longest_gap_s:.2f} s")
+        assert publisher.longest_gap_s < GAP_MAX_S
+        published = publisher.next_number
         confirmed.extend(publisher.confirmed)
         deliveries.extend(consumer.deliveries)
 
@@ -112,8 +116,8 @@ def test_a_cluster_is_upgraded_node_by_node_and_back_by_one_under_load(
     replace(2, None)
     wait_format(members[0], NEWEST_FORMAT)
 
-    verdict = judge(published, confirmed, deliveries)
-    assert verdict.is_clean, verdict
+    verdict = check_deliveries(published, confirmed, deliveries)
+    assert verdict.is_pass, verdict
     seen = {node.node: node.newest_format for node in status(members[1]).nodes}
     assert dict.fromkeys((1, 2, 3), NEWEST_FORMAT) == seen
 

@@ -10,11 +10,11 @@ import pika
 import pytest
 from pika.adapters.blocking_connection import BlockingChannel
 
-from leveret.cli.ask import ask_once
-from leveret.cli.exits import NotDone
-from leveret.management.operations.changes import Outcome
-from leveret.management.operations.users import PermissionSeen, UserSeen
-from leveret.management.operations.virtual_hosts import VirtualHostSeen
+from leveret.cli.control_client import call_node_blocking
+from leveret.cli.exits import OperationFailed
+from leveret.management.operations.catalog_access import ChangeOutcome
+from leveret.management.operations.users import PermissionInfo, UserInfo
+from leveret.management.operations.virtual_hosts import VirtualHostInfo
 from tests.cluster.conftest import Cluster, NodeMaker
 from tests.cluster.test_operating import data_of
 from tests.support.nodes import LeveretProcess
@@ -25,7 +25,7 @@ EVERYTHING = {"configure": ".*", "write": ".*", "read": ".*"}
 
 
 def do(member: LeveretProcess, verb: str, **arguments: object) -> str:
-    return ask_once(data_of(member), verb, Outcome, **arguments).outcome
+    return call_node_blocking(data_of(member), verb, ChangeOutcome, **arguments).outcome
 
 
 def parameters(
@@ -73,18 +73,22 @@ def test_a_user_that_one_node_was_told_of_logs_in_at_all(cluster: Cluster) -> No
     assert "created" == do(cluster[0], "add_user", user="ada", password="analytical")
     do(cluster[1], "set_permissions", user="ada", vhost="/", **EVERYTHING)
     do(cluster[2], "set_user_tags", user="ada", tags=["monitoring"])
-    ada = UserSeen(user="ada", tags=["monitoring"])
+    ada = UserInfo(user="ada", tags=["monitoring"])
 
     for member in cluster.members:
         with client(member, "ada", "analytical") as channel:
             channel.queue_declare("", exclusive=True)
         wait_until(
-            lambda member=member: ada in ask_once(data_of(member), "list_users", list[UserSeen])
+            lambda member=member: (
+                ada in call_node_blocking(data_of(member), "list_users", list[UserInfo])
+            )
         )
-        assert [PermissionSeen(user="ada", vhost="/", **EVERYTHING)] == ask_once(
-            data_of(member), "list_user_permissions", list[PermissionSeen], user="ada"
+        assert [PermissionInfo(user="ada", vhost="/", **EVERYTHING)] == call_node_blocking(
+            data_of(member), "list_user_permissions", list[PermissionInfo], user="ada"
         )
-    ask_once(data_of(cluster[0]), "authenticate_user", object, user="ada", password="analytical")
+    call_node_blocking(
+        data_of(cluster[0]), "authenticate_user", object, user="ada", password="analytical"
+    )
 
 
 def test_another_password_counts_for_the_next_login_on_all_nodes(cluster: Cluster) -> None:
@@ -96,7 +100,7 @@ def test_another_password_counts_for_the_next_login_on_all_nodes(cluster: Cluste
         wait_until(lambda: not is_let_in(cluster[1], "changing", "before"))
         with client(cluster[2], "changing", "after"):
             channel.queue_declare("", exclusive=True)  # who is in stays
-    with pytest.raises(NotDone, match="the password is wrong"):
+    with pytest.raises(OperationFailed, match="the password is wrong"):
         do(cluster[2], "authenticate_user", user="changing", password="before")
 
 
@@ -136,7 +140,7 @@ def test_a_deleted_users_connections_are_closed_on_all_nodes(cluster: Cluster) -
                 closed.value.reply_code,
                 closed.value.reply_text,
             )
-    with pytest.raises(NotDone, match='user "leaver" does not exist'):
+    with pytest.raises(OperationFailed, match='user "leaver" does not exist'):
         do(cluster[1], "delete_user", user="leaver")
 
 
@@ -150,9 +154,12 @@ def test_a_deleted_virtual_host_goes_with_its_connections_and_its_messages(
         channel.queue_declare("orders", durable=True)
         channel.confirm_delivery()
         channel.basic_publish("", "orders", b"one")
-        shop = VirtualHostSeen(name="shop", exchanges=7, queues=1)
+        shop = VirtualHostInfo(name="shop", exchanges=7, queues=1)
         wait_until(
-            lambda: shop in ask_once(data_of(cluster[0]), "list_vhosts", list[VirtualHostSeen])
+            lambda: (
+                shop
+                in call_node_blocking(data_of(cluster[0]), "list_vhosts", list[VirtualHostInfo])
+            )
         )
 
         do(cluster[0], "delete_vhost", vhost="shop")
@@ -215,5 +222,5 @@ def test_users_and_permissions_are_there_after_a_restart(make_node: NodeMaker) -
 def test_what_cannot_be_done_is_refused_with_the_reason(
     verb: str, arguments: dict[str, object], text: str, cluster: Cluster
 ) -> None:
-    with pytest.raises(NotDone, match=text):
+    with pytest.raises(OperationFailed, match=text):
         do(cluster[1], verb, **arguments)

@@ -6,14 +6,14 @@ import random
 from collections import deque
 from collections.abc import Callable, Sequence
 
-from chaos.simulation.memory_journal import Change, MemoryJournal
+from chaos.simulation.memory_journal import MemoryJournal, RecordBatch
 from leveret.consensus.config import EngineConfig
 from leveret.consensus.membership import Configuration
-from leveret.consensus.messages import Append, Message, parse, to_wire
-from leveret.consensus.raft.engine import Engine, Role, SnapshotMark
-from leveret.consensus.raft.guard import Guard
-from leveret.consensus.raft.links import Links
+from leveret.consensus.messages import AppendEntries, Message, parse, to_wire
+from leveret.consensus.raft.engine import RaftEngine, Role, SnapshotPosition
+from leveret.consensus.raft.links import MemberLinks
 from leveret.consensus.raft.replication import Replication
+from leveret.consensus.raft.safety_guard import SafetyGuard
 from leveret.transport import NodeId
 
 
@@ -25,27 +25,27 @@ class Member:
         cluster: Cluster,
         node: int,
         *,
-        disk: list[Change] | None = None,
-        snapshot: SnapshotMark | None = None,
+        disk: list[RecordBatch] | None = None,
+        snapshot: SnapshotPosition | None = None,
     ) -> None:
         self.cluster = cluster
         self.node = NodeId(node)
         self.journal = MemoryJournal([] if disk is None else disk)
         self.log = self.journal.log(0)
         self.applied: list[tuple[int, bytes]] = []
-        self.engine = Engine(
+        self.engine = RaftEngine(
             node=self.node,
             incarnation=cluster.incarnations.get(self.node, 0),
             configuration=cluster.configuration,
             log=self.log,
-            durability=self.journal,
+            sync_progress=self.journal,
             apply=lambda index, payload: cluster.apply(self, index, bytes(payload)),
             now_s=lambda: cluster.now_s,
             rng=random.Random(node),
             config=cluster.config,
             snapshot=snapshot,
-            guard=cluster.guard,
-            votes_from=cluster.votes_from.get(self.node, 0),
+            guard_class=cluster.guard,
+            may_vote_from_index=cluster.votes_from.get(self.node, 0),
         )
 
     @property
@@ -56,7 +56,7 @@ class Member:
         """Do all that can be done without the disk."""
         while self.engine.advance():
             pass
-        for peer, message in self.engine.outgoing():
+        for peer, message in self.engine.take_outgoing():
             self.cluster.sent(self.node, peer, message)
 
     def sync(self) -> None:
@@ -80,7 +80,7 @@ class Cluster:
         self,
         size: int = 3,
         *,
-        guard: type[Guard] = Guard,
+        guard: type[SafetyGuard] = SafetyGuard,
         config: EngineConfig | None = None,
         configuration: Configuration | None = None,
     ) -> None:
@@ -117,7 +117,7 @@ class Cluster:
                     self.up.add(frozenset((one, other)))
                     for node, peer in ((one, other), (other, one)):
                         incarnation = self.incarnations.get(peer, 0)
-                        self[node].engine.connected(NodeId(peer), incarnation)
+                        self[node].engine.on_connected(NodeId(peer), incarnation)
         for node in nodes:
             self[node].pump()
 
@@ -126,8 +126,8 @@ class Cluster:
         self.up.discard(frozenset(pair))
         self.wire.pop((one, other), None)
         self.wire.pop((other, one), None)
-        self[one].engine.disconnected(NodeId(other))
-        self[other].engine.disconnected(NodeId(one))
+        self[one].engine.on_disconnected(NodeId(other))
+        self[other].engine.on_disconnected(NodeId(one))
 
     def isolate(self, node: int) -> None:
         for other in self.nodes:
@@ -178,11 +178,11 @@ class Cluster:
         for payload in payloads:
             assert engine.propose(payload)
             for other in engine.configuration.nodes:
-                engine.awaits(other, engine.last_index)
+                engine.notify_on_commit(other, engine.last_index)
         self[node].pump()
 
 
-def three(guard: type[Guard] = Guard, config: EngineConfig | None = None) -> Cluster:
+def three(guard: type[SafetyGuard] = SafetyGuard, config: EngineConfig | None = None) -> Cluster:
     """Three connected members that 1 leads."""
     cluster = Cluster(guard=guard, config=config)
     cluster.connect(1, 2, 3)
@@ -192,15 +192,15 @@ def three(guard: type[Guard] = Guard, config: EngineConfig | None = None) -> Clu
 
 def entries(messages: Sequence[Message]) -> int:
     """Count the entries in appends."""
-    return sum(len(message.entries) for message in messages if isinstance(message, Append))
+    return sum(len(message.entries) for message in messages if isinstance(message, AppendEntries))
 
 
-Part = type[Guard] | type[Links] | type[Replication]
+Part = type[SafetyGuard] | type[MemberLinks] | type[Replication]
 
 
-def guard_with(part: Part) -> type[Guard]:
+def guard_with(part: Part) -> type[SafetyGuard]:
     """Return the guard with another class in place of one of its own, or that other guard."""
-    if issubclass(part, Guard):
+    if issubclass(part, SafetyGuard):
         return part
-    name = "links_class" if issubclass(part, Links) else "replication_class"
-    return type(part.__name__, (Guard,), {name: part})
+    name = "links_class" if issubclass(part, MemberLinks) else "replication_class"
+    return type(part.__name__, (SafetyGuard,), {name: part})

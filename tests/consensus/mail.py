@@ -16,7 +16,7 @@ class Mail:
 
     def __init__(self, net: Net, node: NodeId) -> None:
         self._net, self.node = net, node
-        self.up: frozenset[NodeId] = frozenset()
+        self.up_nodes: frozenset[NodeId] = frozenset()
         self.handlers: dict[str, Callable[[NodeId, object], None]] = {}
         self.up_handlers: list[Callable[[NodeId], None]] = []
         self.down_handlers: list[Callable[[NodeId], None]] = []
@@ -24,7 +24,7 @@ class Mail:
     def send(self, node: NodeId, channel: str, payload: object) -> bool:
         return self._net.transmit(self.node, node, channel, payload)
 
-    def congested(self, node: NodeId) -> bool:
+    def is_congested(self, node: NodeId) -> bool:
         return node in self._net.congested
 
     def incarnation(self, node: NodeId) -> int:
@@ -64,17 +64,17 @@ class Net:
 
     def connect(self, *nodes: NodeId) -> None:
         for one, other in itertools.permutations(nodes, 2):
-            if other not in self._mails[one].up:
+            if other not in self._mails[one].up_nodes:
                 self._links[one, other] = object()
-                self._mails[one].up |= {other}
+                self._mails[one].up_nodes |= {other}
                 for handler in self._mails[one].up_handlers:
                     handler(other)
 
     def isolate(self, node: NodeId) -> None:
-        for other in list(self._mails[node].up):
+        for other in list(self._mails[node].up_nodes):
             for here, there in ((node, other), (other, node)):
                 del self._links[here, there]
-                self._mails[here].up -= {there}
+                self._mails[here].up_nodes -= {there}
                 for handler in self._mails[here].down_handlers:
                     handler(there)
 

@@ -9,11 +9,18 @@ from contextlib import asynccontextmanager
 import msgpack
 import trio
 
-from chaos.simulation.disk import DiskGone, SimulatedDisk
-from leveret.consensus import NEWEST_FORMAT, Formats, Group, PutAside, Replicas, ReplicasConfig
-from leveret.consensus.entries import NO_OP, seal_configuration
+from chaos.simulation.disk import SimulatedDisk, StaleDiskError
+from leveret.consensus import (
+    NEWEST_FORMAT,
+    FormatVersions,
+    Group,
+    PoisonCommand,
+    Replicas,
+    ReplicasConfig,
+)
+from leveret.consensus.entries import NO_OP, frame_configuration
 from leveret.consensus.membership import Configuration
-from leveret.storage import Journal, JournalConfig, Snapshots
+from leveret.storage import Journal, JournalConfig, SnapshotFiles
 from leveret.transport import NodeId
 from tests.consensus.mail import Net
 
@@ -26,18 +33,20 @@ SEGMENT_BYTES = 1 << 20
 class Book:
     """A machine that writes down all commands, and where they lie."""
 
-    refusal = "put aside"
+    poison_reply = "put aside"
 
     def __init__(self) -> None:
         self.lines: list[bytes] = []
         self.stamps: list[int] = []
         self.places: list[tuple[int, int]] = []
 
-    def apply(self, index: int, stamp_ms: int, command: bytes | memoryview, offset: int) -> object:
+    def apply(
+        self, index: int, timestamp_ms: int, command: bytes | memoryview, offset: int
+    ) -> object:
         self.lines.append(bytes(command))
         if command == b"bang":
             raise ZeroDivisionError
-        self.stamps.append(stamp_ms)
+        self.stamps.append(timestamp_ms)
         self.places.append((index, offset))
         return len(self.lines)
 
@@ -59,13 +68,13 @@ class Node:
         self.stopped = trio.Event()
         self.books = [Book() for _ in range(world.groups)]
         self.clock_ms = 1_000_000
-        self.put_aside: list[PutAside] = []
+        self.put_aside: list[PoisonCommand] = []
         self.is_founder = boot == 1 and node == min(world.members)
 
     async def run(self, *, task_status: trio.TaskStatus[None]) -> None:
         try:
             await self._run(task_status)
-        except* DiskGone:
+        except* StaleDiskError:
             assert self.scope.cancel_called, "only who was killed may find its disk gone"
         self.stopped.set()
 
@@ -77,24 +86,24 @@ class Node:
             self.replicas = Replicas(
                 node=self.node,
                 incarnation=self.world.incarnation(self.node),
-                desired=lambda: self.world.desired,
-                placed=lambda group: self.world.placed.get(group, ()),
+                cluster_members=lambda: self.world.desired,
+                placement=lambda group: self.world.placed.get(group, ()),
                 boot=self.boot,
                 journal=journal,
-                snapshots=Snapshots(self.disk),
+                snapshots=SnapshotFiles(self.disk),
                 machines=self.books,
                 peers=self.world.net.mail(self.node),
                 wall_clock_ms=lambda: self.clock_ms,
                 rng=random.Random(int(self.node)),
                 config=self.world.config,
-                put_aside=self.put_aside.append,
-                formats=Formats(agreed=lambda: self.world.format),
+                quarantine=self.put_aside.append,
+                formats=FormatVersions(agreed=lambda: self.world.format),
             )
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(journal.run)
                 await nursery.start(self.replicas.run)
                 if self.is_founder and not self.world.is_founded:
-                    self.replicas.found()
+                    self.replicas.bootstrap()
                 task_status.started()
 
     def _found(self, journal: Journal) -> None:
@@ -104,10 +113,10 @@ class Node:
             if self.node in members:
                 log = journal.log(number)
                 log.append(NO_OP, 1, 0)
-                log.append(seal_configuration(Configuration(dict.fromkeys(members, 0))), 2, 0)
+                log.append(frame_configuration(Configuration(dict.fromkeys(members, 0))), 2, 0)
 
     @property
-    def group(self) -> Group:
+    def node_set(self) -> Group:
         return self.replicas.groups[0]
 
     @property
@@ -166,7 +175,9 @@ class World:
 
     async def leader(self, *among: NodeId) -> Node:
         return await until(
-            lambda: next((self[n] for n in among or self.members if self[n].group.is_leader), None)
+            lambda: next(
+                (self[n] for n in among or self.members if self[n].node_set.is_leader), None
+            )
         )
 
 
@@ -187,7 +198,7 @@ async def world(
     is_founded: bool = False,
 ) -> AsyncIterator[World]:
     async with trio.open_nursery() as nursery:
-        it = World(nursery, members, groups, config or ReplicasConfig(spread_s=1e6))
+        it = World(nursery, members, groups, config or ReplicasConfig(balance_interval_s=1e6))
         it.placed, it.is_founded = dict(placed or {}), is_founded
         for node in members:
             await it.boot(node)
@@ -208,7 +219,7 @@ class Submitter:
         for _ in range(count):
             command = b"%d-%d" % (node.node, len(self.sent))
             self.sent.append(command)
-            node.group.submit(command, lambda _, command=command: self.done.append(command))  # type: ignore[misc]
+            node.node_set.submit(command, lambda _, command=command: self.done.append(command))  # type: ignore[misc]
 
     def is_done(self) -> bool:
         return len(self.done) == len(self.sent)

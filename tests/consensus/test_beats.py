@@ -5,9 +5,15 @@ from __future__ import annotations
 import pytest
 
 from leveret.consensus import EngineConfig, Role, SafetyViolation
-from leveret.consensus.messages import Append, Beat, Heard, Message, Stale
-from leveret.consensus.raft.guard import Guard
+from leveret.consensus.messages import (
+    AppendEntries,
+    Heartbeat,
+    HeartbeatResponse,
+    Message,
+    StaleTerm,
+)
 from leveret.consensus.raft.replication import Replication
+from leveret.consensus.raft.safety_guard import SafetyGuard
 from leveret.transport import NodeId
 from tests.consensus.harness import Cluster, guard_with, three
 
@@ -18,7 +24,7 @@ class ConfirmsAlone(Replication):
     """Takes its own word for it that it leads."""
 
     def confirmed_round(self) -> int:
-        return self.round
+        return self.heartbeat_round
 
 
 def quiet() -> Cluster:
@@ -42,8 +48,8 @@ def test_a_leader_with_nothing_to_say_beats() -> None:
     cluster[1].tick(HEARTBEAT_S * 1.01)
 
     term = cluster[1].engine.term
-    assert [Beat(term, 0)] == cluster.deliver(1, 2) == cluster.deliver(1, 3)
-    assert [Heard(term, 0)] == cluster.waiting(2, 1) == cluster.waiting(3, 1)
+    assert [Heartbeat(term, 0)] == cluster.deliver(1, 2) == cluster.deliver(1, 3)
+    assert [HeartbeatResponse(term, 0)] == cluster.waiting(2, 1) == cluster.waiting(3, 1)
 
 
 def test_beats_give_the_core_nothing_to_do() -> None:
@@ -53,7 +59,9 @@ def test_beats_give_the_core_nothing_to_do() -> None:
     assert all(cluster[node].engine.is_idle for node in (1, 2, 3))
     cluster.now_s += HEARTBEAT_S * 1.01
     cluster[1].engine.tick()
-    assert [Beat, Beat] == kinds([message for _, message in cluster[1].engine.outgoing()])
+    assert [Heartbeat, Heartbeat] == kinds(
+        [message for _, message in cluster[1].engine.take_outgoing()]
+    )
     assert cluster[1].engine.is_idle
 
 
@@ -88,7 +96,7 @@ def test_a_follower_that_does_not_answer_is_told_everything_again() -> None:
     for _ in range(3):
         cluster[1].tick(HEARTBEAT_S * 1.01)
 
-    assert [Beat, Beat, Append] == kinds(cluster.waiting(1, 2))
+    assert [Heartbeat, Heartbeat, AppendEntries] == kinds(cluster.waiting(1, 2))
 
 
 def test_news_go_out_as_appends_at_once() -> None:
@@ -96,7 +104,7 @@ def test_news_go_out_as_appends_at_once() -> None:
 
     cluster.propose(1, b"b")
 
-    assert [Append] == kinds(cluster.waiting(1, 2))
+    assert [AppendEntries] == kinds(cluster.waiting(1, 2))
 
 
 def test_a_leader_of_an_old_term_is_told_so() -> None:
@@ -107,16 +115,16 @@ def test_a_leader_of_an_old_term_is_told_so() -> None:
 
     cluster.connect(1, 2, 3)
     cluster.wire.clear()
-    cluster[2].step(1, Beat(term - 1, 0))
+    cluster[2].step(1, Heartbeat(term - 1, 0))
 
-    assert Stale(term) in cluster.waiting(2, 1)
+    assert StaleTerm(term) in cluster.waiting(2, 1)
 
 
 def test_a_beat_of_an_unknown_leader_is_not_answered() -> None:
     cluster = quiet()
     term = cluster[2].engine.term
 
-    cluster[2].step(3, Beat(term + 1, 0))
+    cluster[2].step(3, Heartbeat(term + 1, 0))
 
     assert [] == cluster.waiting(2, 3)
     assert term == cluster[2].engine.term
@@ -126,21 +134,21 @@ def test_two_leaders_of_one_term_end_the_process() -> None:
     cluster = quiet()
 
     with pytest.raises(SafetyViolation, match="both lead"):
-        cluster[2].engine.step(NodeId(3), Beat(cluster[2].engine.term, 0))
+        cluster[2].engine.step(NodeId(3), Heartbeat(cluster[2].engine.term, 0))
 
 
 # Reads.
 
 
 def is_confirmed(cluster: Cluster, number: int) -> bool:
-    return cluster[1].engine.confirmed_read >= number
+    return cluster[1].engine.confirmed_read_round >= number
 
 
 def test_a_read_is_confirmed_by_one_follower_and_costs_no_entry() -> None:
     cluster = quiet()
-    before = cluster[1].journal.appended
+    before = cluster[1].journal.appended_count
 
-    begun = cluster[1].engine.begin_read()
+    begun = cluster[1].engine.start_read_round()
     cluster[1].pump()
 
     assert begun is not None
@@ -150,27 +158,27 @@ def test_a_read_is_confirmed_by_one_follower_and_costs_no_entry() -> None:
     cluster.deliver(1, 2)
     cluster.deliver(2, 1)
     assert is_confirmed(cluster, number)
-    assert before == cluster[1].journal.appended
+    assert before == cluster[1].journal.appended_count
 
 
 def test_a_follower_begins_no_read() -> None:
-    assert quiet()[2].engine.begin_read() is None
+    assert quiet()[2].engine.start_read_round() is None
 
 
 def test_an_answer_to_an_earlier_round_confirms_no_later_read() -> None:
     cluster = quiet()
-    cluster[1].engine.begin_read()
+    cluster[1].engine.start_read_round()
     cluster[1].pump()
     cluster.deliver(1, 2)
 
-    later = cluster[1].engine.begin_read()
+    later = cluster[1].engine.start_read_round()
     cluster.deliver(2, 1)
 
     assert later is not None
     assert not is_confirmed(cluster, later[0])
 
 
-def a_deposed_leader_confirms_no_read(guard: type[Guard]) -> None:
+def a_deposed_leader_confirms_no_read(guard: type[SafetyGuard]) -> None:
     cluster = three(guard)
     # Its links are silent, not broken: it notices nothing.
     cluster[2].tick(1.1)
@@ -181,21 +189,21 @@ def a_deposed_leader_confirms_no_read(guard: type[Guard]) -> None:
     cluster.propose(2, b"news")
     cluster.settle(2, 3)
 
-    term, begun = cluster[1].engine.term, cluster[1].engine.begin_read()
+    term, begun = cluster[1].engine.term, cluster[1].engine.start_read_round()
     cluster[1].pump()
 
     assert begun is not None
     assert begun[1] < cluster[2].engine.commit_index
     assert not is_confirmed(cluster, begun[0])
     for follower in (2, 3):
-        cluster.wire[1, follower] = type(cluster.wire[1, follower])([Beat(term, begun[0])])
+        cluster.wire[1, follower] = type(cluster.wire[1, follower])([Heartbeat(term, begun[0])])
         cluster.deliver(1, follower)
         cluster.deliver(follower, 1)
     assert not is_confirmed(cluster, begun[0])
 
 
 def test_a_deposed_leader_confirms_no_read() -> None:
-    a_deposed_leader_confirms_no_read(Guard)
+    a_deposed_leader_confirms_no_read(SafetyGuard)
 
 
 def test_without_the_round_it_would() -> None:
@@ -206,11 +214,11 @@ def test_without_the_round_it_would() -> None:
 def test_an_answer_over_a_link_with_another_incarnation_does_not_count() -> None:
     cluster = quiet()
     cluster.isolate(1)
-    cluster[1].engine.connected(NodeId(2), 7)
-    begun = cluster[1].engine.begin_read()
+    cluster[1].engine.on_connected(NodeId(2), 7)
+    begun = cluster[1].engine.start_read_round()
     assert begun is not None
 
-    cluster[1].engine.step(NodeId(2), Heard(cluster[1].engine.term, begun[0]))
+    cluster[1].engine.step(NodeId(2), HeartbeatResponse(cluster[1].engine.term, begun[0]))
 
     assert not is_confirmed(cluster, begun[0])
 
@@ -219,7 +227,7 @@ def test_a_leader_alone_confirms_its_reads_itself() -> None:
     cluster = Cluster(1)
     cluster.elect(1)
 
-    begun = cluster[1].engine.begin_read()
+    begun = cluster[1].engine.start_read_round()
 
     assert begun is not None
     assert is_confirmed(cluster, begun[0])

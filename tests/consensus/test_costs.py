@@ -60,7 +60,7 @@ async def test_nodes_without_a_copy_of_an_idle_group_say_nothing_about_it(
         groups = [(node, group) for node in members for group in it[node].replicas.groups]
         await until(
             lambda: all(
-                set(group.configuration.voters) == set(it.placed.get(group.number, members))
+                set(group.configuration.voters) == set(it.placed.get(group.group_id, members))
                 for _, group in groups
             )
         )
@@ -77,7 +77,7 @@ async def test_nodes_without_a_copy_of_an_idle_group_say_nothing_about_it(
         led = {
             (group.leader, node)
             for node, group in groups
-            if not group.is_visited and group.leader != node
+            if not group.is_remote and group.leader != node
         }
         ways, ticks = {*led, *(pair[::-1] for pair in led)}, 10 / it.config.tick_s
         assert counts["node beats"] <= len(ways) * (ticks + 1)
@@ -91,16 +91,16 @@ async def test_a_barrier_costs_a_round_of_messages_and_no_entry(
         follower = next(it[node] for node in ALL if it[node] is not leader)
         await quiet(it)
         counts = count_messages(it)
-        entries = leader.group.status().last_index
+        entries = leader.node_set.status().last_index
         passed: list[None] = []
 
         for _ in range(10):
-            follower.group.barrier(lambda: passed.append(None))
+            follower.node_set.barrier(lambda: passed.append(None))
         await until(lambda: len(passed) == 10)
 
         # To the leader and back; from it to both followers and back.
         assert counts["raft"] <= 6
-        assert entries == leader.group.status().last_index
+        assert entries == leader.node_set.status().last_index
 
 
 async def test_a_follower_s_barrier_waits_for_what_the_leader_has_committed(
@@ -111,10 +111,10 @@ async def test_a_follower_s_barrier_waits_for_what_the_leader_has_committed(
         follower = next(it[node] for node in ALL if it[node] is not leader)
         await quiet(it)
         lines: list[list[bytes]] = []
-        leader.group.submit(b"a", lambda _: None)
+        leader.node_set.submit(b"a", lambda _: None)
         await until(lambda: leader.book.lines == [b"a"])
 
-        follower.group.barrier(lambda: lines.append(list(follower.book.lines)))
+        follower.node_set.barrier(lambda: lines.append(list(follower.book.lines)))
         await until(lambda: bool(lines))
 
         assert [[b"a"]] == lines
@@ -127,7 +127,7 @@ async def test_barriers_outlive_their_leader(autojump_clock: trio.testing.MockCl
         passed: list[NodeId] = []
         it.net.lose = lambda _, target, __: target == leader.node
         for node in others:
-            node.group.barrier(lambda node=node: passed.append(node.node))  # type: ignore[misc]
+            node.node_set.barrier(lambda node=node: passed.append(node.node))  # type: ignore[misc]
         await trio.sleep(0.05)
         assert [] == passed
 
@@ -146,7 +146,7 @@ async def test_a_barrier_does_not_pass_on_a_node_that_is_cut_off(
         # Silent links: it goes on believing that it leads for a while.
         it.net.lose = lambda source, target, _: leader.node in (source, target)
 
-        leader.group.barrier(lambda: passed.append("cut off"))
+        leader.node_set.barrier(lambda: passed.append("cut off"))
         await trio.sleep(20)
 
         assert [] == passed
@@ -160,9 +160,9 @@ async def test_submitted_waits_for_what_has_been_submitted_alone(
     async with world() as it:
         node = it[ONE]
         passed: list[str] = []
-        node.group.submitted(lambda: passed.append("nothing"))
+        node.node_set.call_after_pending_applied(lambda: passed.append("nothing"))
         assert ["nothing"] == passed
 
-        node.group.submit(b"late", lambda _: passed.append("late"), Durability.SYNCED_DEFERRED)
-        node.group.submitted(lambda: passed.append("written"))
+        node.node_set.submit(b"late", lambda _: passed.append("late"), Durability.SYNCED_DEFERRED)
+        node.node_set.call_after_pending_applied(lambda: passed.append("written"))
         await until(lambda: passed == ["nothing", "late", "written"])

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from leveret.consensus import BadSnapshot, MachineFailed, Role, SnapshotMark
-from leveret.consensus.membership import Configuration, Configurations
+from leveret.consensus import BadSnapshot, MachineFailed, Role, SnapshotPosition
+from leveret.consensus.membership import Configuration, ConfigurationHistory
 from leveret.consensus.raft.core import CoreJournal
 from tests.consensus.harness import Cluster, Member, three
 
@@ -82,7 +82,7 @@ def test_a_snapshot_spares_the_replay_and_keeps_the_log() -> None:
     cluster.propose(1, b"last")
     cluster[1].sync()
     log = cluster[1].log
-    mark = SnapshotMark(7, log.term_at(7), log.term_at(6))
+    mark = SnapshotPosition(7, log.term_at(7), log.term_at(6))
 
     again = Member(cluster, 1, disk=cluster[1].journal.disk, snapshot=mark)
     again.tick(0.0)
@@ -100,7 +100,7 @@ def test_a_member_with_a_snapshot_serves_one_that_lags_behind_it() -> None:
     cluster.propose(1, *[b"%d" % number for number in range(20)])
     cluster.settle(1, 2)
     log = cluster[1].log
-    mark = SnapshotMark(15, log.term_at(15), log.term_at(14))
+    mark = SnapshotPosition(15, log.term_at(15), log.term_at(14))
     cluster.isolate(1)
     cluster.members[cluster[1].node] = Member(
         cluster, 1, disk=cluster[1].journal.disk, snapshot=mark
@@ -115,10 +115,15 @@ def test_a_member_with_a_snapshot_serves_one_that_lags_behind_it() -> None:
 
 @pytest.mark.parametrize(
     "mark",
-    [SnapshotMark(50, 1, 1), SnapshotMark(5, 9, 1), SnapshotMark(5, 1, 9), SnapshotMark(1, 0, 0)],
+    [
+        SnapshotPosition(50, 1, 1),
+        SnapshotPosition(5, 9, 1),
+        SnapshotPosition(5, 1, 9),
+        SnapshotPosition(1, 0, 0),
+    ],
     ids=["log ends before", "other term", "other previous term", "nothing before"],
 )
-def test_a_log_that_does_not_continue_its_snapshot_is_refused(mark: SnapshotMark) -> None:
+def test_a_log_that_does_not_continue_its_snapshot_is_refused(mark: SnapshotPosition) -> None:
     cluster = single()
     cluster.propose(1, *[b"%d" % number for number in range(10)])
     cluster[1].sync()
@@ -169,7 +174,7 @@ def test_the_core_reads_no_commands_of_its_journal() -> None:
     cluster = single()
     cluster.propose(1, b"a", b"b", b"c", b"d", b"e")
     cluster[1].sync()
-    journal = CoreJournal(cluster[1].log, Configurations(0, Configuration()))
+    journal = CoreJournal(cluster[1].log, ConfigurationHistory(0, Configuration()))
 
     assert (b"", 7, 1) == journal[-1]
     assert [(b"", 6, 1), (b"", 7, 1)] == journal.entries(6)

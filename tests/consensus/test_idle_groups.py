@@ -29,7 +29,7 @@ async def idle(groups: int) -> Counter[str]:
 
     async with world(NODES, groups=groups, placed=placed, is_founded=True) as it:
         members = [it[node].replicas.groups[n] for n, nodes in placed.items() for node in nodes]
-        await until(lambda: all(group.leader and group.is_resting for group in members))
+        await until(lambda: all(group.leader and group.is_quiesced for group in members))
         transmit = it.net.transmit
 
         def counted(source: NodeId, target: NodeId, channel: str, payload: object) -> bool:

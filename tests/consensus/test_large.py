@@ -6,16 +6,16 @@ import trio
 
 from leveret.consensus import GroupConfig, ReplicasConfig
 from leveret.consensus.entries import Batch
-from leveret.consensus.replicas.replicas import LOG, SUBMIT
-from leveret.consensus.snapshots.installs import LEND_S
-from leveret.consensus.state.sessions import Outbox
+from leveret.consensus.replicas.replicas import LOG_CHANNEL_PREFIX, SUBMIT_CHANNEL_PREFIX
+from leveret.consensus.snapshots.transfer import SNAPSHOT_PIN_S
+from leveret.consensus.state.sessions import CommandOutbox
 from leveret.transport import NodeId
 from tests.consensus.replicas_world import ALL, ONE, Submitter, until, world
 
 MIB = 1 << 20
 APPEND, STATE_PART, ENTRIES_PART = 1, 15, 17  # kinds of `messages`
 TRIMMED_SOON = ReplicasConfig(
-    group=GroupConfig(snapshot_entries=10), snapshot_check_s=0.1, spread_s=1e6
+    group=GroupConfig(snapshot_entries=10), snapshot_check_s=0.1, balance_interval_s=1e6
 )
 
 
@@ -24,16 +24,16 @@ async def test_an_append_that_takes_long_unseats_nobody(
 ) -> None:
     async with world() as it:
         leader = await it.leader()
-        term, work = leader.group.term, Submitter()
-        it.net.slow_s[f"{LOG} 0"] = 20.0
+        term, work = leader.node_set.term, Submitter()
+        it.net.slow_s[f"{LOG_CHANNEL_PREFIX} 0"] = 20.0
 
         work.submit(leader, 1)
         since = trio.current_time()
         await until(work.is_done, within_s=60)
 
         assert trio.current_time() - since >= 20
-        assert leader.group.is_leader
-        assert term == leader.group.term
+        assert leader.node_set.is_leader
+        assert term == leader.node_set.term
 
 
 async def test_a_submission_that_takes_long_holds_up_no_answer(
@@ -42,8 +42,8 @@ async def test_a_submission_that_takes_long_holds_up_no_answer(
     async with world() as it:
         leader = await it.leader()
         follower = next(it[node] for node in ALL if it[node] is not leader)
-        term, large, small = leader.group.term, Submitter(), Submitter()
-        it.net.slow_s[f"{SUBMIT} 0"] = 20.0
+        term, large, small = leader.node_set.term, Submitter(), Submitter()
+        it.net.slow_s[f"{SUBMIT_CHANNEL_PREFIX} 0"] = 20.0
 
         large.submit(follower, 1)
         since = trio.current_time()
@@ -52,7 +52,7 @@ async def test_a_submission_that_takes_long_holds_up_no_answer(
         assert trio.current_time() - since < 1
         await until(large.is_done, within_s=60)
 
-        assert term == leader.group.term
+        assert term == leader.node_set.term
 
 
 async def test_an_append_that_was_dropped_is_sent_again(
@@ -83,7 +83,7 @@ async def test_a_congested_node_gets_entries_again_when_it_is_not(
     async with world() as it:
         leader = await it.leader()
         behind = next(it[node] for node in ALL if it[node] is not leader)
-        term, work = leader.group.term, Submitter()
+        term, work = leader.node_set.term, Submitter()
         it.net.congested = {behind.node}
         work.submit(leader, 3)
         await until(work.is_done)
@@ -92,7 +92,7 @@ async def test_a_congested_node_gets_entries_again_when_it_is_not(
         assert not behind.book.lines
         it.net.congested = set()
         await until(lambda: behind.book.lines == work.sent)
-        assert term == leader.group.term
+        assert term == leader.node_set.term
 
 
 async def test_nothing_is_submitted_over_a_congested_link(
@@ -122,7 +122,7 @@ async def test_a_congested_node_is_sent_no_snapshot_until_it_is_not(
         for _ in range(80):
             work.submit(leader)
             await until(work.is_done)
-        await until(lambda: leader.group.status().first_index > 40)
+        await until(lambda: leader.node_set.status().first_index > 40)
         parts: list[object] = []
 
         def note(_: NodeId, target: NodeId, payload: object) -> bool:
@@ -134,7 +134,7 @@ async def test_a_congested_node_is_sent_no_snapshot_until_it_is_not(
         it.net.lose = note
         it.net.congested = {away}
         it.net.connect(*ALL)
-        await trio.sleep(2 * LEND_S)
+        await trio.sleep(2 * SNAPSHOT_PIN_S)
         assert not parts
         it.net.congested = set()
         await until(lambda: it[away].book.lines == leader.book.lines)
@@ -142,16 +142,16 @@ async def test_a_congested_node_is_sent_no_snapshot_until_it_is_not(
 
 
 def test_large_batches_are_sent_a_few_at_a_time() -> None:
-    outbox = Outbox(ONE, 1)
+    outbox = CommandOutbox(ONE, 1)
     outbox.add(bytes(10 * MIB), lambda _: None)
     outbox.add(bytes(10 * MIB), lambda _: None)
     outbox.add(bytes(10 * MIB), lambda _: None)
 
-    assert [1, 2] == sequences(outbox.to_send(0.0))
-    assert [3] == sequences(outbox.to_send(0.0))
-    assert [] == sequences(outbox.to_send(0.0))
+    assert [1, 2] == sequences(outbox.take_batches_to_send(0.0))
+    assert [3] == sequences(outbox.take_batches_to_send(0.0))
+    assert [] == sequences(outbox.take_batches_to_send(0.0))
     outbox.rewind()
-    assert [1, 2] == sequences(outbox.to_send(0.0))
+    assert [1, 2] == sequences(outbox.take_batches_to_send(0.0))
 
 
 def sequences(batches: list[Batch]) -> list[int]:

@@ -11,20 +11,20 @@ from hypothesis import strategies as st
 
 from leveret.consensus import BadEntry, Configuration, GroupConfig, ReplicasConfig
 from leveret.consensus.membership import (
-    Configurations,
+    ConfigurationHistory,
     decode_configuration,
+    desired_voters,
     encode_configuration,
     next_configuration,
-    voting,
 )
-from leveret.consensus.snapshots.installs import LEND_S
+from leveret.consensus.snapshots.transfer import SNAPSHOT_PIN_S
 from leveret.consensus.state import sessions
 from leveret.transport import NodeId
 from tests.consensus.replicas_world import ALL, ONE, THREE, TWO, Submitter, World, until, world
 
 FOUR, FIVE = NodeId(4), NodeId(5)
 TRIMMED_SOON = ReplicasConfig(
-    group=GroupConfig(snapshot_entries=10), snapshot_check_s=0.1, spread_s=1e6
+    group=GroupConfig(snapshot_entries=10), snapshot_check_s=0.1, balance_interval_s=1e6
 )
 
 members = st.dictionaries(st.integers(1, 6).map(NodeId), st.integers(0, 3), max_size=5)
@@ -57,7 +57,7 @@ def test_each_step_changes_one_voter_and_keeps_a_majority_in_reach(
     following = next_configuration(
         now,
         desired,
-        is_linked=lambda node: node in linked,
+        is_connected=lambda node: node in linked,
         is_caught_up=lambda node: node in ahead,
     )
     if following is None:
@@ -85,7 +85,7 @@ def test_the_steps_lead_to_what_is_desired(now: Configuration, desired: Configur
     desired = Configuration({**voters, staying: now.voters[staying]}, learners)
     for _ in range(30):
         following = next_configuration(
-            now, desired, is_linked=lambda _: True, is_caught_up=lambda _: True
+            now, desired, is_connected=lambda _: True, is_caught_up=lambda _: True
         )
         if following is None:
             break
@@ -100,7 +100,7 @@ def test_who_is_gone_is_removed_when_the_leader_cannot_go_first() -> None:
     following = next_configuration(
         now,
         Configuration(desired),
-        is_linked=lambda node: node != THREE,
+        is_connected=lambda node: node != THREE,
         is_caught_up=lambda _: False,
     )
 
@@ -111,7 +111,7 @@ def test_who_is_to_lose_its_vote_keeps_it_until_a_newcomer_who_is_there_has_one(
     def step(now: Configuration, linked: tuple[NodeId, ...]) -> Configuration | None:
         desired = Configuration({ONE: 0, THREE: 0}, {TWO: 0})
         return next_configuration(
-            now, desired, is_linked=lambda node: node in linked, is_caught_up=lambda _: False
+            now, desired, is_connected=lambda node: node in linked, is_caught_up=lambda _: False
         )
 
     pair = Configuration({ONE: 0, TWO: 0}, {THREE: 0})
@@ -124,16 +124,16 @@ def test_who_is_to_lose_its_vote_keeps_it_until_a_newcomer_who_is_there_has_one(
 
 
 def test_a_cut_takes_back_what_it_cuts() -> None:
-    known = Configurations(0, Configuration())
+    known = ConfigurationHistory(0, Configuration())
     first, second = Configuration({ONE: 1}), Configuration({ONE: 1}, {TWO: 1})
     known.add(7, second)
     known.add(2, first)
 
     assert second == known.latest
-    assert first == known.at(6)
-    known.cut_from(7)
+    assert first == known.at_index(6)
+    known.truncate_from(7)
     assert (first, 2) == (known.latest, known.latest_index)
-    known.cut_from(1)
+    known.truncate_from(1)
     assert Configuration() == known.latest
 
 
@@ -141,7 +141,7 @@ async def settled(it: World, desired: dict[NodeId, int]) -> None:
     it.desired = desired
     await until(
         lambda: all(
-            it[node].group.configuration == Configuration(desired)
+            it[node].node_set.configuration == Configuration(desired)
             and it[node].book.lines == it[min(desired)].book.lines
             for node in desired
         )
@@ -182,8 +182,8 @@ async def test_a_learner_counts_for_nothing(autojump_clock: trio.testing.MockClo
         it.net.lose = lambda source, _, payload: source == THREE and kind_of(payload) == 2
         await join(it, THREE)
         it.desired = dict.fromkeys(ALL, 0)
-        await until(lambda: THREE in it[ONE].group.configuration.learners)
-        await until(lambda: it[THREE].group.leader is not None)
+        await until(lambda: THREE in it[ONE].node_set.configuration.learners)
+        await until(lambda: it[THREE].node_set.leader is not None)
         leader = await it.leader(ONE, TWO)
         other = next(node for node in (ONE, TWO) if node != leader.node)
         it.net.isolate(other)
@@ -192,7 +192,7 @@ async def test_a_learner_counts_for_nothing(autojump_clock: trio.testing.MockClo
         await trio.sleep(20)
 
         assert not work.done
-        assert not it[THREE].group.is_leader
+        assert not it[THREE].node_set.is_leader
 
 
 async def test_a_learner_that_holds_nothing_does_not_become_a_voter(
@@ -203,9 +203,9 @@ async def test_a_learner_that_holds_nothing_does_not_become_a_voter(
         it.net.lose = lambda _, target, payload: target == THREE and kind_of(payload) == 1
         await join(it, THREE)
         it.desired = dict.fromkeys(ALL, 0)
-        await until(lambda: THREE in it[ONE].group.configuration.learners)
+        await until(lambda: THREE in it[ONE].node_set.configuration.learners)
         await trio.sleep(20)
-        assert THREE not in it[ONE].group.configuration.voters
+        assert THREE not in it[ONE].node_set.configuration.voters
 
         it.net.lose = lambda *_: False
         await settled(it, it.desired)
@@ -214,7 +214,7 @@ async def test_a_learner_that_holds_nothing_does_not_become_a_voter(
 async def test_a_learner_that_is_late_under_load_becomes_a_voter(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sessions, "WORTH_BYTES", (1, 1, 1))  # many small entries
+    monkeypatch.setattr(sessions, "SEND_THRESHOLDS_BYTES", (1, 1, 1))  # many small entries
     async with world((ONE, TWO)) as it:
         it.net.late_s[THREE] = 0.2
         leader = await it.leader(ONE, TWO)
@@ -224,7 +224,7 @@ async def test_a_learner_that_is_late_under_load_becomes_a_voter(
             work = Submitter()
             while True:
                 work.submit(leader)
-                peers = leader.group.status().peers
+                peers = leader.node_set.status().peers
                 if THREE in peers:
                     lags.append(peers[THREE].lag)
                 await trio.sleep(0.001)
@@ -233,7 +233,7 @@ async def test_a_learner_that_is_late_under_load_becomes_a_voter(
             nursery.start_soon(load)
             await join(it, THREE)
             it.desired = dict.fromkeys(ALL, 0)
-            await until(lambda: THREE in leader.group.configuration.voters)
+            await until(lambda: THREE in leader.node_set.configuration.voters)
             assert min(lags[-100:]) > 64
             nursery.cancel_scope.cancel()
 
@@ -253,7 +253,7 @@ async def test_an_empty_disk_does_not_vote_until_it_is_a_member_again(
         await it.wipe(acked)
         it.net.connect(acked, lagging)
         await trio.sleep(20)
-        assert not it[lagging].group.is_leader
+        assert not it[lagging].node_set.is_leader
 
         await it.boot(leader.node)
         it.net.connect(*ALL)
@@ -293,25 +293,25 @@ async def test_a_wiped_member_is_no_voter_by_what_a_snapshot_says_of_its_lost_di
         for _ in range(40):
             work.submit(leader)
             await until(work.is_done)
-        await until(lambda: leader.group.status().first_index > 20)
+        await until(lambda: leader.node_set.status().first_index > 20)
         await it.kill(victim)
         await it.wipe(victim)
         # It gets a snapshot of the time before, and for a while nothing behind it.
         it.net.lose = lambda _, target, payload: (
             target == victim
             and kind_of(payload) == 1
-            and bool(it[victim].group.configuration.voters)
+            and bool(it[victim].node_set.configuration.voters)
         )
         it.net.connect(*ALL)
         it.desired = {node: it.incarnation(node) for node in ALL}
-        await until(lambda: victim in it[victim].group.configuration.voters)
+        await until(lambda: victim in it[victim].node_set.configuration.voters)
 
         assert not it[victim].replicas.are_voters([victim])
-        assert victim not in leader.group.configuration.voters
+        assert victim not in leader.node_set.configuration.voters
 
         it.net.lose = lambda *_: False
         await until(lambda: it[victim].replicas.are_voters([victim]))
-        assert 1 == leader.group.configuration.voters[victim]
+        assert 1 == leader.node_set.configuration.voters[victim]
 
 
 async def test_a_leader_that_is_to_leave_hands_over_first(
@@ -319,7 +319,7 @@ async def test_a_leader_that_is_to_leave_hands_over_first(
 ) -> None:
     async with world() as it:
         leader = await it.leader()
-        term = leader.group.term
+        term = leader.node_set.term
         rest = [node for node in ALL if node != leader.node]
         work = Submitter()
         work.submit(leader, 10)
@@ -328,9 +328,9 @@ async def test_a_leader_that_is_to_leave_hands_over_first(
         work.submit(successor, 10)
         await until(work.is_done)
 
-        assert term + 1 == successor.group.term
+        assert term + 1 == successor.node_set.term
         assert 20 == len(successor.book.lines)
-        assert leader.node not in successor.group.configuration.nodes
+        assert leader.node not in successor.node_set.configuration.nodes
 
 
 async def test_a_node_that_is_let_go_keeps_the_log_and_gets_its_vote_back_after_a_while(
@@ -340,14 +340,14 @@ async def test_a_node_that_is_let_go_keeps_the_log_and_gets_its_vote_back_after_
         leaving = await it.leader()
         rest = [node for node in ALL if node != leaving.node]
         for node in ALL:
-            it[node].replicas.let_go(leaving.node, 5)
+            it[node].replicas.drain_node(leaving.node, 5)
         without = Configuration(dict.fromkeys(rest, 0), {leaving.node: 0})
-        await until(lambda: all(it[node].group.configuration == without for node in ALL))
+        await until(lambda: all(it[node].node_set.configuration == without for node in ALL))
 
         work = Submitter()
         work.submit(leaving, 10)
         await until(lambda: work.is_done() and len(leaving.book.lines) == 10)
-        assert not leaving.group.is_leader
+        assert not leaving.node_set.is_leader
 
         await settled(it, it.desired)
 
@@ -357,8 +357,8 @@ async def test_who_is_let_go_may_die_and_the_other_of_two_goes_on(
 ) -> None:
     async with world((ONE, TWO)) as it:
         for node in (ONE, TWO):
-            it[node].replicas.let_go(TWO, 5)
-        await until(lambda: it[ONE].group.configuration.voters == {ONE: 0})
+            it[node].replicas.drain_node(TWO, 5)
+        await until(lambda: it[ONE].node_set.configuration.voters == {ONE: 0})
         await it.kill(TWO)
 
         work = Submitter()
@@ -375,7 +375,7 @@ async def test_nobody_is_removed_who_is_needed_for_a_majority(
         it.net.isolate(away)
         it.desired = dict.fromkeys((leader.node, away), 0)
         await trio.sleep(20)
-        assert unwanted in leader.group.configuration.voters
+        assert unwanted in leader.node_set.configuration.voters
 
         it.net.connect(*ALL)
         await settled(it, it.desired)
@@ -395,7 +395,7 @@ async def test_a_member_that_was_away_for_long_gets_a_snapshot_and_all_that_live
         for _ in range(80):
             work.submit(leader)
             await until(work.is_done)
-        await until(lambda: leader.group.status().first_index > 40)
+        await until(lambda: leader.node_set.status().first_index > 40)
 
         it.net.connect(*ALL)
         own.submit(away, 3)
@@ -403,9 +403,9 @@ async def test_a_member_that_was_away_for_long_gets_a_snapshot_and_all_that_live
         await until(lambda: away.book.lines == leader.book.lines)
 
         assert 86 == len(away.book.lines)
-        assert away.group.status().first_index > 40
+        assert away.node_set.status().first_index > 40
         for (index, offset), line in zip(away.book.places, away.book.lines, strict=True):
-            entry = away.group.entry(index)
+            entry = away.node_set.read_entry(index)
             assert line == bytes(entry[offset : offset + len(line)])
 
 
@@ -426,17 +426,17 @@ async def test_a_snapshot_that_takes_long_is_not_outdated_when_it_is_there(
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(load)
-            await until(lambda: leader.group.status().first_index > 100)
+            await until(lambda: leader.node_set.status().first_index > 100)
             it.net.late_s[away] = 0.3
             it.net.connect(*ALL)
-            await until(lambda: leader.group.status().peers[away].match_index > 100)
+            await until(lambda: leader.node_set.status().peers[away].match_index > 100)
             nursery.cancel_scope.cancel()
         await until(lambda: it[away].book.lines == leader.book.lines)
-        first_index = leader.group.status().first_index
+        first_index = leader.node_set.status().first_index
         # Nobody asks any more: the log is trimmed as ever.
-        await trio.sleep(LEND_S + 1)
+        await trio.sleep(SNAPSHOT_PIN_S + 1)
         work.submit(leader, 40)
-        await until(lambda: leader.group.status().first_index > first_index)
+        await until(lambda: leader.node_set.status().first_index > first_index)
 
 
 @pytest.mark.parametrize("power", [False, True], ids=["killed", "power lost"])
@@ -450,14 +450,14 @@ async def test_a_crash_at_any_moment_of_an_install_leaves_a_member_that_goes_on(
         interrupted = 0
         for round_ in range(12):
             it.net.isolate(away)
-            known = it[away].group.status().last_index
-            await trio.sleep(LEND_S + 1)  # what was lent for the last install keeps the log
-            while leader.group.status().first_index <= known:
+            known = it[away].node_set.status().last_index
+            await trio.sleep(SNAPSHOT_PIN_S + 1)  # what was lent for the last install keeps the log
+            while leader.node_set.status().first_index <= known:
                 work.submit(leader)
                 await until(work.is_done)
             it.net.connect(*ALL)
             await trio.sleep(0.002 * (1 + round_))
-            interrupted += it[away].group.status().is_installing
+            interrupted += it[away].node_set.status().is_installing
             await it.kill(away, power=power)
             await it.boot(away)
             it.net.connect(*ALL)
@@ -466,7 +466,7 @@ async def test_a_crash_at_any_moment_of_an_install_leaves_a_member_that_goes_on(
         assert interrupted > 3
         assert work.sent == it[away].book.lines
         for index in it[away].book.live_entries():
-            assert it[away].group.entry(index)
+            assert it[away].node_set.read_entry(index)
 
 
 async def test_a_command_that_only_a_snapshot_tells_of_is_answered_unknown(
@@ -478,14 +478,14 @@ async def test_a_command_that_only_a_snapshot_tells_of_is_answered_unknown(
         # It hears nothing of what is appended, but is heard.
         it.net.lose = lambda _, target, payload: target == away.node and kind_of(payload) == 1
         replies: list[object] = []
-        away.group.submit(b"once", replies.append)
+        away.node_set.submit(b"once", replies.append)
         await until(lambda: b"once" in leader.book.lines)
         it.net.isolate(away.node)
         work = Submitter()
         for _ in range(80):
             work.submit(leader)
             await until(work.is_done)
-        await until(lambda: leader.group.status().first_index > 40)
+        await until(lambda: leader.node_set.status().first_index > 40)
         it.net.lose = lambda *_: False
         it.net.connect(*ALL)
         await until(lambda: bool(replies))
@@ -500,7 +500,9 @@ async def test_members_change_while_nodes_fall(
 ) -> None:
     """Rolling replacement of every disk, with submissions all the time."""
     config = ReplicasConfig(
-        group=GroupConfig(snapshot_entries=snapshot_entries), snapshot_check_s=0.1, spread_s=1e6
+        group=GroupConfig(snapshot_entries=snapshot_entries),
+        snapshot_check_s=0.1,
+        balance_interval_s=1e6,
     )
     async with world(config=config) as it:
         work = Submitter()
@@ -524,6 +526,10 @@ def test_a_copy_stays_until_all_others_are_there() -> None:
     now = Configuration(dict.fromkeys((ONE, TWO, THREE), 0), {FOUR: 0})
     members = (ONE, TWO, THREE, FOUR)
 
-    assert {ONE, TWO, THREE, FOUR} == voting(now, members, (1, 2, 4))
-    assert {ONE, TWO, FOUR} == voting(Configuration(dict.fromkeys(members, 0)), members, (1, 2, 4))
-    assert {ONE, TWO, FOUR} == voting(now, (ONE, TWO, FOUR), (1, 2, 4)), "one that was removed"
+    assert {ONE, TWO, THREE, FOUR} == desired_voters(now, members, (1, 2, 4))
+    assert {ONE, TWO, FOUR} == desired_voters(
+        Configuration(dict.fromkeys(members, 0)), members, (1, 2, 4)
+    )
+    assert {ONE, TWO, FOUR} == desired_voters(now, (ONE, TWO, FOUR), (1, 2, 4)), (
+        "one that was removed"
+    )

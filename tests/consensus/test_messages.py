@@ -10,37 +10,43 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from leveret.consensus import BadMessage
-from leveret.consensus.entries import NO_OP, VERSION, is_entry, seal, unseal
+from leveret.consensus.entries import (
+    BASE_ENTRY_VERSION,
+    NO_OP,
+    frame_entry,
+    is_valid_entry,
+    unframe_entry,
+)
 from leveret.consensus.messages import (
-    Append,
+    AppendEntries,
+    AppendEntriesResponse,
+    LeadershipTransferRequest,
     Message,
-    PreVote,
     PreVoteRequest,
-    Reply,
-    Resume,
-    Stale,
-    Submit,
+    PreVoteResponse,
+    ResumeSubmissions,
+    StaleTerm,
+    SubmitBatch,
     TimeoutNow,
-    TransferRequest,
-    Vote,
+    VoteGranted,
     VoteRequest,
     parse,
     to_wire,
 )
 
-ENTRIES = ((1, NO_OP), (2, seal(b"a")), (2, seal(b"")))
+ENTRIES = ((1, NO_OP), (2, frame_entry(b"a")), (2, frame_entry(b"")))
 MESSAGES: list[Message] = [
-    Append(2, 9, 5, 1, 4, 3, ENTRIES),
-    Reply(2, 9, 6, is_success=True, is_reset=False),
+    AppendEntries(2, 9, 5, 1, 4, 3, ENTRIES),
+    AppendEntriesResponse(2, 9, 6, is_success=True, is_reset=False),
     VoteRequest(2, 5, 1, is_transfer=True),
-    Vote(2),
+    VoteGranted(2),
     PreVoteRequest(2, 5, 1),
-    PreVote(2, is_granted=True, current_term=1),
-    Stale(3),
+    PreVoteResponse(2, is_granted=True, current_term=1),
+    StaleTerm(3),
     TimeoutNow(3),
-    Submit(7, 1, 2, b"body"),
-    Resume(3, 7, 1),
-    TransferRequest(3),
+    SubmitBatch(7, 1, 2, b"body"),
+    ResumeSubmissions(3, 7, 1),
+    LeadershipTransferRequest(3),
 ]
 
 
@@ -89,25 +95,25 @@ def test_garbage_is_refused_with_one_error(kind: int, fields: list[object]) -> N
         b"\x03" + pickle.dumps(1),
         b"\x00" + pickle.dumps((0, (b"x",))),
         b"\x00" + pickle.dumps(print),
-        seal(b"abc")[:-1],
-        seal(b"abc") + b".",
-        seal(b"abc").replace(b"K\x00", b"K\x01"),
+        frame_entry(b"abc")[:-1],
+        frame_entry(b"abc") + b".",
+        frame_entry(b"abc").replace(b"K\x00", b"K\x01"),
         NO_OP + b"\x00",
     ],
 )
 def test_an_entry_that_is_not_ours_is_refused(command: bytes) -> None:
-    assert not is_entry(command)
+    assert not is_valid_entry(command)
     with pytest.raises(BadMessage):
-        parse(to_wire(0, Append(1, 1, 1, 0, 0, 0, ((1, command),))))
+        parse(to_wire(0, AppendEntries(1, 1, 1, 0, 0, 0, ((1, command),))))
 
 
 @given(st.binary(max_size=300))
 def test_a_sealed_payload_unpickles_to_a_call_of_the_one_method(payload: bytes) -> None:
-    payload = bytes((VERSION,)) + payload
-    command = seal(payload)
+    payload = bytes((BASE_ENTRY_VERSION,)) + payload
+    command = frame_entry(payload)
 
-    assert is_entry(command)
-    assert payload == unseal(command)
+    assert is_valid_entry(command)
+    assert payload == unframe_entry(command)
     assert (0, (payload,)) == pickle.loads(command[1:])
 
 
@@ -116,4 +122,4 @@ def test_a_sealed_payload_unpickles_to_a_call_of_the_one_method(payload: bytes) 
 )
 def test_entries_of_impossible_terms_are_refused(entries: tuple[tuple[int, bytes], ...]) -> None:
     with pytest.raises(BadMessage):
-        parse(to_wire(0, Append(2, 1, 1, 1, 0, 0, entries)))
+        parse(to_wire(0, AppendEntries(2, 1, 1, 1, 0, 0, entries)))

@@ -14,7 +14,7 @@ import pytest
 from pysyncobj import syncobj
 
 from leveret.consensus import SafetyViolation
-from leveret.consensus.membership import Configuration, Configurations
+from leveret.consensus.membership import Configuration, ConfigurationHistory
 from leveret.consensus.raft.core import CoreJournal
 from tests.consensus.harness import Cluster, three
 
@@ -68,7 +68,7 @@ def test_its_timers_never_begin_an_election() -> None:
 
 def test_a_core_that_clears_or_compacts_its_journal_ends_the_process() -> None:
     cluster = three()
-    journal = CoreJournal(cluster[1].log, Configurations(0, Configuration()))
+    journal = CoreJournal(cluster[1].log, ConfigurationHistory(0, Configuration()))
 
     with pytest.raises(NotImplementedError):
         journal.clear()

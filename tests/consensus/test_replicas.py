@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from chaos.simulation.mutations import mutated
-from leveret.consensus import Durability, Formats, GroupConfig, MachineFailed, ReplicasConfig
+from leveret.consensus import Durability, FormatVersions, GroupConfig, MachineFailed, ReplicasConfig
 from leveret.consensus.entries import decode_entry
 from leveret.storage import NewerFormat
 from leveret.transport import NodeId
@@ -123,7 +123,7 @@ async def test_nobody_else_leads_until_the_node_that_is_to_lead_has_a_copy(
     async with world(groups=2, config=ReplicasConfig(), placed=placed) as it:
         await until(lambda: it[ONE].replicas.groups[1].is_leader)
         leaders = []
-        it[ONE].replicas.groups[1].on_role(
+        it[ONE].replicas.groups[1].on_role_change(
             lambda: leaders.append(it[ONE].replicas.groups[1].leader)
         )
 
@@ -139,11 +139,11 @@ async def test_a_node_that_hands_over_leaves_without_an_election(
     async with world(groups=6, config=ReplicasConfig()) as it:
         await until(lambda: it[ONE].replicas.groups[3].is_leader)
         [before] = await terms(it, ONE)
-        led = [group.number for group in it[ONE].replicas.groups if group.is_leader]
+        led = [group.group_id for group in it[ONE].replicas.groups if group.is_leader]
         assert [0, 3] == led
         start_s = trio.current_time()
 
-        await it[ONE].replicas.hand_over(2)
+        await it[ONE].replicas.transfer_all_leadership(2)
 
         assert trio.current_time() - start_s < 0.5
         successors = {it[TWO].replicas.groups[number].leader for number in led}
@@ -160,7 +160,7 @@ async def test_a_node_that_hands_over_does_not_take_its_groups_back(
     async with world(groups=6, config=ReplicasConfig()) as it:
         await until(lambda: it[ONE].replicas.groups[3].is_leader)
 
-        await it[ONE].replicas.hand_over(2)
+        await it[ONE].replicas.transfer_all_leadership(2)
         await trio.sleep(60)
 
         assert not [group for group in it[ONE].replicas.groups if group.is_leader]
@@ -177,12 +177,12 @@ async def test_submissions_go_on_while_a_node_hands_over(
                 for node, work in works.items():
                     work.submit(it[node], 3)
                 if round_ == 20:
-                    nursery.start_soon(leader.replicas.hand_over, 2)
+                    nursery.start_soon(leader.replicas.transfer_all_leadership, 2)
                 await trio.sleep(0.003)
         await until(lambda: len(it[ONE].book.lines) == 3 * 60 * 3)
         await until(lambda: all(work.is_done() for work in works.values()))
 
-        assert leader.group.leader != leader.node
+        assert leader.node_set.leader != leader.node
         for node, work in works.items():
             own = [line for line in it[ONE].book.lines if line.startswith(b"%d-" % node)]
             assert work.sent == own == work.done
@@ -200,9 +200,9 @@ async def test_a_member_that_is_behind_is_not_handed_to_while_another_keeps_up(
             work.submit(leader)
             await until(work.is_done)
 
-        await leader.replicas.hand_over(2)
+        await leader.replicas.transfer_all_leadership(2)
 
-        assert abreast == leader.group.leader
+        assert abreast == leader.node_set.leader
 
 
 @pytest.mark.parametrize("members", [(ONE,), ALL])
@@ -214,7 +214,7 @@ async def test_where_nobody_could_take_over_nobody_waits(
         it.net.isolate(leader.node)
         start_s = trio.current_time()
 
-        await leader.replicas.hand_over(2)
+        await leader.replicas.transfer_all_leadership(2)
 
         assert trio.current_time() == start_s
 
@@ -229,7 +229,7 @@ async def test_all_nodes_that_stop_at_once_do_not_wait_for_each_other(
 
         async with trio.open_nursery() as nursery:
             for node in ALL:
-                nursery.start_soon(it[node].replicas.hand_over, 2)
+                nursery.start_soon(it[node].replicas.transfer_all_leadership, 2)
 
         assert trio.current_time() - start_s < 1
 
@@ -239,13 +239,13 @@ async def test_a_node_that_is_preferred_leads(autojump_clock: trio.testing.MockC
         await until(lambda: it[TWO].replicas.groups[1].is_leader)
 
         for node in ALL:
-            it[node].replicas.prefer(1, THREE)
+            it[node].replicas.set_preferred_leader(1, THREE)
         await until(lambda: it[THREE].replicas.groups[1].is_leader)
         await trio.sleep(60)
         assert it[THREE].replicas.groups[1].is_leader
 
         for node in ALL:
-            it[node].replicas.prefer(1, None)
+            it[node].replicas.set_preferred_leader(1, None)
         await until(lambda: it[TWO].replicas.groups[1].is_leader)
 
 
@@ -253,7 +253,7 @@ async def test_snapshots_trim_the_log_and_survive_a_power_cut_of_all(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     config = ReplicasConfig(
-        group=GroupConfig(snapshot_entries=10), snapshot_check_s=0.1, spread_s=1e6
+        group=GroupConfig(snapshot_entries=10), snapshot_check_s=0.1, balance_interval_s=1e6
     )
     async with world(config=config) as it:
         leader = await it.leader()
@@ -263,10 +263,10 @@ async def test_snapshots_trim_the_log_and_survive_a_power_cut_of_all(
         for _ in range(40):
             work.submit(leader)
             await until(work.is_done)
-        await until(lambda: leader.group.status().snapshot_index > 30)
+        await until(lambda: leader.node_set.status().snapshot_index > 30)
 
         it.net.connect(*ALL)
-        await until(lambda: all(it[node].group.status().first_index > 30 for node in ALL))
+        await until(lambda: all(it[node].node_set.status().first_index > 30 for node in ALL))
 
         for node in ALL:
             await it.kill(node, power=True)
@@ -286,13 +286,13 @@ async def trimmed_beyond_the_snapshot() -> int:
     """Return by how many entries `trim` goes too far, when two follow the newest snapshot."""
     config = ReplicasConfig(group=GroupConfig(snapshot_entries=10), snapshot_check_s=0.1)
     async with world((ONE,), config=config) as it:
-        group, work = it[ONE].group, Submitter()
+        group, work = it[ONE].node_set, Submitter()
         while group.status().snapshot_index < 10 or (
             group.status().applied_index < group.status().snapshot_index + 2
         ):
             work.submit(it[ONE])
             await until(work.is_done)
-        group.member.trim()
+        group.member.trim_log()
         return max(0, group.status().first_index - group.status().snapshot_index)
 
 
@@ -308,7 +308,7 @@ async def test_a_copy_that_is_new_gives_no_warning(
     autojump_clock: trio.testing.MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:
     config = ReplicasConfig(
-        group=GroupConfig(snapshot_entries=10), snapshot_check_s=0.1, spread_s=1e6
+        group=GroupConfig(snapshot_entries=10), snapshot_check_s=0.1, balance_interval_s=1e6
     )
     caplog.set_level("INFO")
     async with world(config=config) as it:
@@ -318,13 +318,13 @@ async def test_a_copy_that_is_new_gives_no_warning(
         for _ in range(40):
             work.submit(leader)
             await until(work.is_done)
-        await until(lambda: leader.group.status().first_index > 20)
+        await until(lambda: leader.node_set.status().first_index > 20)
         await it.kill(new)
         await it.wipe(new)
 
         it.net.connect(*ALL)
         it.desired = {node: it.incarnation(node) for node in ALL}
-        await until(lambda: it[new].group.status().first_index > 20)
+        await until(lambda: it[new].node_set.status().first_index > 20)
 
     said = {record.levelname for record in caplog.records if "snapshot" in record.message}
     assert {"INFO"} == said
@@ -339,7 +339,7 @@ async def test_a_command_is_found_where_the_machine_was_told(
         await until(work.is_done)
 
         for line, (index, offset) in zip(it[ONE].book.lines, it[ONE].book.places, strict=True):
-            entry = it[ONE].group.entry(index)
+            entry = it[ONE].node_set.read_entry(index)
             assert line == bytes(entry[offset : offset + len(line)])
             assert decode_entry(bytes(entry)).batches
 
@@ -368,10 +368,10 @@ async def test_a_barrier_passes_only_with_a_majority(
     async with world() as it:
         leader = await it.leader()
         passed: list[str] = []
-        leader.group.barrier(lambda: passed.append("first"))
+        leader.node_set.barrier(lambda: passed.append("first"))
         await until(lambda: bool(passed))
         it.net.isolate(leader.node)
-        leader.group.barrier(lambda: passed.append("second"))
+        leader.node_set.barrier(lambda: passed.append("second"))
         await trio.sleep(10)
         assert ["first"] == passed
 
@@ -387,13 +387,13 @@ async def test_listeners_hear_of_roles_and_of_applied_batches(
         heard: list[tuple[NodeId | None, bool]] = []
         applied: list[int] = []
         for node in ALL:
-            group = it[node].group
-            group.on_role(lambda g=group: heard.append((g.leader, g.is_leader)))  # type: ignore[misc]
+            group = it[node].node_set
+            group.on_role_change(lambda g=group: heard.append((g.leader, g.is_leader)))  # type: ignore[misc]
         leader = await it.leader()
-        assert leader.group.transfer(TWO if leader.node == ONE else ONE)
-        await until(lambda: not leader.group.is_leader)
+        assert leader.node_set.transfer_leadership(TWO if leader.node == ONE else ONE)
+        await until(lambda: not leader.node_set.is_leader)
         leader = await it.leader()
-        leader.group.on_applied(lambda: applied.append(len(leader.book.lines)))
+        leader.node_set.on_applied(lambda: applied.append(len(leader.book.lines)))
         work = Submitter()
         work.submit(leader, 50)
         await until(work.is_done)
@@ -410,46 +410,48 @@ async def test_what_waits_for_company_is_in_the_log_before_another_one_leads(
         leader = await it.leader()
         work = Submitter()
         work.submit(leader, 50)
-        leader.group.submit(b"nobody waits for it", lambda _: None, Durability.SYNCED_DEFERRED)
-        assert leader.group.transfer(TWO if leader.node == ONE else ONE)
-        await until(lambda: not leader.group.is_leader)
+        leader.node_set.submit(b"nobody waits for it", lambda _: None, Durability.SYNCED_DEFERRED)
+        assert leader.node_set.transfer_leadership(TWO if leader.node == ONE else ONE)
+        await until(lambda: not leader.node_set.is_leader)
         successor = await it.leader()
 
         assert b"nobody waits for it" in successor.book.lines
 
 
 async def test_room_waits_until_enough_is_applied(autojump_clock: trio.testing.MockClock) -> None:
-    config = ReplicasConfig(group=GroupConfig(pending_bytes_high=1000), spread_s=1e6)
+    config = ReplicasConfig(group=GroupConfig(pending_bytes_high=1000), balance_interval_s=1e6)
     async with world(config=config) as it:
         leader = await it.leader()
         it.net.isolate(leader.node)
-        await leader.group.room()
+        await leader.node_set.wait_for_room()
         work = Submitter()
         work.submit(leader, 200)
         with pytest.raises(trio.TooSlowError):
             with trio.fail_after(5):
-                await leader.group.room()
+                await leader.node_set.wait_for_room()
 
         it.net.connect(*ALL)
         with trio.fail_after(10):
-            await leader.group.room()
-        assert leader.group.pending_bytes <= 500
+            await leader.node_set.wait_for_room()
+        assert leader.node_set.pending_bytes <= 500
 
 
 @pytest.mark.parametrize("snapshot_entries", [5, 1000])
 async def test_a_command_at_which_the_machine_raises_is_put_aside_by_all(
     snapshot_entries: int, autojump_clock: trio.testing.MockClock
 ) -> None:
-    config = ReplicasConfig(group=GroupConfig(snapshot_entries=snapshot_entries), spread_s=1e6)
+    config = ReplicasConfig(
+        group=GroupConfig(snapshot_entries=snapshot_entries), balance_interval_s=1e6
+    )
     async with world(config=config) as it:
         work, replies, roles = Submitter(), [], []
         for number in range(30):
             work.submit(it[TWO], 3)
             if number in (4, 20):
-                it[TWO].group.submit(b"bang", replies.append)
+                it[TWO].node_set.submit(b"bang", replies.append)
             if number == 25:
-                it[TWO].group.on_role(lambda: roles.append(number))  # noqa: B023
-                it[TWO].group.submit(b"bang", replies.append)
+                it[TWO].node_set.on_role_change(lambda: roles.append(number))  # noqa: B023
+                it[TWO].node_set.submit(b"bang", replies.append)
             await trio.sleep(0.3)
         await until(lambda: all(len(it[node].book.lines) == 90 for node in ALL))
 
@@ -479,7 +481,7 @@ async def test_a_machine_without_memory_ends_the_node(
     with pytest.raises(BaseExceptionGroup) as raised:
         async with world((ONE,)) as it:
             monkeypatch.setattr(it[ONE].book, "apply", fail)
-            it[ONE].group.submit(b"1", lambda _: None)
+            it[ONE].node_set.submit(b"1", lambda _: None)
             await trio.sleep(10)
 
     assert find(raised.value, MachineFailed)
@@ -488,11 +490,11 @@ async def test_a_machine_without_memory_ends_the_node(
 async def test_a_program_that_is_too_old_for_its_log_ends_and_says_so(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    old = Formats(newest=1, agreed=lambda: 2)
-    monkeypatch.setattr("tests.consensus.replicas_world.Formats", lambda **_: old)
+    old = FormatVersions(newest=1, agreed=lambda: 2)
+    monkeypatch.setattr("tests.consensus.replicas_world.FormatVersions", lambda **_: old)
     with pytest.raises(BaseExceptionGroup) as raised:
         async with world((ONE,)) as it:
-            it[ONE].group.submit(b"1", lambda _: None)
+            it[ONE].node_set.submit(b"1", lambda _: None)
             await trio.sleep(10)
 
     assert raised.group_contains(
@@ -516,11 +518,11 @@ async def test_a_node_may_be_linked_before_its_groups_run(
 
         def make_linked(node: NodeId) -> Mail:
             mail = make(node)
-            mail.up |= {*ALL} - {node}
+            mail.up_nodes |= {*ALL} - {node}
             return mail
 
         monkeypatch.setattr(it.net, "mail", make_linked)
         for _ in range(3):  # trio runs the tasks of a turn in any order
             await it.kill(ALL[2])
             await it.boot(ALL[2])
-            it.net._mails[ALL[2]].up = frozenset()
+            it.net._mails[ALL[2]].up_nodes = frozenset()

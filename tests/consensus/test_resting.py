@@ -9,8 +9,8 @@ import trio
 import trio.testing
 
 from leveret.consensus import Durability, Group
-from leveret.consensus.messages import FetchState, VoteRequest, to_wire
-from leveret.consensus.snapshots.installs import LEND_S
+from leveret.consensus.messages import FetchSnapshot, VoteRequest, to_wire
+from leveret.consensus.snapshots.transfer import SNAPSHOT_PIN_S
 from leveret.transport import NodeId
 from tests.consensus.replicas_world import ALL, ONE, THREE, TWO, World, until, world
 
@@ -20,7 +20,7 @@ ELECTED_S = 2.5
 
 
 def resting(it: World, *nodes: NodeId) -> set[bool]:
-    return {group.is_resting for node in nodes or ALL for group in it[node].replicas.groups}
+    return {group.is_quiesced for node in nodes or ALL for group in it[node].replicas.groups}
 
 
 async def rest(it: World) -> None:
@@ -53,7 +53,7 @@ async def test_an_entry_wakes_its_group_alone_and_lets_it_rest_again(
             it[node].replicas.groups[1].submit(b"%d" % node, lambda _: None)
         await until(lambda: all(len(it[node].books[1].lines) == 3 for node in ALL))
 
-        assert {True} == {it[node].replicas.groups[2].is_resting for node in ALL}
+        assert {True} == {it[node].replicas.groups[2].is_quiesced for node in ALL}
         await rest(it)
         assert leads == leaders(it)
 
@@ -64,7 +64,7 @@ async def test_what_is_not_urgent_goes_from_a_group_that_rests(
     async with world() as it:
         await rest(it)
 
-        it[TWO].group.submit(b"late", lambda _: None, Durability.SYNCED_DEFERRED)
+        it[TWO].node_set.submit(b"late", lambda _: None, Durability.SYNCED_DEFERRED)
 
         await until(lambda: all(it[node].book.lines == [b"late"] for node in ALL), within_s=1)
 
@@ -165,7 +165,7 @@ async def follower_in_another_term_unseats() -> bool:
     """Whether a leader that rests hears of a follower's newer term before that one asks around."""
     async with world() as it:
         await rest(it)
-        leader, follower = it[ONE].group, it[TWO].group
+        leader, follower = it[ONE].node_set, it[TWO].node_set
         term, last = leader.term, follower.status().last_index
         # The third one seems to stand, as if it had been told to.
         request = VoteRequest(term + 1, last + 1, term, is_transfer=True)
@@ -189,7 +189,7 @@ async def test_a_read_from_a_group_that_rests_asks_a_majority(
         silence(it, ONE)
 
         # Its node still vouches, and so does it itself; but a word is no majority.
-        it[ONE].group.barrier(lambda: read.append(None))
+        it[ONE].node_set.barrier(lambda: read.append(None))
         await trio.sleep(5)
 
         assert [] == read
@@ -250,7 +250,7 @@ async def test_a_copy_that_was_fetched_does_not_stay_in_memory(
         await leader.save_snapshot(0)
         await trio.sleep(1)
         await rest(it)
-        assert leader.groups[0].lend(FetchState(0, 0)) is not None
-        await trio.sleep(LEND_S + 1)
+        assert leader.groups[0].read_transfer_chunk(FetchSnapshot(0, 0)) is not None
+        await trio.sleep(SNAPSHOT_PIN_S + 1)
 
-        assert not leader.groups[0].member.lender.is_lending
+        assert not leader.groups[0].member.snapshot_sender.is_sending

@@ -12,14 +12,14 @@ from leveret.consensus import BadEntry, BadSnapshot, Durability
 from leveret.consensus.entries import Batch, decode_entry, encode_commands, encode_entry
 from leveret.consensus.entries import split_commands as split
 from leveret.consensus.state.sessions import (
+    ASSUMED_THROUGHPUT_BYTES_PER_S,
     BATCH_BYTES_MAX,
     BATCHES_IN_FLIGHT_MAX,
-    GATHER_BYTES,
-    SLOW_BYTES_PER_S,
-    WORTH_BYTES,
-    Admission,
-    Intake,
-    Outbox,
+    FULL_BATCH_BYTES,
+    SEND_THRESHOLDS_BYTES,
+    BatchAdmission,
+    CommandOutbox,
+    ProposalQueue,
     SessionTable,
 )
 from leveret.transport import NodeId
@@ -35,11 +35,11 @@ class World:
     """Two submitters, leaders that come and go, a log, and its application."""
 
     def __init__(self) -> None:
-        self.outboxes = {NodeId(node): Outbox(NodeId(node), boot=5) for node in (1, 2)}
+        self.outboxes = {NodeId(node): CommandOutbox(NodeId(node), boot=5) for node in (1, 2)}
         self.submitted: dict[NodeId, list[bytes]] = {node: [] for node in self.outboxes}
         self.told: dict[NodeId, list[object]] = {node: [] for node in self.outboxes}
         self.wire: deque[Batch] = deque()
-        self.intake = Intake()
+        self.intake = ProposalQueue()
         self.unapplied: deque[bytes] = deque()
         self.table = SessionTable()
         self.applied: dict[NodeId, list[bytes]] = {node: [] for node in self.outboxes}
@@ -47,15 +47,15 @@ class World:
     def submit(self, node: NodeId, *, large: bool) -> None:
         command = b"%d" % len(self.submitted[node])
         if large:
-            command = command.ljust(GATHER_BYTES, b".")
+            command = command.ljust(FULL_BATCH_BYTES, b".")
         self.submitted[node].append(command)
         self.outboxes[node].add(command, self.told[node].append)
 
     def send(self, node: NodeId) -> None:
-        self.wire.extend(self.outboxes[node].to_send(0.0))
+        self.wire.extend(self.outboxes[node].take_batches_to_send(0.0))
 
     def rewind(self, node: NodeId) -> None:
-        boot, sequence = self.intake.next(node, self.table)
+        boot, sequence = self.intake.next_expected(node, self.table)
         self.outboxes[node].rewind(sequence if boot == 5 else 0)
 
     def arrive(self, at: int, *, again: bool) -> None:
@@ -64,7 +64,7 @@ class World:
             self.intake.offer(self.wire[0] if again else self.wire.popleft(), self.table)
 
     def propose(self) -> None:
-        batches = self.intake.take()
+        batches = self.intake.pop_batches()
         if batches:
             self.unapplied.append(b"".join(encode_entry(7, batches)))
 
@@ -75,7 +75,7 @@ class World:
             if self.table.admit(found):
                 commands = [command for command, _ in split(found)]
                 self.applied[found.node] += commands
-                done = self.outboxes[found.node].applied(found.sequence, 0.0)
+                done = self.outboxes[found.node].on_applied(found.sequence, 0.0)
                 for then, command in zip(done, commands, strict=True):
                     then(command)
 
@@ -146,7 +146,7 @@ def test_the_table_drops_repeats_gaps_and_older_boots() -> None:
     ]
 
     assert [True, False, False, True, False, True, False, True] == admitted
-    assert (2, 2) == table.position(ONE)
+    assert (2, 2) == table.last_applied_batch(ONE)
 
 
 def test_the_table_survives_a_snapshot() -> None:
@@ -158,48 +158,53 @@ def test_the_table_survives_a_snapshot() -> None:
     same, offset = SessionTable.decode(data, 4)
 
     assert b"tail" == data[offset:]
-    assert (9, 1) == same.position(NodeId(3))
+    assert (9, 1) == same.last_applied_batch(NodeId(3))
     with pytest.raises(BadSnapshot):
         SessionTable.decode(table.encode()[:-1], 0)
 
 
 def test_an_intake_tells_a_gap_from_a_repeat() -> None:
-    intake, table = Intake(), SessionTable()
+    intake, table = ProposalQueue(), SessionTable()
 
     seen = [intake.offer(batch(sequence), table) for sequence in (2, 1, 1, 2)]
 
-    assert [Admission.GAP, Admission.TAKEN, Admission.REPEAT, Admission.TAKEN] == seen
-    assert (1, 3) == intake.next(ONE, table)
+    assert [
+        BatchAdmission.GAP,
+        BatchAdmission.ACCEPTED,
+        BatchAdmission.DUPLICATE,
+        BatchAdmission.ACCEPTED,
+    ] == seen
+    assert (1, 3) == intake.next_expected(ONE, table)
 
 
 def test_commands_gather_while_batches_are_in_flight() -> None:
     """The more is under way, the more the next batch must hold to be worth its cost."""
-    outbox = Outbox(ONE, 1)
-    for worth in WORTH_BYTES:
+    outbox = CommandOutbox(ONE, 1)
+    for worth in SEND_THRESHOLDS_BYTES:
         outbox.add(bytes(max(worth // 2, 1)), lambda _: None)
-        gathered = outbox.to_send(0.0)
+        gathered = outbox.take_batches_to_send(0.0)
         if worth > 1:
             assert [] == gathered
             outbox.add(bytes(worth // 2), lambda _: None)
-            gathered = outbox.to_send(0.0)
+            gathered = outbox.take_batches_to_send(0.0)
         assert 1 == len(gathered)
     for _ in range(10):
         outbox.add(bytes(1024), lambda _: None)
 
-    assert [] == outbox.to_send(0.0)
-    for sequence in range(1, len(WORTH_BYTES) + 1):
-        outbox.applied(sequence, 0.0)
-    assert [10] == [sent.commands for sent in outbox.to_send(0.0)]
+    assert [] == outbox.take_batches_to_send(0.0)
+    for sequence in range(1, len(SEND_THRESHOLDS_BYTES) + 1):
+        outbox.on_applied(sequence, 0.0)
+    assert [10] == [sent.command_count for sent in outbox.take_batches_to_send(0.0)]
 
 
 def test_a_leader_gathers_batches_while_entries_are_under_way() -> None:
-    intake, table = Intake(), SessionTable()
+    intake, table = ProposalQueue(), SessionTable()
     intake.offer(batch(1), table)
 
-    assert [True, False, False, False] == [intake.is_worth_an_entry(count) for count in range(4)]
-    for sequence in range(2, 2 + WORTH_BYTES[1] // intake.size_bytes):
+    assert [True, False, False, False] == [intake.should_propose(count) for count in range(4)]
+    for sequence in range(2, 2 + SEND_THRESHOLDS_BYTES[1] // intake.size_bytes):
         intake.offer(batch(sequence), table)
-    assert [True, True, False, False] == [intake.is_worth_an_entry(count) for count in range(4)]
+    assert [True, True, False, False] == [intake.should_propose(count) for count in range(4)]
 
 
 @pytest.mark.parametrize("durability", Durability)
@@ -207,48 +212,48 @@ def test_a_leader_gathers_batches_while_entries_are_under_way() -> None:
 def test_only_written_commands_are_applied_before_their_commit(
     durability: Durability, agreed_format: int
 ) -> None:
-    outbox = Outbox(NodeId(1), 1)
+    outbox = CommandOutbox(NodeId(1), 1)
     for variant in (durability, durability.immediate, durability.deferred):
         outbox.add(b"command", lambda _: None, variant, agreed_format)
-        outbox.seal()
+        outbox.batch_all()
 
     is_early = durability.name.startswith("WRITTEN") and agreed_format == 4
-    assert [is_early] * 3 == [batch.is_early for batch in outbox.to_send(0)]
+    assert [is_early] * 3 == [batch.apply_before_commit for batch in outbox.take_batches_to_send(0)]
 
 
 def test_a_command_that_is_not_urgent_waits_for_company() -> None:
-    outbox = Outbox(ONE, 1)
+    outbox = CommandOutbox(ONE, 1)
     outbox.add(b"lazy", lambda _: None, Durability.SYNCED_DEFERRED)
-    assert [] == outbox.to_send(0.0)
+    assert [] == outbox.take_batches_to_send(0.0)
 
     outbox.add(b"urgent", lambda _: None)
-    assert [2] == [sent.commands for sent in outbox.to_send(0.0)]
-    outbox.applied(1, 0.0)
+    assert [2] == [sent.command_count for sent in outbox.take_batches_to_send(0.0)]
+    outbox.on_applied(1, 0.0)
 
     outbox.add(b"lazy", lambda _: None, Durability.SYNCED_DEFERRED)
-    assert [] == outbox.to_send(0.0)
-    outbox.tick(0.0, stall_s=1.0)
-    assert [1] == [sent.commands for sent in outbox.to_send(0.0)]
+    assert [] == outbox.take_batches_to_send(0.0)
+    outbox.tick(0.0, resend_timeout_s=1.0)
+    assert [1] == [sent.command_count for sent in outbox.take_batches_to_send(0.0)]
 
 
 def test_a_large_command_is_not_sent_again_while_it_may_be_under_way() -> None:
-    outbox = Outbox(ONE, 1)
-    outbox.add(bytes(16 * SLOW_BYTES_PER_S), lambda _: None)
-    assert len(outbox.to_send(0.0)) == 1
+    outbox = CommandOutbox(ONE, 1)
+    outbox.add(bytes(16 * ASSUMED_THROUGHPUT_BYTES_PER_S), lambda _: None)
+    assert len(outbox.take_batches_to_send(0.0)) == 1
 
-    outbox.tick(16.0, stall_s=1.0)
-    assert [] == outbox.to_send(16.0)
-    outbox.tick(17.1, stall_s=1.0)
-    assert len(outbox.to_send(17.1)) == 1
+    outbox.tick(16.0, resend_timeout_s=1.0)
+    assert [] == outbox.take_batches_to_send(16.0)
+    outbox.tick(17.1, resend_timeout_s=1.0)
+    assert len(outbox.take_batches_to_send(17.1)) == 1
 
 
 def test_what_is_in_flight_is_bounded() -> None:
-    outbox = Outbox(ONE, 1)
+    outbox = CommandOutbox(ONE, 1)
     for _ in range(100):
         outbox.add(bytes(BATCH_BYTES_MAX // 2), lambda _: None)
 
-    assert BATCHES_IN_FLIGHT_MAX == len(outbox.to_send(0.0))
-    assert [] == outbox.to_send(0.0)
+    assert BATCHES_IN_FLIGHT_MAX == len(outbox.take_batches_to_send(0.0))
+    assert [] == outbox.take_batches_to_send(0.0)
 
 
 @given(st.lists(st.lists(st.binary(max_size=40), max_size=5), max_size=5))
@@ -261,7 +266,7 @@ def test_an_entry_gives_back_commands_and_where_they_lie(groups: list[list[bytes
 
     entry = decode_entry(payload)
 
-    assert 123 == entry.stamp_ms
+    assert 123 == entry.timestamp_ms
     assert batches == [found for found, _ in entry.batches]
     for (found, at), commands in zip(entry.batches, groups, strict=True):
         assert commands == [command for command, _ in split(found)]

@@ -8,23 +8,23 @@ from collections import Counter
 import pytest
 
 from chaos.simulation.raft import SimulationFailed, run_seed
-from leveret.consensus.raft.guard import Guard
 from leveret.consensus.raft.replication import Replication
+from leveret.consensus.raft.safety_guard import SafetyGuard
 from tests.consensus.harness import Part, guard_with
 from tests.consensus.test_beats import ConfirmsAlone
 
 
 class SendsAsTheCoreSays(Replication):
-    def _is_fresh(self, message: object, follower: object) -> bool:
+    def _is_fresh_rejection(self, message: object, follower: object) -> bool:
         return True
 
 
-class Unguarded(Guard):
+class Unguarded(SafetyGuard):
     """The core's own way to send and to receive entries (hole H1)."""
 
     replication_class = SendsAsTheCoreSays
 
-    def _without_known(
+    def _strip_known_entries(
         self, previous: int, previous_term: int, entries: list[tuple[bytes, int, int]]
     ) -> None:
         return None
@@ -40,7 +40,7 @@ def test_no_promise_is_broken_under_faults(first: int, caplog: pytest.LogCapture
     caplog.set_level(logging.CRITICAL + 1)
     total = Counter[str]()
     for seed in range(first, first + CHUNK):
-        counts = run_seed(seed, faults_s=FAULTS_S, is_placed=bool(seed % 2))
+        counts = run_seed(seed, fault_window_s=FAULTS_S, has_placement=bool(seed % 2))
         assert counts["answered"] > 100, seed
         assert counts["terms"] >= 2, seed
         assert counts["reads"] > 20, seed
@@ -53,7 +53,7 @@ def test_no_promise_is_broken_under_faults(first: int, caplog: pytest.LogCapture
 
 
 def test_a_seed_gives_the_same_run_twice() -> None:
-    assert run_seed(7, faults_s=3.0) == run_seed(7, faults_s=3.0)
+    assert run_seed(7, fault_window_s=3.0) == run_seed(7, fault_window_s=3.0)
 
 
 @pytest.mark.parametrize(("mutant", "known"), [(Unguarded, 0), (ConfirmsAlone, 22)])
@@ -65,7 +65,7 @@ def test_the_simulator_finds_a_missing_guard(
     found = 0
     for seed in (known, *range(120)):
         try:
-            run_seed(seed, guard=guard_with(mutant), faults_s=5.0)
+            run_seed(seed, guard=guard_with(mutant), fault_window_s=5.0)
         except SimulationFailed:
             found += 1
             break

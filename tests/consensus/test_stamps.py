@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from leveret.consensus.group.submissions import Stamps
+from leveret.consensus.group.submissions import GroupClock
 
 
 class Clock:
@@ -15,8 +15,8 @@ class Clock:
 
 def test_a_new_leader_goes_on_from_the_last_stamp() -> None:
     clock = Clock(1_000_000)
-    stamps = Stamps(clock)
-    stamps.follow(1_120_000)
+    stamps = GroupClock(clock)
+    stamps.advance_to(1_120_000)
 
     clock.now_ms += 1_000
 
@@ -25,12 +25,12 @@ def test_a_new_leader_goes_on_from_the_last_stamp() -> None:
 
 def test_it_comes_back_to_the_nodes_clock_and_never_goes_back() -> None:
     clock = Clock(0)
-    stamps = Stamps(clock)
-    stamps.follow(1_000)
+    stamps = GroupClock(clock)
+    stamps.advance_to(1_000)
     shown = []
     for clock.now_ms in range(0, 30_000, 10):
         shown.append(stamps.now_ms())
-        stamps.follow(shown[-1] - 5)  # its own entries, a little later
+        stamps.advance_to(shown[-1] - 5)  # its own entries, a little later
 
     assert shown == sorted(shown)
     assert shown[1_000] == 10_500

@@ -6,7 +6,7 @@ import pytest
 import trio
 import trio.testing
 
-from leveret.consensus import Formats, Unknown
+from leveret.consensus import FormatVersions, UnknownReply
 from leveret.transport import NodeId
 from tests.consensus.replicas_world import Node, World, until, world
 
@@ -22,7 +22,7 @@ async def placed(it: World, *nodes: NodeId) -> None:
         lambda: all(
             set(group.configuration.voters) == set(nodes)
             and not group.configuration.learners
-            and group.is_visited is (node not in nodes)
+            and group.is_remote is (node not in nodes)
             for node in it.members
             for group in [it[node].replicas.groups[1]]
         )
@@ -46,9 +46,9 @@ async def test_who_leads_a_moment_after_it_got_a_copy_is_heard_by_the_others(
         await trio.sleep(20)
         it.placed[1] = (FOUR, ONE, TWO)
         group = it[FOUR].replicas.groups[1]
-        await until(lambda: not group.is_visited)
+        await until(lambda: not group.is_remote)
         for node in FEW:
-            it[node].replicas.groups[1].transfer(FOUR)
+            it[node].replicas.groups[1].transfer_leadership(FOUR)
         await until(lambda: group.is_leader)
         term = group.term
 
@@ -68,14 +68,14 @@ async def test_who_leads_before_it_knows_the_catalog_is_heard_by_the_others_late
         replicas = it[new].replicas
         group = replicas.groups[1]
         submissions = group.member.submissions
-        formats, submissions._formats = submissions._formats, Formats(agreed=lambda: 1)
-        desired, replicas._desired = replicas._desired, dict
+        formats, submissions._formats = submissions._formats, FormatVersions(agreed=lambda: 1)
+        desired, replicas._cluster_members = replicas._cluster_members, dict
         for node in FEW:
-            it[node].replicas.groups[1].transfer(new)
+            it[node].replicas.groups[1].transfer_leadership(new)
         await until(lambda: group.is_leader)
         await trio.sleep(1)
 
-        submissions._formats, replicas._desired = formats, desired
+        submissions._formats, replicas._cluster_members = formats, desired
         await trio.sleep(1)
 
         assert (new, new) == (group.leader, visitor.leader)
@@ -122,7 +122,7 @@ async def test_a_reply_that_was_lost_is_given_again() -> None:
         it.net.connect(*ALL)
         await until(lambda: bool(replies))
 
-        assert replies in ([2], [Unknown.REPLY])
+        assert replies in ([2], [UnknownReply.REPLY])
         assert it[leader].books[1].lines == [b"one", b"two"]
 
 

@@ -1,7 +1,7 @@
 """A Celery application as a team has it: nothing in it knows of Leveret.
 
 `BROKER_URLS` names the brokers, with semicolons between them, as Celery's failover wants it; every
-run of a task is noted in the file `RUNS`.
+run of a task is noted in the file `RUNS_DIR`.
 """
 
 from __future__ import annotations

@@ -20,13 +20,13 @@ from uuid import UUID
 
 from leveret.amqp import Properties, spec
 from leveret.management.http.app import all_routes
-from leveret.management.http.routing import IN_BRACES, Route
+from leveret.management.http.routing import PATH_PARAMETER, Route
 from leveret.node.endpoints import Endpoints
 from leveret.protocols.amqp10 import performatives as said
-from leveret.protocols.amqp10.codec import frame_of
-from leveret.protocols.amqp10.states import Heading
+from leveret.protocols.amqp10.codec import encode_frame
+from leveret.protocols.amqp10.states import ProtocolHeader
 from leveret.protocols.amqp10.values import Described, Encoded, Symbol, ULong, encode
-from leveret.protocols.mqtt.fields import binary, variable
+from leveret.protocols.mqtt.fields import encode_binary, encode_varint
 from leveret.protocols.stream import frames
 from tests.support import stream_client
 
@@ -224,21 +224,21 @@ def _section(code: int, value: object) -> bytes:
 
 def _sasl(response: bytes, hostname: object = None) -> bytes:
     init = encode(Described(ULong(0x41), [Symbol("PLAIN"), response, hostname]))
-    return Heading.SASL.value + struct.pack(">IBBH", 8 + len(init), 2, 1, 0) + init
+    return ProtocolHeader.SASL.value + struct.pack(">IBBH", 8 + len(init), 2, 1, 0) + init
 
 
 def _login_10(window: int = 1 << 30) -> bytes:
     return (
         _sasl(b"\0guest\0guest")
-        + Heading.AMQP.value
-        + frame_of(0, said.Open("fuzz", "vhost:fuzz"))
-        + frame_of(0, said.Begin(None, 0, window, 1 << 30))
+        + ProtocolHeader.AMQP.value
+        + encode_frame(0, said.Open("fuzz", "vhost:fuzz"))
+        + encode_frame(0, said.Begin(None, 0, window, 1 << 30))
     )
 
 
 def _transfer(message: bytes, handle: int = 0) -> bytes:
     return b"".join(
-        frame_of(
+        encode_frame(
             0,
             said.Transfer(handle, 0, b"t", settled=True, more=at + 120 * KIB < len(message)),
             message[at : at + 120 * KIB],
@@ -248,18 +248,18 @@ def _transfer(message: bytes, handle: int = 0) -> bytes:
 
 
 def _flow(handle: int, credit: int, window: int = 1 << 30, **more: object) -> bytes:
-    return frame_of(0, said.Flow(None, window, 0, 1 << 30, handle, 0, credit, **more))  # type: ignore[arg-type]
+    return encode_frame(0, said.Flow(None, window, 0, 1 << 30, handle, 0, credit, **more))  # type: ignore[arg-type]
 
 
 def _receiver(queue: str, handle: int = 1, credit: int = 1000, **filters: object) -> bytes:
     first = {Symbol("rabbitmq:stream-offset-spec"): "first"}
     source = said.Source(f"/queues/{queue}", filter={**first, **filters})
-    return frame_of(0, said.Attach(f"r{handle}", handle, True, source=source)) + _flow(
+    return encode_frame(0, said.Attach(f"r{handle}", handle, True, source=source)) + _flow(
         handle, credit
     )
 
 
-_SENDER = frame_of(0, said.Attach("s", 0, False, target=said.Target("/exchanges/amq.topic/k")))
+_SENDER = encode_frame(0, said.Attach("s", 0, False, target=said.Target("/exchanges/amq.topic/k")))
 _DATA = _section(0x75, b"x")
 
 
@@ -284,17 +284,17 @@ def _requests_10(rng: Random) -> Iterator[bytes]:
         yield _receiver("s", **{"rabbitmq:stream-filter": value})
     yield _receiver("q") + _repeated(_flow(1, 1, echo=True), 48 * KIB)
     heavy = said.Begin(None, 0, 1, 1, properties={"a": [[]] * 16_000})
-    yield _receiver("q") + frame_of(1, heavy) * 16
+    yield _receiver("q") + encode_frame(1, heavy) * 16
 
 
 def _attacks_10() -> Iterator[Attack]:
     paired = {"paired": True}
     request = _section(0x73, [1, None, "/bindings?src=amq.headers&dstq=q&key=k", "GET"])
     requests = (
-        frame_of(
+        encode_frame(
             0, said.Attach("m", 0, False, target=said.Target("/management"), properties=paired)
         )
-        + frame_of(
+        + encode_frame(
             0, said.Attach("m", 1, True, source=said.Source("/management"), properties=paired)
         )
         + _flow(1, 1000, window=0)
@@ -384,18 +384,23 @@ def _stream_attacks() -> Iterator[Attack]:
 
 
 def _packet(first: int, content: bytes) -> bytes:
-    return bytes((first,)) + variable(len(content)) + content
+    return bytes((first,)) + encode_varint(len(content)) + content
 
 
 MQTT_LOGIN = _packet(
-    0x10, binary(b"MQTT") + b"\5\xc2\0\0\0" + binary(b"") + binary(b"fuzz:guest") + binary(b"guest")
+    0x10,
+    encode_binary(b"MQTT")
+    + b"\5\xc2\0\0\0"
+    + encode_binary(b"")
+    + encode_binary(b"fuzz:guest")
+    + encode_binary(b"guest"),
 )
 
 
 def _mqtt_messages(rng: Random) -> Iterator[bytes]:
     for count in (8_000, 200_000):
-        users = (b"\x26" + binary(rng.choice([b"", b"a"])) + binary(b"")) * count
-        yield _packet(0x30, binary(b"k") + variable(len(users)) + users + b"x")
+        users = (b"\x26" + encode_binary(rng.choice([b"", b"a"])) + encode_binary(b"")) * count
+        yield _packet(0x30, encode_binary(b"k") + encode_varint(len(users)) + users + b"x")
 
 
 def _mqtt_requests(_: Random) -> Iterator[bytes]:
@@ -445,7 +450,7 @@ PROTOCOLS = {
     "AMQP 1.0": Protocol(
         "amqp",
         _login_10(),
-        (Heading.SASL.value, struct.pack(">IBBH", 8, 2, 1, 0)),
+        (ProtocolHeader.SASL.value, struct.pack(">IBBH", 8, 2, 1, 0)),
         _receiver("q"),
         _messages_10,
         _requests_10,
@@ -454,7 +459,7 @@ PROTOCOLS = {
         "stream",
         STREAM_LOGIN,
         (b"", _HEARTBEAT),
-        _command(frames.Subscribe(5, 0, "s", frames.OffsetSpec(frames.Start.FIRST), 1000, {})),
+        _command(frames.Subscribe(5, 0, "s", frames.OffsetSpec(frames.OffsetType.FIRST), 1000, {})),
         _stream_messages,
         _stream_requests,
     ),
@@ -462,7 +467,7 @@ PROTOCOLS = {
         "mqtt",
         MQTT_LOGIN,
         (b"\x10\xff\xff\x7f", b"\0"),
-        _packet(0x82, b"\0\1\0" + binary(b"k") + b"\0"),
+        _packet(0x82, b"\0\1\0" + encode_binary(b"k") + b"\0"),
         _mqtt_messages,
         _mqtt_requests,
         "mqtt",
@@ -529,9 +534,9 @@ def _texts(size: int) -> list[str]:
 
 def route_attack(route: Route, seed: int) -> Attack:
     """Return the attack on one route: on each argument in turn, and on the body as a whole."""
-    rng = Random(f"{seed} {route.places}")
-    method, pattern = max(route.places, key=len).split()
-    names = IN_BRACES.findall(pattern)
+    rng = Random(f"{seed} {route.endpoints}")
+    method, pattern = max(route.endpoints, key=len).split()
+    names = PATH_PARAMETER.findall(pattern)
 
     def path(**given: str) -> str:
         values = {name: _IN_PATH.get(name, "x") for name in names} | given
@@ -575,7 +580,7 @@ def route_attack(route: Route, seed: int) -> Attack:
             query = {"use_regex": "true", **needed, **given}
             pairs = "&".join(f"{key}={quote(str(value))}" for key, value in query.items())
             steps.append(Http(method, f"{path()}?{pairs}"))
-    return Attack(route.places[0], steps)
+    return Attack(route.endpoints[0], steps)
 
 
 def route_attacks(seed: int) -> Iterator[Attack]:

@@ -18,7 +18,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from leveret.client.streams import HOSTS_IN_MEMORY
+from leveret.client.sockets import HOSTS_IN_MEMORY
 from tests.fuzz.expensive_input import (
     PORTS,
     PROTOCOLS,

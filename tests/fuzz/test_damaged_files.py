@@ -17,9 +17,9 @@ from trio.testing import MockClock
 from chaos.simulation.disk import SimulatedDisk
 from leveret.storage import Disk, Journal, JournalConfig
 from leveret.storage.errors import CorruptJournal, CorruptSnapshot
-from leveret.storage.segments import FOLDER
-from leveret.storage.snapshots import FOLDER as SNAPSHOTS
-from leveret.storage.snapshots import Snapshots
+from leveret.storage.segments import SEGMENTS_FOLDER
+from leveret.storage.snapshots import SNAPSHOTS_FOLDER as SNAPSHOTS
+from leveret.storage.snapshots import SnapshotFiles
 from tests.fuzz.search import LASTING
 from tests.storage.support import command, new_disk, running, settle
 
@@ -49,7 +49,7 @@ def journal_files() -> Files:
                 journal.log(number).truncate_from(CUT_AT)
             for index in range(CUT_AT, ENTRIES + 1):
                 await _append(journal, index, 2)
-        return _contents(disk.crash(), FOLDER)
+        return _contents(disk.crash(), SEGMENTS_FOLDER)
 
     return trio.run(main, clock=MockClock(autojump_threshold=0))
 
@@ -67,7 +67,7 @@ def snapshot_files() -> Files:
 
     async def main() -> Files:
         disk = new_disk()
-        await Snapshots(disk).save(1, 7, 3, 2, STATE)
+        await SnapshotFiles(disk).save(1, 7, 3, 2, STATE)
         return _contents(disk.crash(), SNAPSHOTS)
 
     return trio.run(main, clock=MockClock(autojump_threshold=0))
@@ -75,13 +75,13 @@ def snapshot_files() -> Files:
 
 def _contents(disk: Disk, folder: str) -> Files:
     names = [f"{folder}/{name}" for name in disk.list(folder)]
-    return {name: disk.read_file(name).read(0, WHOLE_FILE) for name in names}
+    return {name: disk.open_for_read(name).read(0, WHOLE_FILE) for name in names}
 
 
 async def disk_with(files: Files) -> SimulatedDisk:
     disk = new_disk()
     for name, octets in files.items():
-        await disk.write_aside(name, [octets])
+        await disk.write_atomically(name, [octets])
     return disk.crash()
 
 
@@ -152,14 +152,14 @@ def test_a_damaged_journal_has_what_was_written_or_is_refused(damages: list[Dama
             assert refused.file in journal_files()  # noqa: PT017 - it may be accepted, too
             return
         for log in journal.logs:
-            assert log.number in GROUPS
+            assert log.group_id in GROUPS
             assert log.first_index == 1
             assert log.last_index <= ENTRIES
             if log.last_index == ENTRIES:
                 terms = (log.known_term(index) for index in range(CUT_AT, ENTRIES + 1))
                 assert 1 not in terms, "an entry that was replaced is back"
             for index in range(1, log.last_index + 1):
-                if index in log.damaged:
+                if index in log.damaged_entries:
                     continue
                 term = log.term_at(index)
                 assert term in ((1,) if index < CUT_AT else (1, 2))
@@ -177,7 +177,7 @@ def test_a_damaged_snapshot_is_whole_or_not_taken(
     files = damaged(snapshot_files(), damages)
 
     async def main() -> None:
-        snapshots = Snapshots(await disk_with(files))
+        snapshots = SnapshotFiles(await disk_with(files))
         try:
             found = snapshots.newest(1, log_first_index=log_first_index)
         except CorruptSnapshot:

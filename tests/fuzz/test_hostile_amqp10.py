@@ -8,11 +8,11 @@ import trio
 from hypothesis import given
 from hypothesis import strategies as st
 
-from leveret.client.streams import GONE, TcpStream
+from leveret.client.sockets import DISCONNECT_ERRORS, TcpStream
 from leveret.protocols.amqp10 import performatives as said
-from leveret.protocols.amqp10.codec import frame_of
-from leveret.protocols.amqp10.performatives import read
-from leveret.protocols.amqp10.states import Heading
+from leveret.protocols.amqp10.codec import encode_frame
+from leveret.protocols.amqp10.performatives import decode_performative
+from leveret.protocols.amqp10.states import ProtocolHeader
 from leveret.protocols.amqp10.values import Described, Symbol, ULong, encode
 from tests.fuzz.search import LASTING
 from tests.fuzz.test_hostile_clients import ANSWER_WITHIN_S, run
@@ -20,11 +20,11 @@ from tests.protocols.amqp10.talk import GUEST, message, section
 from tests.protocols.amqp10.test_codec import anything, scalars
 
 LOGIN = (
-    Heading.SASL.value
-    + frame_of(0, said.SaslInit("PLAIN", GUEST), is_sasl=True)
-    + Heading.AMQP.value
-    + frame_of(0, said.Open("test"))
-    + frame_of(0, said.Begin(None, 0, 100, 100))
+    ProtocolHeader.SASL.value
+    + encode_frame(0, said.SaslInit("PLAIN", GUEST), is_sasl=True)
+    + ProtocolHeader.AMQP.value
+    + encode_frame(0, said.Open("test"))
+    + encode_frame(0, said.Begin(None, 0, 100, 100))
 )
 NUMBERS = st.sampled_from([0, 0, 1, 1, 2, 3, 255, 0x7FFFFFFF, 0xFFFFFFFF])
 HANDLES = st.sampled_from([0, 0, 0, 1, 1, 2])
@@ -91,7 +91,7 @@ PERFORMATIVES = st.one_of(
     st.builds(said.End),
 )
 TRANSFERS = st.builds(
-    lambda transfer, body: frame_of(0, transfer, body),
+    lambda transfer, body: encode_frame(0, transfer, body),
     st.builds(
         said.Transfer, HANDLES, NUMBERS, st.just(b"t"), settled=TRUTHS, more=TRUTHS, aborted=TRUTHS
     ),
@@ -103,7 +103,10 @@ ODD = st.builds(
     st.lists(scalars, max_size=12),
 ).map(_framed)
 FRAMES = st.one_of(
-    st.builds(frame_of, st.sampled_from([0, 0, 0, 1, 70]), PERFORMATIVES), TRANSFERS, TRANSFERS, ODD
+    st.builds(encode_frame, st.sampled_from([0, 0, 0, 1, 70]), PERFORMATIVES),
+    TRANSFERS,
+    TRANSFERS,
+    ODD,
 )
 
 
@@ -113,7 +116,7 @@ async def _read_to_the_end(stream: TcpStream) -> bytes:
         try:
             while more := await stream.receive(65_536):
                 data += more
-        except GONE:
+        except DISCONNECT_ERRORS:
             pass
     return data
 
@@ -128,7 +131,7 @@ def _check_frames(data: bytes) -> None:
         size = int.from_bytes(data[at : at + 4], "big")
         assert 8 <= size <= len(data) - at
         if size > 8:
-            read(data[at + 8 : at + size])
+            decode_performative(data[at + 8 : at + size])
         at += size
 
 
@@ -139,7 +142,7 @@ def test_a_client_of_amqp_1_0_may_send_any_frames(complaints: list[str], sent: b
         try:
             await stream.send_all(LOGIN + sent)
             stream._socket.shutdown(SHUT_WR)
-        except GONE:
+        except DISCONNECT_ERRORS:
             pass
         _check_frames(await _read_to_the_end(stream))
 

@@ -21,7 +21,7 @@ from leveret.amqp import Method, spec
 from leveret.amqp.fields import Value
 from leveret.client import connect
 from leveret.client.address import parse_url
-from leveret.client.streams import GONE, TcpStream, dial
+from leveret.client.sockets import DISCONNECT_ERRORS, TcpStream, dial
 from leveret.testing import broker
 from tests.amqp.peers import frame
 from tests.amqp.strategies import methods, properties, tables
@@ -236,7 +236,7 @@ async def assert_an_end_in_order(stream: TcpStream, sent: bytes) -> None:
     with trio.fail_after(ANSWER_WITHIN_S):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(listen)
-            with contextlib.suppress(*GONE):  # the broker has had enough
+            with contextlib.suppress(*DISCONNECT_ERRORS):  # the broker has had enough
                 await stream.send_all(sent)
                 await stream.send_all(wire_frame(METHOD, 0, bye))
                 with trio.move_on_after(PATIENCE_S):

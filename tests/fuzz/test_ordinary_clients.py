@@ -17,7 +17,7 @@ from trio.testing import MockClock
 from leveret.amqp import Method, Properties, spec
 from leveret.client import connect
 from leveret.client.address import parse_url
-from leveret.client.streams import GONE, TcpStream, dial
+from leveret.client.sockets import DISCONNECT_ERRORS, TcpStream, dial
 from leveret.testing import broker
 from tests.amqp.peers import frame
 from tests.amqp.strategies import properties
@@ -173,7 +173,7 @@ class Client:
                     if kind == METHOD:
                         await self._take(channel, bytes(octets[7 : 7 + size]))
                     del octets[: size + 8]
-        except GONE:
+        except DISCONNECT_ERRORS:
             pass
         self.is_gone = True
 
@@ -195,7 +195,7 @@ class Client:
     async def _send(self, octets: bytes) -> None:
         try:
             await self._stream.send_all(octets)
-        except GONE:
+        except DISCONNECT_ERRORS:
             self.is_gone = True
 
 

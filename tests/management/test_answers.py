@@ -10,7 +10,7 @@ import trio
 
 from leveret.client import connect
 from leveret.management.http import paging
-from leveret.management.operations.admin import Admin
+from leveret.management.operations.cluster_rpc import ClusterRpc
 from leveret.management.operations.queues import listing
 from tests.support.http_api import managed
 
@@ -18,7 +18,7 @@ from tests.support.http_api import managed
 async def test_a_long_list_is_written_in_parts_and_says_the_same(
     autojump_clock, monkeypatch
 ) -> None:
-    written, real = [], paging.encode
+    written, real = [], paging.encode_json
 
     def encode(value):
         written.append(value)
@@ -28,8 +28,8 @@ async def test_a_long_list_is_written_in_parts_and_says_the_same(
         for number in range(5):
             await here.api.call("PUT", f"/api/queues/%2F/q{number}", {})
         whole = await here.api.get("/api/queues", columns="name")
-        monkeypatch.setattr(paging, "ROWS_AT_ONCE", 2)
-        monkeypatch.setattr(paging, "encode", encode)
+        monkeypatch.setattr(paging, "ROWS_PER_STEP", 2)
+        monkeypatch.setattr(paging, "encode_json", encode)
         parts = await here.api.get("/api/queues", columns="name")
         none = await here.api.get("/api/connections")
 
@@ -38,7 +38,7 @@ async def test_a_long_list_is_written_in_parts_and_says_the_same(
 
 
 async def test_a_page_by_number_describes_its_own_queues_alone(autojump_clock, monkeypatch) -> None:
-    described, real = [], listing._queue_seen
+    described, real = [], listing._queue_info
 
     def seen(*arguments):
         described.append(1)
@@ -50,7 +50,7 @@ async def test_a_page_by_number_describes_its_own_queues_alone(autojump_clock, m
                 await channel.declare_queue(f"q{number}")
                 for _ in range(number % 4):
                     await channel.publish(b"", f"q{number}")
-        monkeypatch.setattr(listing, "_queue_seen", seen)
+        monkeypatch.setattr(listing, "_queue_info", seen)
         most = {"page": "1", "page_size": "3", "sort": "messages", "sort_reverse": "true"}
         page = await here.api.get("/api/queues", **most)
 
@@ -61,7 +61,7 @@ async def test_a_page_by_number_describes_its_own_queues_alone(autojump_clock, m
 async def test_a_page_sorted_by_messages_counts_the_cluster_once(
     autojump_clock, monkeypatch
 ) -> None:
-    asked, real = Counter(), Admin.ask
+    asked, real = Counter(), ClusterRpc.call
 
     async def ask(self, node, question, **options):
         asked[question.name] += 1
@@ -73,7 +73,7 @@ async def test_a_page_sorted_by_messages_counts_the_cluster_once(
             await channel.declare_queue("empty")
             await channel.publish(b"", "full")
             async with channel.consume("empty"):
-                monkeypatch.setattr(Admin, "ask", ask)
+                monkeypatch.setattr(ClusterRpc, "call", ask)
                 page = await here.api.get("/api/queues", page="1", sort="messages")
 
     found = [(row["name"], row["messages"], row["consumers"]) for row in page["items"]]

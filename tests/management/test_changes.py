@@ -137,14 +137,14 @@ async def test_a_connection_is_closed_with_the_reason_that_its_client_reads(auto
 async def test_what_has_gone_does_not_keep_the_rest_from_its_end(
     autojump_clock, monkeypatch
 ) -> None:
-    real = clients._clients
+    real = clients._list_clients
 
     async def with_one_that_goes(*arguments):
         first, *others = await real(*arguments)
         gone = msgspec.structs.replace(first.connection, pid="node-1.999")
         return [msgspec.structs.replace(first, connection=gone), first, *others]
 
-    monkeypatch.setattr(clients, "_clients", with_one_that_goes)
+    monkeypatch.setattr(clients, "_list_clients", with_one_that_goes)
     async with managed() as here:
         await here.api.call("PUT", "/api/users/ann", {"password": "pw", "tags": ""})
         async with connect(here.cluster.url, robust=False):

@@ -13,10 +13,10 @@ import yaml
 from prometheus_client.parser import text_string_to_metric_families
 
 from leveret.client import connect
-from leveret.management.http.app import PAGE
+from leveret.management.http.app import PAGE_FOLDER
 from tests.support.http_api import managed
 
-FOLDER = PAGE / "grafana"
+FOLDER = PAGE_FOLDER / "grafana"
 OF_PROMETHEUS = {"up": {"job", "instance"}}
 """What scraping gives each target, and the labels that all metrics have from it."""
 FAMILIES = (

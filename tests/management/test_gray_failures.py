@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import trio
 
-from leveret.cli.ctl.tables import cluster_tables, node_table
+from leveret.cli.ctl.tables import print_cluster_status, print_node_status
 from leveret.management.operations.cluster.node import status
 from leveret.management.operations.cluster.status import cluster_status
 from leveret.testing.disk import _MemoryAppendFile
@@ -27,7 +27,7 @@ async def test_a_node_whose_disk_hangs_says_so_until_it_recovers(
 ) -> None:
     async with managed(3) as here:
         recovered, disk = trio.Event(), here.parts[1].disk
-        sync, begin_sync = disk.sync, _MemoryAppendFile.begin_sync
+        sync, begin_sync = disk.sync, _MemoryAppendFile.start_sync
 
         async def hang() -> None:
             await recovered.wait()
@@ -36,7 +36,7 @@ async def test_a_node_whose_disk_hangs_says_so_until_it_recovers(
         monkeypatch.setattr(disk, "sync", hang)
         monkeypatch.setattr(
             _MemoryAppendFile,
-            "begin_sync",
+            "start_sync",
             lambda file: file._disk is not disk and begin_sync(file),
         )
         await here.nodes[2].call("PUT", "/api/queues/%2F/q", {})
@@ -47,8 +47,8 @@ async def test_a_node_whose_disk_hangs_says_so_until_it_recovers(
         assert 200 == (await health(here.nodes[2]))[0]
         assert [1, 0, 0] == [await metric(here.nodes[n], "leveret_disk_slow") for n in (1, 2, 3)]
         assert [True, False, False] == [n["disk_slow"] for n in await here.api.get("/api/nodes")]
-        cluster_tables(await cluster_status(here.parts[2]))
-        node_table(await status(here.parts[1]))
+        print_cluster_status(await cluster_status(here.parts[2]))
+        print_node_status(await status(here.parts[1]))
         shown = capsys.readouterr().out
         assert "slow disk" in shown
         assert "hangs or is very slow" in shown
@@ -72,7 +72,7 @@ async def test_a_relayed_link_is_shown_and_its_nodes_stay_in_service(
         assert [1, 1, 0] == [await metric(here.nodes[n], "leveret_relayed") for n in (1, 2, 3)]
         relayed = [node["relayed"] for node in await here.api.get("/api/nodes")]
         assert [{"node-2": "node-3"}, {"node-1": "node-3"}, {}] == relayed
-        cluster_tables(await cluster_status(here.parts[1]))
+        print_cluster_status(await cluster_status(here.parts[1]))
         assert "node-1 reaches node-2 only through node-3" in capsys.readouterr().out
 
 

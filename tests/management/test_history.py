@@ -7,10 +7,10 @@ from typing import cast
 import trio
 
 from leveret.client import connect
-from leveret.management.operations.controls import Controls
-from leveret.management.operations.http_call import Call
-from leveret.management.operations.overview import History, PastSeen
-from leveret.management.operations.rates import Past
+from leveret.management.operations.http_call import ApiCall
+from leveret.management.operations.overview import ClusterHistory, ClusterSample
+from leveret.management.operations.rates import NodeSample
+from leveret.management.operations.table import OperationTable
 from tests.support.http_api import managed
 
 
@@ -34,17 +34,17 @@ async def test_what_a_dead_node_did_is_remembered_by_the_others(autojump_clock) 
 
 
 async def test_a_time_of_which_some_nodes_have_not_told_yet_is_left_out() -> None:
-    def seen(slot: int, nodes: int) -> PastSeen:
-        return PastSeen(nodes, Past(slot, 100.0 * nodes, 0, 0, 0, 0))
+    def seen(slot: int, nodes: int) -> ClusterSample:
+        return ClusterSample(nodes, NodeSample(slot, 100.0 * nodes, 0, 0, 0, 0))
 
     class Nodes:
         told = ([seen(1, 3), seen(2, 1)], [seen(2, 3), seen(3, 3)], [seen(3, 2), seen(4, 2)])
 
-        async def ask(self, *_: object, after: int) -> list[PastSeen]:
+        async def ask(self, *_: object, after: int) -> list[ClusterSample]:
             told, *self.told = self.told
-            return [one for one in told if one.past.slot > after]
+            return [one for one in told if one.total.slot > after]
 
-    history, nodes = History(cast("Controls", None)), cast("Call", Nodes())
-    shown = [(await history.show(nodes))["published"] for _ in range(3)]
+    history, nodes = ClusterHistory(cast("OperationTable", None)), cast("ApiCall", Nodes())
+    shown = [(await history.to_json(nodes))["published"] for _ in range(3)]
 
     assert [(300,), (300, 300, 300), (300, 300, 300)] == shown

@@ -14,7 +14,7 @@ from tests.support.http_api import Api, managed
 async def test_a_look_at_a_queue_describes_its_own_consumers_alone(
     autojump_clock, monkeypatch
 ) -> None:
-    described, real = [], clients._seen
+    described, real = [], clients._client_info
 
     def seen(*arguments):
         described.append(1)
@@ -26,7 +26,7 @@ async def test_a_look_at_a_queue_describes_its_own_consumers_alone(
             async with one.channel() as channel, two.channel() as far:
                 await channel.declare_queue("q")
                 async with far.consume("q"):
-                    monkeypatch.setattr(clients, "_seen", seen)
+                    monkeypatch.setattr(clients, "_client_info", seen)
                     queue = await here.api.get("/api/queues/%2F/q")
 
     assert (1, 1) == (len(queue["consumer_details"]), len(described))

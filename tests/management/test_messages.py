@@ -143,7 +143,7 @@ async def test_a_look_for_dead_letters_reads_no_more_than_one_move_takes(
     autojump_clock, monkeypatch
 ) -> None:
     dying = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "q", "x-message-ttl": 1}
-    monkeypatch.setattr("leveret.broker.queues.actions.moving.MOVE_BYTES_MAX", 1)
+    monkeypatch.setattr("leveret.broker.queues.actions.move.MOVE_BYTES_MAX", 1)
     async with managed() as here:
         await here.api.call("PUT", "/api/queues/%2F/q", {})
         for queue in ("orders", "invoices"):

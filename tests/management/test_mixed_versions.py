@@ -5,7 +5,7 @@ from __future__ import annotations
 import trio
 
 from leveret.client import connect
-from leveret.management.operations.controls import Arguments, Controls
+from leveret.management.operations.table import Arguments, OperationTable
 from tests.support.http_api import managed
 
 
@@ -22,7 +22,7 @@ class OfConnection(Arguments, frozen=True):
     reason: str
 
 
-def make_old(controls: Controls) -> None:
+def make_old(controls: OperationTable) -> None:
     """Have a node know what the first release knew, and no more."""
     table = controls._table
     for name in ("node describe", "node count_messages"):
@@ -32,7 +32,7 @@ def make_old(controls: Controls) -> None:
         ("node list_clients", OfNothing),
         ("node close_connection", OfConnection),
     ):
-        table[name] = table[name]._replace(kind=kind)
+        table[name] = table[name]._replace(arguments_type=kind)
 
 
 async def test_nodes_of_the_first_release_are_up_and_tell_of_their_queues(autojump_clock) -> None:

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from leveret.client import Properties, connect
-from leveret.node.recent_log import keep_recent_events
+from leveret.node.recent_log import install_recent_log_handler
 from tests.support.http_api import managed
 
 ALL = dict.fromkeys(("configure", "write", "read"), ".*")
@@ -64,7 +64,7 @@ async def test_a_node_that_looked_into_a_part_of_its_queues_says_so(
     async with managed() as here:
         await here.api.call("PUT", "/api/queues/%2F/q", {})
         whole = await here.api.get("/api/delayed")
-        monkeypatch.setattr("leveret.management.operations.queues.delayed.LOOK_WITHIN_S", 0)
+        monkeypatch.setattr("leveret.management.operations.queues.delayed.SCAN_TIMEOUT_S", 0)
         part = await here.api.get("/api/delayed")
 
     assert ([], ["node-1"]) == (whole["silent"], part["silent"])
@@ -139,7 +139,7 @@ async def test_a_leader_is_moved_to_the_node_that_is_named(autojump_clock) -> No
 
 @pytest.fixture
 def kept_log() -> Iterator[None]:
-    handler = keep_recent_events()
+    handler = install_recent_log_handler()
     yield
     logging.getLogger().removeHandler(handler)
 

@@ -15,7 +15,7 @@ from urllib.parse import quote
 
 from leveret.client import connect
 from leveret.management.http import app
-from leveret.management.operations.controls import Controls
+from leveret.management.operations.table import OperationTable
 from tests.support.http_api import Api, managed
 
 TAGS = ("none", "management", "policymaker", "monitoring", "administrator")
@@ -389,7 +389,7 @@ async def test_each_route_is_for_whom_it_is_with_rabbitmq(autojump_clock) -> Non
 
 
 def test_each_route_of_the_application_has_a_row() -> None:
-    places = [place for route in app.all_routes() for place in route.places]
+    places = [place for route in app.all_routes() for place in route.endpoints]
     paths = {place.split()[1] for place in places}
 
     assert sorted(ROWS) == sorted(places)
@@ -407,7 +407,7 @@ PLAIN_ROUTES = {
 
 
 def test_only_the_listed_routes_belong_to_no_operation() -> None:
-    plain = {place for one in app.all_routes() if one.operation is None for place in one.places}
+    plain = {place for one in app.all_routes() if one.operation is None for place in one.endpoints}
 
     assert PLAIN_ROUTES == plain
 
@@ -422,14 +422,14 @@ async def test_only_the_listed_paths_are_served_beside_the_routes(autojump_clock
 
 
 async def test_each_route_runs_the_operation_that_describes_it(autojump_clock, monkeypatch) -> None:
-    operations = {place: one.operation for one in app.all_routes() for place in one.places}
-    real, ran, wrong = Controls.do, set(), []
+    operations = {place: one.operation for one in app.all_routes() for place in one.endpoints}
+    real, ran, wrong = OperationTable.invoke, set(), []
 
-    async def do(controls: Controls, asker: Any, name: str, arguments: Any) -> object:
+    async def do(controls: OperationTable, asker: Any, name: str, arguments: Any) -> object:
         ran.add((asker.user, name))
         return await real(controls, asker, name, arguments)
 
-    monkeypatch.setattr(Controls, "do", do)
+    monkeypatch.setattr(OperationTable, "invoke", do)
     async with peopled() as (api, url):
         for route in (one for one in ROWS if one not in PLAIN_ROUTES):
             address = url.replace("guest:guest", "x:x") + "shop"

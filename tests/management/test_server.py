@@ -12,7 +12,8 @@ import trio
 import trustme
 
 from leveret.client import connect
-from leveret.management.http import ports, visits
+from leveret.management.http import connection as visits
+from leveret.management.http import ports
 from leveret.testing import broker
 
 CALL = (
@@ -127,7 +128,7 @@ async def test_metrics_are_had_without_a_login_at_a_port_of_their_own() -> None:
 async def test_a_client_that_does_not_read_cannot_keep_a_node_from_its_end(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(ports, "UNREAD_S", 0.5)
+    monkeypatch.setattr(ports, "SEND_TIMEOUT_S", 0.5)
     ask = CALL.replace("GET", "POST").format("/api/queues/%2F/q/get")
     deaf = socket.socket()
     deaf.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)

@@ -9,9 +9,9 @@ from contextlib import asynccontextmanager
 import trio
 
 from leveret.client import Channel, Properties, connect
-from leveret.management.operations.controls import ControlError
-from leveret.tasks.control import REPLIES, REQUESTS
-from leveret.tasks.endpoint.postbox import STREAM
+from leveret.management.operations.table import OperationError
+from leveret.tasks.control import REPLY_EXCHANGE, REQUEST_EXCHANGE
+from leveret.tasks.endpoint.result_queue import RESULT_STREAM
 from leveret.tasks.events import EXCHANGE
 from tests.support.http_api import Api, managed
 
@@ -53,12 +53,12 @@ async def test_a_worker_that_answers_in_another_form_hides_no_events(autojump_cl
     async def answer(channel: Channel) -> None:
         async for message in channel.consume("w1.pidbox", no_ack=True):
             ticket = json.loads(message.body)["ticket"]
-            await channel.publish(b"\x80\x04}.", ticket, exchange=REPLIES)
+            await channel.publish(b"\x80\x04}.", ticket, exchange=REPLY_EXCHANGE)
 
     async with watched() as (api, channel), trio.open_nursery() as nursery:
-        await channel.declare_exchange(REQUESTS, "fanout", durable=False)
+        await channel.declare_exchange(REQUEST_EXCHANGE, "fanout", durable=False)
         await channel.declare_queue("w1.pidbox")
-        await channel.bind_queue("w1.pidbox", REQUESTS)
+        await channel.bind_queue("w1.pidbox", REQUEST_EXCHANGE)
         nursery.start_soon(answer, channel)
         await api.get(PLACE)
         await channel.publish(json.dumps(failed(1)).encode(), "task.failed", exchange=EXCHANGE)
@@ -72,11 +72,11 @@ async def test_a_worker_that_answers_in_another_form_hides_no_events(autojump_cl
 async def test_all_of_many_long_results_are_read_with_what_they_failed_of(autojump_clock) -> None:
     error = {"exc_type": "ValueError", "exc_message": ["a fox"], "exc_module": "builtins"}
     async with watched() as (api, channel):
-        await channel.declare_queue(STREAM, arguments={"x-queue-type": "stream"})
+        await channel.declare_queue(RESULT_STREAM, arguments={"x-queue-type": "stream"})
         for number in range(150):
             meta = {"task_id": str(number), "status": "FAILURE", "result": error}
             body = json.dumps(meta | {"traceback": "x" * 5_000}).encode()
-            await channel.publish(body, STREAM, properties=Properties())
+            await channel.publish(body, RESULT_STREAM, properties=Properties())
         seen = await api.get(PLACE)
 
     assert {"FAILURE": 150} == seen["states"]
@@ -86,10 +86,10 @@ async def test_all_of_many_long_results_are_read_with_what_they_failed_of(autoju
 async def test_of_what_is_too_long_the_beginning_is_shown(autojump_clock) -> None:
     error = {"exc_type": "ValueError", "exc_message": ["a fox" + "x" * 9_000]}
     async with watched() as (api, channel):
-        await channel.declare_queue(STREAM, arguments={"x-queue-type": "stream"})
+        await channel.declare_queue(RESULT_STREAM, arguments={"x-queue-type": "stream"})
         for status, result in (("SUCCESS", "clover" * 1_000), ("FAILURE", error)):
             meta = {"task_id": status, "status": status, "result": result}
-            await channel.publish(json.dumps(meta).encode(), STREAM, properties=Properties())
+            await channel.publish(json.dumps(meta).encode(), RESULT_STREAM, properties=Properties())
         failure, success = (await api.get(PLACE))["tasks"]
 
     assert ('"clover', "…") == (success["result"][:7], success["result"][-1])
@@ -100,16 +100,18 @@ async def test_results_that_could_not_be_read_once_are_read_at_the_next_look(
     autojump_clock, monkeypatch
 ) -> None:
     async def refuse(*_: object, **__: object) -> object:
-        raise ControlError("unavailable", "no leader")
+        raise OperationError("unavailable", "no leader")
 
     async with watched() as (api, channel):
-        await channel.declare_queue(STREAM, arguments={"x-queue-type": "stream"})
+        await channel.declare_queue(RESULT_STREAM, arguments={"x-queue-type": "stream"})
         await api.get(PLACE)
         body = json.dumps({"task_id": "1", "status": "SUCCESS", "result": 7}).encode()
         for one in (b"[" * 4_000, body):
-            await channel.publish(one, STREAM, properties=Properties())
+            await channel.publish(one, RESULT_STREAM, properties=Properties())
         with monkeypatch.context() as patched:
-            patched.setattr("leveret.management.operations.queues.messages.ask_leader", refuse)
+            patched.setattr(
+                "leveret.management.operations.queues.messages.call_queue_leader", refuse
+            )
             failed = await api.get(PLACE)
         seen = await api.get(PLACE)
 

@@ -10,7 +10,7 @@ import trio
 
 from leveret.client import Properties, connect
 from leveret.tasks import App, chord
-from leveret.tasks.endpoint.postbox import STREAM
+from leveret.tasks.endpoint.result_queue import RESULT_STREAM
 from leveret.tasks.exceptions import TaskRevokedError
 from leveret.testing.tasks import worker
 from tests.support.http_api import Api, managed
@@ -162,10 +162,10 @@ async def test_a_result_that_is_cut_or_wrong_tells_no_success(autojump_clock) ->
     long = {"task_id": "1", "status": "FAILURE", "result": None, "traceback": "x" * 9_000}
     async with managed() as here, connect(here.cluster.url) as connection:
         async with connection.channel() as channel:
-            await channel.declare_queue(STREAM, arguments={"x-queue-type": "stream"})
+            await channel.declare_queue(RESULT_STREAM, arguments={"x-queue-type": "stream"})
             for body in (json.dumps(long).encode(), b"x" * 9_000, b"\x80pickle"):
                 properties = Properties(correlation_id="2", headers={"told-at": "soon"})
-                await channel.publish(body, STREAM, properties=properties)
+                await channel.publish(body, RESULT_STREAM, properties=properties)
             seen = await here.api.get(PLACE)
 
     assert [("1", "FAILURE")] == [(task["id"], task["state"]) for task in seen["tasks"]]

@@ -11,7 +11,7 @@ from contextlib import suppress
 import pytest
 import trio
 
-from leveret.management.http import visits
+from leveret.management.http import connection
 from leveret.protocols.mqtt.packets import Connect, Publish
 from leveret.testing import broker
 from tests.protocols.mqtt.talk import encode
@@ -48,8 +48,10 @@ def frame(payload: bytes, first: int = 0x82) -> bytes:
 async def test_a_silent_stranger_is_hung_up_on(
     port: int, path: bytes | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(visits, "STRANGERS_KEEP_ALIVE_S", 0.1)
-    monkeypatch.setattr(visits._Settings, "keep_alive_timeout", 0.1 if path is None else 30)
+    monkeypatch.setattr(connection, "UNAUTHENTICATED_KEEP_ALIVE_S", 0.1)
+    monkeypatch.setattr(
+        connection._ConnectionConfig, "keep_alive_timeout", 0.1 if path is None else 30
+    )
     async with await trio.open_tcp_stream("127.0.0.1", port) as stream:
         if path is not None:
             await stream.send_all(b"GET " + path + b" HTTP/1.1\r\nHost: localhost\r\n\r\n")
@@ -59,7 +61,7 @@ async def test_a_silent_stranger_is_hung_up_on(
 
 
 async def test_the_connection_of_a_user_stays(port: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(visits, "STRANGERS_KEEP_ALIVE_S", 0)
+    monkeypatch.setattr(connection, "UNAUTHENTICATED_KEEP_ALIVE_S", 0)
     call = b"GET /api/whoami HTTP/1.1\r\nHost: localhost\r\n" + GUEST + b"\r\n"
     async with await trio.open_tcp_stream("127.0.0.1", port) as stream:
         for _ in range(3):
@@ -93,7 +95,7 @@ async def test_websocket_messages_are_not_compressed(port: int) -> None:
 
 
 async def test_websocket_messages_are_small_until_a_user_has_logged_in(port: int) -> None:
-    large = bytes(visits.STRANGERS_MESSAGE_BYTES + 1)
+    large = bytes(connection.UNAUTHENTICATED_MESSAGE_BYTES + 1)
     async with await trio.open_tcp_stream("127.0.0.1", port) as stream:
         await stream.send_all(UPGRADE)
         await stream.receive_some()

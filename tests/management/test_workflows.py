@@ -201,9 +201,9 @@ async def test_the_actor_of_a_sleeping_run_ends_and_comes_back_for_a_signal(auto
         run = await shop.start()
         nodes = [here.parts[number] for number in here.nodes]
         uid = nodes[0].catalog.model.queue("/", "workflow.order/7").uid
-        assert any(uid in node.directory.awake for node in nodes)
+        assert any(uid in node.directory.queue_actors for node in nodes)
         await trio.sleep(15)
-        assert not any(uid in node.directory.awake for node in nodes)
+        assert not any(uid in node.directory.queue_actors for node in nodes)
         await run.signal_async("approved")
         assert await run is True
 
@@ -231,7 +231,7 @@ async def test_the_actor_of_a_sleeping_run_is_freed_without_the_garbage_collecto
         run = await shop.order.start_async("7", 7)
         node = here.parts[1]
         uid = node.catalog.model.queue("/", "workflow.order/7").uid
-        parts = node.directory.awake[uid]._actor, node.directory._desks[uid].lead
+        parts = node.directory.queue_actors[uid]._actor, node.directory._actor_states[uid].leader
         weak = list(map(weakref.ref, parts))
         del parts
         gc.disable()

@@ -10,8 +10,8 @@ from leveret.catalog import Catalog
 from leveret.catalog import commands as c
 from leveret.catalog.machine import CatalogMachine
 from leveret.catalog.model import PasswordHash
-from leveret.node.members.admission import Admissions, follow_catalog, members_of
-from leveret.transport import Address, Admission, JoinRequest, NodeId, Refused
+from leveret.node.members.admission import JoinHandler, member_addresses, sync_links_with_catalog
+from leveret.transport import Address, HandshakeRefused, JoinAdmission, JoinRequest, NodeId
 from tests.catalog.links import Links as CatalogLinks
 from tests.catalog.test_catalog import OneNodeGroup
 
@@ -40,7 +40,7 @@ class Lab:
         machine = CatalogMachine()
         self.group = OneNodeGroup(machine)
         self.catalog = Catalog(self.group, machine, CatalogLinks())
-        self.admissions = Admissions(self.catalog, {ONE: at(1)})
+        self.admissions = JoinHandler(self.catalog, {ONE: at(1)})
         self.do(c.Bootstrap("lab", 2, "guest", PasswordHash("sha256", b"s", b"h")))
         if is_registered:
             self.register()
@@ -51,21 +51,22 @@ class Lab:
     def do(self, command: c.AnyCommand) -> None:
         replies: list[object] = []
         self.group.submit(c.encode(command), replies.append)
-        assert isinstance(replies[0], c.Done)
+        assert isinstance(replies[0], c.CommandResult)
 
 
 async def test_a_newcomer_gets_the_next_number_a_name_and_all_members() -> None:
     lab = Lab()
 
-    assert Admission(node=TWO, name="node-2", members={ONE: at(1), TWO: at(2)}) == (
+    assert JoinAdmission(node=TWO, name="node-2", members={ONE: at(1), TWO: at(2)}) == (
         await lab.admissions.admit(request(2))
     )
     third = await lab.admissions.admit(request(3, name="drei"))
 
     assert (
-        Admission(node=THREE, name="drei", members={ONE: at(1), TWO: at(2), THREE: at(3)}) == third
+        JoinAdmission(node=THREE, name="drei", members={ONE: at(1), TWO: at(2), THREE: at(3)})
+        == third
     )
-    assert {ONE: at(1), TWO: at(2), THREE: at(3)} == members_of(lab.catalog.model)
+    assert {ONE: at(1), TWO: at(2), THREE: at(3)} == member_addresses(lab.catalog.model)
 
 
 @pytest.mark.parametrize("name", ["", "zwei"])
@@ -91,7 +92,7 @@ async def test_two_folders_of_one_millisecond_are_two_nodes() -> None:
 async def test_newcomers_without_a_name_at_once_get_one_each() -> None:
     lab = Lab()
     lab.group.has_majority = False
-    admitted: list[Admission] = []
+    admitted: list[JoinAdmission] = []
 
     async def admit(number: int) -> None:
         admitted.append(await lab.admissions.admit(request(number)))
@@ -112,7 +113,7 @@ async def test_a_newcomer_does_not_get_the_number_of_a_node_that_is_just_foundin
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     lab = Lab(is_registered=False)
-    admitted: list[Admission] = []
+    admitted: list[JoinAdmission] = []
 
     async def admit() -> None:
         admitted.append(await lab.admissions.admit(request(2)))
@@ -145,14 +146,14 @@ async def test_a_newcomer_waits_if_the_name_of_a_first_node_is_taken(
     lab.do(c.RegisterNode(2, "node-1", (), 1, str(at(2)), 1))
 
     with pytest.raises(
-        Refused,
+        HandshakeRefused,
         match="node 1 is one of its initial members and has never",
     ):
         await lab.admissions.admit(request(3))
 
 
 async def test_a_name_that_is_taken_is_refused_with_what_to_do() -> None:
-    with pytest.raises(Refused, match="another node is already called 'node-1'"):
+    with pytest.raises(HandshakeRefused, match="another node is already called 'node-1'"):
         await Lab().admissions.admit(request(2, name="node-1"))
 
 
@@ -161,7 +162,7 @@ async def test_without_a_majority_nobody_joins(autojump_clock: trio.testing.Mock
     lab.group.has_majority = False
 
     with pytest.raises(
-        Refused, match="no majority of the cluster's nodes can be reached; start the nodes"
+        HandshakeRefused, match="no majority of the cluster's nodes can be reached; start the nodes"
     ):
         await lab.admissions.admit(request(2))
 
@@ -175,10 +176,10 @@ async def test_who_joins_a_cluster_that_has_not_begun_hears_what_that_takes(
     catalog = Catalog(group, machine, CatalogLinks())
 
     with pytest.raises(
-        Refused,
+        HandshakeRefused,
         match=r"after all nodes in node.cluster have started: 1 at 10.0.0.1:25672, 2 at 10.0.0.2",
     ):
-        await Admissions(catalog, {ONE: at(1), TWO: at(2)}).admit(request(3))
+        await JoinHandler(catalog, {ONE: at(1), TWO: at(2)}).admit(request(3))
 
 
 class Links:
@@ -198,11 +199,11 @@ async def test_links_are_those_of_the_catalogs_nodes_and_of_fixed_members_to_com
     fixed = NodeId(9)
     links.add_peer(fixed, at(9))
 
-    follow_catalog(links, lab.catalog.model)
+    sync_links_with_catalog(links, lab.catalog.model)
     assert {ONE: (at(1), 1), TWO: (at(2), 2), fixed: (at(9), 0)} == links.peers
 
     lab.do(c.RemoveNode(2))
-    follow_catalog(links, lab.catalog.model)
+    sync_links_with_catalog(links, lab.catalog.model)
     assert {ONE, fixed} == set(links.peers)
 
 
@@ -210,6 +211,6 @@ async def test_an_address_that_is_not_understood_is_passed_over() -> None:
     lab, links = Lab(), Links()
     lab.do(c.RegisterNode(2, "zwei", (), 1, "somewhere", 1))
 
-    follow_catalog(links, lab.catalog.model)
+    sync_links_with_catalog(links, lab.catalog.model)
 
-    assert {ONE} == set(links.peers) == set(members_of(lab.catalog.model))
+    assert {ONE} == set(links.peers) == set(member_addresses(lab.catalog.model))

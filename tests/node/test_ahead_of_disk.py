@@ -7,8 +7,8 @@ from contextlib import suppress
 import pytest
 import trio
 
-from chaos.simulation.client import Client, Gone
-from chaos.simulation.world import AMQP_PORT, World, run, until
+from chaos.simulation.client import ConnectionLost, SimulationClient
+from chaos.simulation.world import AMQP_PORT, SimulatedCluster, run_simulated_cluster, wait_until
 from leveret.amqp import Ack, ContentReceived, spec
 from leveret.transport import NodeId
 
@@ -16,18 +16,18 @@ ONE = NodeId(1)
 CUTS = 4
 
 
-async def serving(world: World) -> None:
-    assert await until(lambda: world.are_serving, within_s=30)
+async def serving(world: SimulatedCluster) -> None:
+    assert await wait_until(lambda: world.are_all_serving, within_s=30)
 
 
-async def connected(world: World) -> Client:
-    client = Client(world.hosts[ONE].address, AMQP_PORT)
+async def connected(world: SimulatedCluster) -> SimulationClient:
+    client = SimulationClient(world.hosts[ONE].address, AMQP_PORT)
     await client.open(within_s=10)
     return client
 
 
 async def publish(
-    client: Client, confirmed: set[bytes], numbers: list[int], queue: str = "q"
+    client: SimulationClient, confirmed: set[bytes], numbers: list[int], queue: str = "q"
 ) -> None:
     """Publish one message after the other, and note which are confirmed."""
     while True:
@@ -36,29 +36,29 @@ async def publish(
         await client.publish("", queue, body)
         event = None
         while event is None:
-            event = await client.next(within_s=60)
+            event = await client.next_event(within_s=60)
         assert isinstance(event, Ack)
         confirmed.add(body)
 
 
-async def consume(client: Client, seen: set[bytes]) -> None:
+async def consume(client: SimulationClient, seen: set[bytes]) -> None:
     """Note what is delivered, and acknowledge nothing."""
     while True:
-        event = await client.next(within_s=60)
+        event = await client.next_event(within_s=60)
         if isinstance(event, ContentReceived):
             seen.add(event.body)
 
 
 async def quietly(work: object) -> None:
-    with suppress(Gone):  # with the power
+    with suppress(ConnectionLost):  # with the power
         await work  # type: ignore[misc]
 
 
-async def stored(world: World) -> set[bytes]:
+async def stored(world: SimulatedCluster) -> set[bytes]:
     """Return all messages of the queue."""
     client, found = await connected(world), set()
-    await client.tell(spec.BasicConsume(queue="q"))
-    while (event := await client.next(within_s=3)) is not None:
+    await client.send(spec.BasicConsume(queue="q"))
+    while (event := await client.next_event(within_s=3)) is not None:
         if isinstance(event, ContentReceived):
             found.add(event.body)
     client.drop()
@@ -72,9 +72,9 @@ HASTY = {"x-durability": "written"}
 def test_nobody_hears_of_what_a_power_cut_takes_back(seed: int) -> None:
     """Nor if others hear of messages when they are written."""
 
-    async def main(world: World) -> int:
+    async def main(world: SimulatedCluster) -> int:
         rng, seen, confirmed, numbers = world.rng("cuts"), set(), set(), [0]
-        world.hosts[ONE].disk.faults.sync_s = (0.001, 0.02)
+        world.hosts[ONE].disk.faults.sync_duration_range_s = (0.001, 0.02)
         world.start()
         for _ in range(CUTS):
             await serving(world)
@@ -108,7 +108,7 @@ def test_nobody_hears_of_what_a_power_cut_takes_back(seed: int) -> None:
             assert seen | confirmed <= await stored(world)
         return len(confirmed)
 
-    confirmed, _ = run(seed, main, nodes=1)
+    confirmed, _ = run_simulated_cluster(seed, main, nodes=1)
 
     assert confirmed > 20 * CUTS
 
@@ -116,23 +116,23 @@ def test_nobody_hears_of_what_a_power_cut_takes_back(seed: int) -> None:
 def test_an_answer_is_ready_when_the_disk_is() -> None:
     """What a message needs behind its entry is done while that is synced: both take 20 ms."""
 
-    async def main(world: World) -> list[float]:
+    async def main(world: SimulatedCluster) -> list[float]:
         world.start()
         await serving(world)
         publisher = await connected(world)
         await publisher.call(spec.QueueDeclare(queue="q", durable=True), spec.QueueDeclareOk)
         await publisher.call(spec.ConfirmSelect(), spec.ConfirmSelectOk)
         await trio.sleep(1)
-        world.hosts[ONE].disk.faults.sync_s = (0.02, 0.02)
+        world.hosts[ONE].disk.faults.sync_duration_range_s = (0.02, 0.02)
         replicas = world.replicas(ONE)
         assert replicas is not None
         applied = [group.applied_index for group in replicas.groups]
         await publisher.publish("", "q", b"x")
-        told = await publisher.next(within_s=0.015)
+        told = await publisher.next_event(within_s=0.015)
         is_ahead = applied != [group.applied_index for group in replicas.groups]
-        return [told is None, is_ahead, isinstance(await publisher.next(within_s=1), Ack)]
+        return [told is None, is_ahead, isinstance(await publisher.next_event(within_s=1), Ack)]
 
-    found, _ = run(3, main, nodes=1)
+    found, _ = run_simulated_cluster(3, main, nodes=1)
 
     assert [True, True, True] == found
 
@@ -146,7 +146,7 @@ def test_who_wants_it_hears_of_a_message_that_is_written(
 ) -> None:
     """The disk needs 50 ms; without it, 20 ms are enough."""
 
-    async def main(world: World) -> list[str]:
+    async def main(world: SimulatedCluster) -> list[str]:
         world.start()
         await serving(world)
         publisher, reader = await connected(world), await connected(world)
@@ -155,24 +155,24 @@ def test_who_wants_it_hears_of_a_message_that_is_written(
         await publisher.call(spec.ConfirmSelect(), spec.ConfirmSelectOk)
         await reader.call(spec.BasicConsume(queue="q", arguments=consumer), spec.BasicConsumeOk)
         await trio.sleep(1)
-        world.hosts[ONE].disk.faults.sync_s = (0.05, 0.05)
+        world.hosts[ONE].disk.faults.sync_duration_range_s = (0.05, 0.05)
         await publisher.publish("", "q", b"x")
         found = {
-            "confirm": isinstance(await publisher.next(within_s=0.02), Ack),
-            "delivery": isinstance(await reader.next(within_s=0.02), ContentReceived),
+            "confirm": isinstance(await publisher.next_event(within_s=0.02), Ack),
+            "delivery": isinstance(await reader.next_event(within_s=0.02), ContentReceived),
         }
         return [what for what, is_there in found.items() if is_there]
 
-    found, _ = run(3, main, nodes=1)
+    found, _ = run_simulated_cluster(3, main, nodes=1)
 
     assert expected == found
 
 
 @pytest.mark.parametrize("seed", range(3))
 def test_a_dead_process_takes_nothing_that_was_written(seed: int) -> None:
-    async def main(world: World) -> int:
+    async def main(world: SimulatedCluster) -> int:
         rng, confirmed, numbers = world.rng("kills"), set(), [0]
-        world.hosts[ONE].disk.faults.sync_s = (0.001, 0.02)
+        world.hosts[ONE].disk.faults.sync_duration_range_s = (0.001, 0.02)
         world.start()
         for _ in range(CUTS):
             await serving(world)
@@ -191,6 +191,6 @@ def test_a_dead_process_takes_nothing_that_was_written(seed: int) -> None:
             assert confirmed <= await stored(world)
         return len(confirmed)
 
-    confirmed, _ = run(seed, main, nodes=1)
+    confirmed, _ = run_simulated_cluster(seed, main, nodes=1)
 
     assert confirmed > 20 * CUTS

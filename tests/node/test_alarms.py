@@ -9,10 +9,10 @@ import pytest
 import trio
 import trio.testing
 
-from leveret.node.alarms import GIVE_BACK_S, LOOK_S, Alarms
+from leveret.node.alarms import MEMORY_TRIM_INTERVAL_S, POLL_INTERVAL_S, Alarms
 from leveret.node.configuration.units import Watermark
-from leveret.node.machine.memory import MemoryWatch
-from leveret.node.members.majority import Majority
+from leveret.node.machine.memory import MemoryMonitor
+from leveret.node.members.quorum import QuorumMonitor
 from leveret.storage import Disk, Journal
 from leveret.transport import NodeId, Peers
 
@@ -30,12 +30,12 @@ class FakeDisk:
 
 
 class FakeJournal:
-    blocked = False
+    is_blocked = False
 
     def on_blocked(self, listener: Callable[[bool], None]) -> None:
         self.tell = listener
 
-    def on_segment(self, listener: Callable[[], None]) -> None:
+    def on_new_segment(self, listener: Callable[[], None]) -> None:
         self.make_segment = listener
 
 
@@ -43,7 +43,7 @@ class FakePeers:
     """The links to nodes 2 and 3."""
 
     def __init__(self) -> None:
-        self.up = {2, 3}
+        self.up_nodes = {2, 3}
         self.told: list[tuple[int, object]] = []
 
     def send(self, node: int, channel: str, payload: object) -> bool:
@@ -73,7 +73,7 @@ class FakeMemory:
     def total_bytes(self) -> int:
         return 1000
 
-    def give_back(self) -> None:
+    def trim(self) -> None:
         self.given_back += 1
 
 
@@ -102,10 +102,10 @@ class Lab:
             cast("Peers", self.peers),
             node=NodeId(1),
             free_limit_bytes=LIMIT_BYTES,
-            memory=MemoryWatch(self.memory, Watermark(fraction=0.6)),
-            majority=cast("Majority", self.majority),
+            memory=MemoryMonitor(self.memory, Watermark(fraction=0.6)),
+            quorum_monitor=cast("QuorumMonitor", self.majority),
             in_thread=at_once,
-            changed=self.told.append,
+            on_change=self.told.append,
         )
 
 
@@ -117,7 +117,7 @@ async def lab(nursery: trio.Nursery) -> Lab:
 
 
 async def looked() -> None:
-    await trio.sleep(2 * LOOK_S)
+    await trio.sleep(2 * POLL_INTERVAL_S)
 
 
 async def test_a_disk_that_is_low_is_told_to_publishers_and_to_the_other_nodes(
@@ -127,7 +127,7 @@ async def test_a_disk_that_is_low_is_told_to_publishers_and_to_the_other_nodes(
     await looked()
     assert lab.told == ["low on disk"]
     assert lab.peers.told == [(2, ["low on disk"]), (3, ["low on disk"])]
-    assert lab.alarms.texts() == ["low on disk on node 1"]
+    assert lab.alarms.descriptions() == ["low on disk on node 1"]
 
     lab.disk.free = LIMIT_BYTES
     await looked()
@@ -157,13 +157,13 @@ async def test_a_lost_majority_is_told_to_the_own_publishers_alone_until_it_is_b
     lab.majority.lost = True
     await looked()
     assert lab.told == ["no majority of the cluster's nodes"]
-    assert lab.alarms.texts() == ["no majority of the cluster's nodes"]
+    assert lab.alarms.descriptions() == ["no majority of the cluster's nodes"]
     assert lab.peers.told == []
 
     lab.majority.lost = False
     await looked()
     assert lab.told[1:] == [None]
-    assert lab.alarms.texts() == []
+    assert lab.alarms.descriptions() == []
 
 
 async def test_publishers_go_on_when_the_last_reason_is_gone(
@@ -191,7 +191,7 @@ async def test_memory_above_the_watermark_is_told_to_publishers_and_to_the_other
     await looked()
     assert lab.told == ["low on memory"]
     assert lab.peers.told == [(2, ["low on memory"]), (3, ["low on memory"])]
-    assert lab.alarms.texts() == ["low on memory on node 1"]
+    assert lab.alarms.descriptions() == ["low on memory on node 1"]
 
     lab.memory.used = 600
     await looked()
@@ -236,5 +236,5 @@ async def test_while_memory_is_low_what_is_free_inside_the_process_is_given_back
     lab.memory.used = 601
     await looked()
     assert 1 == lab.memory.given_back
-    await trio.sleep(GIVE_BACK_S)
+    await trio.sleep(MEMORY_TRIM_INTERVAL_S)
     assert 2 == lab.memory.given_back

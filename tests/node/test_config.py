@@ -42,7 +42,7 @@ def test_the_settings_for_tracing_are_read(tmp_path: Path) -> None:
 
 def test_every_default_satisfies_its_own_range_and_reads_back_what_it_shows() -> None:
     for described in SETTINGS.values():
-        shown = described.kind.show(described.default)
+        shown = described.value_type.format(described.default)
         if shown:
             assert described.default == described.parse(shown)
 
@@ -282,7 +282,7 @@ def test_no_text_of_a_configuration_shows_its_token(tmp_path: Path) -> None:
 
     assert TOKEN not in repr(config)
     assert repr(config.node.token) not in repr(config)
-    assert SETTINGS["node.token"].kind.show(config.node.token) == "(secret)"
+    assert SETTINGS["node.token"].value_type.format(config.node.token) == "(secret)"
     assert "secret-text" not in "".join(problems(tmp_path, LEVERET_NODE_TOKEN="secret-text"))
 
 

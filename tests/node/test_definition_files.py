@@ -16,10 +16,10 @@ from leveret.catalog.commands import (
     SetPolicy,
     UpdateVirtualHost,
 )
-from leveret.node.definitions.contents import DefinitionsError, Start
 from leveret.node.definitions.files import decode_definitions
+from leveret.node.definitions.schema import DefinitionsError, ImportContext
 
-START = Start(node=1, boot=2)
+START = ImportContext(node=1, boot=2)
 TEXT = '{"vhosts": [{"name": "Zürich"}],\n "queues": [{"name": "a,]", "vhost": "Zürich"}]}'
 
 

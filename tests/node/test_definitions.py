@@ -34,20 +34,16 @@ from leveret.catalog.commands import (
 )
 from leveret.catalog.machine import CatalogMachine
 from leveret.catalog.model import PasswordHash
-from leveret.node.definitions.contents import (
-    Definitions,
-    DefinitionsError,
-    Start,
-)
-from leveret.node.definitions.exporting import exported
+from leveret.node.definitions.export import export_catalog
 from leveret.node.definitions.files import decode_definitions, read_definitions
-from leveret.node.definitions.plain_tables import plain_arguments
+from leveret.node.definitions.json_tables import arguments_as_json
+from leveret.node.definitions.schema import Definitions, DefinitionsError, ImportContext
 
 # What RabbitMQ 3.10 exports for a user with the password "test".
 HASH = "gYKUTi2FQLqnAxuMAHoWl1vBuKJMXj9ncUQc9YOA+tZk/6VB"
 
 
-START = Start(node=1, boot=2)
+START = ImportContext(node=1, boot=2)
 
 
 def commands(path: Path) -> Sequence[AnyCommand]:
@@ -167,7 +163,7 @@ def test_an_export_of_rabbitmq_is_taken_over_but_for_what_is_named() -> None:
         one.name: one.durable for one in made if isinstance(one, DeclareQueue)
     }
     (orders,) = [one for one in made if isinstance(one, DeclareQueue) and one.name == "orders"]
-    assert {"x-dead-letter-exchange": "dead", "x-message-ttl": 60000} == plain_arguments(
+    assert {"x-dead-letter-exchange": "dead", "x-message-ttl": 60000} == arguments_as_json(
         orders.arguments
     )
     assert {("events", "topic"), ("inner", "headers")} == {
@@ -196,13 +192,13 @@ async def test_what_the_catalog_exports_makes_an_equal_catalog() -> None:
     mine = DeclareQueue("/", "mine", False, True, False, b"", 1, 2, 7)
     machine.apply(1, 0, encode(mine), 0)
 
-    export = await exported(machine.model, rabbitmq_version="3.10.8", version="1")
+    export = await export_catalog(machine.model, rabbitmq_version="3.10.8", version="1")
     definitions, left_out = decode_definitions(json.dumps(export).encode(), "export")
     for command in definitions.commands(START):
         again.apply(1, 0, encode(command), 0)
 
     assert [] == left_out
-    assert export == await exported(again.model, rabbitmq_version="3.10.8", version="1")
+    assert export == await export_catalog(again.model, rabbitmq_version="3.10.8", version="1")
     assert again.model.queue("/", "mine") is None
 
 
@@ -217,7 +213,7 @@ async def test_octets_that_are_no_text_survive_an_export() -> None:
         machine.apply(1, 0, encode(command), 0)
 
     export = msgspec.json.encode(
-        await exported(machine.model, rabbitmq_version="3.10.8", version="1")
+        await export_catalog(machine.model, rabbitmq_version="3.10.8", version="1")
     )
     definitions, _ = decode_definitions(export, "export")
     (queue,) = (one for one in definitions.commands(START) if isinstance(one, DeclareQueue))
@@ -317,7 +313,7 @@ def test_only_the_argument_gives_a_queue_its_type() -> None:
     (queue,) = definitions.commands(START)
 
     assert isinstance(queue, DeclareQueue)
-    assert {} == plain_arguments(queue.arguments)
+    assert {} == arguments_as_json(queue.arguments)
     assert ["type 'quorum' of queue 'q' in '/', which has no argument x-queue-type"] == left_out
 
 

@@ -8,20 +8,24 @@ import sys
 
 import pytest
 
-from leveret.node.machine.descriptor_limit import connections_within, descriptors_for, make_room
+from leveret.node.machine.descriptor_limit import (
+    connections_allowed,
+    descriptors_needed,
+    raise_descriptor_limit,
+)
 
 
 @pytest.mark.parametrize("connections", [1, 9, 10, 829, 10_000, 1_000_000])
 def test_the_descriptors_needed_for_connections_are_enough_and_no_more(connections: int) -> None:
-    needed = descriptors_for(connections)
+    needed = descriptors_needed(connections)
 
-    assert connections_within(needed) >= connections
-    assert connections == 1 or connections_within(needed - 1) < connections
+    assert connections_allowed(needed) >= connections
+    assert connections == 1 or connections_allowed(needed - 1) < connections
 
 
 @pytest.mark.parametrize("descriptors", [0, 50, 100, 101])
 def test_with_hardly_any_descriptors_there_is_room_for_one(descriptors: int) -> None:
-    assert connections_within(descriptors) == 1
+    assert connections_allowed(descriptors) == 1
 
 
 @pytest.mark.parametrize(
@@ -40,8 +44,8 @@ def test_a_process_raises_its_own_limit_as_far_as_it_may(
     script = (
         "import resource as r\n"
         f"r.setrlimit(r.RLIMIT_NOFILE, {before})\n"
-        "from leveret.node.machine.descriptor_limit import make_room\n"
-        f"print(make_room({connections}), *r.getrlimit(r.RLIMIT_NOFILE))"
+        "from leveret.node.machine.descriptor_limit import raise_descriptor_limit\n"
+        f"print(raise_descriptor_limit({connections}), *r.getrlimit(r.RLIMIT_NOFILE))"
     )
     ran = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
 
@@ -58,4 +62,4 @@ def test_a_process_that_may_not_raise_its_limit_has_room_within_it(
     monkeypatch.setattr(resource, "getrlimit", lambda _: (300, 1 << 30))
     monkeypatch.setattr(resource, "setrlimit", refuse)
 
-    assert make_room(10_000) == 180
+    assert raise_descriptor_limit(10_000) == 180

@@ -7,7 +7,12 @@ import pytest
 import trio
 
 from leveret.broker.access import LoginRefused
-from leveret.broker.passwords import export_password_hash, hash_password, hash_slowly, is_slow
+from leveret.broker.passwords import (
+    export_password_hash,
+    hash_password,
+    hash_without_quick_digest,
+    is_slow_to_verify,
+)
 from leveret.catalog import ChangeRefused
 from leveret.catalog.commands import PutUser, RehashPassword
 from leveret.server import boot
@@ -22,7 +27,7 @@ EVERYTHING = {"vhost": "/", "configure": ".*", "write": ".*", "read": ".*"}
 
 @pytest.fixture
 def outside(monkeypatch):
-    """A dictionary of what the nodes' `Outside` gets in place of the test brokers' defaults."""
+    """A dictionary of what the nodes' `Environment` gets in place of the test brokers' defaults."""
     changes, run = {}, boot._open_and_run
 
     def changed(stop, config, member, disk, on_ready, outside, stop_app):
@@ -79,7 +84,7 @@ async def test_new_passwords_of_managers_have_no_quick_digest(outside):
         users = here.parts[1].catalog.model.users()
 
     expected = {"guest": True, "ada": True, "meter": False}
-    assert expected == {user.name: is_slow(user.password) for user in users}
+    assert expected == {user.name: is_slow_to_verify(user.password) for user in users}
 
 
 @pytest.mark.parametrize(
@@ -129,4 +134,6 @@ async def test_a_rehash_does_not_undo_a_change_of_password():
         await catalog.change(PutUser("ada", None, ()), 10)
 
         with pytest.raises(ChangeRefused):
-            await catalog.change(RehashPassword("ada", QUICK, hash_slowly(b"secret", b"s")), 10)
+            await catalog.change(
+                RehashPassword("ada", QUICK, hash_without_quick_digest(b"secret", b"s")), 10
+            )

@@ -7,8 +7,13 @@ from collections.abc import Awaitable, Callable
 import pytest
 import trio
 
-from chaos.simulation.client import Client
-from chaos.simulation.world import CALM_SYNC_S, World, run, until
+from chaos.simulation.client import SimulationClient
+from chaos.simulation.world import (
+    NORMAL_SYNC_RANGE_S,
+    SimulatedCluster,
+    run_simulated_cluster,
+    wait_until,
+)
 from leveret.amqp import Ack, ContentReceived, spec
 from leveret.transport import NodeId
 
@@ -17,29 +22,29 @@ from .test_written_in_a_cluster import SHARD, connected, cut, is_confirmed, set_
 QUEUE = "synced"
 
 
-def play(main: Callable[[World], Awaitable[None]], *, nodes: int = 3) -> None:
-    async def checked(world: World) -> None:
+def play(main: Callable[[SimulatedCluster], Awaitable[None]], *, nodes: int = 3) -> None:
+    async def checked(world: SimulatedCluster) -> None:
         await main(world)
-        assert [] == world.failures + world.ledger.problems
+        assert [] == world.failures + world.apply_recorder.problems
 
-    run(1, checked, nodes=nodes)
+    run_simulated_cluster(1, checked, nodes=nodes)
 
 
-def is_slow(world: World, node: NodeId) -> bool:
+def is_slow(world: SimulatedCluster, node: NodeId) -> bool:
     replicas = world.replicas(node)
     assert replicas is not None
     return replicas.disk_health.is_slow
 
 
-def hang(world: World, node: NodeId, seconds: float) -> None:
+def hang(world: SimulatedCluster, node: NodeId, seconds: float) -> None:
     world.hosts[node].disk.faults.hangs_until_s = trio.current_time() + seconds
 
 
-def term(world: World) -> int:
+def term(world: SimulatedCluster) -> int:
     return max(r.groups[SHARD].term for node in world.nodes if (r := world.replicas(node)))
 
 
-async def publish_for(client: Client, seconds: float, *, within_s: float) -> None:
+async def publish_for(client: SimulationClient, seconds: float, *, within_s: float) -> None:
     until_s = trio.current_time() + seconds
     while trio.current_time() < until_s:
         assert await is_confirmed(client, QUEUE, b"x", within_s)
@@ -48,7 +53,7 @@ async def publish_for(client: Client, seconds: float, *, within_s: float) -> Non
 
 @pytest.mark.parametrize("place", [0, 1])
 def test_a_leader_whose_disk_hangs_is_replaced_until_the_disk_recovers(place: int) -> None:
-    async def main(world: World) -> None:
+    async def main(world: SimulatedCluster) -> None:
         sick, *_ = nodes = await start(world)
         client = await connected(world, nodes[place])
         hang(world, sick, 20)
@@ -58,14 +63,14 @@ def test_a_leader_whose_disk_hangs_is_replaced_until_the_disk_recovers(place: in
         assert (True, before) == (is_slow(world, sick), term(world))
 
         # Nothing is published now, so the node has to probe its disk.
-        assert await until(lambda: world.leader(SHARD) == sick, within_s=12)
+        assert await wait_until(lambda: world.leader(SHARD) == sick, within_s=12)
         assert not is_slow(world, sick)
 
     play(main)
 
 
 def test_a_disk_that_keeps_relapsing_gets_its_leaders_back_less_and_less() -> None:
-    async def main(world: World) -> None:
+    async def main(world: SimulatedCluster) -> None:
         sick, other, _ = await start(world)
         client, before = await connected(world, other), term(world)
         for _ in range(5):
@@ -78,21 +83,21 @@ def test_a_disk_that_keeps_relapsing_gets_its_leaders_back_less_and_less() -> No
 
 
 def test_an_idle_disk_that_still_crawls_does_not_count_as_recovered() -> None:
-    async def main(world: World) -> None:
+    async def main(world: SimulatedCluster) -> None:
         sick, other, _ = await start(world)
-        world.hosts[sick].disk.faults.sync_s = (0.5, 0.5)
+        world.hosts[sick].disk.faults.sync_duration_range_s = (0.5, 0.5)
         await publish_for(await connected(world, other), 4, within_s=1.5)
-        assert not await until(lambda: world.leader(SHARD) == sick, within_s=30)
+        assert not await wait_until(lambda: world.leader(SHARD) == sick, within_s=30)
 
-        world.hosts[sick].disk.faults.sync_s = CALM_SYNC_S
-        assert await until(lambda: not is_slow(world, sick), within_s=5)
+        world.hosts[sick].disk.faults.sync_duration_range_s = NORMAL_SYNC_RANGE_S
+        assert await wait_until(lambda: not is_slow(world, sick), within_s=5)
 
     play(main)
 
 
 @pytest.mark.parametrize("sync_s", [0.3, 1.0, 4.0])
 def test_equally_slow_disks_move_no_leader(sync_s: float) -> None:
-    async def main(world: World) -> None:
+    async def main(world: SimulatedCluster) -> None:
         client, before = await connected(world, (await start(world))[1]), term(world)
         set_syncs(world, sync_s)
         await publish_for(client, 20, within_s=1 + 3 * sync_s)
@@ -104,10 +109,10 @@ def test_equally_slow_disks_move_no_leader(sync_s: float) -> None:
 
 @pytest.mark.parametrize(("nodes", "sync_s"), [(3, 0.7), (3, 2.0), (5, 0.7)])
 def test_slow_disks_still_elect_a_leader(nodes: int, sync_s: float) -> None:
-    async def main(world: World) -> None:
+    async def main(world: SimulatedCluster) -> None:
         leader, other, *_ = await start(world)
         set_syncs(world, sync_s)
-        world.hold_down(leader)
+        world.block_start(leader)
         world.kill(leader)
 
         assert await is_confirmed(await connected(world, other), QUEUE, b"x", 30)
@@ -116,7 +121,7 @@ def test_slow_disks_still_elect_a_leader(nodes: int, sync_s: float) -> None:
 
 
 def test_a_leader_whose_disk_hangs_right_after_its_election_steps_down() -> None:
-    async def main(world: World) -> None:
+    async def main(world: SimulatedCluster) -> None:
         leader, sick, other = await start(world)
         replicas = world.replicas(sick)
         assert replicas is not None
@@ -126,8 +131,8 @@ def test_a_leader_whose_disk_hangs_right_after_its_election_steps_down() -> None
             lambda: group.member.engine._core.is_leader and hang(world, sick, 20),
         )
         client = await connected(world, other)
-        replicas.prefer(SHARD, sick)
-        assert await until(lambda: world.leader(SHARD) == sick, within_s=5)
+        replicas.set_preferred_leader(SHARD, sick)
+        assert await wait_until(lambda: world.leader(SHARD) == sick, within_s=5)
 
         assert await is_confirmed(client, QUEUE, b"x", 3)
         assert world.leader(SHARD) in (leader, other)
@@ -140,51 +145,51 @@ def _then(first: Callable[..., object], second: Callable[[], object]) -> Callabl
 
 
 def test_a_paused_node_does_not_blame_its_disk() -> None:
-    async def main(world: World) -> None:
+    async def main(world: SimulatedCluster) -> None:
         leader, other, _ = await start(world)
         client = await connected(world, leader)
-        world.hosts[other].disk.faults.sync_s = (0.15, 0.15)
+        world.hosts[other].disk.faults.sync_duration_range_s = (0.15, 0.15)
         for _ in range(4):
             assert await is_confirmed(client, QUEUE, b"x", 1)
             await trio.sleep(0.1)
-            process = world.freeze(other)
+            process = world.pause(other)
             assert process is not None
             await trio.sleep(1.5)
             process.resume()
-            assert not await until(lambda: is_slow(world, other), within_s=0.5)
+            assert not await wait_until(lambda: is_slow(world, other), within_s=0.5)
 
     play(main)
 
 
 def test_a_single_node_notices_its_hanging_disk_and_keeps_leading() -> None:
-    async def main(world: World) -> None:
+    async def main(world: SimulatedCluster) -> None:
         (node,) = await start(world)
         client = await connected(world, node)
         hang(world, node, 3)
         assert not await is_confirmed(client, QUEUE, b"x", 2)
         assert is_slow(world, node)
 
-        assert isinstance(await client.next(within_s=2), Ack)
-        assert await until(lambda: not is_slow(world, node), within_s=5)
+        assert isinstance(await client.next_event(within_s=2), Ack)
+        assert await wait_until(lambda: not is_slow(world, node), within_s=5)
 
     play(main, nodes=1)
 
 
 def test_a_node_whose_disk_hangs_stops_in_order() -> None:
-    async def main(world: World) -> None:
+    async def main(world: SimulatedCluster) -> None:
         sick, other, _ = await start(world)
         hang(world, sick, 600)
         await (await connected(world, sick)).publish("", QUEUE, b"x")
-        world.hold_down(sick)
-        world.end_in_order(sick)
+        world.block_start(sick)
+        world.stop_gracefully(sick)
 
         assert await is_confirmed(await connected(world, other), QUEUE, b"x", 1)
-        assert await until(lambda: world.replicas(sick) is None, within_s=8)
+        assert await wait_until(lambda: world.replicas(sick) is None, within_s=8)
 
     play(main)
 
 
-async def subscribe(world: World, node: NodeId) -> Client:
+async def subscribe(world: SimulatedCluster, node: NodeId) -> SimulationClient:
     """Bind a temporary queue on `node`, and the replicated one, to `amq.fanout`."""
     client = await connected(world, node)
     await client.call(spec.QueueDeclare(queue="temporary"), spec.QueueDeclareOk)
@@ -193,26 +198,26 @@ async def subscribe(world: World, node: NodeId) -> Client:
     return client
 
 
-async def fan_out(client: Client, count: int) -> list[bytes]:
+async def fan_out(client: SimulationClient, count: int) -> list[bytes]:
     bodies = [b"%d" % number for number in range(count)]
     for body in bodies:
         await client.publish("amq.fanout", "", body)
-        assert isinstance(await client.next(within_s=2.6), Ack), body
+        assert isinstance(await client.next_event(within_s=2.6), Ack), body
         await trio.sleep(0.2)
     return bodies
 
 
-async def received(world: World, node: NodeId) -> list[bytes]:
+async def received(world: SimulatedCluster, node: NodeId) -> list[bytes]:
     client, found = await connected(world, node), []
-    await client.tell(spec.BasicConsume(queue="temporary"))
-    while (event := await client.next(within_s=2)) is not None:
+    await client.send(spec.BasicConsume(queue="temporary"))
+    while (event := await client.next_event(within_s=2)) is not None:
         if isinstance(event, ContentReceived):
             found.append(event.body)
     return found
 
 
 def test_a_temporary_queue_behind_a_broken_link_gets_all_messages_in_order() -> None:
-    async def main(world: World) -> None:
+    async def main(world: SimulatedCluster) -> None:
         home, other, _ = await start(world)
         await subscribe(world, home)
         client = await connected(world, other)
@@ -230,15 +235,17 @@ def test_a_temporary_queue_behind_a_broken_link_gets_all_messages_in_order() -> 
 def test_a_frozen_subscriber_delays_no_confirm_and_misses_nothing_if_it_returns(
     are_lost: bool,
 ) -> None:
-    async def main(world: World) -> None:
+    async def main(world: SimulatedCluster) -> None:
         other, home, _ = await start(world)
         await subscribe(world, home)
         client = await connected(world, other)
-        process = world.freeze(home)
+        process = world.pause(home)
         assert process is not None
         if are_lost:
             network, hosts = world.network, world.hosts
-            network.forget(network.between(hosts[home].address, hosts[other].address))
+            network.blackhole(
+                network.connections_between(hosts[home].address, hosts[other].address)
+            )
         sent = await fan_out(client, 16)  # for longer than the link stays up
         process.resume()
         await trio.sleep(2)
@@ -249,7 +256,7 @@ def test_a_frozen_subscriber_delays_no_confirm_and_misses_nothing_if_it_returns(
 
 
 def test_writes_that_block_the_loop_count_as_a_slow_disk() -> None:
-    async def main(world: World) -> None:
+    async def main(world: SimulatedCluster) -> None:
         sick, other, _ = await start(world)
         client = await connected(world, other)
         for _ in range(3):
@@ -257,6 +264,6 @@ def test_writes_that_block_the_loop_count_as_a_slow_disk() -> None:
             world.hosts[sick].disk.blocked_s += 0.4
             await publish_for(client, 0.2, within_s=1)
 
-        assert await until(lambda: world.leader(SHARD) != sick, within_s=1)
+        assert await wait_until(lambda: world.leader(SHARD) != sick, within_s=1)
 
     play(main)

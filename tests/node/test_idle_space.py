@@ -4,8 +4,8 @@ from types import SimpleNamespace
 
 import trio
 
-from leveret.node.machine import space
-from leveret.storage.reclaim import Reclaimed
+from leveret.node.machine import disk_space
+from leveret.storage.reclaim import ReclaimResult
 
 
 async def test_a_node_that_writes_nothing_rarely_goes_over_its_queues(monkeypatch, autojump_clock):
@@ -13,11 +13,11 @@ async def test_a_node_that_writes_nothing_rarely_goes_over_its_queues(monkeypatc
 
     async def reclaim(_):
         looks.append(round(trio.current_time()))
-        return Reclaimed((), 0)
+        return ReclaimResult((), 0)
 
-    monkeypatch.setattr(space, "reclaim", reclaim)
+    monkeypatch.setattr(disk_space, "reclaim", reclaim)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(lambda: space.give_space_back(journal, None, is_low=bool))
+        nursery.start_soon(lambda: disk_space.reclaim_disk_space(journal, None, is_disk_low=bool))
         await trio.sleep(201)
         journal.appended += 1
         await trio.sleep(5)

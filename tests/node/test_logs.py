@@ -10,8 +10,8 @@ import unicodedata
 
 import pytest
 
+from leveret.node.escaping import escape_invisible
 from leveret.node.logs import set_up_logging
-from leveret.node.visible import visible
 
 log = logging.getLogger("leveret.consensus")
 
@@ -44,7 +44,7 @@ def test_what_a_client_sent_can_fake_no_line_and_change_no_terminal(form: str) -
         log.exception("login refused for %s", HOSTILE, extra={"user": HOSTILE})
 
     text = stream.getvalue()
-    assert visible(text, keep="\n") == text
+    assert escape_invisible(text, keep="\n") == text
     first = text.split("\n")[0]
     if form == "json":
         event = json.loads(first)
@@ -60,8 +60,8 @@ def test_every_character_that_steers_a_terminal_is_visible() -> None:
     characters = [chr(number) for number in range(sys.maxunicode + 1)]
     found = {one for one in characters if unicodedata.category(one) in steering}
 
-    assert found <= {one for one in characters if visible(one) != one}
-    assert "naïve 名前 עברית 🐇\\" == visible("naïve 名前 עברית 🐇\\")
+    assert found <= {one for one in characters if escape_invisible(one) != one}
+    assert "naïve 名前 עברית 🐇\\" == escape_invisible("naïve 名前 עברית 🐇\\")
 
 
 def test_octets_that_are_no_text_are_escaped() -> None:

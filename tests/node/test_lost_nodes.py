@@ -11,7 +11,7 @@ import trio.testing
 from leveret.catalog import Catalog, CatalogMachine
 from leveret.catalog import commands as c
 from leveret.catalog.model import PasswordHash
-from leveret.node.members.lost_nodes import LOOK_S, LostNodes
+from leveret.node.members.lost_nodes import POLL_INTERVAL_S, LostNodeDetector
 from tests.catalog.links import Links as CatalogLinks
 
 LOST_AFTER_S = 5.0
@@ -21,16 +21,18 @@ class Group:
     """The catalog's group: commits at once, or not before `release`."""
 
     def __init__(self, machine: CatalogMachine) -> None:
-        self.submitted = 0
+        self.call_after_pending_applied = 0
         self.applied_index = 0
         self.is_held = False
         self._machine = machine
         self._held: list[tuple[bytes, Callable[[object], None]]] = []
         self._listeners: list[Callable[[], None]] = []
 
-    def submit(self, command: bytes, done: Callable[[object], None], *, needs: int = 1) -> None:
-        self.submitted += 1
-        self._held.append((command, done))
+    def submit(
+        self, command: bytes, on_done: Callable[[object], None], *, required_format: int = 1
+    ) -> None:
+        self.call_after_pending_applied += 1
+        self._held.append((command, on_done))
         if not self.is_held:
             self.release()
 
@@ -43,8 +45,8 @@ class Group:
         for listener in self._listeners:
             listener()
 
-    def barrier(self, done: Callable[[], None]) -> None:
-        self.submit(b"", lambda _: done())
+    def barrier(self, on_done: Callable[[], None]) -> None:
+        self.submit(b"", lambda _: on_done())
 
     def on_applied(self, listener: Callable[[], None]) -> None:
         self._listeners.append(listener)
@@ -55,7 +57,7 @@ class Links:
         self.up = up
         self.ended: set[int] = set()
 
-    async def has_ended(self, node: int) -> bool:
+    async def is_process_down(self, node: int) -> bool:
         await trio.sleep(0 if node in self.ended else 1)
         return node in self.ended
 
@@ -73,7 +75,7 @@ class Lab:
         for number in (1, 2, 3):
             self.register(number, boot=1)
         self.declare("q", node=2, boot=1)
-        self.group.submitted = 0
+        self.group.call_after_pending_applied = 0
 
     def do(self, command: c.AnyCommand) -> None:
         self.catalog.submit(command, lambda _: None)
@@ -88,7 +90,7 @@ class Lab:
         return {queue.name for queue in self.catalog.model.queues("/")}
 
     async def run(self) -> None:
-        await LostNodes(
+        await LostNodeDetector(
             node=1,
             links=self.links,
             catalog=self.catalog,
@@ -113,7 +115,7 @@ async def test_a_node_without_a_link_is_lost_after_the_set_time(
     await trio.sleep(LOST_AFTER_S - 0.1)
     assert lab.queues() == {"q"}
 
-    await trio.sleep(2 * LOOK_S)
+    await trio.sleep(2 * POLL_INTERVAL_S)
     assert lab.queues() == set()
     assert lab.catalog.model.node(2) is not None
 
@@ -123,7 +125,7 @@ async def test_a_node_whose_process_has_ended_is_lost_at_once(
 ) -> None:
     lab.links.up, lab.links.ended = {3}, {2}
 
-    await trio.sleep(2 * LOOK_S)
+    await trio.sleep(2 * POLL_INTERVAL_S)
 
     assert lab.queues() == set()
 
@@ -135,7 +137,7 @@ async def test_a_link_that_comes_back_in_time_begins_the_wait_anew(
         lab.links.up = {3}
         await trio.sleep(LOST_AFTER_S - 1)
         lab.links.up = {2, 3}
-        await trio.sleep(2 * LOOK_S)
+        await trio.sleep(2 * POLL_INTERVAL_S)
 
     assert lab.queues() == {"q"}
 
@@ -146,10 +148,10 @@ async def test_only_the_leader_of_the_catalog_says_so_and_a_new_one_knows_since_
     lab.is_leader = False
     lab.links.up = {3}
     await trio.sleep(LOST_AFTER_S + 1)
-    assert lab.group.submitted == 0
+    assert lab.group.call_after_pending_applied == 0
 
     lab.is_leader = True
-    await trio.sleep(2 * LOOK_S)
+    await trio.sleep(2 * POLL_INTERVAL_S)
 
     assert lab.queues() == set()
 
@@ -161,7 +163,7 @@ async def test_a_loss_is_said_once_while_its_command_is_on_the_way(
     lab.links.up = {3}
 
     await trio.sleep(LOST_AFTER_S + 10)
-    assert lab.group.submitted == 1
+    assert lab.group.call_after_pending_applied == 1
 
     lab.group.release()
     assert lab.queues() == set()
@@ -194,4 +196,4 @@ async def test_nothing_is_said_of_a_node_that_has_no_queues_or_of_this_node(
     await trio.sleep(LOST_AFTER_S + 1)
 
     assert lab.queues() == {"q", "mine"}
-    assert lab.group.submitted == 1  # the declaration
+    assert lab.group.call_after_pending_applied == 1  # the declaration

@@ -19,28 +19,28 @@ from chaos.simulation.disk import SimulatedDisk
 from leveret.node.configuration.sections import NodeConfig
 from leveret.node.configuration.sources import Flag, load_config
 from leveret.node.members.membership import (
-    ADMITTED_S,
-    JOIN_PATIENCE_S,
+    JOIN_EXTENSION_MAX_S,
+    JOIN_TIMEOUT_S,
     MEMBER_FILE,
     Membership,
     MembershipError,
-    become_member,
-    keep_members,
-    provide_credentials,
+    apply_membership,
+    load_or_create_credentials,
+    load_or_create_membership,
     read_membership,
-    settled,
+    save_members,
 )
 from leveret.storage import CorruptJournal, Disk
 from leveret.transport import (
     Address,
-    Admission,
     ClusterCredentials,
+    HandshakeRefused,
     Identity,
+    JoinAdmission,
     JoinRequest,
+    JoinUnreachable,
     NodeId,
-    NotReached,
     Peers,
-    Refused,
 )
 from tests.transport.virtual import Net
 
@@ -78,7 +78,7 @@ def new_disk() -> SimulatedDisk:
 
 async def start(config: NodeConfig, disk: Disk, *, now_ms: int = NOW_MS) -> Membership:
     rng = random.Random(2)
-    return await become_member(
+    return await load_or_create_membership(
         config,
         disk,
         software="leveret test",
@@ -91,7 +91,7 @@ async def start(config: NodeConfig, disk: Disk, *, now_ms: int = NOW_MS) -> Memb
 def secrets_of(
     config: NodeConfig, member: Membership, *, now_ms: int = NOW_MS
 ) -> ClusterCredentials:
-    return provide_credentials(
+    return load_or_create_credentials(
         config, member, now_ms=now_ms, random_bytes=random.Random(3).randbytes
     )
 
@@ -193,9 +193,9 @@ async def test_members_that_came_and_went_are_remembered_but_fixed_addresses_are
     four = {NodeId(4): Address("10.0.0.4", 1)}
 
     left = {node: at for node, at in member.members.items() if node != THREE}
-    kept = await keep_members(disk, member, left | four)
+    kept = await save_members(disk, member, left | four)
     assert kept == read_membership(disk)
-    assert kept is await keep_members(disk, kept, left | four)
+    assert kept is await save_members(disk, kept, left | four)
 
     moved = cluster.replace("2@127.0.0.1:25673", "2@127.0.0.1:9")
     after = await start(configured(tmp_path, node_cluster=moved, node_token=token), disk)
@@ -206,7 +206,7 @@ async def test_a_node_that_was_removed_keeps_what_it_knew(tmp_path: Path) -> Non
     disk = new_disk()
     member = await start(configured(tmp_path), disk)
 
-    assert member is await keep_members(disk, member, {TWO: HERE})
+    assert member is await save_members(disk, member, {TWO: HERE})
 
 
 @pytest.mark.parametrize(
@@ -224,7 +224,7 @@ async def test_a_node_that_was_removed_keeps_what_it_knew(tmp_path: Path) -> Non
 )
 async def test_a_damaged_file_is_said_to_be(tmp_path: Path, data: bytes) -> None:
     disk = new_disk()
-    await disk.write_aside(MEMBER_FILE, [data])
+    await disk.write_atomically(MEMBER_FILE, [data])
 
     with pytest.raises(CorruptJournal, match="member, offset 0"):
         await start(configured(tmp_path), disk)
@@ -233,9 +233,9 @@ async def test_a_damaged_file_is_said_to_be(tmp_path: Path, data: bytes) -> None
 async def test_members_of_later_versions_are_passed_over(tmp_path: Path) -> None:
     disk = new_disk()
     member = await start(configured(tmp_path), disk)
-    file = disk.read_file(MEMBER_FILE)
+    file = disk.open_for_read(MEMBER_FILE)
     data = json.loads(file.read(0, 9999)) | {"colour": "brown"}
-    await disk.write_aside(MEMBER_FILE, [json.dumps(data).encode()])
+    await disk.write_atomically(MEMBER_FILE, [json.dumps(data).encode()])
 
     assert member == read_membership(disk)
 
@@ -251,7 +251,7 @@ async def test_the_configuration_of_the_rest_is_that_of_the_folder(tmp_path: Pat
         members={},
     )
 
-    config = settled(configured(tmp_path), member)
+    config = apply_membership(configured(tmp_path), member)
 
     assert (3, "drei", "hares") == (config.node.id, config.node.name, config.node.cluster_name)
     assert Address("127.0.0.1", 9) == config.peers.listen
@@ -315,12 +315,12 @@ async def test_a_certificate_is_made_anew_before_it_ends(
     tls = secrets_of(config, member).tls
     assert tls is not None
     made = datetime.fromtimestamp(NOW_MS / 1000, UTC)
-    assert made + timedelta(days=825) == tls.ends()
+    assert made + timedelta(days=825) == tls.expires_at()
 
     secrets_of(config, member, now_ms=NOW_MS + 500 * DAY_MS)
-    assert made + timedelta(days=825) == tls.ends()
+    assert made + timedelta(days=825) == tls.expires_at()
     secrets_of(config, member, now_ms=NOW_MS + 600 * DAY_MS)
-    assert made + timedelta(days=600 + 825) == tls.ends()
+    assert made + timedelta(days=600 + 825) == tls.expires_at()
 
     tls.authority_key.unlink()
     secrets_of(config, member, now_ms=NOW_MS + 1300 * DAY_MS)
@@ -338,12 +338,12 @@ async def cluster(
     requests: list[JoinRequest] = []
     at = HERE
 
-    async def admit(request: JoinRequest) -> Admission:
+    async def admit(request: JoinRequest) -> JoinAdmission:
         requests.append(request)
         await (decides or trio.lowlevel.checkpoint)()
         if refuses:
-            raise Refused(refuses)
-        return Admission(
+            raise HandshakeRefused(refuses)
+        return JoinAdmission(
             node=TWO, name=request.name or "node-2", members={ONE: at, TWO: request.address}
         )
 
@@ -355,7 +355,7 @@ async def cluster(
             incarnation=1,
             boot=1,
             software="x",
-            instance=b"x",
+            instance_id=b"x",
         ),
         ClusterCredentials("hares", TOKEN),
         listen=Address("127.0.0.1", port),
@@ -419,11 +419,11 @@ async def test_a_name_and_a_cluster_that_are_given_are_asked_for(tmp_path: Path)
 async def test_who_asks_again_after_a_crash_is_the_same(tmp_path: Path) -> None:
     disk = new_disk()
     async with cluster("not now") as (at, requests):
-        with pytest.raises(Refused, match="not now"):
+        with pytest.raises(HandshakeRefused, match="not now"):
             await start(joining(tmp_path, at), disk)
         disk = disk.power_loss()
         assert read_membership(disk) is None
-        with pytest.raises(Refused, match="not now"):
+        with pytest.raises(HandshakeRefused, match="not now"):
             await start(joining(tmp_path, at), disk, now_ms=NOW_MS + 77)
 
     assert [NOW_MS, NOW_MS] == [request.incarnation for request in requests]
@@ -431,7 +431,7 @@ async def test_who_asks_again_after_a_crash_is_the_same(tmp_path: Path) -> None:
 
 async def test_a_folder_with_data_does_not_join(tmp_path: Path) -> None:
     disk = new_disk()
-    disk.append_file("segments/1.log").close()
+    disk.open_for_append("segments/1.log").close()
 
     with pytest.raises(MembershipError, match="can join a cluster only with an empty folder"):
         await start(joining(tmp_path, HERE), disk)
@@ -451,7 +451,7 @@ async def test_a_member_that_is_not_up_yet_is_tried_for_a_minute(
     await nobody.bind(("127.0.0.1", 0))  # and does not listen
     since = trio.current_time()
 
-    with nobody, pytest.raises(NotReached, match="Connection refused"):
+    with nobody, pytest.raises(JoinUnreachable, match="Connection refused"):
         await start(joining(tmp_path, Address(*nobody.getsockname())), new_disk())
 
     assert 60 <= trio.current_time() - since <= 63
@@ -488,12 +488,16 @@ async def test_a_newcomer_whose_member_always_goes_away_gives_up_at_last(
 ) -> None:
     async def join(*_: object, **__: object) -> None:
         await trio.sleep(10)
-        raise NotReached("it went away", was_member=True)
+        raise JoinUnreachable("it went away", was_join_started=True)
 
-    monkeypatch.setattr("leveret.node.members.membership.join", join)
+    monkeypatch.setattr("leveret.node.members.membership.join_cluster", join)
     since = trio.current_time()
 
-    with pytest.raises(NotReached):
+    with pytest.raises(JoinUnreachable):
         await start(joining(tmp_path, HERE), new_disk())
 
-    assert ADMITTED_S <= trio.current_time() - since <= ADMITTED_S + JOIN_PATIENCE_S + 20
+    assert (
+        JOIN_EXTENSION_MAX_S
+        <= trio.current_time() - since
+        <= JOIN_EXTENSION_MAX_S + JOIN_TIMEOUT_S + 20
+    )

@@ -11,7 +11,12 @@ from pathlib import Path
 import pytest
 
 from leveret.node.configuration.units import WATERMARK, Watermark
-from leveret.node.machine.memory import MemoryWatch, UnknownMemory, group_limits, real_memory
+from leveret.node.machine.memory import (
+    MemoryMonitor,
+    UnknownMemory,
+    cgroup_memory_limits,
+    make_process_memory,
+)
 from tests.support.descriptors import no_descriptor_left
 
 GROWS = """
@@ -51,7 +56,7 @@ def test_what_only_a_cycle_holds_is_given_back_too() -> None:
     try:
         left = weakref.ref(Cycle())
         assert left() is not None
-        real_memory().give_back()
+        make_process_memory().trim()
         assert left() is None
     finally:
         gc.enable()
@@ -59,7 +64,7 @@ def test_what_only_a_cycle_holds_is_given_back_too() -> None:
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells it")
 def test_memory_is_told_with_no_descriptor_left() -> None:
-    memory = real_memory()
+    memory = make_process_memory()
     with no_descriptor_left():
         assert memory.used_bytes()
         assert memory.total_bytes()
@@ -71,7 +76,7 @@ def test_a_control_group_and_those_around_it_limit_the_memory(tmp_path: Path) ->
     write(tmp_path / "outer/memory.max", "1000\n")
     write(tmp_path / "outer/inner/memory.max", "2000\n")
 
-    assert sorted(group_limits(tmp_path, tmp_path / "membership")) == [1000, 2000]
+    assert sorted(cgroup_memory_limits(tmp_path, tmp_path / "membership")) == [1000, 2000]
 
 
 def test_a_control_group_of_version_1_limits_the_memory(tmp_path: Path) -> None:
@@ -79,18 +84,18 @@ def test_a_control_group_of_version_1_limits_the_memory(tmp_path: Path) -> None:
     # In the container its own group is the root.
     write(tmp_path / "memory/memory.limit_in_bytes", "3000\n")
 
-    assert group_limits(tmp_path, tmp_path / "membership") == [3000]
+    assert cgroup_memory_limits(tmp_path, tmp_path / "membership") == [3000]
 
 
 def test_without_control_groups_nothing_limits_the_memory(tmp_path: Path) -> None:
-    assert group_limits(tmp_path, tmp_path / "membership") == []
+    assert cgroup_memory_limits(tmp_path, tmp_path / "membership") == []
 
 
 def test_memory_that_nobody_can_tell_is_never_low() -> None:
-    watch = MemoryWatch(UnknownMemory(), Watermark(size_bytes=0))
+    watch = MemoryMonitor(UnknownMemory(), Watermark(size_bytes=0))
 
     assert watch.limit_bytes == 0
-    assert not watch.is_low()
+    assert not watch.is_above_watermark()
 
 
 @pytest.mark.parametrize(
@@ -106,7 +111,7 @@ def test_memory_that_nobody_can_tell_is_never_low() -> None:
 )
 def test_a_watermark_is_a_fraction_or_a_size(raw: object, watermark: Watermark) -> None:
     assert WATERMARK.parse(raw) == watermark
-    assert WATERMARK.parse(WATERMARK.show(watermark)) == watermark
+    assert WATERMARK.parse(WATERMARK.format(watermark)) == watermark
 
 
 @pytest.mark.parametrize("raw", ["much", "-1", "2 hares", True])

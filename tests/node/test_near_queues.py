@@ -5,16 +5,16 @@ from __future__ import annotations
 import pytest
 import trio
 
-from chaos.simulation.world import SHARDS, World, run, until
+from chaos.simulation.world import SHARD_COUNT, SimulatedCluster, run_simulated_cluster, wait_until
 from leveret.amqp import spec
 from tests.support.message_costs import open_at
 
 
-@pytest.mark.parametrize("near", range(1, SHARDS + 1))
+@pytest.mark.parametrize("near", range(1, SHARD_COUNT + 1))
 def test_a_queue_is_led_near_its_client_while_the_shards_stay_equally_full(near: int) -> None:
-    async def main(world: World) -> list[int]:
+    async def main(world: SimulatedCluster) -> list[int]:
         world.start()
-        assert await until(lambda: world.are_serving, within_s=30)
+        assert await wait_until(lambda: world.are_all_serving, within_s=30)
         await trio.sleep(15)  # until the leaders are spread
         node = world.leader(near)
         client = await open_at(world, node)
@@ -23,4 +23,4 @@ def test_a_queue_is_led_near_its_client_while_the_shards_stay_equally_full(near:
         model = world.replicas(node).machines[0].model
         return [model.queue("/", name).shard for name in ("first", "second")]
 
-    assert [near, SHARDS + 1 - near] == run(1, main)[0]
+    assert [near, SHARD_COUNT + 1 - near] == run_simulated_cluster(1, main)[0]

@@ -8,12 +8,12 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
-from leveret.broker.queues.leader.lifetime import GRACE_MS
+from leveret.broker.queues.leader.auto_delete import GRACE_PERIOD_MS
 from leveret.catalog import catalog
 from leveret.client import NotFound, PreconditionFailed, connect
 from leveret.testing import broker, cluster
 
-GRACE_S = GRACE_MS / 1000 + 3
+GRACE_S = GRACE_PERIOD_MS / 1000 + 3
 
 
 @asynccontextmanager
@@ -160,7 +160,7 @@ async def test_an_auto_delete_queue_of_an_older_format_stays_transient(autojump_
     async with broker() as node:
         async with channel_at(node.url) as channel:
             with monkeypatch.context() as patch:
-                patch.setattr(catalog, "in_format", lambda command, _: command)
+                patch.setattr(catalog, "adapt_to_format", lambda command, _: command)
                 await channel.declare_queue("old", durable=True, auto_delete=True)
             for name in ("old", "new"):
                 await channel.declare_queue(name, durable=True, auto_delete=True)

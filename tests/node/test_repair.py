@@ -8,9 +8,9 @@ from random import Random
 import pytest
 import trio
 
-from chaos.simulation.client import Client, Gone, Refused
+from chaos.simulation.client import ChannelClosed, ConnectionLost, SimulationClient
 from chaos.simulation.mutations import mutated
-from chaos.simulation.world import AMQP_PORT, World, run, until
+from chaos.simulation.world import AMQP_PORT, SimulatedCluster, run_simulated_cluster, wait_until
 from leveret.amqp import Ack, ContentReceived, spec
 from leveret.management.operations.repair import repair, scrub
 from leveret.node.repair.losses import Losses
@@ -22,7 +22,7 @@ from leveret.transport import NodeId
 COUNT = 150
 ALL = list(range(COUNT))
 A, B, C = map(NodeId, (1, 2, 3))
-Harm = Callable[[World, NodeId, int], None]
+Harm = Callable[[SimulatedCluster, NodeId, int], None]
 """Damages a node's files where a message is."""
 
 
@@ -30,35 +30,35 @@ def body(number: int) -> bytes:
     return b"<<%04d>>" % number + b"." * 1500
 
 
-def place(world: World, node: NodeId, text: bytes) -> tuple[str, int]:
+def place(world: SimulatedCluster, node: NodeId, text: bytes) -> tuple[str, int]:
     disk = world.hosts[node].disk
     world.hosts[node].has_bad_disk = True
     for name in map(segment_name, reversed(list_segments(disk))):
-        if (at := disk.content(name).find(text)) >= 0:
+        if (at := disk.read_content(name).find(text)) >= 0:
             return name, at
     raise AssertionError(f"node {node} has no {text[:20]!r}")
 
 
-def flip(world: World, node: NodeId, number: int) -> None:
+def flip(world: SimulatedCluster, node: NodeId, number: int) -> None:
     name, at = place(world, node, body(number))
-    world.hosts[node].disk.rot(name=name, offset=at + 500)
+    world.hosts[node].disk.flip_bit(name=name, offset=at + 500)
 
 
-def garble(world: World, node: NodeId, number: int) -> None:
+def garble(world: SimulatedCluster, node: NodeId, number: int) -> None:
     name, at = place(world, node, body(number))
     world.hosts[node].disk.overwrite(name, at + 500, b"garbled")
 
 
-def zero(world: World, node: NodeId, number: int) -> None:
+def zero(world: SimulatedCluster, node: NodeId, number: int) -> None:
     name, at = place(world, node, body(number))
     world.hosts[node].disk.overwrite(name, at - 1000, bytes(4096))
 
 
-def cut(world: World, node: NodeId, number: int) -> None:
-    world.hosts[node].disk.cut(*place(world, node, body(number)))
+def cut(world: SimulatedCluster, node: NodeId, number: int) -> None:
+    world.hosts[node].disk.truncate_file(*place(world, node, body(number)))
 
 
-def garble_snapshots(world: World, node: NodeId, _: int) -> None:
+def garble_snapshots(world: SimulatedCluster, node: NodeId, _: int) -> None:
     disk = world.hosts[node].disk
     world.hosts[node].has_bad_disk = True
     names = [name for name in disk.list("snapshots") if name.endswith(".state")]
@@ -67,31 +67,31 @@ def garble_snapshots(world: World, node: NodeId, _: int) -> None:
         disk.overwrite(f"snapshots/{name}", 60, b"garbled")
 
 
-async def connected(world: World, node: NodeId) -> Client:
-    client = Client(world.hosts[node].address, AMQP_PORT)
+async def connected(world: SimulatedCluster, node: NodeId) -> SimulationClient:
+    client = SimulationClient(world.hosts[node].address, AMQP_PORT)
     await client.open(within_s=10)
     return client
 
 
-async def publish(world: World, node: NodeId, numbers: range) -> None:
+async def publish(world: SimulatedCluster, node: NodeId, numbers: range) -> None:
     client = await connected(world, node)
     await client.call(spec.ConfirmSelect(), spec.ConfirmSelectOk)
     await client.call(spec.QueueDeclare(queue="q", durable=True), spec.QueueDeclareOk)
     for number in numbers:
         await client.publish("", "q", body(number))
-        assert isinstance(await client.next(within_s=10), Ack)
+        assert isinstance(await client.next_event(within_s=10), Ack)
     await client.close()
 
 
-async def filled(world: World, count: int = COUNT) -> None:
-    world.share_one_log()
+async def filled(world: SimulatedCluster, count: int = COUNT) -> None:
+    world.use_single_shard()
     world.start()
-    assert await until(lambda: world.are_serving, within_s=30)
+    assert await wait_until(lambda: world.are_all_serving, within_s=30)
     await publish(world, A, range(count))
     await trio.sleep(7)
 
 
-async def filled_after_a_snapshot(world: World) -> None:
+async def filled_after_a_snapshot(world: SimulatedCluster) -> None:
     """Have the last ten messages in the part of the log that a start has to apply."""
     await filled(world, COUNT - 10)
     for node in world.nodes:
@@ -100,45 +100,45 @@ async def filled_after_a_snapshot(world: World) -> None:
     await trio.sleep(7)
 
 
-async def consume(world: World, node: NodeId, *, at_most: int = 10_000) -> list[int]:
+async def consume(world: SimulatedCluster, node: NodeId, *, at_most: int = 10_000) -> list[int]:
     """Acknowledge messages until none comes, and return their numbers."""
     client, found = await connected(world, node), []
     await client.call(spec.BasicQos(prefetch_count=10), spec.BasicQosOk)
-    await client.tell(spec.BasicConsume(queue="q"))
-    while len(found) < at_most and (event := await client.next(within_s=4)) is not None:
+    await client.send(spec.BasicConsume(queue="q"))
+    while len(found) < at_most and (event := await client.next_event(within_s=4)) is not None:
         if isinstance(event, ContentReceived):
             found.append(int(event.body[2:6]))
             assert body(found[-1]) == event.body
-            await client.tell(spec.BasicAck(delivery_tag=event.method.delivery_tag))
+            await client.send(spec.BasicAck(delivery_tag=event.method.delivery_tag))
     await client.close()
     return found
 
 
-async def stop(world: World, *nodes: NodeId, is_orderly: bool = False) -> None:
+async def stop(world: SimulatedCluster, *nodes: NodeId, is_orderly: bool = False) -> None:
     for node in nodes:
-        world.hold_down(node)
-        (world.end_in_order if is_orderly else world.kill)(node)
-    assert await until(lambda: not any(map(world.replicas, nodes)), within_s=20)
+        world.block_start(node)
+        (world.stop_gracefully if is_orderly else world.kill)(node)
+    assert await wait_until(lambda: not any(map(world.replicas, nodes)), within_s=20)
 
 
-async def start(world: World, *nodes: NodeId, within_s: float = 10) -> bool:
+async def start(world: SimulatedCluster, *nodes: NodeId, within_s: float = 10) -> bool:
     for node in nodes:
-        world.let_up(node)
+        world.allow_start(node)
     processes = [world.hosts[node] for node in nodes]
-    return await until(lambda: all(h.process.is_serving for h in processes), within_s=within_s)
+    return await wait_until(lambda: all(h.process.is_serving for h in processes), within_s=within_s)
 
 
-def forget_caches(world: World) -> None:
+def forget_caches(world: SimulatedCluster) -> None:
     for node in world.nodes:
         world.replicas(node).journal.cache = CommandCache(1 << 18)
 
 
-def play(main: Callable[[World], Awaitable[None]], *, nodes: int = 3) -> None:
-    async def checked(world: World) -> None:
+def play(main: Callable[[SimulatedCluster], Awaitable[None]], *, nodes: int = 3) -> None:
+    async def checked(world: SimulatedCluster) -> None:
         await main(world)
-        assert [] == world.failures + world.ledger.problems
+        assert [] == world.failures + world.apply_recorder.problems
 
-    run(
+    run_simulated_cluster(
         1,
         checked,
         nodes=nodes,
@@ -146,21 +146,21 @@ def play(main: Callable[[World], Awaitable[None]], *, nodes: int = 3) -> None:
     )
 
 
-async def ask(world: World, question, **arguments):
-    return await world.hosts[A].process.admin.ask(A, question, within_s=10, **arguments)
+async def ask(world: SimulatedCluster, question, **arguments):
+    return await world.hosts[A].process.cluster_rpc.call(A, question, timeout_s=10, **arguments)
 
 
-async def is_whole_again(world: World) -> bool:
+async def is_whole_again(world: SimulatedCluster) -> bool:
     def is_whole() -> bool:
         found = [world.replicas(node) for node in world.nodes]
-        return not any(one.journal.condemned or one.repairer.damaged for one in found)
+        return not any(one.journal.damaged_segments or one.repairer.damaged_count for one in found)
 
-    return await until(is_whole, within_s=30)
+    return await wait_until(is_whole, within_s=30)
 
 
 @pytest.mark.parametrize("harm", [flip, garble, zero])
 def test_nodes_that_are_all_damaged_repair_each_other(harm: Harm) -> None:
-    async def main(world: World) -> None:
+    async def main(world: SimulatedCluster) -> None:
         await filled_after_a_snapshot(world)
         await stop(world, A, B, C)
         for node in world.nodes:
@@ -170,7 +170,7 @@ def test_nodes_that_are_all_damaged_repair_each_other(harm: Harm) -> None:
         assert await start(world, A, B, C)
         assert await is_whole_again(world)
         assert ALL == await consume(world, B)
-        assert 0 == world.exits
+        assert 0 == world.expected_exit_count
 
     play(main)
 
@@ -178,7 +178,7 @@ def test_nodes_that_are_all_damaged_repair_each_other(harm: Harm) -> None:
 @pytest.mark.parametrize("harm", [cut, garble_snapshots])
 @pytest.mark.parametrize("is_orderly", [False, True])
 def test_one_whole_replica_is_enough(harm: Harm, is_orderly: bool) -> None:
-    async def main(world: World) -> None:
+    async def main(world: SimulatedCluster) -> None:
         await filled(world)
         await stop(world, A, B, C, is_orderly=is_orderly)
         harm(world, A, 20)
@@ -192,7 +192,7 @@ def test_one_whole_replica_is_enough(harm: Harm, is_orderly: bool) -> None:
     play(main)
 
 
-async def after_a_truncated_and_a_lagging_node_met(world: World) -> list[int]:
+async def after_a_truncated_and_a_lagging_node_met(world: SimulatedCluster) -> list[int]:
     """Only A and C have the last messages. Then C is away, and A loses them."""
     await filled(world)
     await stop(world, B)
@@ -202,19 +202,21 @@ async def after_a_truncated_and_a_lagging_node_met(world: World) -> list[int]:
     cut(world, A, COUNT)
     await start(world, A, B, within_s=5)
     await start(world, C)
-    await until(lambda: world.are_serving, within_s=10)
+    await wait_until(lambda: world.are_all_serving, within_s=10)
     return await consume(world, B)
 
 
 def test_a_node_that_lost_its_end_votes_only_after_it_has_asked_all_others() -> None:
-    assert [*range(COUNT + 5)] == run(1, after_a_truncated_and_a_lagging_node_met)[0]
+    assert [*range(COUNT + 5)] == run_simulated_cluster(
+        1, after_a_truncated_and_a_lagging_node_met
+    )[0]
 
     for mistake in ("incomplete-journal-votes", "lost-end-not-copied"):
         with mutated(mistake):
-            assert ALL == run(1, after_a_truncated_and_a_lagging_node_met)[0]
+            assert ALL == run_simulated_cluster(1, after_a_truncated_and_a_lagging_node_met)[0]
 
 
-async def after_the_only_whole_copy_was_away(world: World) -> list[int]:
+async def after_the_only_whole_copy_was_away(world: SimulatedCluster) -> list[int]:
     """As above, but A's damage is in its last entry, which it doesn't know to be committed."""
     await filled(world)
     leader = world.leader(1)
@@ -225,25 +227,25 @@ async def after_the_only_whole_copy_was_away(world: World) -> list[int]:
     garble(world, damaged, COUNT + 1)
     await start(world, damaged, lagging, within_s=5)
     await start(world, leader)
-    await until(lambda: world.are_serving, within_s=10)
+    await wait_until(lambda: world.are_all_serving, within_s=10)
     return await consume(world, lagging)
 
 
 def test_a_damaged_last_entry_is_not_taken_for_a_torn_write() -> None:
-    assert [*ALL, COUNT, COUNT + 1] == run(
+    assert [*ALL, COUNT, COUNT + 1] == run_simulated_cluster(
         1,
         after_the_only_whole_copy_was_away,
     )[0]
 
     with mutated("damage-taken-for-torn"):
-        assert [*ALL, COUNT] == run(
+        assert [*ALL, COUNT] == run_simulated_cluster(
             1,
             after_the_only_whole_copy_was_away,
         )[0]
 
 
 def test_consumers_of_a_running_cluster_notice_no_damage() -> None:
-    async def main(world: World) -> None:
+    async def main(world: SimulatedCluster) -> None:
         await filled(world)
         for node in world.nodes:
             for number in range(node, COUNT, 30):
@@ -251,13 +253,13 @@ def test_consumers_of_a_running_cluster_notice_no_damage() -> None:
         forget_caches(world)
 
         assert ALL == await consume(world, world.nodes[world.leader(1) % 3])
-        assert [1, 1, 1] == [host.lives for host in world.hosts.values()]
+        assert [1, 1, 1] == [host.start_count for host in world.hosts.values()]
 
     play(main)
 
 
 def test_a_scrub_repairs_damage_before_the_other_copies_are_gone() -> None:
-    async def main(world: World) -> None:
+    async def main(world: SimulatedCluster) -> None:
         await filled(world)
         for node in world.nodes:  # in turn, each message loses each of its copies
             zero(world, node, 70)
@@ -279,12 +281,12 @@ def test_a_scrub_repairs_damage_before_the_other_copies_are_gone() -> None:
 
 @pytest.mark.parametrize("nodes", [1, 3])
 def test_an_operator_sees_what_no_node_has_whole_and_goes_on_without_it(nodes: int) -> None:
-    async def main(world: World) -> None:
+    async def main(world: SimulatedCluster) -> None:
         await filled(world)
         for node in world.nodes:
             garble(world, node, 0)
         forget_caches(world)
-        with pytest.raises((Refused, Gone), match="leveret ctl repair"):
+        with pytest.raises((ChannelClosed, ConnectionLost), match="leveret ctl repair"):
             await (await connected(world, A)).call(spec.BasicGet(queue="q"), spec.BasicGetOk)
         await publish(world, A, range(COUNT, COUNT + 1))
 
@@ -303,7 +305,7 @@ def test_an_operator_sees_what_no_node_has_whole_and_goes_on_without_it(nodes: i
 @pytest.mark.parametrize("is_orderly", [False, True])
 @pytest.mark.parametrize("harm", [flip, garble])
 def test_a_single_node_starts_if_nobody_needs_what_is_damaged(harm: Harm, is_orderly: bool) -> None:
-    async def main(world: World) -> None:
+    async def main(world: SimulatedCluster) -> None:
         await filled_after_a_snapshot(world)
         assert ALL[:145] == await consume(world, A, at_most=145)
         await trio.sleep(2)
@@ -313,12 +315,12 @@ def test_a_single_node_starts_if_nobody_needs_what_is_damaged(harm: Harm, is_ord
 
         assert await start(world, A)
         assert ALL[145:] == await consume(world, A)
-        assert 0 == world.exits
+        assert 0 == world.expected_exit_count
 
     play(main, nodes=1)
 
 
-async def give_up(world: World, node: NodeId) -> Losses:
+async def give_up(world: SimulatedCluster, node: NodeId) -> Losses:
     """Have an operator look at a node that doesn't start, say no, and then say yes."""
     assert not await start(world, node, within_s=15)
     await stop(world, node)
@@ -341,11 +343,11 @@ async def give_up(world: World, node: NodeId) -> Losses:
 def test_a_single_node_that_cannot_start_goes_on_with_everything_else(
     harm: Harm, lost: list[int], note: str
 ) -> None:
-    async def main(world: World) -> None:
+    async def main(world: SimulatedCluster) -> None:
         await filled_after_a_snapshot(world)
         await stop(world, A)
         harm(world, A, 145)
-        world.ledger.may_lose = True
+        world.apply_recorder.may_lose_entries = True
 
         shown = await give_up(world, A)
 
@@ -360,7 +362,7 @@ def test_a_single_node_that_cannot_start_goes_on_with_everything_else(
 
 
 def test_a_single_node_rebuilds_its_queues_without_their_snapshots() -> None:
-    async def main(world: World) -> None:
+    async def main(world: SimulatedCluster) -> None:
         await filled(world)
         await stop(world, A, is_orderly=True)
         garble_snapshots(world, A, 0)
@@ -375,7 +377,7 @@ def test_a_single_node_rebuilds_its_queues_without_their_snapshots() -> None:
 
 
 def test_a_cluster_that_has_lost_an_entry_everywhere_goes_on_after_one_command() -> None:
-    async def main(world: World) -> None:
+    async def main(world: SimulatedCluster) -> None:
         await filled_after_a_snapshot(world)
         await stop(world, A, B, C)
         for node in world.nodes:
@@ -388,7 +390,7 @@ def test_a_cluster_that_has_lost_an_entry_everywhere_goes_on_after_one_command()
 
         assert [[(146, 146)]] == [lost.ranges for lost in shown.messages]
         await start(world, A)
-        assert await until(lambda: world.are_serving, within_s=20)
+        assert await wait_until(lambda: world.are_all_serving, within_s=20)
         assert [*ALL[:145], *ALL[146:]] == await consume(world, C)
 
     play(main)
@@ -396,14 +398,14 @@ def test_a_cluster_that_has_lost_an_entry_everywhere_goes_on_after_one_command()
 
 @pytest.mark.parametrize("nodes", [1, 3])
 def test_folders_that_belonged_to_a_cluster_never_found_a_new_one(nodes: int) -> None:
-    async def main(world: World) -> None:
+    async def main(world: SimulatedCluster) -> None:
         await filled(world)
         await stop(world, *world.nodes)
         for host in world.hosts.values():
             host.has_bad_disk = True
             for folder in ("segments", "snapshots"):
                 for name in host.disk.list(folder):
-                    host.disk.lose(f"{folder}/{name}")
+                    host.disk.lose_file(f"{folder}/{name}")
 
         await start(world, *world.nodes, within_s=30)
 
@@ -414,12 +416,12 @@ def test_folders_that_belonged_to_a_cluster_never_found_a_new_one(nodes: int) ->
 
 @pytest.mark.parametrize("name", ["member", "member.copy", "boot", "segments/end"])
 def test_small_files_may_be_damaged_too(name: str) -> None:
-    async def main(world: World) -> None:
+    async def main(world: SimulatedCluster) -> None:
         await filled(world)
         for seed in range(5):
             await stop(world, A)
             disk = world.hosts[A].disk
-            disk.rot(name=name, offset=Random(seed).randrange(len(disk.content(name))))
+            disk.flip_bit(name=name, offset=Random(seed).randrange(len(disk.read_content(name))))
             assert await start(world, A)
         assert ALL == await consume(world, A)
 
@@ -429,7 +431,7 @@ def test_small_files_may_be_damaged_too(name: str) -> None:
 @pytest.mark.parametrize("harm", [garble, zero])
 @pytest.mark.parametrize("nodes", [1, 3])
 def test_a_scrub_rewrites_damaged_entries_that_are_in_the_cache(harm: Harm, nodes: int) -> None:
-    async def main(world: World) -> None:
+    async def main(world: SimulatedCluster) -> None:
         await filled(world)
         await trio.sleep(30)  # an idle node seldom looks for files to delete
         for node in world.nodes:
@@ -448,7 +450,7 @@ def test_a_scrub_rewrites_damaged_entries_that_are_in_the_cache(harm: Harm, node
 
 
 def test_a_scrub_notices_a_deleted_file_that_is_still_open() -> None:
-    async def main(world: World) -> None:
+    async def main(world: SimulatedCluster) -> None:
         await filled(world)
         await ask(world, scrub, start=True)
         await trio.sleep(1)
@@ -460,7 +462,7 @@ def test_a_scrub_notices_a_deleted_file_that_is_still_open() -> None:
         await ask(world, scrub, start=True)
         await trio.sleep(1)
 
-        assert 1 == world.replicas(A).journal.damaged_files
+        assert 1 == world.replicas(A).journal.damaged_file_count
         assert await is_whole_again(world)
         await stop(world, A)
         assert await start(world, A)
@@ -470,11 +472,11 @@ def test_a_scrub_notices_a_deleted_file_that_is_still_open() -> None:
 
 
 def test_an_idle_group_gets_rid_of_a_damaged_entry_at_the_end_of_its_log() -> None:
-    async def main(world: World) -> None:
+    async def main(world: SimulatedCluster) -> None:
         await filled(world, 1)
         assert [0] == await consume(world, A)
         group_log = world.replicas(A).journal.log(1)
-        row = group_log.row(group_log.last_index - 1)
+        row = group_log.locate(group_log.last_index - 1)
         world.hosts[A].has_bad_disk = True
         world.hosts[A].disk.overwrite(segment_name(row.segment), row.offset + 40, b"garbled")
         forget_caches(world)
@@ -482,7 +484,7 @@ def test_an_idle_group_gets_rid_of_a_damaged_entry_at_the_end_of_its_log() -> No
         await ask(world, scrub, start=True)
         await trio.sleep(1)
 
-        assert 1 == world.replicas(A).journal.damaged_files
+        assert 1 == world.replicas(A).journal.damaged_file_count
         assert await is_whole_again(world)
 
     play(main, nodes=1)

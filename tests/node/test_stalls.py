@@ -15,15 +15,15 @@ async def test_a_long_step_is_reported_with_its_place(
 ) -> None:
     places: list[str] = []
     counted: list[None] = []
-    place_of = stalls._place
+    place_of = stalls._describe_stack
 
     def hold_up_the_loop() -> None:
-        time.sleep(stalls.STALL_S)
+        time.sleep(stalls.STALL_THRESHOLD_S)
         while sum("hold_up_the_loop" in one for one in places) < 2:
             time.sleep(0.01)
 
     monkeypatch.setattr(
-        stalls, "_place", lambda frame: places.append(place_of(frame)) or places[-1]
+        stalls, "_describe_stack", lambda frame: places.append(place_of(frame)) or places[-1]
     )
     async with trio.open_nursery() as nursery:
         nursery.start_soon(stalls.watch_stalls, lambda: counted.append(None))

@@ -15,7 +15,7 @@ from trio.testing import MockClock
 from leveret.amqp import Properties
 from leveret.client import Channel, connect
 from leveret.node.machine.steady_clock import JUMP_MAX_MS, SteadyClock
-from leveret.server.environment import Outside
+from leveret.server.environment import Environment
 from leveret.testing import broker, cluster
 from leveret.testing import node as node_under_test
 
@@ -29,10 +29,10 @@ class Machines:
     def __init__(self) -> None:
         self.ahead_ms: dict[int, int] = {}
         self._made = 0
-        self._outside = node_under_test.outside
+        self._outside = node_under_test.make_environment
 
-    def outside(self, *arguments: object, **options: object) -> Outside:
-        made = cast("Callable[..., Outside]", self._outside)(*arguments, **options)
+    def outside(self, *arguments: object, **options: object) -> Environment:
+        made = cast("Callable[..., Environment]", self._outside)(*arguments, **options)
         self._made += 1
         number = self._made
         self.ahead_ms.setdefault(number, 0)
@@ -43,7 +43,7 @@ class Machines:
 def machines(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> Machines:
     caplog.set_level(logging.CRITICAL)
     machines = Machines()
-    monkeypatch.setattr(node_under_test, "outside", machines.outside)
+    monkeypatch.setattr(node_under_test, "make_environment", machines.outside)
     return machines
 
 

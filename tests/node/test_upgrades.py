@@ -7,8 +7,8 @@ import trio
 
 from leveret.catalog import Catalog, CatalogMachine
 from leveret.catalog import commands as c
-from leveret.catalog.model import PasswordHash, Program
-from leveret.node.members.upgrades import LOOK_S, Upgrades
+from leveret.catalog.model import NodeVersion, PasswordHash
+from leveret.node.members.upgrades import POLL_INTERVAL_S, FormatUpgrader
 from leveret.transport import Identity, NodeId
 from tests.catalog.links import Links as CatalogLinks
 from tests.node.test_lost_nodes import Group
@@ -37,14 +37,14 @@ class Lab:
 
     async def format(self) -> int:
         """What is agreed on after a while."""
-        await trio.sleep(3 * LOOK_S)
+        await trio.sleep(3 * POLL_INTERVAL_S)
         return self.catalog.model.format
 
 
 @pytest.fixture
 def lab(nursery: trio.Nursery) -> Lab:
     made = Lab()
-    upgrades = Upgrades(
+    upgrades = FormatUpgrader(
         identity(1, newest_format=2),
         links=made,
         catalog=made.catalog,
@@ -60,7 +60,7 @@ async def test_all_know_it(lab: Lab, autojump_clock: trio.testing.MockClock) -> 
     lab.is_leader = True
 
     assert 2 == await lab.format()
-    assert Program(3, "leveret test", 5) == lab.catalog.model.program(3)
+    assert NodeVersion(3, "leveret test", 5) == lab.catalog.model.node_version(3)
 
 
 async def test_a_member_that_knows_less_or_is_down_is_waited_for(

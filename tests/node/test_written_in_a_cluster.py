@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 import trio
 
-from chaos.simulation.client import Client
+from chaos.simulation.client import SimulationClient
 from chaos.simulation.mutations import mutated
-from chaos.simulation.world import AMQP_PORT, World, run, until
+from chaos.simulation.world import AMQP_PORT, SimulatedCluster, run_simulated_cluster, wait_until
 from leveret.amqp import Ack, ContentReceived, spec
 from leveret.consensus import NEWEST_FORMAT
-from leveret.consensus.raft import early
+from leveret.consensus.raft import speculative
 from leveret.transport import NodeId
 
 WRITTEN = {"x-durability": "written"}
@@ -21,38 +21,38 @@ QUICK_S = 0.1
 SHARD = 1
 
 
-async def connected(world: World, node: NodeId) -> Client:
-    client = Client(world.hosts[node].address, AMQP_PORT)
+async def connected(world: SimulatedCluster, node: NodeId) -> SimulationClient:
+    client = SimulationClient(world.hosts[node].address, AMQP_PORT)
     await client.open(within_s=10)
     await client.call(spec.ConfirmSelect(), spec.ConfirmSelectOk)
     return client
 
 
-async def is_confirmed(client: Client, queue: str, body: bytes, within_s: float) -> bool:
+async def is_confirmed(client: SimulationClient, queue: str, body: bytes, within_s: float) -> bool:
     await client.publish("", queue, body)
-    return isinstance(await client.next(within_s=within_s), Ack)
+    return isinstance(await client.next_event(within_s=within_s), Ack)
 
 
-async def messages(world: World, node: NodeId, queue: str) -> list[bytes]:
+async def messages(world: SimulatedCluster, node: NodeId, queue: str) -> list[bytes]:
     client, found = await connected(world, node), []
-    await client.tell(spec.BasicConsume(queue=queue))
-    while (event := await client.next(within_s=3)) is not None:
+    await client.send(spec.BasicConsume(queue=queue))
+    while (event := await client.next_event(within_s=3)) is not None:
         if isinstance(event, ContentReceived):
             found.append(event.body)
     client.drop()
     return found
 
 
-def set_syncs(world: World, seconds: float) -> None:
+def set_syncs(world: SimulatedCluster, seconds: float) -> None:
     for host in world.hosts.values():
-        host.disk.faults.sync_s = (seconds, seconds)
+        host.disk.faults.sync_duration_range_s = (seconds, seconds)
 
 
-async def start(world: World) -> list[NodeId]:
+async def start(world: SimulatedCluster) -> list[NodeId]:
     """Start a cluster with the queues `written` and `synced` in one log; its leader comes first."""
-    world.share_one_log()
+    world.use_single_shard()
     world.start()
-    assert await until(lambda: world.are_serving, within_s=30)
+    assert await wait_until(lambda: world.are_all_serving, within_s=30)
     client = await connected(world, world.nodes[0])
     for queue, arguments in (("written", WRITTEN), ("synced", {})):
         declare = spec.QueueDeclare(queue=queue, durable=True, arguments=arguments)
@@ -62,33 +62,33 @@ async def start(world: World) -> list[NodeId]:
     return sorted(world.nodes, key=lambda node: node != world.leader(SHARD))
 
 
-def cut(world: World, one: NodeId, other: NodeId, *, is_cut: bool = True) -> None:
+def cut(world: SimulatedCluster, one: NodeId, other: NodeId, *, is_cut: bool = True) -> None:
     change = world.network.block if is_cut else world.network.unblock
     change(world.hosts[one].address, world.hosts[other].address)
     change(world.hosts[other].address, world.hosts[one].address)
-    world.network.let_flow()
+    world.network.resume_stalled()
 
 
 def what_comes_before_the_disk(queue: str, place: int, newest: int = NEWEST_FORMAT) -> list[str]:
-    async def main(world: World) -> list[str]:
+    async def main(world: SimulatedCluster) -> list[str]:
         world.hosts[NodeId(3)].newest_format = newest
         nodes = await start(world)
         publisher, reader = await connected(world, nodes[place]), await connected(world, nodes[2])
         await reader.call(spec.BasicConsume(queue=queue), spec.BasicConsumeOk)
         assert await is_confirmed(publisher, queue, b"first", 1)
-        assert isinstance(await reader.next(within_s=1), ContentReceived)
+        assert isinstance(await reader.next_event(within_s=1), ContentReceived)
         set_syncs(world, SLOW_S)
         neighbour = await connected(world, nodes[place])
         await publisher.publish("", queue, b"x")
         await trio.sleep(0.01)
         await neighbour.publish("", "written", b"y" * 4096)
         found = {
-            "confirm": isinstance(await publisher.next(within_s=QUICK_S), Ack),
-            "delivery": isinstance(await reader.next(within_s=QUICK_S), ContentReceived),
+            "confirm": isinstance(await publisher.next_event(within_s=QUICK_S), Ack),
+            "delivery": isinstance(await reader.next_event(within_s=QUICK_S), ContentReceived),
         }
         return [what for what, has_come in found.items() if has_come]
 
-    return run(1, main)[0]
+    return run_simulated_cluster(1, main)[0]
 
 
 @pytest.mark.parametrize("place", [0, 1], ids=["leader", "follower"])
@@ -103,18 +103,20 @@ def test_a_synced_message_that_is_treated_like_its_neighbour_is_noticed() -> Non
 
 
 def test_messages_wait_for_the_disk_until_all_nodes_are_upgraded() -> None:
-    assert [] == what_comes_before_the_disk("written", 1, early.FORMAT - 1)
+    assert [] == what_comes_before_the_disk(
+        "written", 1, speculative.SPECULATIVE_APPLY_FIRST_FORMAT - 1
+    )
 
 
 def is_confirmed_by_the_leader_alone() -> bool:
-    async def main(world: World) -> bool:
+    async def main(world: SimulatedCluster) -> bool:
         leader, *others = await start(world)
         client = await connected(world, leader)
         for other in others:
             cut(world, leader, other)
         return await is_confirmed(client, "written", b"x", 1)
 
-    return run(1, main)[0]
+    return run_simulated_cluster(1, main)[0]
 
 
 def test_a_leader_without_a_majority_confirms_nothing() -> None:
@@ -125,7 +127,7 @@ def test_a_leader_without_a_majority_confirms_nothing() -> None:
 
 @pytest.mark.parametrize("place", range(3))
 def test_the_loss_of_any_one_machine_loses_no_message(place: int) -> None:
-    async def main(world: World) -> list[bytes]:
+    async def main(world: SimulatedCluster) -> list[bytes]:
         nodes = await start(world)
         client = await connected(world, nodes[1])
         set_syncs(world, SLOW_S)
@@ -136,7 +138,7 @@ def test_the_loss_of_any_one_machine_loses_no_message(place: int) -> None:
         await trio.sleep(10)
         return await messages(world, nodes[place - 1], "written")
 
-    assert [b"1", b"2", b"3"] == run(1, main)[0]
+    assert [b"1", b"2", b"3"] == run_simulated_cluster(1, main)[0]
 
 
 def after_a_lost_entry(published_meanwhile: int = 1) -> list[list[bytes]] | None:
@@ -145,21 +147,21 @@ def after_a_lost_entry(published_meanwhile: int = 1) -> list[list[bytes]] | None
     Return the messages of both queues afterwards, or None if the replicas differ.
     """
 
-    async def main(world: World) -> list[list[bytes]] | None:
-        world.ledger.may_lose = True
+    async def main(world: SimulatedCluster) -> list[list[bytes]] | None:
+        world.apply_recorder.may_lose_entries = True
         leader, forgetful, absent = await start(world)
         client = await connected(world, leader)
         assert await is_confirmed(client, "synced", b"safe", 1)
         cut(world, leader, absent)
         set_syncs(world, SLOW_S)
         await client.publish("", "written", b"1")  # keeps the disks busy
-        assert isinstance(await client.next(within_s=QUICK_S), Ack)
+        assert isinstance(await client.next_event(within_s=QUICK_S), Ack)
         assert await is_confirmed(client, "written", b"2", QUICK_S)
         cut(world, leader, forgetful)
         world.cut_power(forgetful)
         set_syncs(world, 0.002)
         world.power_on(forgetful)
-        assert await until(lambda: world.leader(SHARD) not in (leader, None), within_s=30)
+        assert await wait_until(lambda: world.leader(SHARD) not in (leader, None), within_s=30)
         await trio.sleep(3)
         other_client = await connected(world, absent)
         for _ in range(published_meanwhile):
@@ -169,12 +171,12 @@ def after_a_lost_entry(published_meanwhile: int = 1) -> list[list[bytes]] | None
             cut(world, leader, other, is_cut=False)
         await trio.sleep(20)
         states = {world.replicas(node).machines[SHARD].snapshot() for node in world.nodes}
-        assert ([], 1) == (world.failures, world.hosts[leader].lives)
+        assert ([], 1) == (world.failures, world.hosts[leader].start_count)
         if len(states) > 1:
             return None
         return [await messages(world, leader, queue) for queue in ("written", "synced")]
 
-    return run(1, main, snapshot_entries=20)[0]
+    return run_simulated_cluster(1, main, snapshot_entries=20)[0]
 
 
 @pytest.mark.parametrize("count", [1, 150], ids=["by appends", "by a snapshot"])
@@ -188,7 +190,7 @@ def test_a_lost_entry_that_is_not_undone_is_noticed() -> None:
 
 
 def test_snapshots_are_saved_under_load_and_contain_only_what_is_committed() -> None:
-    async def main(world: World) -> int:
+    async def main(world: SimulatedCluster) -> int:
         nodes = await start(world)
         client = await connected(world, nodes[0])
         set_syncs(world, 0.05)
@@ -202,4 +204,4 @@ def test_snapshots_are_saved_under_load_and_contain_only_what_is_committed() -> 
                 saved.add((node, status.snapshot_index))
         return len(saved)
 
-    assert run(1, main, snapshot_entries=50)[0] >= 3 * 3
+    assert run_simulated_cluster(1, main, snapshot_entries=50)[0] >= 3 * 3

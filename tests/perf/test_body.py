@@ -6,38 +6,50 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from leveret.perf.body import SIZE_MIN, Bodies, Stamp, is_intact, stamp_of
+from leveret.perf.body import (
+    BODY_BYTES_MIN,
+    BodyFactory,
+    BodyHeader,
+    has_valid_checksum,
+    parse_body_header,
+)
 
 
-def bodies(*, producer: int = 3, size: int = 100, seed: int = 1, checked: bool = True) -> Bodies:
-    return Bodies(run=7, producer=producer, size_bytes=size, seed=seed, has_checksum=checked)
+def bodies(
+    *, producer: int = 3, size: int = 100, seed: int = 1, checked: bool = True
+) -> BodyFactory:
+    return BodyFactory(
+        run_id=7, producer=producer, size_bytes=size, seed=seed, has_checksum=checked
+    )
 
 
-@given(st.integers(0, 2**63), st.integers(0, 2**63), st.integers(SIZE_MIN, 5000), st.booleans())
+@given(
+    st.integers(0, 2**63), st.integers(0, 2**63), st.integers(BODY_BYTES_MIN, 5000), st.booleans()
+)
 def test_what_is_stamped_is_read(sequence: int, at_ns: int, size: int, checked: bool) -> None:
-    body = bodies(size=size, checked=checked).make(sequence, at_ns)
+    body = bodies(size=size, checked=checked).make_body(sequence, at_ns)
 
     assert size == len(body)
-    assert Stamp(7, 3, sequence, at_ns) == stamp_of(body)
+    assert BodyHeader(7, 3, sequence, at_ns) == parse_body_header(body)
 
 
-@pytest.mark.parametrize("place", [0, 8, 20, SIZE_MIN - 1, SIZE_MIN, 99])
+@pytest.mark.parametrize("place", [0, 8, 20, BODY_BYTES_MIN - 1, BODY_BYTES_MIN, 99])
 def test_a_body_with_a_changed_octet_is_not_intact(place: int) -> None:
-    body = bytearray(bodies().make(5, 10))
-    assert is_intact(bytes(body))
+    body = bytearray(bodies().make_body(5, 10))
+    assert has_valid_checksum(bytes(body))
 
     body[place] ^= 1
 
-    assert not is_intact(bytes(body))
+    assert not has_valid_checksum(bytes(body))
 
 
 def test_a_body_that_was_cut_short_is_not_intact() -> None:
-    assert not is_intact(bodies().make(5, 10)[:-1])
+    assert not has_valid_checksum(bodies().make_body(5, 10)[:-1])
 
 
 def test_octets_depend_on_seed_producer_and_number_alone() -> None:
-    def filler(made: Bodies, sequence: int = 0) -> bytes:
-        return made.make(sequence, 10)[SIZE_MIN:]
+    def filler(made: BodyFactory, sequence: int = 0) -> bytes:
+        return made.make_body(sequence, 10)[BODY_BYTES_MIN:]
 
     assert filler(bodies()) == filler(bodies())
     assert filler(bodies()) != filler(bodies(seed=2))
@@ -47,4 +59,4 @@ def test_octets_depend_on_seed_producer_and_number_alone() -> None:
 
 @pytest.mark.parametrize("body", [b"", b"x" * 20, b"x" * 200])
 def test_a_body_of_others_has_no_stamp(body: bytes) -> None:
-    assert stamp_of(body) is None
+    assert parse_body_header(body) is None

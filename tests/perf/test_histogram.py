@@ -33,7 +33,7 @@ def test_a_percentile_is_that_of_the_sorted_values_within_one_part_in_64(
 @given(st.lists(durations_us), st.lists(durations_us))
 def test_adding_is_recording_all(first: list[int], second: list[int]) -> None:
     histogram = histogram_of(first)
-    histogram.add(histogram_of(second))
+    histogram.merge(histogram_of(second))
 
     assert histogram_of(first + second) == histogram
 

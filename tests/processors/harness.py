@@ -9,11 +9,11 @@ from typing import Any
 import trio
 
 from leveret.client import Connection, Message, connect
-from leveret.management.operations.changes import Outcome
-from leveret.management.operations.controls import OWNER
-from leveret.management.operations.processors import ProcessorSeen
-from leveret.management.operations.queues.listing import QueueSeen
-from leveret.management.operations.replies import Listed
+from leveret.management.operations.catalog_access import ChangeOutcome
+from leveret.management.operations.processors import ProcessorInfo
+from leveret.management.operations.queues.listing import QueueInfo
+from leveret.management.operations.replies import ClusterListing
+from leveret.management.operations.table import SUPERUSER
 from tests.support.http_api import Managed, managed
 
 END_WITHIN_S = 120.0
@@ -30,19 +30,19 @@ class Lab:
 
     async def do(self, verb: str, /, **arguments: object) -> Any:
         """Ask a node that runs, as `leveret ctl` does."""
-        return await self.here.controls[self.brokers.running[0]].do(OWNER, verb, arguments)
+        return await self.here.controls[self.brokers.running[0]].invoke(SUPERUSER, verb, arguments)
 
     async def set(self, name: str, **definition: object) -> None:
         said = {key.replace("_", "-"): value for key, value in definition.items()}
         outcome = await self.do("set_processor", vhost="/", name=name, definition=json.dumps(said))
-        assert isinstance(outcome, Outcome)
+        assert isinstance(outcome, ChangeOutcome)
 
-    async def seen(self) -> list[ProcessorSeen]:
+    async def seen(self) -> list[ProcessorInfo]:
         listed = await self.do("list_processors", vhost="/")
-        assert isinstance(listed, Listed)
+        assert isinstance(listed, ClusterListing)
         return listed.rows
 
-    async def counts(self, queue: str) -> QueueSeen:
+    async def counts(self, queue: str) -> QueueInfo:
         listed = await self.do("list_queues", vhost="/", names=[queue])
         return listed.rows[0]
 

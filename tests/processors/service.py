@@ -12,13 +12,13 @@ import pytest
 import trio
 from trio.testing import memory_stream_pair
 
-from leveret.processors import network
+from leveret.processors import allow_list_backend
 
 PUBLIC = "93.184.215.14"
 
 
 class Request(NamedTuple):
-    number: int
+    int_header: int
     """From 1."""
     method: str
     target: str
@@ -126,7 +126,7 @@ async def service(
             nursery.start_soon(found.serve, theirs)
             return _Line(ours)
 
-        monkeypatch.setattr(network, "resolve", resolve)
-        monkeypatch.setattr(network, "connect", connect)
+        monkeypatch.setattr(allow_list_backend, "resolve_host", resolve)
+        monkeypatch.setattr(allow_list_backend, "connect_to_address", connect)
         yield found
         nursery.cancel_scope.cancel()

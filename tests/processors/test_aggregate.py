@@ -134,15 +134,15 @@ async def test_a_node_that_led_no_more_for_a_moment_takes_the_parts_again(
         await here.set("a", type="aggregate", src_queue="in", dest_queue="out", by="`1`", count=2)
         await trio.sleep(2)
         await publish(here, b"1")
-        planned = AggregateActor._planned
+        planned = AggregateActor._on_plan_written
 
         def not_leading(actor, *, is_taken):
-            monkeypatch.setattr(AggregateActor, "_planned", planned)
+            monkeypatch.setattr(AggregateActor, "_on_plan_written", planned)
             with monkeypatch.context() as moment:
-                moment.setattr(QueueLogs, "leads", lambda *_: False)
+                moment.setattr(QueueLogs, "is_leader_of", lambda *_: False)
                 planned(actor, is_taken=is_taken)
 
-        monkeypatch.setattr(AggregateActor, "_planned", not_leading)
+        monkeypatch.setattr(AggregateActor, "_on_plan_written", not_leading)
         await publish(here, b"2")
         [came] = await here.take("out", 1)
 

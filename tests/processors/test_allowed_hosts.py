@@ -6,11 +6,17 @@ from ipaddress import ip_address
 
 import pytest
 
-from leveret.processors.allowed_hosts import HostRefused, allowed, check_name, is_public, parse_host
+from leveret.processors.allowed_hosts import (
+    HostRefused,
+    allowed_addresses,
+    check_host_allowed,
+    is_public,
+    parse_allowed_host,
+)
 
 
 def listed(*entries: str):
-    return [parse_host(entry) for entry in entries]
+    return [parse_allowed_host(entry) for entry in entries]
 
 
 @pytest.mark.parametrize(
@@ -25,7 +31,7 @@ def listed(*entries: str):
     ],
 )
 def test_what_is_listed_may_be_called(host, port, entries) -> None:
-    check_name(host, port, listed(*entries))
+    check_host_allowed(host, port, listed(*entries))
 
 
 @pytest.mark.parametrize(
@@ -44,7 +50,7 @@ def test_what_is_listed_may_be_called(host, port, entries) -> None:
 )
 def test_what_is_not_listed_may_not(host, port, entries) -> None:
     with pytest.raises(HostRefused, match=r"processors\.web_hosts"):
-        check_name(host, port, listed(*entries))
+        check_host_allowed(host, port, listed(*entries))
 
 
 def test_a_listed_name_leads_to_public_addresses_or_to_listed_ones_alone() -> None:
@@ -53,12 +59,16 @@ def test_a_listed_name_leads_to_public_addresses_or_to_listed_ones_alone() -> No
     only_name = listed("api.example.com")
     with_network = listed("api.example.com", "10.1.0.0/16")
 
-    assert ["93.184.215.14"] == allowed("api.example.com", 443, found, only_name)
-    assert ["93.184.215.14", "10.1.2.3"] == allowed("api.example.com", 443, found, with_network)
+    assert ["93.184.215.14"] == allowed_addresses("api.example.com", 443, found, only_name)
+    assert ["93.184.215.14", "10.1.2.3"] == allowed_addresses(
+        "api.example.com", 443, found, with_network
+    )
     with pytest.raises(HostRefused, match=r"only public addresses.* resolves to 127\.0\.0\.1"):
-        allowed("api.example.com", 443, ["127.0.0.1"], only_name)
+        allowed_addresses("api.example.com", 443, ["127.0.0.1"], only_name)
     with pytest.raises(HostRefused):  # listed for another port
-        allowed("api.example.com", 443, ["10.1.2.3"], listed("api.example.com", "10.1.2.3:80"))
+        allowed_addresses(
+            "api.example.com", 443, ["10.1.2.3"], listed("api.example.com", "10.1.2.3:80")
+        )
 
 
 @pytest.mark.parametrize(
@@ -81,4 +91,4 @@ def test_addresses_of_the_internet_are(address) -> None:
 @pytest.mark.parametrize("text", ["", "http://a", "a b", "a:b", "a:0", "1.2.3", "a/8", "*", "[a]"])
 def test_what_is_no_host_is_refused_with_an_example(text) -> None:
     with pytest.raises(ValueError, match=r"such as \"api\.example\.com\""):
-        parse_host(text)
+        parse_allowed_host(text)

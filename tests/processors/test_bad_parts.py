@@ -35,7 +35,7 @@ async def test_one_that_crashed_for_good_leaves_its_queue_to_others(
         raise RuntimeError("a mistake")
 
     async with lab(queues=("in", "out")) as here:
-        monkeypatch.setattr(AggregateActor, "take", crash)
+        monkeypatch.setattr(AggregateActor, "process", crash)
         await here.set("a", **JOIN)
         await publish(here, b"1")
         await trio.sleep(30)

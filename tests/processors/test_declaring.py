@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 import trio
 
-from leveret.management.operations.controls import OWNER, ControlError
-from leveret.node.members.upgrades import Upgrades
-from leveret.processors.definition import DefinitionError, read_definition
+from leveret.management.operations.table import SUPERUSER, OperationError
+from leveret.node.members.upgrades import FormatUpgrader
+from leveret.processors.definition import DefinitionError, parse_definition
 from tests.support.http_api import managed
 
 from .harness import lab
@@ -155,14 +155,14 @@ async def test_what_takes_from_an_exchange_has_a_queue_that_goes_with_it(autojum
 )
 def test_a_definition_that_makes_no_sense_is_refused_with_the_cause(definition, reason) -> None:
     with pytest.raises(DefinitionError, match=reason):
-        read_definition(definition)
+        parse_definition(definition)
 
 
 @pytest.mark.parametrize("password", ["quux", "qu?ux", "qu/ux", "qu@ux", "qu#ux"])
 def test_a_refusal_does_not_show_the_password_in_a_url(password: str) -> None:
     definition = {"type": "web-hook", "src-queue": "q", "url": f"https://ann:{password}@host/"}
     with pytest.raises(DefinitionError) as refused:
-        read_definition(json.dumps(definition))
+        parse_definition(json.dumps(definition))
 
     assert not re.search("qu|ux", str(refused.value).replace("request", ""))
 
@@ -186,7 +186,7 @@ def test_the_guides_definitions_are_some() -> None:
     page = (Path(__file__).parents[2] / "docs/guides/processors.md").read_text()
     blocks = [json.loads(text) for text in re.findall(r"```json\n(.*?)```", page, re.DOTALL)]
 
-    kinds = [read_definition(one).__struct_config__.tag for one in blocks if "type" in one]
+    kinds = [parse_definition(one).__struct_config__.tag for one in blocks if "type" in one]
 
     assert ["transform", "web-call", "web-hook"] == kinds
 
@@ -196,14 +196,14 @@ async def test_a_new_node_takes_processors_at_once_and_one_among_older_programs_
 ) -> None:
     arguments = {"vhost": "/", "name": "s", "definition": json.dumps(VALUE)}
     async with managed() as here:
-        assert 1 == (await here.controls[1].do(OWNER, "cluster status", {})).format
-        done = await here.controls[1].do(OWNER, "set_processor", arguments)
-    monkeypatch.setattr(Upgrades, "_look", lambda _: None)
+        assert 1 == (await here.controls[1].invoke(SUPERUSER, "cluster status", {})).format
+        done = await here.controls[1].invoke(SUPERUSER, "set_processor", arguments)
+    monkeypatch.setattr(FormatUpgrader, "_propose_if_supported", lambda _: None)
     async with managed() as here:
         with pytest.raises(
-            ControlError,
+            OperationError,
             match="this is not possible yet, because a node of the cluster has an older version",
         ):
-            await here.controls[1].do(OWNER, "set_processor", arguments)
+            await here.controls[1].invoke(SUPERUSER, "set_processor", arguments)
 
     assert "created" == done.outcome

@@ -7,7 +7,7 @@ import json
 import pytest
 import trio
 
-from leveret.processors.processor import IN_HAND_BYTES_MAX
+from leveret.processors.processor import BUFFERED_BYTES_MAX
 
 from .harness import lab
 from .test_split_and_transform import publish
@@ -34,8 +34,8 @@ async def test_what_had_to_wait_comes_in_its_order(autojump_clock) -> None:
 async def test_large_messages_stay_in_the_queue_while_others_wait(
     definition, monkeypatch, autojump_clock
 ) -> None:
-    size_bytes = IN_HAND_BYTES_MAX // 8
-    monkeypatch.setattr("leveret.processors.aggregate.AggregateActor.in_hand_bytes_max", 8 << 20)
+    size_bytes = BUFFERED_BYTES_MAX // 8
+    monkeypatch.setattr("leveret.processors.aggregate.AggregateActor.buffered_bytes_max", 8 << 20)
     async with lab(queues=("in",)) as here, here.client.channel() as channel:
         await publish(here, *[b'"%s"' % (b"x" * size_bytes)] * 20)
         await here.set("t", src_queue="in", dest_queue="out", **definition)

@@ -6,8 +6,8 @@ import trio
 
 from leveret.catalog.catalog import Catalog
 from leveret.catalog.commands import DeclareQueue
-from leveret.processors import running
-from leveret.processors.definition import DefinitionError, stored_definition
+from leveret.processors import runner
+from leveret.processors.definition import DefinitionError, decode_stored_definition
 
 from .harness import lab
 from .test_split_and_transform import publish
@@ -21,12 +21,12 @@ async def test_queues_of_a_processor_that_a_later_program_set_are_left_alone(
     def old_program(octets: bytes) -> object:
         if b'"later.#"' in octets:
             raise DefinitionError("unknown")
-        return stored_definition(octets)
+        return decode_stored_definition(octets)
 
     async with lab(queues=("out",)) as here:
         await here.set("new", **COMMON, src_exchange_key="later.#")
         await trio.sleep(2)
-        monkeypatch.setattr(running, "stored_definition", old_program)
+        monkeypatch.setattr(runner, "decode_stored_definition", old_program)
         await here.set("other", **COMMON)
         await trio.sleep(2)
         await publish(here, b"1", queue="processor.new")

@@ -13,11 +13,11 @@ import trio
 import trio.testing
 
 from leveret.amqp import Properties, encode_record, encode_route
-from leveret.management.operations.controls import ControlError
-from leveret.processors.content import Taken
-from leveret.processors.definition import WebHook
-from leveret.processors.web import Calling
-from leveret.storage import Gate
+from leveret.management.operations.table import OperationError
+from leveret.processors.definition import WebHookDefinition
+from leveret.processors.messages import InputMessage
+from leveret.processors.web_calls import WebCaller
+from leveret.storage import SyncBarrier
 
 from .harness import lab
 from .service import says, service
@@ -80,7 +80,7 @@ async def test_a_call_is_made_again_until_it_works_and_has_the_same_key(
         says(body=b'"at last"'),
     ]
     async with (
-        service(monkeypatch, lambda request: lies[request.number - 1]) as asked,
+        service(monkeypatch, lambda request: lies[request.int_header - 1]) as asked,
         lab(queues=("in", "out"), **HOSTS) as here,
     ):
         await here.set("c", **CALL, attempts=10, breaker_failures=100)
@@ -228,7 +228,7 @@ async def test_a_host_that_is_not_listed_is_refused_and_one_that_was_is_waited_f
     monkeypatch, autojump_clock
 ) -> None:
     async with service(monkeypatch, lambda request: says()) as asked, lab(queues=("in",)) as here:
-        with pytest.raises(ControlError, match=r"processors must not call api\.example\.com:80"):
+        with pytest.raises(OperationError, match=r"processors must not call api\.example\.com:80"):
             await here.set("c", **CALL)
     async with (
         service(monkeypatch, lambda request: says()) as asked,
@@ -238,7 +238,7 @@ async def test_a_host_that_is_not_listed_is_refused_and_one_that_was_is_waited_f
         async def resolve(host, port):
             return ["127.0.0.1"]
 
-        monkeypatch.setattr("leveret.processors.network.resolve", resolve)
+        monkeypatch.setattr("leveret.processors.allow_list_backend.resolve_host", resolve)
         await here.set("c", **CALL)
         await publish(here, b'{"id": 1}', headers={"place": "x"})
         await trio.sleep(60)
@@ -254,7 +254,7 @@ async def test_a_host_that_is_not_listed_is_refused_and_one_that_was_is_waited_f
 async def test_a_hook_tells_of_each_message_once_it_is_signed(monkeypatch, autojump_clock) -> None:
     key = bytes(range(32))
     async with (
-        service(monkeypatch, lambda request: says(204 if request.number > 1 else 500)) as asked,
+        service(monkeypatch, lambda request: says(204 if request.int_header > 1 else 500)) as asked,
         lab(queues=("in",), **HOSTS) as here,
     ):
         await here.set(
@@ -289,18 +289,24 @@ async def test_no_call_is_made_for_a_message_that_the_disk_may_lack(monkeypatch)
         asked.append(request)
         return SimpleNamespace(body=b""), ""
 
-    gate = Gate()
+    gate = SyncBarrier()
     gate.close(1)
-    hook = WebHook(src_queue="in", url="http://api.example.com/")
-    calling = Calling(
-        hook, (), cluster="", now_ms=int, in_thread=None, told=lambda _: None, gate=gate
+    hook = WebHookDefinition(src_queue="in", url="http://api.example.com/")
+    calling = WebCaller(
+        hook,
+        (),
+        cluster_id="",
+        now_ms=int,
+        in_thread=None,
+        on_blocked=lambda _: None,
+        sync_barrier=gate,
     )
-    monkeypatch.setattr(calling, "_ask", ask)
-    monkeypatch.setattr(calling, "_made", lambda *_: [])
+    monkeypatch.setattr(calling, "_call_with_retries", ask)
+    monkeypatch.setattr(calling, "_output_for_response", lambda *_: [])
     header = Properties(delivery_mode=2).encode(2)
-    taken = Taken(1, 1, encode_record(encode_route("", "in"), header, b"{}"))
+    taken = InputMessage(1, 1, encode_record(encode_route("", "in"), header, b"{}"))
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(calling.work, taken)
+        nursery.start_soon(calling.process, taken)
         await trio.testing.wait_all_tasks_blocked()
 
         assert not asked

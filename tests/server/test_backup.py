@@ -17,12 +17,12 @@ from msgspec import structs
 
 from leveret import testing
 from leveret.client import connect
-from leveret.consensus import GroupCopy
-from leveret.management.operations.cluster import copying
+from leveret.consensus import GroupBackup
+from leveret.management.operations.cluster import backup
 from leveret.management.operations.cluster import status as cluster_status
-from leveret.management.operations.controls import OWNER, ControlError, Controls
+from leveret.management.operations.table import SUPERUSER, OperationError, OperationTable
 from leveret.node import definitions
-from leveret.node.definitions import contents
+from leveret.node.definitions import schema
 from leveret.server.backup import back_up
 from leveret.server.restore import CannotRestore, restore
 from leveret.storage import CorruptJournal, RealDisk
@@ -36,18 +36,18 @@ NOW_MS = 1_900_000_000_000
 class Door:
     """A node asked as the command asks it, without its socket."""
 
-    def __init__(self, controls: Controls, slow_s: float = 0) -> None:
+    def __init__(self, controls: OperationTable, slow_s: float = 0) -> None:
         self._controls = controls
         self._slow_s = slow_s
 
-    async def ask(self, do: str, kind: Any, **arguments: object) -> Any:
+    async def call(self, operation_name: str, reply_type: Any, **arguments: object) -> Any:
         await trio.sleep(self._slow_s)
-        return await self._controls.do(OWNER, do, arguments)
+        return await self._controls.invoke(SUPERUSER, operation_name, arguments)
 
 
-async def backed_up(controls: Controls, *, slow_s: float = 0) -> MemoryDisk:
+async def backed_up(controls: OperationTable, *, slow_s: float = 0) -> MemoryDisk:
     disk = MemoryDisk()
-    await back_up(disk, Door(controls, slow_s), now_ms=NOW_MS, told=lambda *_: None)
+    await back_up(disk, Door(controls, slow_s), now_ms=NOW_MS, on_progress=lambda *_: None)
     return disk
 
 
@@ -106,7 +106,7 @@ async def test_the_others_belong_no_more_to_a_cluster_that_is_restored(autojump_
         await alone.cluster.kill(1)
         alone.cluster._nodes[1].disk._files = disk._files
         await alone.cluster.start(1)
-        status = await alone.controls[1].do(OWNER, "cluster status", {})
+        status = await alone.controls[1].invoke(SUPERUSER, "cluster status", {})
 
     assert ["node-1"] == [node.name for node in status.nodes]
     assert [[1]] * len(status.groups) == [group.voters for group in status.groups]
@@ -127,7 +127,7 @@ async def test_a_restored_cluster_and_the_copied_one_leave_each_other_alone(
         node._config = replace(node._config, origins={"peers.listen": "a test"})
         await here.cluster.start(1)
         await trio.sleep(60)
-        seen = [await here.controls[n].do(OWNER, "cluster status", {}) for n in (1, 2)]
+        seen = [await here.controls[n].invoke(SUPERUSER, "cluster status", {}) for n in (1, 2)]
 
     assert [[1], [1, 2, 3]] == [status.groups[0].voters for status in seen]
     reasons = " ".join(getattr(record, "reason", "") or "" for record in caplog.records)
@@ -161,8 +161,8 @@ async def test_a_machine_whose_clock_is_behind_can_restore(autojump_clock) -> No
         await found.kill()
         node = found._nodes[1]
         node.disk._files = disk._files
-        now_ms = node._outside.wall_clock_ms
-        node._outside = replace(node._outside, wall_clock_ms=lambda: now_ms() - 10**9)
+        now_ms = node._environment.wall_clock_ms
+        node._environment = replace(node._environment, wall_clock_ms=lambda: now_ms() - 10**9)
         with trio.fail_after(60):
             await found.start()
         async with connect(found.url) as client, client.channel() as channel:
@@ -233,7 +233,7 @@ async def wrong_after(seed: int, *, slow_s: float) -> list[str]:
 async def test_what_was_confirmed_is_there_once_and_in_order(
     seed, autojump_clock, monkeypatch
 ) -> None:
-    monkeypatch.setattr(copying, "ANSWER_BYTES_MAX", 200_000)  # some answers come in parts
+    monkeypatch.setattr(backup, "REPLY_BYTES_MAX", 200_000)  # some answers come in parts
 
     assert [] == await wrong_after(seed, slow_s=0.1 * seed)
 
@@ -241,52 +241,54 @@ async def test_what_was_confirmed_is_there_once_and_in_order(
 async def test_a_back_up_without_the_end_of_the_log_is_found_out(
     autojump_clock, monkeypatch
 ) -> None:
-    async def nothing(copy: GroupCopy, until_ms: int) -> bool:
+    async def nothing(copy: GroupBackup, until_ms: int) -> bool:
         return True
 
-    monkeypatch.setattr(GroupCopy, "fetch_log", nothing)
+    monkeypatch.setattr(GroupBackup, "fetch_log", nothing)
 
     assert await wrong_after(0, slow_s=0)
 
 
 async def test_a_node_with_too_few_groups_hides_none(autojump_clock, monkeypatch) -> None:
-    ask_all = cluster_status.ask_all
+    ask_all = cluster_status.collect_statuses
 
     async def ask(admin: Any) -> Any:
         told = await ask_all(admin)
         return told | {2: structs.replace(told[2], groups=told[2].groups[:1])}
 
-    monkeypatch.setattr(cluster_status, "ask_all", ask)
+    monkeypatch.setattr(cluster_status, "collect_statuses", ask)
     async with managed(3, **{"consensus.shards": 2}) as here:
-        status = await here.controls[1].do(OWNER, "cluster status", {})
+        status = await here.controls[1].invoke(SUPERUSER, "cluster status", {})
 
     assert [0, 1, 2] == [group.group for group in status.groups]
 
 
 async def test_a_full_disk_ends_a_back_up(autojump_clock) -> None:
     class Small(MemoryDisk):
-        def append_file(self, name: str, **options: Any) -> Any:
+        def open_for_append(self, name: str, **options: Any) -> Any:
             raise OSError(errno.ENOSPC, "No space left on device")
 
     async with managed(1) as here:
         with pytest.raises(OSError, match="No space"), trio.fail_after(60):
-            await back_up(Small(), Door(here.controls[1]), now_ms=NOW_MS, told=lambda *_: None)
+            await back_up(
+                Small(), Door(here.controls[1]), now_ms=NOW_MS, on_progress=lambda *_: None
+            )
 
 
 async def test_a_leader_of_an_earlier_version_is_named(autojump_clock) -> None:
     async with managed(3) as here:
-        leader = (await here.controls[1].do(OWNER, "cluster status", {})).groups[1].leader
+        leader = (await here.controls[1].invoke(SUPERUSER, "cluster status", {})).groups[1].leader
         del here.controls[leader]._table["node fetch"]
         asked = next(node for node in (1, 2, 3) if node != leader)
 
-        with pytest.raises(ControlError, match=f"node {leader} runs an older version"):
+        with pytest.raises(OperationError, match=f"node {leader} runs an older version"):
             await backed_up(here.controls[asked])
 
 
 async def lost_between_groups(monkeypatch: pytest.MonkeyPatch) -> set[bytes]:
     """Return which messages that change their queue while groups are marked a back-up lacks."""
     names, settings = "abcdef", {"consensus.shards": 3}
-    mark_most = GroupCopy.mark_most
+    mark_most = GroupBackup.record_max_end_index
 
     async with managed(3, **settings) as here, connect(here.cluster.url) as client:
         async with client.channel() as channel:
@@ -297,14 +299,14 @@ async def lost_between_groups(monkeypatch: pytest.MonkeyPatch) -> set[bytes]:
                     await channel.publish(bytes(message.body), to)
                     await message.ack()
 
-            async def mark_and_pass_on(copy: GroupCopy) -> int:
+            async def mark_and_pass_on(copy: GroupBackup) -> int:
                 now_ms = await mark_most(copy)
                 for name, to in zip(names, "bcdefa", strict=True):
                     await pass_on(name, to)
                 await trio.sleep(1)  # the log hears of acknowledgements a little later
                 return now_ms
 
-            monkeypatch.setattr(GroupCopy, "mark_most", mark_and_pass_on)
+            monkeypatch.setattr(GroupBackup, "record_max_end_index", mark_and_pass_on)
             for name in names:
                 await channel.declare_queue(name, durable=True)
                 for number in range(5):
@@ -325,8 +327,8 @@ async def test_what_goes_from_group_to_group_is_in_one_of_them(autojump_clock, m
 async def test_groups_copied_up_to_several_moments_are_found_out(
     autojump_clock, monkeypatch
 ) -> None:
-    fetch_log = GroupCopy.fetch_log
-    monkeypatch.setattr(GroupCopy, "fetch_log", lambda copy, _: fetch_log(copy, 1 << 62))
+    fetch_log = GroupBackup.fetch_log
+    monkeypatch.setattr(GroupBackup, "fetch_log", lambda copy, _: fetch_log(copy, 1 << 62))
 
     assert await lost_between_groups(monkeypatch)
 
@@ -339,7 +341,7 @@ def test_a_back_up_is_restored_to_an_empty_folder_alone(tmp_path: Path) -> None:
                 await channel.publish(b"hay", "q")
             disk = RealDisk(tmp_path / "monday")
             asked = Door(here.controls[1])
-            await back_up(disk, asked, now_ms=NOW_MS, told=lambda *_: None)
+            await back_up(disk, asked, now_ms=NOW_MS, on_progress=lambda *_: None)
             disk.close()
 
     trio.run(make)
@@ -368,4 +370,4 @@ def test_a_back_up_is_restored_to_an_empty_folder_alone(tmp_path: Path) -> None:
 
 
 def test_the_error_about_definitions_is_where_it_was() -> None:
-    assert definitions.DefinitionsError is testing.DefinitionsError is contents.DefinitionsError
+    assert definitions.DefinitionsError is testing.DefinitionsError is schema.DefinitionsError

@@ -9,8 +9,8 @@ import pytest
 
 from leveret.node.configuration.sections import NodeConfig
 from leveret.node.configuration.sources import ConfigError, Flag, load_config
-from leveret.node.machine.memory import group_processors
-from leveret.server.processes import TooFewProcesses, member_config, numbers
+from leveret.node.machine.memory import cgroup_cpu_limits
+from leveret.server.processes import TooFewProcesses, process_config, process_numbers
 from leveret.transport import Address
 
 
@@ -38,7 +38,7 @@ def be_member(folder: Path, node: int, name: str, port: int | None) -> None:
 def test_a_node_alone_becomes_the_first_of_several_and_takes_others(tmp_path: Path) -> None:
     be_member(tmp_path, 1, "hare", None)
 
-    first = member_config(config(tmp_path), 1, 2)
+    first = process_config(config(tmp_path), 1, 2)
 
     assert first.node.data_dir == tmp_path
     assert first.node.join is None
@@ -49,7 +49,7 @@ def test_a_node_alone_becomes_the_first_of_several_and_takes_others(tmp_path: Pa
 def test_a_further_process_joins_by_the_first_under_its_name(tmp_path: Path) -> None:
     be_member(tmp_path, 7, "hare", 4000)
 
-    third = member_config(config(tmp_path, node__id=7, node__token="ab" * 32), 3, 3)
+    third = process_config(config(tmp_path, node__id=7, node__token="ab" * 32), 3, 3)
 
     assert third.node.data_dir == tmp_path / "process-3"
     assert third.node.join == Address("127.0.0.1", 4000)
@@ -62,7 +62,7 @@ def test_a_member_does_not_join_again_and_stays_at_its_address(tmp_path: Path) -
     be_member(tmp_path, 1, "hare", 4000)
     be_member(tmp_path / "process-2", 2, "hare.2", 5000)
 
-    second = member_config(config(tmp_path), 2, 2)
+    second = process_config(config(tmp_path), 2, 2)
 
     assert second.node.join is None
     assert second.origin("peers.listen") == "default"
@@ -81,7 +81,7 @@ def test_each_process_has_its_share_of_the_limits_and_its_own_port_for_metrics(
         management__metrics_listen="127.0.0.1:15692",
     )
 
-    second = member_config(whole, 2, 2)
+    second = process_config(whole, 2, 2)
 
     assert second.node.memory_watermark.fraction == 0.3
     assert second.limits.connections == 51
@@ -93,10 +93,10 @@ def test_each_process_has_its_share_of_the_limits_and_its_own_port_for_metrics(
 def test_auto_is_one_a_processor_and_never_fewer_than_there_are(tmp_path: Path) -> None:
     auto = config(tmp_path, node__processes=" Auto ")
 
-    assert numbers(auto, 3) == [1, 2, 3]
+    assert process_numbers(auto, 3) == [1, 2, 3]
     be_member(tmp_path / "process-4", 4, "hare.4", 4003)
-    assert numbers(auto, 1) == [1, 4]
-    assert numbers(auto, 3) == [1, 2, 4]
+    assert process_numbers(auto, 1) == [1, 4]
+    assert process_numbers(auto, 3) == [1, 2, 4]
 
 
 def test_fewer_processes_than_there_are_is_refused_with_the_way_there(tmp_path: Path) -> None:
@@ -105,7 +105,7 @@ def test_fewer_processes_than_there_are_is_refused_with_the_way_there(tmp_path: 
         be_member(tmp_path / f"process-{number}", number, f"hare.{number}", 3999 + number)
 
     with pytest.raises(TooFewProcesses) as refused:
-        numbers(config(tmp_path, node__processes=2), 8)
+        process_numbers(config(tmp_path, node__processes=2), 8)
 
     assert "--processes 3" in str(refused.value)
     assert f"leveret ctl cluster remove hare.3 --data-dir {tmp_path}" in str(refused.value)
@@ -135,4 +135,4 @@ def test_processors_are_those_that_the_control_groups_allow(tmp_path: Path) -> N
     (tmp_path / "slice" / "unit" / "cpu.max").write_text("max 100000\n")
     (tmp_path / "membership").write_text("0::/slice/unit\n")
 
-    assert group_processors(tmp_path, tmp_path / "membership") == [1.5]
+    assert cgroup_cpu_limits(tmp_path, tmp_path / "membership") == [1.5]

@@ -16,8 +16,8 @@ from leveret.catalog import commands as c
 from leveret.catalog.model import PasswordHash
 from leveret.node.configuration.sections import AmqpSection, NodeConfig
 from leveret.node.members.membership import Membership
-from leveret.server.environment import Outside
-from leveret.server.startup import client_urls, register, unless_stopped
+from leveret.server.environment import Environment
+from leveret.server.startup import client_urls, register_node, run_unless_stopped
 from leveret.transport.identity import Address, Identity, NodeId
 
 
@@ -101,16 +101,16 @@ async def start(catalog: Applied, name: str) -> None:
         members={node: address},
     )
     me = Identity(
-        cluster="lab", node=node, name=name, incarnation=100, boot=2, software="x", instance=b"i"
+        cluster="lab", node=node, name=name, incarnation=100, boot=2, software="x", instance_id=b"i"
     )
     stop = trio.Event()
 
     async def work() -> object:
-        facade, outside = cast("Catalog", catalog), cast("Outside", Here())
-        return await register(NodeConfig(), member, facade, me, outside)
+        facade, outside = cast("Catalog", catalog), cast("Environment", Here())
+        return await register_node(NodeConfig(), member, facade, me, outside)
 
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(unless_stopped, stop, work)
+        nursery.start_soon(run_unless_stopped, stop, work)
         await trio.sleep(1)
         stop.set()
 

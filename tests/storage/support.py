@@ -31,7 +31,7 @@ async def running(disk: Disk, config: JournalConfig = SMALL) -> AsyncIterator[Jo
 
 async def settle(journal: Journal) -> None:
     """Wait until all that was appended is durable."""
-    await journal.wait_durable(journal.appended)
+    await journal.wait_durable(journal.appended_count)
 
 
 def command(index: int, term: int = 1, *, size: int = 100) -> bytes:

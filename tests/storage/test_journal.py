@@ -8,7 +8,7 @@ import trio.testing
 from trio.testing import MockClock
 
 from chaos.simulation.disk import _SimulatedAppendFile as AppendFile
-from leveret.actors import this_turn
+from leveret.actors import current_turn
 from leveret.storage import Journal, JournalConfig, SyncFailed
 from tests.storage.support import SMALL, command, new_disk, running, settle
 
@@ -16,7 +16,7 @@ from tests.storage.support import SMALL, command, new_disk, running, settle
 async def test_one_sync_makes_all_groups_durable(autojump_clock: MockClock) -> None:
     async with running(new_disk()) as journal:
         syncs: list[int] = []
-        journal.on_durable(lambda: syncs.append(journal.durable))
+        journal.on_durable(lambda: syncs.append(journal.durable_count))
         for group in range(5):
             journal.log(group).append(b"first", 1, 1)
         await trio.testing.wait_all_tasks_blocked()
@@ -32,7 +32,7 @@ async def test_blocks_are_written_ahead_of_small_flushes_and_of_no_large_ones(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     zeros: list[int] = []
-    monkeypatch.setattr(AppendFile, "write_zeros", lambda _, size: zeros.append(size))
+    monkeypatch.setattr(AppendFile, "prefill_zeros", lambda _, size: zeros.append(size))
     config = JournalConfig(segment_bytes=1 << 20)
     async with running(new_disk(), config) as journal:
         log = journal.log(1)
@@ -54,7 +54,7 @@ async def test_nothing_is_durable_before_its_sync_returned(autojump_clock: MockC
         log.append(b"entry", 1, 1)
         await trio.testing.wait_all_tasks_blocked()
 
-        assert (1, 0) == (journal.appended, journal.durable)
+        assert (1, 0) == (journal.appended_count, journal.durable_count)
         assert (1, 0) == (log.last_index, log.durable_index)
 
 
@@ -75,15 +75,15 @@ async def test_a_turn_writes_what_it_stored_and_the_writer_is_woken_once(
         steps = Steps()
         trio.lowlevel.add_instrument(steps)
         for index in range(2, 12, 2):
-            with this_turn():
+            with current_turn():
                 journal.log(1).append(b"more", index, 1)
                 journal.log(1).append(b"still more", index + 1, 1)
                 used = disk.used_bytes()
-            assert (index - 1, used) == (journal.durable, disk.used_bytes())
+            assert (index - 1, used) == (journal.durable_count, disk.used_bytes())
             await settle(journal)
         trio.lowlevel.remove_instrument(steps)
 
-        assert (11, 5) == (journal.durable, steps.count)
+        assert (11, 5) == (journal.durable_count, steps.count)
 
 
 async def test_what_a_turn_wrote_is_synced_after_a_run_that_was_cancelled(
@@ -96,7 +96,7 @@ async def test_what_a_turn_wrote_is_synced_after_a_run_that_was_cancelled(
         log.append(b"first", 1, 1)
         await settle(journal)
         await trio.testing.wait_all_tasks_blocked()
-        with this_turn():
+        with current_turn():
             log.append(b"second", 2, 1)
         nursery.cancel_scope.cancel()
 
@@ -116,11 +116,11 @@ async def test_a_failed_sync_that_a_turn_began_ends_the_journal(autojump_clock: 
             await settle(journal)
             await trio.testing.wait_all_tasks_blocked()
             disk.faults.failing_syncs = 1
-            with this_turn():
+            with current_turn():
                 journal.log(1).append(b"second", 2, 1)
             await trio.sleep_forever()
 
-    assert (1, 1) == (journal.durable, journal.log(1).durable_index)
+    assert (1, 1) == (journal.durable_count, journal.log(1).durable_index)
 
 
 async def test_a_mistake_in_a_turns_write_ends_the_journal_and_not_the_turn(
@@ -132,12 +132,12 @@ async def test_a_mistake_in_a_turns_write_ends_the_journal_and_not_the_turn(
             log.append(b"first", 1, 1)
             await settle(journal)
             await trio.testing.wait_all_tasks_blocked()
-            monkeypatch.setattr(journal, "_note_written", lambda *_: 1 // 0)
-            with this_turn():
+            monkeypatch.setattr(journal, "_on_written", lambda *_: 1 // 0)
+            with current_turn():
                 log.append(b"second", 2, 1)
             await trio.sleep_forever()
 
-    assert 1 == journal.durable
+    assert 1 == journal.durable_count
 
 
 async def test_a_failed_sync_ends_the_journal_for_good(autojump_clock: MockClock) -> None:
@@ -151,7 +151,7 @@ async def test_a_failed_sync_ends_the_journal_for_good(autojump_clock: MockClock
             await journal.run()
     with pytest.raises(SyncFailed):
         await settle(journal)
-    assert (0, 0) == (journal.durable, journal.log(1).durable_index)
+    assert (0, 0) == (journal.durable_count, journal.log(1).durable_index)
 
 
 async def test_a_cancelled_run_goes_on_where_it_was(autojump_clock: MockClock) -> None:
@@ -179,14 +179,14 @@ async def test_a_full_disk_blocks_and_goes_on_unaided(autojump_clock: MockClock)
             log.append(command(index), index, 1)
         await trio.sleep(10)
 
-        assert journal.blocked
+        assert journal.is_blocked
         assert 0 < log.durable_index < 100
         assert command(100) == log.command_at(100)
 
         disk.faults.capacity_bytes = None
         await trio.sleep(0.6)
 
-        assert not journal.blocked
+        assert not journal.is_blocked
         assert 100 == log.durable_index
         assert [True, False] == told
 
@@ -197,7 +197,7 @@ async def test_a_full_disk_at_boot_blocks_and_does_not_fail(autojump_clock: Mock
     async with running(disk) as journal:
         journal.log(1).save_vote(3, 1)
         await trio.sleep(1)
-        assert journal.blocked
+        assert journal.is_blocked
         disk.faults.capacity_bytes = None
         await settle(journal)
 
@@ -251,11 +251,11 @@ async def test_old_commands_are_read_from_disk_and_recent_ones_from_memory(
             log.append(command(index), index, 1)
         await settle(journal)
 
-        assert journal.cache.bytes <= SMALL.cache_bytes
+        assert journal.cache.size_bytes <= SMALL.cache_bytes
         assert [command(index) for index in range(1, 51)] == [
             log.command_at(index) for index in range(1, 51)
         ]
-        assert journal.cache.bytes <= SMALL.cache_bytes
+        assert journal.cache.size_bytes <= SMALL.cache_bytes
 
 
 async def test_a_passing_reader_displaces_nothing_from_the_cache(autojump_clock: MockClock) -> None:
@@ -267,23 +267,23 @@ async def test_a_passing_reader_displaces_nothing_from_the_cache(autojump_clock:
         recent = log.command_at(49)
 
         for index in range(1, 49):
-            read = log.command_at(index, is_passing=True)
+            read = log.command_at(index, skip_cache=True)
             assert command(index) == read
-            assert read is log.command_at(index, is_passing=True)
+            assert read is log.command_at(index, skip_cache=True)
 
         assert recent is log.command_at(49)
 
 
 async def test_groups_get_only_a_few_megabytes_ahead_of_the_disk(autojump_clock: MockClock) -> None:
     async with running(new_disk(), JournalConfig(segment_bytes=16 << 20)) as journal:
-        journal.gate.runs_ahead = True
+        journal.sync_barrier.applies_before_sync = True
         log = journal.log(1)
         log.append(b"first", 1, 1)
         await settle(journal)
         await trio.sleep(0.1)
 
         for index in range(2, 14):
-            with this_turn():
+            with current_turn():
                 log.append(bytes(1 << 20), index, 1)
 
         assert 1 + 8 == log.durable_index

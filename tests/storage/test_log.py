@@ -138,7 +138,7 @@ async def test_a_reset_keeps_committed_and_fetched_entries_before_it(
         for index in range(1, 5):
             log.append(command(index), index, 1)
         log.save_commit(3)
-        log.keep(command(7, 2), 7, 2)
+        log.store_live_entry(command(7, 2), 7, 2)
         log.reset([(b"eight", 8, 2), (b"nine", 9, 2)])
         await settle(journal)
 

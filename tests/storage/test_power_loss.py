@@ -24,12 +24,12 @@ from leveret.storage import (
     Journal,
     JournalConfig,
     ReadFile,
-    Snapshots,
+    SnapshotFiles,
     StorageError,
     reclaim,
     records,
 )
-from leveret.storage.log import Saved
+from leveret.storage.log import WrittenState
 from leveret.storage.segments import segment_name
 from tests.storage.support import command
 
@@ -41,12 +41,12 @@ CONFIG = JournalConfig(segment_bytes=6000, flush_bytes_max=3000, cache_bytes=300
 class ModelGroup:
     """One group as plain Python sees it."""
 
-    first: int = 1
+    first_index: int = 1
     entries: dict[int, tuple[bytes, int]] = field(default_factory=dict)
-    last: int = 0
+    last_index: int = 0
     term: int = 0
     voted_for: int | None = None
-    commit: int = 0
+    commit_index: int = 0
     live: dict[int, tuple[bytes, int]] = field(default_factory=dict)  # below `first`
     snapshot: int = 0
 
@@ -64,18 +64,18 @@ class Driver:
     def __init__(self, rng: random.Random, journal: Journal, disk: Disk, model: Model) -> None:
         self.rng = rng
         self.journal = journal
-        self.snapshots = Snapshots(disk)
+        self.snapshots = SnapshotFiles(disk)
         self.model = model
         # (number of the last record, model after it)
         self.history: list[tuple[int, Model]] = [(0, copies(model))]
         self.promised = 0
         for number in range(GROUPS):
-            journal.log(number).live = lambda number=number: list(self.model[number].live)
+            journal.log(number).live_entries = lambda number=number: list(self.model[number].live)
         journal.on_durable(self.on_durable)
 
     def on_durable(self) -> None:
-        assert self.journal.durable >= self.promised
-        self.promised = self.journal.durable
+        assert self.journal.durable_count >= self.promised
+        self.promised = self.journal.durable_count
         self.history = [
             (number, model)
             for at, (number, model) in enumerate(self.history)
@@ -104,30 +104,32 @@ class Driver:
         draw = self.rng.random()
         if draw < 0.6:
             self.append(log, model)
-        elif draw < 0.7 and model.last > max(model.commit, model.first):
-            index = self.rng.randint(max(model.commit + 1, model.first), model.last)
+        elif draw < 0.7 and model.last_index > max(model.commit_index, model.first_index):
+            index = self.rng.randint(
+                max(model.commit_index + 1, model.first_index), model.last_index
+            )
             log.truncate_from(index)
-            for at in range(index, model.last + 1):
+            for at in range(index, model.last_index + 1):
                 del model.entries[at]
-            model.last = index - 1
+            model.last_index = index - 1
             self.remember()
             self.vote(log, model)
         elif draw < 0.8:
             self.vote(log, model)
         elif draw < 0.9:
-            model.commit = self.rng.randint(model.commit, model.last)
-            log.save_commit(model.commit)
+            model.commit_index = self.rng.randint(model.commit_index, model.last_index)
+            log.save_commit(model.commit_index)
         elif draw < 0.95 and model.live:
             for index in self.rng.sample(sorted(model.live), len(model.live) // 2 + 1):
                 del model.live[index]
         self.remember()
 
     def append(self, log: GroupLog, model: ModelGroup) -> None:
-        index, term = model.last + 1, model.term
+        index, term = model.last_index + 1, model.term
         body = command(index, term, size=self.rng.choice([20, 100, 700, 2000]))
         log.append(body, index, term)
         model.entries[index] = (body, term)
-        model.last = index
+        model.last_index = index
 
     def vote(self, log: GroupLog, model: ModelGroup) -> None:
         model.term += 1
@@ -137,44 +139,44 @@ class Driver:
     async def install(self, number: int) -> None:
         """Jump ahead, as when a leader's snapshot replaces the log."""
         log, model = self.journal.log(number), self.model[number]
-        base = model.last + self.rng.randint(2, 9)
+        base = model.last_index + self.rng.randint(2, 9)
         fetched = {}
-        for index in range(model.last + 1, base):
+        for index in range(model.last_index + 1, base):
             # What an install that was cut short had fetched is here already.
             if self.rng.random() < 0.3 and index not in log:
                 fetched[index] = (command(index, model.term), model.term)
-                log.keep(fetched[index][0], index, model.term)
+                log.store_live_entry(fetched[index][0], index, model.term)
         await self.snapshots.save(number, base, model.term, model.term, b"installed")
         for index, (body, term) in model.entries.items():
-            if index <= model.commit and self.rng.random() < 0.5:
+            if index <= model.commit_index and self.rng.random() < 0.5:
                 model.live[index] = (body, term)
         model.live.update(fetched)
         entries = [(command(index, model.term), index, model.term) for index in (base, base + 1)]
         log.reset(entries)
         log.save_commit(base)
         model.entries = {index: (body, term) for body, index, term in entries}
-        model.first, model.last, model.commit = base, base + 1, base
+        model.first_index, model.last_index, model.commit_index = base, base + 1, base
         model.snapshot = base
         self.remember()
 
     def remember(self) -> None:
-        self.history.append((self.journal.appended, copies(self.model)))
+        self.history.append((self.journal.appended_count, copies(self.model)))
 
     async def snapshot(self, number: int) -> None:
         log, model = self.journal.log(number), self.model[number]
-        index = model.commit
-        if index <= max(model.snapshot, model.first):
+        index = model.commit_index
+        if index <= max(model.snapshot, model.first_index):
             return
         await self.snapshots.save(number, index, log.term_at(index), 0, f"state {index}".encode())
         model = self.model[number]
-        if index < model.first:
+        if index < model.first_index:
             return
         model.snapshot = index
-        for at in range(model.first, index):
+        for at in range(model.first_index, index):
             body = model.entries.pop(at)
             if self.rng.random() < 0.3:
                 model.live[at] = body
-        model.first = index
+        model.first_index = index
         log.trim(index)
         self.remember()
 
@@ -187,12 +189,12 @@ def found_model(journal: Journal) -> Model:
         assert log.durable_index == log.last_index
         model.append(
             ModelGroup(
-                first=log.first_index,
+                first_index=log.first_index,
                 entries={index: (body, term) for body, index, term in entries},
-                last=log.last_index,
+                last_index=log.last_index,
                 term=log.term,
                 voted_for=log.voted_for,
-                commit=log.commit_index,
+                commit_index=log.commit_index,
             )
         )
     return model
@@ -201,9 +203,16 @@ def found_model(journal: Journal) -> Model:
 def is_same(journal: Journal, found: Model, wanted: Model) -> bool:
     """Whether recovery found `wanted`; commit indexes may be older, dead entries are ignored."""
     for number, (one, two) in enumerate(zip(found, wanted, strict=True)):
-        if (one.first, one.last, one.entries) != (two.first, two.last, two.entries):
+        if (one.first_index, one.last_index, one.entries) != (
+            two.first_index,
+            two.last_index,
+            two.entries,
+        ):
             return False
-        if (one.term, one.voted_for) != (two.term, two.voted_for) or one.commit > two.commit:
+        if (one.term, one.voted_for) != (
+            two.term,
+            two.voted_for,
+        ) or one.commit_index > two.commit_index:
             return False
         log = journal.log(number)
         for index, (body, term) in two.live.items():
@@ -231,8 +240,8 @@ async def lives(seed: int, *, wrap: Callable[[Disk], Disk], count: int = 4) -> N
         assert matching, f"seed {seed}: found {found}, promised {allowed[0]}"
         model = copies(matching[-1])
         for number, group in enumerate(model):
-            group.commit = found[number].commit
-            snapshot = Snapshots(disk).newest(number, log_first_index=group.first)
+            group.commit_index = found[number].commit_index
+            snapshot = SnapshotFiles(disk).newest(number, log_first_index=group.first_index)
             if group.snapshot:
                 assert snapshot is not None
                 assert snapshot.index >= group.snapshot
@@ -281,16 +290,16 @@ class CarelessFile:
     async def sync(self) -> None:
         await trio.sleep(0.001)
 
-    def begin_sync(self) -> bool:
+    def start_sync(self) -> bool:
         return False
 
-    async def synced(self) -> None:
+    async def wait_synced(self) -> None:
         await trio.sleep_forever()
 
-    def write_again(self, offset: int, data: bytes) -> None:
-        self._file.write_again(offset, data)
+    def overwrite(self, offset: int, data: bytes) -> None:
+        self._file.overwrite(offset, data)
 
-    def write_zeros(self, size: int) -> None:
+    def prefill_zeros(self, size: int) -> None:
         pass
 
     def truncate(self, size: int) -> None:
@@ -307,21 +316,21 @@ class CarelessDisk:
         self._disk = disk
         self._forgets_new = forgets_new
 
-    def append_file(
-        self, name: str, *, preallocate_bytes: int = 0, must_hold: bool = False
+    def open_for_append(
+        self, name: str, *, preallocate_bytes: int = 0, force_allocation: bool = False
     ) -> AppendFile:
         folder, _, base = name.partition("/")
         is_new = base not in self._disk.list(folder)
-        file = self._disk.append_file(
-            name, preallocate_bytes=preallocate_bytes, must_hold=must_hold
+        file = self._disk.open_for_append(
+            name, preallocate_bytes=preallocate_bytes, force_allocation=force_allocation
         )
         return CarelessFile(file) if is_new == self._forgets_new else file
 
-    def read_file(self, name: str) -> ReadFile:
-        return self._disk.read_file(name)
+    def open_for_read(self, name: str) -> ReadFile:
+        return self._disk.open_for_read(name)
 
-    async def write_aside(self, name: str, buffers: Sequence[bytes]) -> None:
-        await self._disk.write_aside(name, buffers)
+    async def write_atomically(self, name: str, buffers: Sequence[bytes]) -> None:
+        await self._disk.write_atomically(name, buffers)
 
     def list(self, folder: str) -> Sequence[str]:
         return self._disk.list(folder)
@@ -340,8 +349,8 @@ class CarelessDisk:
         return 0.0
 
     @property
-    def is_short_of_files(self) -> bool:
-        return self._disk.is_short_of_files
+    def is_low_on_descriptors(self) -> bool:
+        return self._disk.is_low_on_descriptors
 
 
 def assert_found(seeds: int, wrap: Callable[[Disk], Disk] = lambda disk: disk) -> None:
@@ -382,12 +391,12 @@ def test_files_removed_before_the_drop_is_durable_are_found(
 
     async def hasty_drop(journal: Journal, numbers: Sequence[int]) -> None:
         for number in numbers:
-            journal.buffer([records.Record(records.Kind.DROP, 0, number, 0)])
+            journal.buffer([records.JournalRecord(records.RecordKind.DROP, 0, number, 0)])
             disks[-1].remove(segment_name(number))
-            del journal.sealed[number]
+            del journal.sealed_segment_sizes[number]
         await trio.lowlevel.checkpoint()
 
-    monkeypatch.setattr(Journal, "drop", hasty_drop)
+    monkeypatch.setattr(Journal, "drop_segments", hasty_drop)
 
     assert_found(80, remember)
 
@@ -402,6 +411,6 @@ def test_a_vote_that_is_not_written_is_found(monkeypatch: pytest.MonkeyPatch) ->
 
 
 def test_a_head_that_says_nothing_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Saved, "records", lambda _saved, _group: [])
+    monkeypatch.setattr(WrittenState, "checkpoint_records", lambda _saved, _group: [])
 
     assert_found(20)

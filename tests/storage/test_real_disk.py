@@ -18,7 +18,7 @@ from leveret.storage import (
     FolderInUse,
     KernelSyncer,
     RealDisk,
-    Snapshots,
+    SnapshotFiles,
     Syncer,
     SyncFailed,
     ThreadSyncer,
@@ -57,7 +57,7 @@ async def test_who_looks_finds_the_end_of_a_sync_and_who_waits_gets_the_next_one
 
     async def wait() -> None:
         while True:
-            await syncer.ended()
+            await syncer.wait_finished()
             ended.append(True)
 
     async with trio.open_nursery() as nursery:
@@ -65,17 +65,17 @@ async def test_who_looks_finds_the_end_of_a_sync_and_who_waits_gets_the_next_one
         await trio.testing.wait_all_tasks_blocked()
         for _ in range(20):
             os.write(fd, b"data")
-            assert syncer.begin(fd)
-            while not syncer.has_ended():
+            assert syncer.start_sync(fd)
+            while not syncer.poll_finished():
                 select.select([], [], [], 0.0001)  # not the loop's turn
             await trio.testing.wait_all_tasks_blocked()
 
         assert not ended
 
-        assert syncer.begin(fd)
+        assert syncer.start_sync(fd)
         while not ended:
             await trio.lowlevel.checkpoint()
-        assert not syncer.has_ended()
+        assert not syncer.poll_finished()
         nursery.cancel_scope.cancel()
     os.close(fd)
     syncer.close()
@@ -106,16 +106,18 @@ async def test_a_sync_that_was_given_up_does_not_end_the_next_one(tmp_path: Path
     with trio.fail_after(30):
         for number in range(20):
             os.write(fd, b"data")
-            assert syncer.begin(fd)
+            assert syncer.start_sync(fd)
             with trio.CancelScope() as given_up:
                 given_up.cancel()
-                await syncer.ended()
+                await syncer.wait_finished()
             assert given_up.cancelled_caught
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(syncer.ended)  # it may wait before there is anything to wait for
+                nursery.start_soon(
+                    syncer.wait_finished
+                )  # it may wait before there is anything to wait for
                 await trio.sleep(0.002)
                 assert nursery.child_tasks
-                assert syncer.begin(fd)
+                assert syncer.start_sync(fd)
             collected.append(number)
 
     assert 20 == len(collected)
@@ -127,7 +129,7 @@ async def test_a_folder_can_be_synced(syncer: Syncer, tmp_path: Path) -> None:
     fd = os.open(tmp_path, os.O_RDONLY)
 
     with trio.fail_after(30):
-        await syncer.sync(fd, whole=True)
+        await syncer.sync(fd, with_metadata=True)
 
     os.close(fd)
 
@@ -193,22 +195,22 @@ async def test_a_journal_is_found_again_on_the_real_disk(disk: RealDisk) -> None
 
 async def test_a_snapshot_is_found_again_on_the_real_disk(disk: RealDisk) -> None:
     state = os.urandom(3 << 20)
-    await Snapshots(disk).save(3, 40, 7, 6, state)
+    await SnapshotFiles(disk).save(3, 40, 7, 6, state)
 
-    found = Snapshots(disk).newest(3, log_first_index=40)
+    found = SnapshotFiles(disk).newest(3, log_first_index=40)
 
     assert found is not None
     assert state == found.state
 
 
 def test_a_preallocated_file_has_its_size_and_is_empty(disk: RealDisk, tmp_path: Path) -> None:
-    file = disk.append_file("segments/x", preallocate_bytes=SMALL.segment_bytes)
+    file = disk.open_for_append("segments/x", preallocate_bytes=SMALL.segment_bytes)
 
     assert 0 == file.size
     assert SMALL.segment_bytes == (tmp_path / "data/segments/x").stat().st_size
     file.write([b"one", b"two"])
     assert 6 == file.size
-    assert b"onetwo\0\0" == disk.read_file("segments/x").read(0, 8)
+    assert b"onetwo\0\0" == disk.open_for_read("segments/x").read(0, 8)
     file.close()
 
 
@@ -230,51 +232,53 @@ def test_a_file_system_that_cannot_preallocate_is_left_alone_but_for_a_reserve(
     monkeypatch.setattr(os, "pwritev", pwritev)
     monkeypatch.setattr(os, "posix_fallocate", None)
 
-    disk.append_file("segments/x", preallocate_bytes=64 << 20).close()
+    disk.open_for_append("segments/x", preallocate_bytes=64 << 20).close()
     assert [] == calls
     assert 0 == (tmp_path / "data/segments/x").stat().st_size
 
-    disk.append_file("segments/reserve", preallocate_bytes=3 << 20, must_hold=True).close()
+    disk.open_for_append(
+        "segments/reserve", preallocate_bytes=3 << 20, force_allocation=True
+    ).close()
     assert ["pwritev"] * 3 == calls
     assert 3 << 20 <= 512 * (tmp_path / "data/segments/reserve").stat().st_blocks
 
     with pytest.raises(OSError, match="No space left"):
-        disk.append_file("segments/y", preallocate_bytes=1 << 60)
+        disk.open_for_append("segments/y", preallocate_bytes=1 << 60)
     assert not (tmp_path / "data/segments/y").exists()
 
 
 def test_a_write_of_thousands_of_buffers_is_whole(disk: RealDisk) -> None:
     buffers = [bytes([number % 256]) * (number % 7) for number in range(5000)]
-    file = disk.append_file("segments/x")
+    file = disk.open_for_append("segments/x")
 
     file.write(buffers)
 
-    assert b"".join(buffers) == disk.read_file("segments/x").read(0, 1 << 20)
+    assert b"".join(buffers) == disk.open_for_read("segments/x").read(0, 1 << 20)
     file.close()
 
 
 async def test_an_error_of_the_disk_is_named_sync_failed(tmp_path: Path) -> None:
     class BrokenSyncer:
-        async def sync(self, fd: int, *, whole: bool = False) -> None:
+        async def sync(self, fd: int, *, with_metadata: bool = False) -> None:
             await trio.lowlevel.checkpoint()
             raise OSError(errno.EIO, os.strerror(errno.EIO))
 
-        def begin(self, fd: int) -> bool:
+        def start_sync(self, fd: int) -> bool:
             return False
 
-        async def ended(self) -> None:
+        async def wait_finished(self) -> None:
             await trio.sleep_forever()
 
         def close(self) -> None:
             pass
 
     disk = RealDisk(tmp_path, syncer=BrokenSyncer())
-    file = disk.append_file("segments/x")
+    file = disk.open_for_append("segments/x")
 
     with pytest.raises(SyncFailed, match="segments/x"):
         await file.sync()
     with pytest.raises(SyncFailed):
-        await disk.write_aside("snapshots/x", [b"state"])
+        await disk.write_atomically("snapshots/x", [b"state"])
     assert ["x.tmp"] == list(disk.list("snapshots"))
     file.close()
     disk.close()
@@ -286,7 +290,7 @@ def test_a_folder_is_used_by_one_process_at_a_time(disk: RealDisk, tmp_path: Pat
 
 
 def test_files_are_for_the_owner_only(disk: RealDisk, tmp_path: Path) -> None:
-    disk.append_file("segments/x").close()
+    disk.open_for_append("segments/x").close()
 
     assert 0o600 == (tmp_path / "data/segments/x").stat().st_mode & 0o777
     assert 0o700 == (tmp_path / "data/segments").stat().st_mode & 0o777

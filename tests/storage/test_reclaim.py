@@ -27,15 +27,15 @@ async def test_a_segment_goes_when_nothing_in_it_is_live_or_untrimmed(
     async with running(disk) as journal:
         await fill(journal, last=300)
         log = journal.log(1)
-        log.live = list
-        before = sorted(journal.sealed)
+        log.live_entries = list
+        before = sorted(journal.sealed_segment_sizes)
 
-        assert () == (await reclaim(journal)).dropped
+        assert () == (await reclaim(journal)).dropped_segments
 
         log.trim(300)
         done = await reclaim(journal)
 
-        assert tuple(before) == done.dropped
+        assert tuple(before) == done.dropped_segments
         assert len(list_segments(disk)) == 1
         with pytest.raises(NoSuchEntry):
             log.command_at(5)
@@ -50,13 +50,13 @@ async def test_what_an_early_entry_has_settled_stays_until_this_entry_is_committ
         log = journal.log(1)
         log.trim(300)
         log.append(command(301), 301, 1)
-        log.early_index, log.live = 301, list
+        log.speculative_index, log.live_entries = 301, list
 
-        assert () == (await reclaim(journal)).dropped
+        assert () == (await reclaim(journal)).dropped_segments
 
         log.save_commit(301)
 
-        assert () != (await reclaim(journal)).dropped
+        assert () != (await reclaim(journal)).dropped_segments
 
 
 async def test_while_nobody_says_what_is_live_everything_is(autojump_clock: MockClock) -> None:
@@ -65,7 +65,7 @@ async def test_while_nobody_says_what_is_live_everything_is(autojump_clock: Mock
         await fill(journal, last=300)
         journal.log(1).trim(300)
 
-        assert () == (await reclaim(journal)).dropped
+        assert () == (await reclaim(journal)).dropped_segments
         assert command(5) == journal.log(1).command_at(5)
 
 
@@ -77,20 +77,20 @@ async def test_few_live_entries_are_moved_and_then_their_segments_go(
     async with running(disk) as journal:
         await fill(journal, last=300)
         log = journal.log(1)
-        log.live = lambda: live
+        log.live_entries = lambda: live
         log.trim(300)
 
         first = await reclaim(journal)
         second = await reclaim(journal)
 
         assert first.moved_bytes > 0
-        assert second.dropped
+        assert second.dropped_segments
         assert len(disk.list("segments")) <= 2
         assert [command(index) for index in live] == [log.command_at(index) for index in live]
 
     async with running(disk.power_loss()) as journal:
         log = journal.log(1)
-        log.live = lambda: live
+        log.live_entries = lambda: live
         await reclaim(journal)
 
         assert [command(index) for index in live] == [log.command_at(index) for index in live]
@@ -108,15 +108,15 @@ async def test_half_of_the_files_go_when_half_of_the_groups_have_left(
             leaves.append(command(index), index, 1)
         stays.save_commit(300)
         await settle(journal)
-        before = len(journal.sealed)
-        assert () == (await reclaim(journal)).dropped
+        before = len(journal.sealed_segment_sizes)
+        assert () == (await reclaim(journal)).dropped_segments
 
-        leaves.forget()
+        leaves.clear()
         await settle(journal)
         await reclaim(journal)
-        assert before == len((await reclaim(journal)).dropped)
+        assert before == len((await reclaim(journal)).dropped_segments)
 
-        assert len(journal.sealed) <= before / 2 + 1
+        assert len(journal.sealed_segment_sizes) <= before / 2 + 1
         assert 0 == (await reclaim(journal)).moved_bytes
         assert command(5) == stays.command_at(5)
 
@@ -128,7 +128,7 @@ async def test_a_quiet_group_does_not_hold_its_old_segment(autojump_clock: MockC
         quiet.append(b"the only entry", 1, 1)
         quiet.save_commit(1)
         await fill(journal, last=300)
-        journal.log(1).live = list
+        journal.log(1).live_entries = list
         journal.log(1).trim(300)
 
         await reclaim(journal)
@@ -145,20 +145,20 @@ async def test_an_uncommitted_entry_is_not_moved(autojump_clock: MockClock) -> N
     async with running(new_disk()) as journal:
         journal.log(0).append(b"may yet be cut off", 1, 1)
         await fill(journal, last=300)
-        journal.log(1).live = list
+        journal.log(1).live_entries = list
         journal.log(1).trim(300)
 
         await reclaim(journal)
         await reclaim(journal)
 
-        assert 1 in journal.sealed
+        assert 1 in journal.sealed_segment_sizes
 
 
 async def test_one_call_moves_a_bounded_amount(autojump_clock: MockClock) -> None:
     async with running(new_disk()) as journal:
         await fill(journal, last=600)
         log = journal.log(1)
-        log.live = lambda: range(10, 600, 10)
+        log.live_entries = lambda: range(10, 600, 10)
         log.trim(600)
 
         moved = [(await reclaim(journal, bytes_max=500)).moved_bytes for _ in range(3)]
@@ -175,11 +175,11 @@ async def test_votes_and_commits_of_all_groups_outlive_the_segments_they_were_wr
         journal.log(8).append(b"entry", 1, 3)
         journal.log(8).save_commit(1)
         journal.log(8).trim(2)
-        journal.log(8).live = list
+        journal.log(8).live_entries = list
         await fill(journal, last=300)
-        journal.log(1).live = list
+        journal.log(1).live_entries = list
         journal.log(1).trim(300)
-        assert 1 in (await reclaim(journal)).dropped
+        assert 1 in (await reclaim(journal)).dropped_segments
 
     async with running(disk.power_loss()) as journal:
         assert (9, 2) == (journal.log(7).term, journal.log(7).voted_for)
@@ -195,7 +195,7 @@ async def test_a_removed_file_that_comes_back_is_removed_again(autojump_clock: M
         disk: SimulatedDisk = new_disk(seed)
         async with running(disk) as journal:
             await fill(journal, last=300)
-            journal.log(1).live = list
+            journal.log(1).live_entries = list
             journal.log(1).trim(300)
             await reclaim(journal)
         disk = disk.power_loss()  # the removal was not synced
@@ -213,7 +213,7 @@ async def test_entries_appended_while_it_runs_are_safe(autojump_clock: MockClock
     async with running(disk) as journal:
         await fill(journal, last=300)
         log = journal.log(1)
-        log.live = list
+        log.live_entries = list
         async with trio.open_nursery() as nursery:
             nursery.start_soon(reclaim, journal)
             log.trim(250)

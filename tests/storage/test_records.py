@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from leveret.storage.records import Kind, Record, encode_header
+from leveret.storage.records import JournalRecord, RecordKind, encode_header
 
 
 @pytest.mark.parametrize(
@@ -17,6 +17,6 @@ from leveret.storage.records import Kind, Record, encode_header
     ids=["short", "long"],
 )
 def test_a_record_has_the_same_checksum_with_each_release(payload: bytes, header: str) -> None:
-    record = Record(Kind.ENTRY, 3, 7, 2, payload)
+    record = JournalRecord(RecordKind.ENTRY, 3, 7, 2, payload)
 
     assert header == encode_header(record, 4).hex()

@@ -14,18 +14,18 @@ from trio.testing import MockClock
 
 from chaos.simulation.disk import SimulatedDisk
 from chaos.simulation.mutations import mutated
-from leveret.consensus.repair.repairer import correct
+from leveret.consensus.repair.repairer import correct_flipped_bit
 from leveret.storage import (
     DamagedEntry,
     Journal,
     RealDisk,
     Scrubber,
-    Snapshots,
+    SnapshotFiles,
     SyncFailed,
     reclaim,
 )
-from leveret.storage.end_marker import NAME as END_FILE
-from leveret.storage.end_marker import End
+from leveret.storage.end_marker import END_MARKER_FILE as END_FILE
+from leveret.storage.end_marker import JournalEnd
 from leveret.storage.segments import segment_name
 from tests.storage.support import SMALL, command, new_disk, running, settle
 
@@ -38,11 +38,11 @@ async def written(disk: SimulatedDisk, count: int, *, idle_s: float = 0) -> int:
             journal.log(1).append(command(index), index, 1)
             await settle(journal)
         await trio.sleep(idle_s)
-        return max(journal.sealed, default=0) + 1
+        return max(journal.sealed_segment_sizes, default=0) + 1
 
 
 def find(disk: SimulatedDisk, number: int, text: bytes) -> int:
-    return disk.read_file(segment_name(number)).read(0, 1 << 20).index(text)
+    return disk.open_for_read(segment_name(number)).read(0, 1 << 20).index(text)
 
 
 async def test_an_empty_disk_is_an_empty_journal(autojump_clock: MockClock) -> None:
@@ -77,7 +77,7 @@ async def test_a_last_flush_that_lacks_a_sector_is_a_torn_write_and_cut(
 
     assert (1, set(), False) == (
         journal.log(1).last_index,
-        journal.condemned,
+        journal.damaged_segments,
         journal.is_incomplete,
     )
 
@@ -90,13 +90,13 @@ async def test_a_flipped_bit_costs_its_entry_only_even_in_the_last_flush(
     disk = new_disk()
     await written(disk, 5, idle_s=idle_s)
     disk = disk.crash()
-    disk.rot(name=segment_name(1), offset=find(disk, 1, b"%d/1;" % index))
+    disk.flip_bit(name=segment_name(1), offset=find(disk, 1, b"%d/1;" % index))
 
     journal = await Journal.open(disk, SMALL)
 
-    assert (5, {index: 1}) == (journal.log(1).last_index, journal.log(1).damaged)
+    assert (5, {index: 1}) == (journal.log(1).last_index, journal.log(1).damaged_entries)
     assert [at for at in range(1, 6) if at != index] == readable(journal)
-    assert ({1}, False) == (journal.condemned, journal.is_incomplete)
+    assert ({1}, False) == (journal.damaged_segments, journal.is_incomplete)
 
 
 async def test_every_flipped_bit_is_found_and_can_be_corrected(autojump_clock: MockClock) -> None:
@@ -104,23 +104,25 @@ async def test_every_flipped_bit_is_found_and_can_be_corrected(autojump_clock: M
         disk = new_disk(offset)
         await written(disk, 5)
         disk = disk.crash()
-        disk.rot(name=segment_name(1), offset=offset)
+        disk.flip_bit(name=segment_name(1), offset=offset)
 
         async with running(disk) as journal:
             log = journal.log(1)
-            assert ({1}, False, 5) == (journal.condemned, journal.is_incomplete, log.last_index), (
-                offset
-            )
-            assert len(log.damaged) <= 1
-            for index in list(log.damaged):
-                assert await correct(journal, log, index)
+            assert ({1}, False, 5) == (
+                journal.damaged_segments,
+                journal.is_incomplete,
+                log.last_index,
+            ), offset
+            assert len(log.damaged_entries) <= 1
+            for index in list(log.damaged_entries):
+                assert await correct_flipped_bit(journal, log, index)
             log.save_commit(5)
             await journal.mark_complete()
             await reclaim(journal)
             await reclaim(journal)
 
         journal = await Journal.open(disk.power_loss(), SMALL)
-        assert (set(), [1, 2, 3, 4, 5]) == (journal.condemned, readable(journal)), offset
+        assert (set(), [1, 2, 3, 4, 5]) == (journal.damaged_segments, readable(journal)), offset
 
 
 @pytest.mark.parametrize("harm", ["missing", "empty", "half", "hole"])
@@ -135,15 +137,15 @@ async def test_entries_that_a_sealed_segment_has_lost_keep_their_places(
     elif harm == "hole":
         disk.overwrite(name, 1024, bytes(1024))
     else:
-        disk.cut(name, 0 if harm == "empty" else 4000)
+        disk.truncate_file(name, 0 if harm == "empty" else 4000)
 
     journal = await Journal.open(disk, SMALL)
 
     log = journal.log(1)
-    assert (200, {2}, False) == (log.last_index, journal.condemned, journal.is_incomplete)
-    assert {1} == set(log.damaged.values()), "their neighbours show the term"
-    assert set(range(1, 201)) - log.damaged.keys() == set(readable(journal))
-    assert 0 < len(log.damaged) <= (7 if harm == "hole" else 45)
+    assert (200, {2}, False) == (log.last_index, journal.damaged_segments, journal.is_incomplete)
+    assert {1} == set(log.damaged_entries.values()), "their neighbours show the term"
+    assert set(range(1, 201)) - log.damaged_entries.keys() == set(readable(journal))
+    assert 0 < len(log.damaged_entries) <= (7 if harm == "hole" else 45)
 
 
 @pytest.mark.parametrize("harm", ["missing", "empty", "between flushes", "in a flush"])
@@ -157,15 +159,15 @@ async def test_a_newest_segment_that_lost_its_end_makes_the_journal_incomplete(
     if harm == "missing":
         disk.remove(name)
     elif harm == "in a flush":
-        disk.overwrite(END_FILE, 0, End(last, 1, SMALL.segment_bytes).encode())
-        disk.cut(name, at + 10)
+        disk.overwrite(END_FILE, 0, JournalEnd(last, 1, SMALL.segment_bytes).encode())
+        disk.truncate_file(name, at + 10)
     else:
-        disk.cut(name, 0 if harm == "empty" else at + 100)
+        disk.truncate_file(name, 0 if harm == "empty" else at + 100)
 
     for _ in range(2):  # also after the next segment has begun
         async with running(disk) as journal:
             assert journal.is_incomplete
-            journal.probe()
+            journal.write_probe()
             await settle(journal)
         disk = disk.crash()
     async with running(disk) as journal:
@@ -212,15 +214,15 @@ async def test_an_entry_that_may_have_been_replaced_within_a_gap_is_not_trusted(
 
     log = (await Journal.open(disk, SMALL)).log(1)
 
-    assert ({2: None}, 3) == (log.damaged, log.last_index)
+    assert ({2: None}, 3) == (log.damaged_entries, log.last_index)
 
 
 async def test_bytes_of_another_segment_never_parse(autojump_clock: MockClock) -> None:
     disk = new_disk()
     last = await written(disk, 200)
     disk = disk.crash()
-    stale = disk.read_file(segment_name(1)).read(0, 1 << 20)
-    disk.append_file(segment_name(last + 1)).write([stale])
+    stale = disk.open_for_read(segment_name(1)).read(0, 1 << 20)
+    disk.open_for_append(segment_name(last + 1)).write([stale])
 
     journal = await Journal.open(disk, SMALL)
 
@@ -234,7 +236,7 @@ async def test_a_client_cannot_forge_a_record_by_sending_its_bytes(
     disk = new_disk()
     await written(disk, 3)
     disk = disk.crash()
-    copied = disk.read_file(segment_name(1)).read(0, 2000)
+    copied = disk.open_for_read(segment_name(1)).read(0, 2000)
     async with running(disk) as journal:
         journal.log(1).append(copied, 4, 1)
         await settle(journal)
@@ -267,11 +269,11 @@ async def test_damage_that_appears_while_running_is_found_by_the_read(
         for index in range(1, 41):
             journal.log(1).append(command(index), index, 1)
         await settle(journal)
-        disk.rot(name=segment_name(1), offset=find(disk, 1, b"1/1;"))
+        disk.flip_bit(name=segment_name(1), offset=find(disk, 1, b"1/1;"))
 
         with pytest.raises(DamagedEntry, match="entry 1 of Raft group 1 is damaged"):
             journal.log(1).command_at(1)
-        assert {1: 1} == journal.log(1).damaged
+        assert {1: 1} == journal.log(1).damaged_entries
 
 
 async def test_the_scrub_finds_damage_that_nobody_has_read_at_a_bounded_rate(
@@ -282,22 +284,22 @@ async def test_the_scrub_finds_damage_that_nobody_has_read_at_a_bounded_rate(
         for index in range(1, 201):
             journal.log(1).append(command(index), index, 1)
         await settle(journal)
-        snapshots, bad = Snapshots(disk), []
+        snapshots, bad = SnapshotFiles(disk), []
         await snapshots.save(1, 7, 1, 1, b"state")
-        disk.rot(name="snapshots/")
-        disk.rot(name=segment_name(1), offset=find(disk, 1, b"9/1;"))
+        disk.flip_bit(name="snapshots/")
+        disk.flip_bit(name=segment_name(1), offset=find(disk, 1, b"9/1;"))
         scrubber = Scrubber(journal, snapshots, bytes_per_s=1000, on_bad_snapshot=bad.append)
         nursery.start_soon(scrubber.run, 3600)
 
         await trio.sleep(3600 + 20)
-        assert (True, 0) == (scrubber.is_running, scrubber.passes)
-        assert 0 < scrubber.done_bytes <= 20_000
+        assert (True, 0) == (scrubber.is_running, scrubber.completed_pass_count)
+        assert 0 < scrubber.checked_bytes <= 20_000
         await trio.sleep(200)
 
         assert (1, {9: 1}, {1}, [1]) == (
-            scrubber.passes,
-            journal.log(1).damaged,
-            journal.condemned,
+            scrubber.completed_pass_count,
+            journal.log(1).damaged_entries,
+            journal.damaged_segments,
             bad,
         )
         nursery.cancel_scope.cancel()
@@ -315,7 +317,7 @@ async def test_a_block_that_the_disk_cannot_read_is_damage(
         return pread(fd, size, offset)
 
     monkeypatch.setattr(os, "pread", with_bad_block)
-    with closing(RealDisk(tmp_path)) as disk, closing(disk.read_file("file")) as file:
+    with closing(RealDisk(tmp_path)) as disk, closing(disk.open_for_read("file")) as file:
         assert b"x" * 96 + bytes(4096) + b"x" * 1808 == file.read(4000, 1 << 20)
 
 

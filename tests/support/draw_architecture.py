@@ -14,7 +14,7 @@ import textwrap
 import tomllib
 from pathlib import Path
 
-from leveret.perf.picture import PALE, Picture
+from leveret.perf.svg import PALE_COLOR, SvgCanvas
 
 ROOT = Path(__file__).parents[2]
 PICTURE = ROOT / "docs/internals/images/architecture.svg"
@@ -31,13 +31,13 @@ def draw() -> str:
     contracts = rules["tool"]["importlinter"]["contracts"]
     node, program = (_rows(contract["layers"]) for contract in contracts[:2])
     program = [row for row in program if not set(row) & {name for one in node for name in one}]
-    picture = Picture(WIDTH)
+    picture = SvgCanvas(WIDTH)
     split = WIDTH * 0.68
     bottom = int(_column(picture, "A node", node, (MARGIN, split - MARGIN), NODE))
     _column(picture, "A program that uses it", program, (split, WIDTH - MARGIN), PROGRAM)
     told = "A package may import those below it in its column. The broker also imports amqp."
-    picture.text(MARGIN, bottom + 12, told, color=PALE)
-    return picture.svg(bottom + 24)
+    picture.draw_text(MARGIN, bottom + 12, told, color=PALE_COLOR)
+    return picture.to_svg(bottom + 24)
 
 
 def _rows(layers: list[str]) -> list[list[str]]:
@@ -46,11 +46,11 @@ def _rows(layers: list[str]) -> list[list[str]]:
 
 
 def _column(
-    picture: Picture, title: str, rows: list[list[str]], across: tuple[float, float], color: str
+    picture: SvgCanvas, title: str, rows: list[list[str]], across: tuple[float, float], color: str
 ) -> float:
     """Draw a box for each package, one row below the other, and return where they end."""
     left, right = across
-    picture.text(left, 30, title, size=15, weight="bold")
+    picture.draw_text(left, 30, title, size=15, weight="bold")
     y = 44.0
     for row in rows:
         width = (right - left - GAP * (len(row) - 1)) / len(row)
@@ -58,10 +58,10 @@ def _column(
         height = 30 + LINE * max(map(len, roles.values()))
         for place, (package, role) in enumerate(roles.items()):
             x = left + place * (width + GAP)
-            picture.bar(x, y, width, height, color)
-            picture.text(x + 10, y + 19, package, size=13, weight="bold")
+            picture.draw_rectangle(x, y, width, height, color)
+            picture.draw_text(x + 10, y + 19, package, size=13, weight="bold")
             for number, line in enumerate(role, 1):
-                picture.text(x + 10, y + 21 + LINE * number, line, size=11)
+                picture.draw_text(x + 10, y + 21 + LINE * number, line, size=11)
         y += height + GAP
     return y
 

@@ -12,7 +12,7 @@ from urllib.parse import quote
 import trio
 
 from leveret.management.http.app import make_app
-from leveret.management.operations.controls import Controls
+from leveret.management.operations.table import OperationTable
 from leveret.testing import cluster
 from leveret.testing.brokers import Cluster
 
@@ -99,7 +99,7 @@ class Managed(NamedTuple):
     cluster: Cluster
     nodes: dict[int, Api]
     """By number, for guest, who is an administrator."""
-    controls: dict[int, Controls]
+    controls: dict[int, OperationTable]
     parts: dict[int, Any]
 
     @property
@@ -111,7 +111,7 @@ class Managed(NamedTuple):
 async def managed(nodes: int = 1, **settings: object) -> AsyncIterator[Managed]:
     """Run a cluster in memory whose HTTP API can be called."""
     apis: dict[int, Api] = {}
-    tables: dict[int, Controls] = {}
+    tables: dict[int, OperationTable] = {}
     inside: dict[int, Any] = {}
 
     async def door(parts: Any, controls: Any, *, task_status: Any) -> None:

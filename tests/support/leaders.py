@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
 
-from leveret.cli.ask import ask_once
+from leveret.cli.control_client import call_node_blocking
 from leveret.management.operations.replies import NodeStatus
 from tests.support.nodes import LeveretProcess
 
@@ -23,7 +23,9 @@ def wait_spread(members: Sequence[LeveretProcess]) -> None:
     data = Path(first[first.index("--data-dir") + 1])
     deadline = time.monotonic() + SPREAD_WITHIN_S
     while time.monotonic() < deadline:
-        led = Counter(group.leader for group in ask_once(data, "status", NodeStatus).groups)
+        led = Counter(
+            group.leader for group in call_node_blocking(data, "status", NodeStatus).groups
+        )
         if None not in led and len(led) == len(members) and len(set(led.values())) == 1:
             return
         time.sleep(0.1)

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from leveret.transport import envelope
+from leveret.transport import framing
 
 
 def carried(payload: object) -> object:
     """Return what the other node gets of `payload`: plain values, and bytes of their own."""
     frame = bytearray()
-    envelope.append_frame(frame, "queue", payload, frame_max_bytes=1 << 27)
-    return envelope.decode_body(frame[4:])[1]
+    framing.append_frame(frame, "queue", payload, frame_max_bytes=1 << 27)
+    return framing.decode_body(frame[4:])[1]

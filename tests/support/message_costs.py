@@ -16,10 +16,10 @@ import pytest
 import trio
 from trio._core import _run
 
-from chaos.simulation.client import Client
-from chaos.simulation.network import Socket
-from chaos.simulation.process import HERE
-from chaos.simulation.world import AMQP_PORT, World, run, until
+from chaos.simulation.client import SimulationClient
+from chaos.simulation.network import SimulatedSocket
+from chaos.simulation.process import CURRENT_PROCESS
+from chaos.simulation.world import AMQP_PORT, SimulatedCluster, run_simulated_cluster, wait_until
 from leveret.amqp import Ack, ContentReceived, spec
 from leveret.transport import NodeId, TransportConfig
 
@@ -48,19 +48,19 @@ class Costs(trio.abc.Instrument):
     layers: the calls by package, of the broker by the package in it.
     """
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: SimulatedCluster) -> None:
         self.totals: Counter[str] = Counter()
         self.layers: Counter[str] = Counter()
         for node in world.nodes:
             replicas = world.replicas(node)
             assert replicas is not None
-            replicas.groups[0].member.installing._durability.on_durable(self._count_sync)  # type: ignore[attr-defined]
+            replicas.groups[0].member.snapshot_installer._sync_progress.on_durable(self._count_sync)  # type: ignore[attr-defined]
 
     def _count_sync(self) -> None:
         self.totals["syncs"] += 1
 
     def before_task_step(self, task: trio.lowlevel.Task) -> None:
-        process = task.context.get(HERE)
+        process = task.context.get(CURRENT_PROCESS)
         if process is not None and process.name != "world":
             self.totals["steps"] += 1
 
@@ -69,21 +69,21 @@ class Costs(trio.abc.Instrument):
         if (
             event == "call"
             and any(part in path for part in PACKAGES)
-            and HERE.get().name != "world"
+            and CURRENT_PROCESS.get().name != "world"
         ):
             self.totals["calls"] += 1
             self.layers[layer_of(path)] += 1
 
     @contextmanager
     def counting(self, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-        send = Socket.send_now
+        send = SimulatedSocket.send_now
 
-        def counted(socket: Socket, data: bytes) -> int:
-            if HERE.get().name != "world":
+        def counted(socket: SimulatedSocket, data: bytes) -> int:
+            if CURRENT_PROCESS.get().name != "world":
                 self.totals["sends"] += 1
             return send(socket, data)
 
-        monkeypatch.setattr(Socket, "send_now", counted)
+        monkeypatch.setattr(SimulatedSocket, "send_now", counted)
         trio.lowlevel.add_instrument(self)
         self.totals.clear()
         sys.setprofile(self._profile)
@@ -104,27 +104,29 @@ def layer_of(path: str) -> str:
     return package or "pysyncobj"
 
 
-async def open_at(world: World, node: NodeId) -> Client:
-    client = Client(world.hosts[node].address, AMQP_PORT)
+async def open_at(world: SimulatedCluster, node: NodeId) -> SimulationClient:
+    client = SimulationClient(world.hosts[node].address, AMQP_PORT)
     await client.open(within_s=10)
     return client
 
 
-async def declare_at_leader(world: World, client: Client, leader: NodeId) -> str:
+async def declare_at_leader(
+    world: SimulatedCluster, client: SimulationClient, leader: NodeId
+) -> str:
     """Declare a queue that `leader` leads, and return its name."""
     replicas = world.replicas(leader)
     assert replicas is not None
     for number in range(20):
         name = f"q{number}"
         await client.call(spec.QueueDeclare(queue=name, durable=True), spec.QueueDeclareOk)
-        catalog = replicas.groups[0].member.applied._machine
+        catalog = replicas.groups[0].member.applier._machine
         shard = catalog.model.queue("/", name).shard  # type: ignore[attr-defined]
         if world.leader(shard) == leader:
             return name
     raise AssertionError("no queue of this leader")
 
 
-async def publish(client: Client, queue: str, load: Load, *, confirmed: int = 0) -> None:
+async def publish(client: SimulationClient, queue: str, load: Load, *, confirmed: int = 0) -> None:
     """Publish as `load` says, and return when all is confirmed, as what came before is."""
     began_s, sent = trio.current_time(), 0
     waiting: set[int] = set()
@@ -137,19 +139,19 @@ async def publish(client: Client, queue: str, load: Load, *, confirmed: int = 0)
             await client.publish("", queue, b"x" * 1024)
             sent += 1
             waiting.add(confirmed + sent)
-        event = await client.next(within_s=within_s)
+        event = await client.next_event(within_s=within_s)
         if event is not None:
             assert isinstance(event, Ack)
             tag = event.delivery_tag
             waiting -= set(range(min(waiting), tag + 1)) if event.multiple else {tag}
 
 
-async def consume(client: Client) -> None:
+async def consume(client: SimulationClient) -> None:
     while True:
-        event = await client.next(within_s=60)
+        event = await client.next_event(within_s=60)
         if isinstance(event, ContentReceived):
             assert isinstance(event.method, spec.BasicDeliver)
-            await client.tell(spec.BasicAck(delivery_tag=event.method.delivery_tag, multiple=True))
+            await client.send(spec.BasicAck(delivery_tag=event.method.delivery_tag, multiple=True))
 
 
 def costs_of_a_message(
@@ -161,9 +163,9 @@ def costs_of_a_message(
     """
     leader, consumed_at = (ONE, ONE) if nodes == 1 else (TWO, THREE)
 
-    async def main(world: World) -> Costs:
+    async def main(world: SimulatedCluster) -> Costs:
         world.start()
-        assert await until(
+        assert await wait_until(
             lambda: all(
                 h.process is not None and h.process.is_serving for h in world.hosts.values()
             ),
@@ -185,7 +187,9 @@ def costs_of_a_message(
             await publish(publisher, queue, load, confirmed=SETTLED)
         return costs
 
-    costs, _ = run(5, main, nodes=nodes, snapshot_entries=100_000, links=TransportConfig())
+    costs, _ = run_simulated_cluster(
+        5, main, nodes=nodes, snapshot_entries=100_000, transport_config=TransportConfig()
+    )
     totals, layers = (
         {name: count / load.messages for name, count in counted.most_common()}
         for counted in (costs.totals, costs.layers)

@@ -13,12 +13,12 @@ import msgspec
 import trio
 
 from leveret.protocols.stream import codec, frames
-from leveret.protocols.stream.frames import Code, OffsetSpec, Start
+from leveret.protocols.stream.frames import OffsetSpec, OffsetType, ResponseCode
 
 E = TypeVar("E")
 
-FIRST = OffsetSpec(Start.FIRST)
-NEXT = OffsetSpec(Start.NEXT)
+FIRST = OffsetSpec(OffsetType.FIRST)
+NEXT = OffsetSpec(OffsetType.NEXT)
 _FORMATS: dict[object, str] = {
     frames.U8: ">B",
     frames.U16: ">H",
@@ -63,7 +63,7 @@ class Lost(NamedTuple):
 
 
 class Update(NamedTuple):
-    correlation: int
+    correlation_id: int
     subscription: int
     is_active: bool
 
@@ -96,24 +96,24 @@ class Fields:
 
 def encode(frame: frames.Frame) -> bytes:
     values = msgspec.structs.astuple(frame)
-    return codec.frame(frame.KEY, *map(_encoded, codec.field_types(type(frame)), values))
+    return codec.encode_frame(frame.KEY, *map(_encoded, codec.field_types(type(frame)), values))
 
 
 def _encoded(kind: Any, value: Any) -> bytes:
     if kind in _FORMATS:
         return struct.pack(_FORMATS[kind], value)
     if kind is str:
-        return codec.text(value)
+        return codec.encode_string(value)
     if kind is bytes:
         return codec.u32(len(value)) + bytes(value)
     if kind is OffsetSpec:
-        number = {Start.OFFSET: codec.u64, Start.TIMESTAMP: codec.i64}.get(value.start)
+        number = {OffsetType.OFFSET: codec.u64, OffsetType.TIMESTAMP: codec.i64}.get(value.start)
         return codec.u16(value.start) + (number(value.value) if number else b"")
     if get_origin(kind) is dict:
-        return codec.mapped(value)
+        return codec.encode_map(value)
     if get_origin(kind) is tuple:
         return b"".join(map(_encoded, get_args(kind), value))
-    return codec.listed(_encoded(get_args(kind)[0], one) for one in value)
+    return codec.encode_list(_encoded(get_args(kind)[0], one) for one in value)
 
 
 def entry(body: bytes) -> bytes:
@@ -135,10 +135,10 @@ def publish_frame(
 ) -> bytes:
     heads = [codec.u64(one) for one in ids]
     if values is not None:
-        texts = [b"\xff\xff" if value is None else codec.text(value) for value in values]
+        texts = [b"\xff\xff" if value is None else codec.encode_string(value) for value in values]
         heads = [head + text for head, text in zip(heads, texts, strict=True)]
-    items = codec.listed(head + one for head, one in zip(heads, entries, strict=True))
-    return codec.frame(2, codec.u8(publisher), items, version=1 if values is None else 2)
+    items = codec.encode_list(head + one for head, one in zip(heads, entries, strict=True))
+    return codec.encode_frame(2, codec.u8(publisher), items, version=1 if values is None else 2)
 
 
 def _bodies(data: bytes) -> list[tuple[int, list[bytes]]]:
@@ -174,17 +174,21 @@ def _event(key: int, version: int, fields: Fields) -> object:
         bodies = [body for _, some in found for body in some]
         return Delivered(subscription, offset, bodies, fields.rest, stamp_ms, committed)
     if key == frames.METADATA_UPDATE:
-        assert fields.number(2) == Code.NOT_AVAILABLE
+        assert fields.number(2) == ResponseCode.NOT_AVAILABLE
         return Lost(fields.text())
     if key == frames.CONSUMER_UPDATE:
         return Update(fields.number(4), fields.number(1), bool(fields.number(1)))
     if key == frames.Close.KEY:
         fields.take(4)
         return Closed(fields.number(2), fields.text())
-    if key > frames.RESPONSE and key != frames.RESPONSE | frames.Credit.KEY:
+    if key > frames.RESPONSE_FLAG and key != frames.RESPONSE_FLAG | frames.Credit.KEY:
         fields.take(4)
-        code = Code.OK if key == frames.RESPONSE | frames.Metadata.KEY else fields.number(2)
-        return Response(key - frames.RESPONSE, code, fields.rest)
+        code = (
+            ResponseCode.OK
+            if key == frames.RESPONSE_FLAG | frames.Metadata.KEY
+            else fields.number(2)
+        )
+        return Response(key - frames.RESPONSE_FLAG, code, fields.rest)
     return Response(key, 0, fields.rest)
 
 
@@ -252,7 +256,7 @@ class StreamClient:
 
     async def do(self, kind: type[frames.Request], *fields: Any) -> Fields:
         response = await self.ask(kind, *fields)
-        assert response.code == Code.OK, response
+        assert response.code == ResponseCode.OK, response
         return Fields(response.data)
 
     async def log_in(self, user: str = "guest", password: str = "guest", **properties: str) -> int:

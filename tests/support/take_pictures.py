@@ -18,7 +18,7 @@ import trio
 from selenium import webdriver
 
 from leveret.client import Channel, connect
-from leveret.node.machine.memory import MemoryWatch
+from leveret.node.machine.memory import MemoryMonitor
 from leveret.tasks import App
 from leveret.testing import cluster
 from leveret.testing.tasks import worker
@@ -45,8 +45,8 @@ def main() -> None:
 
 def measure_memory() -> None:
     """Have nodes in memory say how much they use, as real ones do."""
-    MemoryWatch.used_bytes = property(lambda _: 97_000_000)  # type: ignore[method-assign,assignment]
-    MemoryWatch.limit_bytes = property(lambda _: 4_800_000_000)  # type: ignore[method-assign,assignment]
+    MemoryMonitor.used_bytes = property(lambda _: 97_000_000)  # type: ignore[method-assign,assignment]
+    MemoryMonitor.limit_bytes = property(lambda _: 4_800_000_000)  # type: ignore[method-assign,assignment]
 
 
 async def run_shop(driver: webdriver.Chrome) -> None:

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import click
 
-from leveret.cli.ctl.command import LONG, ctl, subjects
+from leveret.cli.ctl.command import NO_TRUNCATION_WIDTH, commands_by_subject, ctl
 from leveret.management.http.app import all_routes
 
 REFERENCE = Path(__file__).parents[2] / "docs/reference"
@@ -65,18 +65,18 @@ def _verbs(verbs: Sequence[click.Command], group: str = "") -> Iterator[str]:
             continue
         words = [f"{group}{verb.name}", *verb.collect_usage_pieces(click.Context(ctl))[1:]]
         usage = " ".join(words).replace("|", "\\|")
-        yield f"| `{usage}` | {verb.get_short_help_str(LONG)} |"
+        yield f"| `{usage}` | {verb.get_short_help_str(NO_TRUNCATION_WIDTH)} |"
 
 
 def call_table(firsts: list[str]) -> str:
     """Return the table of the calls of the HTTP API whose paths begin with one of `firsts`."""
     places: dict[str, list[str]] = {}
     for route in all_routes():
-        for place in route.places:
+        for place in route.endpoints:
             method, _, path = place.partition(" /api/")
             if path.split("/")[0] in firsts:
                 shown = re.sub("{(.*?)}", lambda part: part[1].upper(), f"{method} /{path}")
-                places.setdefault(" ".join(route.text.split()), []).append(shown)
+                places.setdefault(" ".join(route.reference_text.split()), []).append(shown)
 
     def order(row: tuple[str, list[str]]) -> tuple[int, str, int]:
         method, path = row[1][0].split()
@@ -98,7 +98,7 @@ def call_subjects() -> dict[str, list[str]]:
     """Return the first parts of all paths by subject."""
     known = {subject: firsts.split() for subject, firsts in CALLS.items()}
     firsts = {
-        place.split("/")[2] for one in all_routes() for place in one.places if " /api/" in place
+        place.split("/")[2] for one in all_routes() for place in one.endpoints if " /api/" in place
     }
     others = sorted(firsts.difference(*known.values()))
     return known | {first.replace("-", " ").capitalize(): [first] for first in others}
@@ -107,7 +107,9 @@ def call_subjects() -> dict[str, list[str]]:
 def pages() -> dict[Path, str]:
     """Return the pages with these tables as they have to be."""
     tables = {
-        REFERENCE / "ctl.md": {title: verb_table(verbs) for title, verbs in subjects().items()},
+        REFERENCE / "ctl.md": {
+            title: verb_table(verbs) for title, verbs in commands_by_subject().items()
+        },
         REFERENCE / "http-api.md": {
             title: call_table(firsts) for title, firsts in call_subjects().items()
         },

@@ -7,7 +7,7 @@ from leveret.tasks.app import base
 @pytest.fixture(autouse=True)
 def _no_tasks_of_other_tests(monkeypatch):
     """Have an app not take the tasks that the apps of other tests have defined."""
-    monkeypatch.setattr(base, "_made", {})
+    monkeypatch.setattr(base, "_task_definitions", {})
 
 
 @pytest.fixture

@@ -136,7 +136,7 @@ async def live(url: str, book: Book, name: str, rng: Random, *, dies: bool) -> N
                 for connection in connections.made:
                     # The socket closes without a goodbye, and nothing waits for an answer.
                     connection._scope.cancel()
-                    connection._core.end(ConnectionClosed("killed"))
+                    connection._core.close_with_error(ConnectionClosed("killed"))
         await trio.sleep(AWAY_S)
 
 
@@ -196,7 +196,7 @@ async def scenario(seed: int, victim: str) -> list[str]:
     def now() -> datetime:
         return EPOCH + timedelta(seconds=passes.current_time())
 
-    with patch("leveret.tasks.clock.now", now):
+    with patch("leveret.tasks.config.clock.now", now):
         async with cluster(3, seed=seed) as group, trio.open_nursery() as nursery:
             begun = trio.current_time()
             for name in ("a@farm", "b@farm"):

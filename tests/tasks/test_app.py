@@ -2,8 +2,9 @@ import pickle
 
 import pytest
 
-from leveret.tasks import App, Task, current, current_app, shared_task
+from leveret.tasks import App, Task, current_app, shared_task
 from leveret.tasks.app import base
+from leveret.tasks.runtime import current
 
 
 def in_context(text):
@@ -16,7 +17,7 @@ def in_context(text):
 
 def test_shared_tasks_take_the_class_of_the_current_apps_tasks(monkeypatch):
     monkeypatch.setattr(current, "_apps", [])
-    monkeypatch.setattr(base, "_shared", {})  # those of other tests keep their class
+    monkeypatch.setattr(base, "_shared_tasks", {})  # those of other tests keep their class
 
     @shared_task(name="test_app.early")
     def early():
@@ -41,7 +42,7 @@ def test_shared_tasks_take_the_class_of_the_current_apps_tasks(monkeypatch):
 
 def test_the_programs_own_app_takes_the_place_of_the_default_one(monkeypatch):
     monkeypatch.setattr(current, "_apps", [])
-    monkeypatch.setattr(current, "_made", [])
+    monkeypatch.setattr(current, "_fallback_apps", [])
 
     assert "default" == current_app.main
     app = App("web")
@@ -52,8 +53,8 @@ def test_the_programs_own_app_takes_the_place_of_the_default_one(monkeypatch):
 
 def test_the_default_app_gives_shared_tasks_its_class_too(monkeypatch):
     monkeypatch.setattr(current, "_apps", [])
-    monkeypatch.setattr(current, "_made", [])
-    monkeypatch.setattr(base, "_shared", {})
+    monkeypatch.setattr(current, "_fallback_apps", [])
+    monkeypatch.setattr(base, "_shared_tasks", {})
 
     @shared_task(name="test_app.before")
     def before():

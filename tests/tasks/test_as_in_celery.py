@@ -8,22 +8,13 @@ import pytest
 import trio
 from trio.testing import wait_all_tasks_blocked
 
-from leveret.tasks import (
-    App,
-    Signature,
-    Task,
-    chord,
-    current,
-    group,
-    shared_task,
-    signals,
-    signature,
-)
+from leveret.tasks import App, Signature, Task, chord, group, shared_task, signals, signature
 from leveret.tasks.app import base, trace
-from leveret.tasks.endpoint.replies import Meta, Replies
+from leveret.tasks.endpoint.result_cache import ResultCache, TaskMeta
 from leveret.tasks.exceptions import Ignore, Retry, TimeLimitExceeded
 from leveret.tasks.kombu import Exchange, Queue, binding
-from leveret.tasks.signature import _KINDS
+from leveret.tasks.runtime import current
+from leveret.tasks.signature import _SIGNATURE_TYPES
 from leveret.tasks.worker.request import Request
 from leveret.testing.blocking import broker
 
@@ -166,9 +157,9 @@ async def test_a_reported_failure_counts_only_if_the_task_stores_nothing(app, le
 
 
 def test_states_that_are_read_again_are_in_the_history_once():
-    replies = Replies()
+    replies = ResultCache()
     for second in (1, 2, 1, 2, 1):
-        replies.take(Meta("7", "PROGRESS", second), f"2030-01-01T12:00:0{second}+00:00")
+        replies.record(TaskMeta("7", "PROGRESS", second), f"2030-01-01T12:00:0{second}+00:00")
 
     assert (2, 2) == (replies.meta("7").result, len(replies.meta("7").history))
 
@@ -307,7 +298,7 @@ def test_calling_a_group_takes_options_and_calling_a_map_runs_it(app, add):
 
 
 def test_a_registered_subclass_of_signature_survives_serialization():
-    with patch.dict(_KINDS):
+    with patch.dict(_SIGNATURE_TYPES):
 
         @Signature.register_type()
         class Marked(Signature):
@@ -387,7 +378,7 @@ def test_tasks_that_exist_already_take_the_class_that_the_app_gets(app):
 
 def test_annotations_apply_to_shared_tasks_once(monkeypatch):
     monkeypatch.setattr(current, "_apps", [])
-    monkeypatch.setattr(base, "_shared", {})
+    monkeypatch.setattr(base, "_shared_tasks", {})
     monkeypatch.setattr(base, "_apps", base.WeakSet())
     app = App("farm")
     count = shared_task(name="count")(lambda: 1)

@@ -6,12 +6,12 @@ from celery.app import defaults
 
 from leveret.client import Properties, connect
 from leveret.tasks import App, chain, chord, group
-from leveret.tasks.beat import entries_of
-from leveret.tasks.calls.options import checked
-from leveret.tasks.endpoint.awaiting import until
+from leveret.tasks.beat import configured_entries
+from leveret.tasks.calls.options import validate_options
+from leveret.tasks.config.settings import canonical_name
+from leveret.tasks.endpoint.async_bridge import await_future
 from leveret.tasks.exceptions import ContentDisallowed, ImproperlyConfigured, InvalidTaskError
-from leveret.tasks.ids import new_id
-from leveret.tasks.settings import known_name
+from leveret.tasks.protocol.ids import new_id
 from leveret.tasks.signature import signature
 from leveret.tasks.worker import Worker
 
@@ -59,7 +59,7 @@ async def test_a_wrong_option_is_told_to_who_calls(app, leveret_worker, option, 
 
 
 def test_options_may_be_written_as_text():
-    assert {"priority": 5, "time_limit": 1.5, "retries": 0} == checked(
+    assert {"priority": 5, "time_limit": 1.5, "retries": 0} == validate_options(
         {"priority": " 5 ", "time_limit": "1.5", "retries": "0", "queue": None}
     )
 
@@ -101,7 +101,7 @@ def test_a_schedule_that_is_none_is_told(wrong):
     app = App("farm", set_as_current=False, beat_schedule=wrong)
 
     with pytest.raises(ImproperlyConfigured, match="schedule"):
-        entries_of(app)
+        configured_entries(app)
 
 
 def test_a_wrong_rate_limit_is_told_before_a_worker_takes_anything(app):
@@ -122,8 +122,8 @@ def test_what_is_no_signature_is_told(make):
 def test_all_settings_of_celery_are_known_by_their_new_and_their_old_names():
     renamed = dict(defaults._TO_NEW_KEY)
 
-    assert renamed == {old: known_name(old) for old in renamed}
-    assert set(defaults.DEFAULTS) == {known_name(new) for new in defaults.DEFAULTS}
+    assert renamed == {old: canonical_name(old) for old in renamed}
+    assert set(defaults.DEFAULTS) == {canonical_name(new) for new in defaults.DEFAULTS}
 
 
 @pytest.mark.parametrize(
@@ -144,12 +144,12 @@ async def test_who_called_hears_that_his_message_was_not_read(
             content_type=content_type,
             reply_to=app.reply_to(),
         )
-        future = app.replies.ready(result.id)
+        future = app.replies.when_ready(result.id)
         async with connect(app.conf.broker_url) as connection, connection.channel() as channel:
             await channel.publish(body, "celery", properties=properties)
 
         with trio.fail_after(5):
-            assert error.__name__ == (await until(future)).result["exc_type"]
+            assert error.__name__ == (await await_future(future)).result["exc_type"]
 
 
 async def test_a_task_that_waits_is_told_from_one_that_never_was(

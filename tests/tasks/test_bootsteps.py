@@ -5,9 +5,10 @@ from collections import Counter
 import pytest
 import trio
 
-from leveret.tasks import Queue, content
+from leveret.tasks import Queue
 from leveret.tasks.bootsteps import Consumer, ConsumerStep, StartStopStep, in_order
 from leveret.tasks.exceptions import ImproperlyConfigured
+from leveret.tasks.protocol import serialization
 
 
 async def test_steps_begin_and_end_with_a_worker_in_their_order(app, leveret_worker, caplog):
@@ -67,11 +68,11 @@ async def test_a_worker_takes_messages_that_are_no_tasks(app, leveret_worker, au
     async with leveret_worker(app):
         await trio.sleep(1)
         for value, kind in (("again", "json"), ("ours", "msgpack"), ("bad", "json"), (7, "json")):
-            written = content.encode(value, kind)
-            await app._native.channel.publish(
-                written.body, "orders", properties=written.headed({}), mandatory=True
+            written = serialization.encode(value, kind)
+            await app._trio_transport.channel.publish(
+                written.body, "orders", properties=written.to_properties({}), mandatory=True
             )
-        await app._native.channel.publish(b"no type", "orders")
+        await app._trio_transport.channel.publish(b"no type", "orders")
         await trio.sleep(5)
 
     # What a callback could not handle comes once more.

@@ -186,7 +186,7 @@ async def test_very_many_tasks_leave_by_lots(app, leveret_worker, monkeypatch):
         return await publish_all(self, messages)
 
     monkeypatch.setattr(Channel, "publish_all", counted)
-    monkeypatch.setattr("leveret.tasks.endpoint.batch.LOT_MAX", 10)
+    monkeypatch.setattr("leveret.tasks.endpoint.batch.CHUNK_MESSAGES_MAX", 10)
 
     @app.task
     async def same(value):
@@ -226,7 +226,7 @@ async def test_a_large_group_leaves_its_callers_loop_free(app, leveret_broker, a
 
 
 async def test_the_first_tasks_of_a_header_run_while_the_next_are_made(leveret_worker, monkeypatch):
-    monkeypatch.setattr("leveret.tasks.calls.coming.LOT_S", 0)
+    monkeypatch.setattr("leveret.tasks.calls.lazy_chord.FIRST_CHUNK_S", 0)
     has_run = threading.Event()
 
     @app.task

@@ -7,10 +7,10 @@ import trio
 
 from leveret.client import ConnectionClosed, connect
 from leveret.tasks import App
-from leveret.tasks.ids import new_id
-from leveret.tasks.message import Request
-from leveret.tasks.worker import Worker, claims
-from leveret.tasks.worker.registry import Registry
+from leveret.tasks.protocol.ids import new_id
+from leveret.tasks.protocol.message import Request
+from leveret.tasks.worker import Worker, leases
+from leveret.tasks.worker.request_tracker import RequestTracker
 from leveret.testing import cluster
 from leveret.testing.tasks import worker
 
@@ -38,7 +38,7 @@ class Process:
         """End its connections without a goodbye, as if it were killed."""
         for connection in self.connections:
             connection._scope.cancel()
-            connection._core.end(ConnectionClosed("killed"))
+            connection._core.close_with_error(ConnectionClosed("killed"))
 
 
 async def left(url):
@@ -111,31 +111,33 @@ async def test_an_end_is_told_that_came_while_claims_began_anew(
     app, request, registry = (
         App("farm", set_as_current=False),
         Request("long", new_id()),
-        Registry(),
+        RequestTracker(),
     )
     app.conf.broker_url = leveret_broker.url
     registry.active[request.id] = request, 0.0
-    answer = claims._answer
+    answer = leases._hold_lease_queue
 
     async def elected_first(channel, task_status):
         await trio.sleep(3)
         await answer(channel, task_status=task_status)
 
     async with app.open() as link, trio.open_nursery() as nursery:
-        ours = claims.Claims(link, registry)
+        ours = leases.Leases(link, registry)
         async with link.connection.channel() as channel:
             with trio.move_on_after(12):
-                await ours.keep(channel)
-        monkeypatch.setattr(claims, "_answer", elected_first)
+                await ours.run(channel)
+        monkeypatch.setattr(leases, "_hold_lease_queue", elected_first)
         async with link.connection.channel() as channel:
-            nursery.start_soon(ours.keep, channel)
+            nursery.start_soon(ours.run, channel)
             await trio.sleep(1)
-            await ours.tell_end(request)
+            await ours.announce_finished(request)
             registry.active.clear()
-            ours.leave(request)
+            ours.release(request)
             await trio.sleep(12)
 
-            assert await claims.Claims(link, Registry()).has_ended(request, holding=None)
+            assert await leases.Leases(link, RequestTracker()).has_finished_elsewhere(
+                request, held_messages=None
+            )
             nursery.cancel_scope.cancel()
 
 

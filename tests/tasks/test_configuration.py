@@ -7,14 +7,14 @@ import pytest
 
 from leveret.client.address import parse_url
 from leveret.tasks import App
-from leveret.tasks.configuration import Source
-from leveret.tasks.endpoint.urls import broker_urls, store_of
+from leveret.tasks.config.configuration import SettingsSource
+from leveret.tasks.endpoint.urls import broker_urls, external_backend
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.signature import Signature
 
 
 def settings_of(written, namespace=None):
-    source = Source(written, namespace)
+    source = SettingsSource(written, namespace)
     return {name: source.get(name) for name in source}
 
 
@@ -167,7 +167,7 @@ def test_the_url_of_another_kind_of_broker_is_refused_with_the_right_one():
 def test_the_broker_keeps_results_whatever_store_is_named(app, written, are_kept, elsewhere):
     app.conf.result_backend = written
 
-    assert (are_kept, elsewhere) == (app.has_results, store_of(written))
+    assert (are_kept, elsewhere) == (app.has_results, external_backend(written))
 
 
 @pytest.mark.parametrize(
@@ -211,7 +211,7 @@ def test_without_utc_the_zone_is_that_of_the_machine(app, monkeypatch):
 def test_settings_without_an_effect_are_known(app):
     app.conf.update(worker_timer="x", task_serializer="json", result_cache_max=None)
 
-    assert ["worker_timer"] == app.conf.without_effect()
+    assert ["worker_timer"] == app.conf.ignored_settings()
 
 
 def test_who_waits_for_the_configuration_may_add_to_it(app):

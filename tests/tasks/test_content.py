@@ -7,8 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from kombu.utils import json as kombu
 
-from leveret.tasks import content
 from leveret.tasks.exceptions import ImproperlyConfigured
+from leveret.tasks.protocol import serialization
 
 JSON = frozenset({"application/json"})
 RICH = st.one_of(
@@ -31,11 +31,11 @@ VALUES = st.recursive(
 
 @given(VALUES)
 def test_json_keeps_the_values_that_celery_keeps(value):
-    body = content.encode(value, "json").body
+    body = serialization.encode(value, "json").body
 
-    assert value == content.decode("application/json", body, JSON)
+    assert value == serialization.decode("application/json", body, JSON)
     assert value == kombu.loads(body)
-    assert value == content.decode("application/json", kombu.dumps(value).encode(), JSON)
+    assert value == serialization.decode("application/json", kombu.dumps(value).encode(), JSON)
 
 
 @pytest.mark.parametrize(
@@ -50,18 +50,18 @@ def test_json_keeps_the_values_that_celery_keeps(value):
     ],
 )
 def test_each_kind_comes_back_as_itself(value):
-    body = content.encode([value], "json").body
+    body = serialization.encode([value], "json").body
 
-    [found] = content.decode("application/json", body, JSON)
+    [found] = serialization.decode("application/json", body, JSON)
 
     assert (type(value), value) == (type(found), found)
 
 
 def test_a_value_without_a_form_is_refused_with_what_to_do():
     with pytest.raises(TypeError, match=r"object cannot be written as JSON\. Pass only numbers"):
-        content.encode(object(), "json")
+        serialization.encode(object(), "json")
 
 
 def test_an_unknown_serializer_names_the_known_ones():
     with pytest.raises(ImproperlyConfigured, match="choose one of json, msgpack, pickle"):
-        content.encode(1, "xml")
+        serialization.encode(1, "xml")

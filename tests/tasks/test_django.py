@@ -14,7 +14,7 @@ from django.db import connections, transaction
 from django.test import override_settings
 from django.utils import timezone
 
-from leveret.tasks.ids import new_id
+from leveret.tasks.protocol.ids import new_id
 
 settings.configure(
     USE_TZ=True,
@@ -83,7 +83,7 @@ def in_thread(function, *args, **kwargs):
 
 async def finished(result):
     with trio.fail_after(10):
-        while not result.is_finished:
+        while not result.is_eof:
             await trio.sleep(0.01)
             await in_thread(result.refresh)
     return result

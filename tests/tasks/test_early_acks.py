@@ -66,9 +66,9 @@ async def test_each_task_starts_once_in_a_rolling_restart(autojump_clock):
 
 @pytest.mark.parametrize("is_leveret", [True, False])
 async def test_tasks_that_start_together_share_a_request(autojump_clock, monkeypatch, is_leveret):
-    starts, requests, tags_of = Counter(), [], confirmed_acks._tags_of
+    starts, requests, tags_of = Counter(), [], confirmed_acks._parse_delivery_tags
     monkeypatch.setattr(
-        confirmed_acks, "_tags_of", lambda method: requests.append(1) or tags_of(method)
+        confirmed_acks, "_parse_delivery_tags", lambda method: requests.append(1) or tags_of(method)
     )
     if not is_leveret:
         monkeypatch.delitem(handshake.CAPABILITIES, "confirmed_acks")

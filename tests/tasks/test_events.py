@@ -9,16 +9,22 @@ import pytest
 import trio
 from rich.console import Console
 
-from leveret.cli.tasks.app import in_words
-from leveret.cli.tasks.events import View, line_of
+from leveret.cli.tasks.app import translate_task_errors
+from leveret.cli.tasks.events import LiveEventView, format_event
 from leveret.client import Properties, connect
 from leveret.tasks import App, group
-from leveret.tasks.events import EXCHANGE, QUEUE, State, events_in, queue_name
+from leveret.tasks.events import (
+    EXCHANGE,
+    MONITOR_QUEUE_OPTIONS,
+    State,
+    monitor_queue_name,
+    parse_events,
+)
 from leveret.tasks.events.snapshot import Polaroid
-from leveret.tasks.message import Request
-from leveret.tasks.worker.control import VERBS
-from leveret.tasks.worker.events import Events
-from leveret.tasks.worker.registry import Registry
+from leveret.tasks.protocol.message import Request
+from leveret.tasks.worker.control import COMMANDS
+from leveret.tasks.worker.events import EventSender
+from leveret.tasks.worker.request_tracker import RequestTracker
 
 
 def of_task(kind, uuid="1", **fields):
@@ -71,12 +77,12 @@ async def test_a_call_is_told_if_the_settings_say_so(app, leveret_broker):
     app.conf.update(broker_url=leveret_broker.url, task_send_sent_event=True)
     async with connect(leveret_broker.url) as connection, connection.channel() as channel:
         await channel.declare_exchange(EXCHANGE, "topic")
-        queue = await channel.declare_queue(queue_name(), **QUEUE)
+        queue = await channel.declare_queue(monitor_queue_name(), **MONITOR_QUEUE_OPTIONS)
         await channel.bind_queue(queue, EXCHANGE, "#")
         async with app.open():
             called = await app.signature("eat", ("clover",)).send()
         async for message in channel.consume(queue, no_ack=True):
-            [event] = events_in(message.body)
+            [event] = parse_events(message.body)
             break
 
     assert ("task-sent", called.id, "eat") == (event["type"], event["uuid"], event["name"])
@@ -91,8 +97,8 @@ async def test_a_task_may_have_no_events(app, leveret_worker):
     async with leveret_worker(app, events=True) as worker:
         await (await hide.send())
 
-        assert hide.name in worker.registry.total
-        assert not worker.events._held
+        assert hide.name in worker.registry.received_counts
+        assert not worker.events._pending_events
 
 
 async def test_what_workers_and_schedulers_send_is_told_like_any_call(
@@ -123,14 +129,14 @@ async def test_what_workers_and_schedulers_send_is_told_like_any_call(
         connect(app.conf.broker_url) as connection,
         connection.channel() as channel,
     ):
-        name = queue_name()
+        name = monitor_queue_name()
         await channel.declare_exchange(EXCHANGE, "topic")
-        await channel.declare_queue(name, **QUEUE)
+        await channel.declare_queue(name, **MONITOR_QUEUE_OPTIONS)
         await channel.bind_queue(name, EXCHANGE, "task.#")
         await again.send()
         assert 5 == await (await (group(add.s(1, 1), add.s(1, 2)) | total.s()).send())
         async for message in channel.consume(name, no_ack=True):
-            for event in events_in(message.body):
+            for event in parse_events(message.body):
                 if event["type"] == "task-sent":
                     wanted.discard((event["name"], event["retries"]))
             if not wanted:
@@ -151,12 +157,12 @@ async def test_a_worker_tells_how_far_a_task_is(app, leveret_worker, leveret_bro
         connect(app.conf.broker_url) as connection,
         connection.channel() as channel,
     ):
-        name = queue_name()
-        await channel.declare_queue(name, **QUEUE)
+        name = monitor_queue_name()
+        await channel.declare_queue(name, **MONITOR_QUEUE_OPTIONS)
         await channel.bind_queue(name, EXCHANGE, "#")
         result = await count.send()
         async for message in channel.consume(name, no_ack=True):
-            for event in events_in(message.body):
+            for event in parse_events(message.body):
                 state.event(event)
                 fed += [event["hares"]] if event["type"] == "task-fed" else []
             if state.tasks and state.tasks[result.id].ready:
@@ -199,13 +205,13 @@ def test_the_oldest_tasks_are_forgotten():
 
 @pytest.mark.parametrize("body", [b"", b"\xff", b"7", b'"hare"', b"[7, {}]", b'{"type": 7}'])
 def test_what_is_no_event_is_passed_over(body):
-    assert [] == events_in(body)
+    assert [] == parse_events(body)
 
 
 def test_events_of_other_kinds_of_values_give_texts_and_numbers():
     state = State()
     state.event({"type": "worker-online", "hostname": 7, "active": "many", "processed": 2})
-    events = events_in(
+    events = parse_events(
         b'{"type": "task-failed", "uuid": 1, "args": [2], "retries": {}, "timestamp": NaN,'
         b' "runtime": Infinity, "exception": "no"}'
     )
@@ -222,12 +228,12 @@ def test_events_of_other_kinds_of_values_give_texts_and_numbers():
 
 
 def test_the_view_shows_what_runs_first_and_then_the_latest():
-    view = View(App("farm", set_as_current=False))
-    view.event({"type": "worker-heartbeat", "hostname": "w1@field", "active": 1, "processed": 2})
-    view.event(of_task("received", "1", name="count"))
-    view.event(of_task("progress", "1", state="PROGRESS", meta={"current": 3, "total": 6}))
-    view.event(of_task("received", "2", name="fetch"))
-    view.event(of_task("failed", "2", exception="ValueError('no')"))
+    view = LiveEventView(App("farm", set_as_current=False))
+    view.on_event({"type": "worker-heartbeat", "hostname": "w1@field", "active": 1, "processed": 2})
+    view.on_event(of_task("received", "1", name="count"))
+    view.on_event(of_task("progress", "1", state="PROGRESS", meta={"current": 3, "total": 6}))
+    view.on_event(of_task("received", "2", name="fetch"))
+    view.on_event(of_task("failed", "2", exception="ValueError('no')"))
 
     out = io.StringIO()
     Console(file=out, width=130, height=12).print(view)
@@ -243,7 +249,7 @@ def test_an_event_is_one_line_whatever_is_in_it():
     event = of_task("failed", name="fetch", traceback="a\nb")
     state.event(event)
 
-    line = line_of(event, state.tasks["1"])
+    line = format_event(event, state.tasks["1"])
 
     assert line.endswith("w1@field task failed: fetch[1] traceback=a\\nb")
 
@@ -272,7 +278,7 @@ def test_a_program_receives_events_as_with_celery(leveret_blocking_broker):
 
 
 def test_a_reader_who_has_enough_is_no_failure_of_the_command():
-    with pytest.raises(BrokenPipeError), in_words():
+    with pytest.raises(BrokenPipeError), translate_task_errors():
         raise ExceptionGroup("of a nursery", [BrokenPipeError()])
 
 
@@ -280,7 +286,7 @@ async def test_a_monitor_finds_all_of_a_queue_that_celery_tells(app, leveret_wor
     kombu = pytest.importorskip("kombu", reason="kombu is not installed: pip install kombu")
 
     async with leveret_worker(app) as made:
-        [told] = VERBS["active_queues"](made, {})
+        [told] = COMMANDS["active_queues"](made, {})
 
     assert {name for name, _ in kombu.Queue.attrs} == told.keys()
 
@@ -291,10 +297,12 @@ def test_times_of_events_are_right_in_summer_time(monkeypatch, zone):
     monkeypatch.setenv("TZ", zone)
     time.tzset()
     try:
-        events = Events("w1", Registry(), exchange="celeryev", pid=1, is_on=True)
-        events.received(Request("fetch", "1"))
+        events = EventSender(
+            "w1", RequestTracker(), exchange="celeryev", pid=1, task_events_enabled=True
+        )
+        events.task_received(Request("fetch", "1"))
 
-        assert celery.utcoffset() == events._held[0]["utcoffset"]
+        assert celery.utcoffset() == events._pending_events[0]["utcoffset"]
     finally:
         monkeypatch.undo()
         time.tzset()
@@ -330,7 +338,7 @@ async def test_monitors_see_other_names_and_what_was_revoked_before_it_ran(
             event
             for message in [await channel.get(queue.name) for _ in range(4)]
             if message is not None
-            for event in events_in(message.body)
+            for event in parse_events(message.body)
         ]
 
     assert made.hostname == told[0]["hostname"]

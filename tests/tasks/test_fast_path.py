@@ -6,8 +6,9 @@ from itertools import count
 
 import pytest
 
-from leveret.tasks import App, clock
-from leveret.tasks.calls import planning, producer
+from leveret.tasks import App
+from leveret.tasks.calls import planner, producer
+from leveret.tasks.config import clock
 
 SETTINGS = {
     "task_ignore_result": True,
@@ -48,8 +49,8 @@ def calls(seed, monkeypatch):
         return result
 
     monkeypatch.setattr(clock, "now", lambda: datetime(2030, 1, 1, tzinfo=UTC))
-    monkeypatch.setattr(planning, "new_id", lambda: f"id-{next(numbers)}")
-    monkeypatch.setattr(producer.unique, "call", lambda _, *arguments: send(*arguments))
+    monkeypatch.setattr(planner, "new_id", lambda: f"id-{next(numbers)}")
+    monkeypatch.setattr(producer.unique, "send_unique", lambda _, *arguments: send(*arguments))
     monkeypatch.setattr(app, "_send", send)
     monkeypatch.setattr(app, "reply_to", lambda: "replies" if app.has_results else None)
     results = [
@@ -65,11 +66,11 @@ def calls(seed, monkeypatch):
 @pytest.mark.parametrize("seed", range(40))
 def test_the_fast_path_sends_what_the_general_path_would(seed, monkeypatch):
     with monkeypatch.context() as patch:
-        patch.delattr(producer.Producer, "_batch")
+        patch.delattr(producer.Producer, "_build_batch")
         fast = calls(seed, patch)
 
     def general_path(app, task):
-        return producer.whole(app._batch(task, (), None, {}))
+        return producer.run_to_end(app._build_batch(task, (), None, {}))
 
-    monkeypatch.setattr(producer.Producer, "_plain_batch", general_path)
+    monkeypatch.setattr(producer.Producer, "_build_simple_batch", general_path)
     assert calls(seed, monkeypatch) == fast

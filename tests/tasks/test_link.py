@@ -10,12 +10,13 @@ import pytest
 import trio
 
 from leveret.client.blocking import connect
-from leveret.tasks import App, AsyncResult, clock, states
-from leveret.tasks.endpoint import replies
-from leveret.tasks.endpoint.awaiting import in_thread
-from leveret.tasks.endpoint.batch import LOT_MAX, Batch
-from leveret.tasks.endpoint.postbox import STREAM
-from leveret.tasks.endpoint.replies import Meta, stated
+from leveret.tasks import App, AsyncResult, states
+from leveret.tasks.config import clock
+from leveret.tasks.endpoint import result_cache
+from leveret.tasks.endpoint.async_bridge import run_in_thread
+from leveret.tasks.endpoint.batch import CHUNK_MESSAGES_MAX, OutgoingBatch
+from leveret.tasks.endpoint.result_cache import TaskMeta, state_message
+from leveret.tasks.endpoint.result_queue import RESULT_STREAM
 from leveret.tasks.exceptions import BackendGetMetaError, OperationalError
 from leveret.testing.blocking import broker
 
@@ -83,11 +84,11 @@ def test_a_caller_goes_on_after_an_outage_longer_than_a_call_waits(app):
 def test_a_coroutine_hears_that_the_broker_is_away(app, run):
     async def main():
         await app.tasks["add"].send()
-        await in_thread(partial(kill, app, b))
+        await run_in_thread(partial(kill, app, b))
         for _ in range(100):
             with pytest.raises(OperationalError):
                 await app.tasks["add"].send()
-        await in_thread(partial(start, app, b))
+        await run_in_thread(partial(start, app, b))
 
     with broker() as b:
         app.conf.broker_url = b.url
@@ -101,9 +102,9 @@ def test_a_coroutine_hears_that_the_broker_is_away(app, run):
 def end(url, task_id, value):
     """Tell a result as a worker does."""
     other = App("other", broker=url, set_as_current=False)
-    batch = Batch()
-    meta = Meta(task_id, states.SUCCESS, value)
-    batch.messages.append(stated(meta, STREAM, task_id, "json"))
+    batch = OutgoingBatch()
+    meta = TaskMeta(task_id, states.SUCCESS, value)
+    batch.messages.append(state_message(meta, RESULT_STREAM, task_id, "json"))
     with other:
         other.link.send(batch)
 
@@ -128,7 +129,7 @@ def test_who_waits_hears_that_no_results_come_and_may_ask_again(app):
         with app:
             result = app.tasks["add"].delay()
             waiting = threads.submit(result.get)
-            until(lambda: app.replies._waiting)
+            until(lambda: app.replies._waiters)
             app.link._connection.close()  # as if the broker refused the login from now on
 
             with pytest.raises(OperationalError, match="can no longer receive task results"):
@@ -140,7 +141,7 @@ def test_who_waits_hears_that_no_results_come_and_may_ask_again(app):
 
 @pytest.mark.parametrize("get", [AsyncResult.get, lambda result: trio.run(until_over, result)])
 def test_a_result_that_was_forgotten_is_looked_up(app, monkeypatch, get):
-    monkeypatch.setattr(replies, "KEPT_MAX", 1)
+    monkeypatch.setattr(result_cache, "CACHED_RESULTS_MAX", 1)
     with broker() as b:
         app.conf.broker_url = b.url
         with app:
@@ -177,14 +178,14 @@ def test_a_program_on_trio_hears_that_the_broker_is_away(app):
     async def main():
         async with app.open():
             await app.tasks["add"].send()
-            await in_thread(partial(kill, app, b))
-            for call in (app.tasks["add"].send, partial(in_thread, app.tasks["add"].delay)):
+            await run_in_thread(partial(kill, app, b))
+            for call in (app.tasks["add"].send, partial(run_in_thread, app.tasks["add"].delay)):
                 with pytest.raises(OperationalError, match="no answer within"):
                     await call()
-            await in_thread(partial(start, app, b))
+            await run_in_thread(partial(start, app, b))
             tries = 1
             with trio.fail_after(PATIENT_S):
-                while not await in_thread(partial(is_sent, app)):
+                while not await run_in_thread(partial(is_sent, app)):
                     tries += 1
         return tries
 
@@ -210,13 +211,13 @@ async def test_what_a_test_raises_beside_a_worker_comes_as_it_is(app, leveret_wo
 
 
 def test_what_leaves_late_comes_when_it_is_due(app, monkeypatch):
-    batch, begun = Batch(), clock.now()
+    batch, begun = OutgoingBatch(), clock.now()
     monkeypatch.setattr(clock, "now", lambda: begun)
     call = app.signature("add").clone(task_id="1", eta=begun + timedelta(seconds=100))
-    batch.messages = [app.outgoing(call, chain=()) for _ in range(LOT_MAX + 1)]
+    batch.messages = [app.outgoing(call, chain=()) for _ in range(CHUNK_MESSAGES_MAX + 1)]
     delays = []
 
-    for number, _ in enumerate(batch.lots(), 1):
+    for number, _ in enumerate(batch.step_through_chunks(), 1):
         delays += [one.properties.headers["x-delay"] for one in batch.messages[:1]]
         monkeypatch.setattr(clock, "now", lambda at=30 * number: begun + timedelta(seconds=at))
 

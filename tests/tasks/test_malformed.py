@@ -6,8 +6,8 @@ import pytest
 import trio
 
 from leveret.client import Properties, connect
-from leveret.tasks.endpoint.awaiting import until
-from leveret.tasks.ids import new_id
+from leveret.tasks.endpoint.async_bridge import await_future
+from leveret.tasks.protocol.ids import new_id
 
 
 @pytest.fixture
@@ -48,7 +48,7 @@ async def farm(app, leveret_worker):
 )
 async def test_who_sends_a_malformed_task_hears_of_it(farm, task, headers, embed):
     id_ = new_id()
-    future = farm.replies.ready(id_)
+    future = farm.replies.when_ready(id_)
     properties = Properties(
         headers={"task": task, "id": id_, **headers},
         content_type="application/json",
@@ -60,7 +60,7 @@ async def test_who_sends_a_malformed_task_hears_of_it(farm, task, headers, embed
         json.dumps([[], {}, embed]).encode(), "celery", properties=properties
     )
 
-    assert (await until(future)).is_ready
+    assert (await await_future(future)).is_ready
 
 
 @pytest.mark.parametrize(

@@ -8,10 +8,10 @@ from types import SimpleNamespace
 import pytest
 
 from leveret.client import Properties
-from leveret.tasks import message
-from leveret.tasks.calls.publishing import built
+from leveret.tasks.calls.message_builder import build_message
 from leveret.tasks.exceptions import ContentDisallowed, InvalidTaskError
-from leveret.tasks.message import Request
+from leveret.tasks.protocol import message
+from leveret.tasks.protocol.message import Request
 from leveret.tasks.worker import strategy
 
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
@@ -138,7 +138,7 @@ def test_content_that_is_not_accepted_is_not_read():
 
 
 def test_a_body_that_unfolds_to_too_much_is_refused(monkeypatch):
-    monkeypatch.setattr("leveret.tasks.content.BODY_BYTES_MAX", 1000)
+    monkeypatch.setattr("leveret.tasks.protocol.serialization.DECOMPRESSED_BYTES_MAX", 1000)
     properties, body = sent(Request(task="t", id="7", args=["x" * 5000]), compression="gzip")
 
     with pytest.raises(InvalidTaskError, match="the decompressed body has more than 1000 bytes"):
@@ -153,7 +153,7 @@ def test_a_time_without_a_zone_is_in_utc_whatever_the_zone_of_the_app(app, optio
     app.conf.timezone = "Europe/Berlin"
     call = app.signature("add", task_id="7", **{option: said})
 
-    request, _ = built(app, call, ())
+    request, _ = build_message(app, call, ())
 
     assert NOW + timedelta(hours=12) == getattr(request, option)
 

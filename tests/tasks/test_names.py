@@ -16,7 +16,7 @@ from leveret.tasks import App, AsyncResult
 from leveret.tasks.contrib import rdb
 from leveret.tasks.contrib.abortable import AbortableTask
 from leveret.tasks.contrib.testing.worker import start_worker
-from leveret.tasks.endpoint.replies import Meta
+from leveret.tasks.endpoint.result_cache import TaskMeta
 from leveret.tasks.kombu import Connection, Exchange, Queue
 
 NAMES = """
@@ -243,7 +243,7 @@ def test_kombu_may_stay_what_it_is():
 def test_a_project_of_celery_is_found_as_it_is(tmp_path, monkeypatch):
     (tmp_path / "proj_of_celery.py").write_text("import celery\napp = celery.Celery('proj')\n")
     monkeypatch.chdir(tmp_path)
-    find = "from leveret.tasks.finding import find_app; print(type(find_app('proj_of_celery')))"
+    find = "from leveret.tasks.app.loader import find_app; print(type(find_app('proj_of_celery')))"
     refused = "try: {}\nexcept Exception as error: print(error)"
 
     told = python(refused.format(find))
@@ -355,8 +355,8 @@ def test_a_debugger_lets_somebody_look_into_a_task(monkeypatch):
 
 def test_results_know_which_came_of_which(app):
     first, second = AsyncResult("1", app=app), AsyncResult("2", app=app)
-    app.replies.take(Meta("1", "SUCCESS", children=[second.as_tuple()]))
-    app.replies.take(Meta("2", "SUCCESS"))
+    app.replies.record(TaskMeta("1", "SUCCESS", children=[second.as_tuple()]))
+    app.replies.record(TaskMeta("2", "SUCCESS"))
 
     graph = first.graph
 

@@ -8,8 +8,8 @@ import trio
 
 from leveret.client import connect
 from leveret.tasks import App, Broadcast
-from leveret.tasks.endpoint.native import declare
-from leveret.tasks.ids import new_id
+from leveret.tasks.endpoint.trio_transport import declare_bound_queue
+from leveret.tasks.protocol.ids import new_id
 from leveret.tasks.routing import Queue
 from leveret.testing.tasks import worker
 
@@ -19,7 +19,7 @@ DEAD_LETTERS = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "fail
 async def lose(url, queue):
     """Take the messages of a queue and be lost, so that they are given again."""
     async with connect(url) as connection, connection.channel() as channel:
-        left = (await declare(channel, queue)).message_count
+        left = (await declare_bound_queue(channel, queue)).message_count
         async with channel.consume(queue.name) as deliveries:
             for _ in range(left):
                 await anext(deliveries)
@@ -42,7 +42,7 @@ def runs(app):
 async def test_an_end_is_known_to_other_workers_whatever_their_clocks_say(
     app, runs, leveret_broker, autojump_clock, monkeypatch, ahead
 ):
-    monkeypatch.setattr("leveret.tasks.clock.now", lambda: datetime.now(UTC) + ahead)
+    monkeypatch.setattr("leveret.tasks.config.clock.now", lambda: datetime.now(UTC) + ahead)
     note, id_ = app.tasks["note"], new_id()
     async with worker(app, leveret_broker.url, queues=["celery"]):
         await (await app.call_async(note.s("hare"), task_id=id_))
@@ -97,7 +97,7 @@ async def test_a_countdown_that_may_have_run_is_asked_about_when_it_is_due(
         outgoing = app.outgoing(call, chain=())
         del outgoing.properties.headers["x-delay"]
         async with connect(app.conf.broker_url) as connection, connection.channel() as channel:
-            await declare(channel, app.routes.queue("aside"))
+            await declare_bound_queue(channel, app.routes.queue("aside"))
             await channel.publish(outgoing.body, "aside", properties=outgoing.properties)
         await lose(app.conf.broker_url, app.routes.queue("aside"))
         await made.add_queue(app.routes.queue("aside"))
@@ -141,7 +141,7 @@ def farm(**conf):
 async def dead_letters(url):
     """How many there are; makes their queue."""
     async with connect(url) as connection, connection.channel() as channel:
-        return (await declare(channel, Queue("failed"))).message_count
+        return (await declare_bound_queue(channel, Queue("failed"))).message_count
 
 
 @pytest.mark.parametrize("mistake", ["it fails", "it is not registered", "it is not accepted"])

@@ -3,10 +3,10 @@
 import pytest
 import trio
 
-from leveret.broker.queues.intake import Intake
+from leveret.broker.queues.enqueue_batcher import EnqueueBatcher
 from leveret.client import ConnectionClosed
 from leveret.tasks import App
-from leveret.tasks.endpoint import sender
+from leveret.tasks.endpoint import publish_planner
 from leveret.testing import cluster
 from leveret.testing.tasks import worker
 
@@ -64,7 +64,7 @@ async def test_a_worker_that_starts_meanwhile_waits_for_its_end(autojump_clock):
 def test_a_call_goes_on_when_the_broker_had_no_majority_for_its_queue(
     leveret_blocking_broker, monkeypatch, name
 ):
-    ask, asked = sender.queue_steps, []
+    ask, asked = publish_planner.declare_queue_steps, []
 
     def refuse_once(queue):
         asked.append(queue.name)
@@ -72,7 +72,7 @@ def test_a_call_goes_on_when_the_broker_had_no_majority_for_its_queue(
             raise ConnectionClosed("506 RESOURCE_ERROR", reply_code=506)
         return ask(queue)
 
-    monkeypatch.setattr(sender, "queue_steps", refuse_once)
+    monkeypatch.setattr(publish_planner, "declare_queue_steps", refuse_once)
     with farm(leveret_blocking_broker.url) as app:
         app.send_task("add", (2, 3))
 
@@ -107,7 +107,7 @@ async def test_a_task_runs_once_if_its_node_dies_before_its_log_has_it(
         await note.send("first")
         await trio.sleep(1)
         with monkeypatch.context() as patch:
-            patch.setattr(Intake, "_submit_runs", lambda *_: None)
+            patch.setattr(EnqueueBatcher, "_submit_batches", lambda *_: None)
             nursery.start_soon(note.send, "second")
             await trio.sleep(1)
             assert ["first"] == runs

@@ -8,8 +8,8 @@ import trio
 from sqlalchemy import create_engine, func, select
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
+from leveret.tasks.calls.outbox import OutboxRelay
 from leveret.tasks.exceptions import DuplicateTaskError, ImproperlyConfigured, OperationalError
-from leveret.tasks.outbox import Relay
 from leveret.tasks.sqlalchemy import Outbox
 
 
@@ -91,12 +91,12 @@ async def test_what_a_process_left_behind_is_sent_by_the_next_one(app, leveret_w
     async def pack(number):
         return number
 
-    outbox._committed = lambda session: None  # it is killed behind the commit
+    outbox._on_commit = lambda session: None  # it is killed behind the commit
     with Session(engine) as session:
         result = outbox.delay(session, pack, 1)
         session.commit()
     assert 1 == left(engine, outbox)
-    del outbox._committed
+    del outbox._on_commit
 
     async with leveret_worker(app):
         outbox.start()
@@ -105,7 +105,7 @@ async def test_what_a_process_left_behind_is_sent_by_the_next_one(app, leveret_w
 
 def test_a_call_stays_until_the_broker_has_it(app, shop, monkeypatch):
     engine, _, outbox = shop
-    outbox.engine, outbox._committed = engine, lambda session: None
+    outbox.engine, outbox._on_commit = engine, lambda session: None
     sent = []
 
     def away(*_, **__):
@@ -127,7 +127,7 @@ def test_a_call_stays_until_the_broker_has_it(app, shop, monkeypatch):
 
 def test_a_call_that_can_never_be_made_does_not_hold_up_the_others(app, shop, monkeypatch, caplog):
     engine, _, outbox = shop
-    outbox.engine, outbox._committed = engine, lambda session: None
+    outbox.engine, outbox._on_commit = engine, lambda session: None
     sent = []
 
     def pick(task):
@@ -178,7 +178,7 @@ def test_a_closed_outbox_is_done_with_its_database() -> None:
         is_done.set()
         return False
 
-    relay = Relay(send_one)
+    relay = OutboxRelay(send_one)
     relay.wake()
     has_begun.wait()
 

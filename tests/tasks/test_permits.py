@@ -79,7 +79,7 @@ async def test_what_waits_holds_up_no_other_task(leveret_broker, autojump_clock)
 async def test_the_broker_keeps_what_is_too_much_to_wait_in_a_worker(
     leveret_broker, autojump_clock, monkeypatch
 ):
-    monkeypatch.setattr("leveret.tasks.worker.execution.WAITING_MAX", 3)
+    monkeypatch.setattr("leveret.tasks.worker.executor.WAITING_TASKS_MAX", 3)
     farm = Farm(leveret_broker.url, at_most=1)
     app = farm.app()
 
@@ -259,7 +259,7 @@ def test_a_rate_over_all_workers_needs_a_broker_that_delays_messages():
     farm = Farm("amqp://nobody.test//", cluster_rate_limit=1)
 
     with pytest.raises(ImproperlyConfigured, match="needs a Leveret broker"):
-        permits.check_broker(farm.app().tasks.values(), "at least once")
+        permits.check_broker_supports_limits(farm.app().tasks.values(), "at least once")
 
 
 async def test_a_task_fails_if_its_key_cannot_be_told(leveret_broker, autojump_clock):

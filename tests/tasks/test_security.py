@@ -20,10 +20,11 @@ from cryptography.hazmat.primitives.serialization import (
 )
 from cryptography.x509.oid import NameOID
 
-from leveret.tasks import App, content, control
+from leveret.tasks import App, control
+from leveret.tasks.calls.dynamic_schedule import schedule_queue
 from leveret.tasks.exceptions import ImproperlyConfigured, InvalidTaskError
+from leveret.tasks.protocol import serialization
 from leveret.tasks.schedules import as_schedule, to_wire
-from leveret.tasks.timetable import queue_of
 from tests.tasks.clocks import at_real_speed
 
 
@@ -71,11 +72,15 @@ def signed_app(folder, name, **settings):
 @pytest.fixture
 def farm(tmp_path):
     """A folder with the keys and certificates of two signers."""
-    before = dict(content._SERIALIZERS), dict(content._BY_TYPE)
+    before = dict(serialization._SERIALIZERS), dict(serialization._SERIALIZERS_BY_CONTENT_TYPE)
     write_signer(tmp_path, "ann")
     write_signer(tmp_path, "bob")
     yield tmp_path
-    for table, was in zip((content._SERIALIZERS, content._BY_TYPE), before, strict=True):
+    for table, was in zip(
+        (serialization._SERIALIZERS, serialization._SERIALIZERS_BY_CONTENT_TYPE),
+        before,
+        strict=True,
+    ):
         table.clear()
         table.update(was)
 
@@ -96,14 +101,14 @@ async def test_what_is_not_signed_is_neither_run_nor_obeyed(farm, leveret_worker
         async with plain.open() as link:
             refused = await plain.call_async(plain.signature("add", (4, 4)))
             told = {"method": "pool_grow", "arguments": {"n": 7}}
-            await link.channel.publish(json.dumps(told).encode(), exchange=control.REQUESTS)
+            await link.channel.publish(json.dumps(told).encode(), exchange=control.REQUEST_EXCHANGE)
             await trio.sleep(1)
             assert not refused.successful()
             assert 4 == made.concurrency
 
-            signed = content.encode(told, "auth")
+            signed = serialization.encode(told, "auth")
             await link.channel.publish(
-                signed.body, exchange=control.REQUESTS, properties=signed.headed({})
+                signed.body, exchange=control.REQUEST_EXCHANGE, properties=signed.to_properties({})
             )
             await trio.sleep(1)
             assert 11 == made.concurrency
@@ -125,8 +130,8 @@ async def test_periodic_tasks_are_changed_by_signed_messages_alone(
     said = {"name": "unsigned", "entry": entry, "at": 0}
     async with leveret_worker(app, beat=True):
         await trio.sleep(1)
-        queue = queue_of(app).name
-        await app._native.channel.publish(json.dumps(said).encode(), queue, mandatory=True)
+        queue = schedule_queue(app).name
+        await app._trio_transport.channel.publish(json.dumps(said).encode(), queue, mandatory=True)
         with at_real_speed(autojump_clock):
             await trio.to_thread.run_sync(app.timetable.set, "signed", 10.0, feed.s("bob"))
             asked = await trio.to_thread.run_sync(app.timetable.ask)
@@ -156,26 +161,26 @@ def test_celery_reads_what_is_signed_here_and_the_other_way_round(farm):
         FSCertStore(str(farm / "store")),
     )
     value = [[2, 3], {"hare": "Böb"}, {"chain": None}]
-    accept = content.accepted(["auth"])
+    accept = serialization.content_types(["auth"])
 
-    assert value == theirs.deserialize(content.encode(value, "auth").body)
-    assert value == content.decode("application/data", theirs.serialize(value), accept)
+    assert value == theirs.deserialize(serialization.encode(value, "auth").body)
+    assert value == serialization.decode("application/data", theirs.serialize(value), accept)
 
 
 def test_what_is_signed_by_a_stranger_or_changed_is_refused(farm):
     signed_app(farm, "bob")
-    accept = content.accepted(["auth"])
-    body = content.encode("hare", "auth").body
+    accept = serialization.content_types(["auth"])
+    body = serialization.encode("hare", "auth").body
     changed = b64encode(b64decode(body).replace(b"hare", b"fox!"))
 
     with pytest.raises(InvalidTaskError, match="digital signature is invalid"):
-        content.decode("application/data", changed, accept)
+        serialization.decode("application/data", changed, accept)
     with pytest.raises(InvalidTaskError, match="the message is not signed"):
-        content.decode("application/data", b'"hare"', accept)
+        serialization.decode("application/data", b'"hare"', accept)
     (farm / "store" / "bob.pem").unlink()
     signed_app(farm, "ann")
     with pytest.raises(InvalidTaskError, match="the message was signed by 'bob"):
-        content.decode("application/data", body, accept)
+        serialization.decode("application/data", body, accept)
 
 
 @pytest.mark.parametrize(

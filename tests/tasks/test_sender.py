@@ -6,8 +6,8 @@ import pytest
 import trio
 
 from leveret.client.blocking import connect
-from leveret.tasks.endpoint import sender
-from leveret.tasks.endpoint.awaiting import in_thread
+from leveret.tasks.endpoint import publish_planner
+from leveret.tasks.endpoint.async_bridge import run_in_thread
 from leveret.tasks.exceptions import OperationalError
 
 
@@ -18,7 +18,7 @@ async def send_in_open_app(task):
 
 async def delay_in_open_app(task):
     async with task.app.open():
-        await in_thread(task.delay)
+        await run_in_thread(task.delay)
 
 
 CALLS = {
@@ -33,7 +33,7 @@ CALLS = {
 @pytest.fixture
 def deletions(monkeypatch):
     """A list: for each of its items, the queue is deleted once, right after its declaration."""
-    pending, declare = [], sender.queue_steps
+    pending, declare = [], publish_planner.declare_queue_steps
 
     def declare_and_delete(queue):
         declared = yield from declare(queue)
@@ -41,7 +41,7 @@ def deletions(monkeypatch):
             yield "delete_queue", {"queue": pending.pop()}
         return declared
 
-    monkeypatch.setattr(sender, "queue_steps", declare_and_delete)
+    monkeypatch.setattr(publish_planner, "declare_queue_steps", declare_and_delete)
     return pending
 
 

@@ -9,12 +9,13 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from leveret.client import Channel, Properties
-from leveret.tasks import App, clock, group, states
-from leveret.tasks.endpoint import shortcut
-from leveret.tasks.endpoint.batch import Outgoing
-from leveret.tasks.endpoint.postbox import REPLIES, STREAM
-from leveret.tasks.ids import new_id
-from leveret.tasks.worker import answers
+from leveret.tasks import App, group, states
+from leveret.tasks.config import clock
+from leveret.tasks.endpoint import direct_reply
+from leveret.tasks.endpoint.batch import OutgoingMessage
+from leveret.tasks.endpoint.result_queue import DIRECT_REPLY_QUEUE, RESULT_STREAM
+from leveret.tasks.protocol.ids import new_id
+from leveret.tasks.worker import direct_reply as answers
 from leveret.testing.tasks import worker
 
 RECENT_S = 500
@@ -24,18 +25,20 @@ RECENT_S = 500
 @pytest.fixture
 def told(monkeypatch):
     """Where each result was sent, in their order."""
-    monkeypatch.setattr(answers, "is_recent", lambda id_: shortcut.is_recent(id_, RECENT_S))
+    monkeypatch.setattr(
+        answers, "was_called_recently", lambda id_: direct_reply.was_called_recently(id_, RECENT_S)
+    )
     told = []
     publish, publish_all = Channel.publish, Channel.publish_all
 
     async def note(self, body, routing_key="", **options):
-        if body and routing_key.startswith(REPLIES):
+        if body and routing_key.startswith(DIRECT_REPLY_QUEUE):
             told.append("caller")
         await publish(self, body, routing_key, **options)
 
     async def note_all(self, messages):
         messages = list(messages)
-        told.extend("stream" for _, key, _, _, _ in messages if key == STREAM)
+        told.extend("stream" for _, key, _, _, _ in messages if key == RESULT_STREAM)
         return await publish_all(self, messages)
 
     monkeypatch.setattr(Channel, "publish", note)
@@ -63,9 +66,9 @@ async def test_a_caller_has_a_result_before_it_is_stored(app, add, told, leveret
 async def test_results_are_stored_together(
     app, add, told, leveret_worker, autojump_clock, monkeypatch
 ):
-    monkeypatch.setattr(answers, "STORED_WITHIN_S", 1000.0)
+    monkeypatch.setattr(answers, "STORE_DELAY_S", 1000.0)
     async with leveret_worker(app) as made:
-        monkeypatch.setattr(type(made._credit), "ahead", 10)
+        monkeypatch.setattr(type(made._prefetch), "extra_count", 10)
         begun = trio.current_time()
         for number in range(3):
             assert number == await (await add.send(number, 0))
@@ -75,7 +78,8 @@ async def test_results_are_stored_together(
 
 
 @pytest.mark.parametrize(
-    "address", [f"{REPLIES}.1.1.nobody", f"{REPLIES}.{'x' * 300}", "celery", 5]
+    "address",
+    [f"{DIRECT_REPLY_QUEUE}.1.1.nobody", f"{DIRECT_REPLY_QUEUE}.{'x' * 300}", "celery", 5],
 )
 async def test_a_result_comes_though_nobody_is_at_the_address_for_it(
     app, add, leveret_worker, monkeypatch, address
@@ -84,7 +88,7 @@ async def test_a_result_comes_though_nobody_is_at_the_address_for_it(
         batch.messages[0].properties.headers["x-answer-to"] = address
         return False
 
-    monkeypatch.setattr(shortcut.Shortcut, "offer", offer)
+    monkeypatch.setattr(direct_reply.DirectReplyReceiver, "attach_address", offer)
     async with leveret_worker(app):
         assert 4 == await (await add.send(2, 2))
 
@@ -146,7 +150,7 @@ async def test_others_see_a_result_as_soon_as_the_caller_has_it(app, add, levere
         await result
         # As another process: this one has the result.
         with App("other", broker=app.conf.broker_url, set_as_current=False) as other:
-            found = await trio.to_thread.run_sync(lambda: list(other.link.read(result.id)))
+            found = await trio.to_thread.run_sync(lambda: list(other.link.read_states(result.id)))
 
         assert 1 == len(found)
 
@@ -166,37 +170,41 @@ def test_a_reader_waits_only_for_results_that_may_be_held_back(monkeypatch):
     now = clock.now()
     monkeypatch.setattr(clock, "now", lambda: now)
     called = new_id()
-    assert shortcut.storing_s(called) > shortcut.STORED_WITHIN_S
+    assert direct_reply.result_store_wait_s(called) > direct_reply.STORE_DELAY_S
 
     monkeypatch.setattr(clock, "now", lambda: now + timedelta(seconds=10))
 
-    assert 0 == shortcut.storing_s(called)
-    assert shortcut.storing_s("order-7") > shortcut.STORED_WITHIN_S
+    assert 0 == direct_reply.result_store_wait_s(called)
+    assert direct_reply.result_store_wait_s("order-7") > direct_reply.STORE_DELAY_S
 
 
 def test_a_result_is_as_good_as_the_confirm_of_its_task():
-    way = shortcut.Shortcut(lambda _: None)
-    headers = {"x-answer-to": f"{REPLIES}.1"}
-    task = Outgoing("", "celery", Properties(correlation_id="1", headers=headers), b"[]")
+    way = direct_reply.DirectReplyReceiver(lambda _: None)
+    headers = {"x-answer-to": f"{DIRECT_REPLY_QUEUE}.1"}
+    task = OutgoingMessage("", "celery", Properties(correlation_id="1", headers=headers), b"[]")
     confirm, other = Future(), Future()
-    way.sent(task, confirm)
-    way.sent(task._replace(properties=Properties(correlation_id="2")), other)
+    way.track_confirm(task, confirm)
+    way.track_confirm(task._replace(properties=Properties(correlation_id="2")), other)
 
     for number in "21":
         assert not confirm.done()
-        way.answered(SimpleNamespace(body=b"{}", properties=Properties(correlation_id=number)))
+        way.on_direct_reply(
+            SimpleNamespace(body=b"{}", properties=Properties(correlation_id=number))
+        )
 
     assert (True, False) == (confirm.done(), other.done())
 
 
 @pytest.mark.parametrize("settle", [Future.cancel, lambda confirm: confirm.set_result(None)])
 def test_a_result_may_arrive_just_when_its_confirm_is_settled(settle):
-    way = shortcut.Shortcut(lambda _: None)
-    properties = Properties(correlation_id="1", headers={"x-answer-to": f"{REPLIES}.1"})
+    way = direct_reply.DirectReplyReceiver(lambda _: None)
+    properties = Properties(correlation_id="1", headers={"x-answer-to": f"{DIRECT_REPLY_QUEUE}.1"})
     confirm, answered = Future(), []
     reply = SimpleNamespace(body=b"{}", properties=properties)
-    confirm.add_done_callback(lambda _: answered.extend(way.answered(reply) for _ in range(2)))
-    way.sent(Outgoing("", "celery", properties, b"[]"), confirm)
+    confirm.add_done_callback(
+        lambda _: answered.extend(way.on_direct_reply(reply) for _ in range(2))
+    )
+    way.track_confirm(OutgoingMessage("", "celery", properties, b"[]"), confirm)
 
     settle(confirm)
 

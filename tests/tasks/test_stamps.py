@@ -5,7 +5,12 @@ import trio
 
 from leveret.client import Properties, connect
 from leveret.tasks import chain, chord, group
-from leveret.tasks.control import REVOKED, REVOKED_ARGUMENTS, STAMPS, stamps_of
+from leveret.tasks.control import (
+    REVOCATION_STREAM,
+    REVOCATION_STREAM_ARGUMENTS,
+    STAMPS_HEADER,
+    stamps_of,
+)
 from leveret.tasks.exceptions import ImproperlyConfigured, TaskRevokedError
 from leveret.tasks.signature import signature
 from leveret.tasks.stamps import StampingVisitor
@@ -125,9 +130,9 @@ async def test_tasks_are_revoked_by_a_stamp_in_later_workers_too(
         stamped.stamp(customer=["hare", "fox"])
         results = [await app.call_async(one, countdown=20) for one in (stamped, work.s())]
         async with connect(leveret_broker.url) as connection, connection.channel() as channel:
-            await channel.declare_queue(REVOKED, arguments=REVOKED_ARGUMENTS)
-            headers = {STAMPS: '{"customer": "fox"}'}
-            await channel.publish(b"", REVOKED, properties=Properties(headers=headers))
+            await channel.declare_queue(REVOCATION_STREAM, arguments=REVOCATION_STREAM_ARGUMENTS)
+            headers = {STAMPS_HEADER: '{"customer": "fox"}'}
+            await channel.publish(b"", REVOCATION_STREAM, properties=Properties(headers=headers))
         first.stop()
         await trio.sleep(1)
     async with worker(app, leveret_broker.url):

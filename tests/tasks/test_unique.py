@@ -13,7 +13,14 @@ import trio
 from leveret.client import ConnectionClosed
 from leveret.tasks import App
 from leveret.tasks import Queue as RoutedQueue
-from leveret.tasks.endpoint.keys import CALLING_S, PREFIX, free, marked, named, take
+from leveret.tasks.endpoint.unique_keys import (
+    KEY_QUEUE_PREFIX,
+    MARKER_TIMEOUT_S,
+    acquire_key,
+    key_queue_name,
+    marker_batch,
+    release_key,
+)
 from leveret.tasks.exceptions import (
     DuplicateTaskError,
     ImproperlyConfigured,
@@ -38,7 +45,7 @@ async def mortal_worker(app, url):
                 scope.cancel()
                 for connection in connections.made:
                     connection._scope.cancel()
-                    connection._core.end(ConnectionClosed("killed"))
+                    connection._core.close_with_error(ConnectionClosed("killed"))
         nursery.cancel_scope.cancel()
 
 
@@ -162,11 +169,13 @@ async def test_a_key_is_free_when_its_caller_died_before_it_called(
     feed, _ = runs_of(app, unique=False)
 
     async with leveret_worker(app):
-        await app._native.follow(take(named(PREFIX, "feed", "meal"), "of a caller that died"))
+        await app._trio_transport.follow(
+            acquire_key(key_queue_name(KEY_QUEUE_PREFIX, "feed", "meal"), "of a caller that died")
+        )
         begun = trio.current_time()
         called = await app.call_async(feed.s("bob"), unique_key="meal")
 
-        assert CALLING_S <= trio.current_time() - begun < CALLING_S + 1
+        assert MARKER_TIMEOUT_S <= trio.current_time() - begun < MARKER_TIMEOUT_S + 1
         assert 1 == await called
 
 
@@ -178,7 +187,9 @@ async def test_a_task_of_which_the_key_was_taken_over_waits_for_its_turn(
     async with leveret_worker(app):
         first = await app.call_async(feed.s("bob"), countdown=20, unique_key="bob")
         # As when its caller had died before it could say that the task has left.
-        await app._native.follow(free(named(PREFIX, "feed", "bob"), first.id))
+        await app._trio_transport.follow(
+            release_key(key_queue_name(KEY_QUEUE_PREFIX, "feed", "bob"), first.id)
+        )
         await trio.sleep(15)
         second = await app.call_async(feed.s("bob"), unique_key="bob")
         assert first != second
@@ -192,18 +203,18 @@ async def test_a_mark_that_comes_late_names_nobody(app, leveret_worker, autojump
         first = await app.call_async(feed.s("bob"), unique_key="bob")
         await first
         second = await app.call_async(feed.s("bob"), unique_key="bob")
-        name = named(PREFIX, "feed", "bob")
-        await app._native.follow(free(name, second.id))
-        await app._native.follow(take(name, second.id))
-        await app._native.send(marked(name, first.id, 60_000))
-        await app._native.send(marked(name, second.id, 60_000))
+        name = key_queue_name(KEY_QUEUE_PREFIX, "feed", "bob")
+        await app._trio_transport.follow(release_key(name, second.id))
+        await app._trio_transport.follow(acquire_key(name, second.id))
+        await app._trio_transport.send(marker_batch(name, first.id, 60_000))
+        await app._trio_transport.send(marker_batch(name, second.id, 60_000))
         assert second == await app.call_async(feed.s("bob"), unique_key="bob")
 
 
 async def test_the_owner_of_a_key_is_not_read_from_the_text_of_a_refusal(
     app, leveret_worker, autojump_clock, monkeypatch
 ):
-    monkeypatch.setattr("leveret.broker.arguments._shown", lambda value: "")
+    monkeypatch.setattr("leveret.broker.arguments._format_value", lambda value: "")
     await test_a_mark_that_comes_late_names_nobody(app, leveret_worker, autojump_clock)
 
 
@@ -285,7 +296,9 @@ async def test_callers_behind_one_that_died_call_one_task(app, leveret_broker, a
 
     app.conf.broker_url = leveret_broker.url
     async with app.open() as link:
-        await link.follow(take(named(PREFIX, "feed", "bob"), "of a caller that died"))
+        await link.run_operation(
+            acquire_key(key_queue_name(KEY_QUEUE_PREFIX, "feed", "bob"), "of a caller that died")
+        )
         async with trio.open_nursery() as nursery:
             for _ in range(10):
                 nursery.start_soon(call)
@@ -309,7 +322,7 @@ async def test_a_retry_that_cannot_be_sent_gives_the_key_back(app, leveret_worke
 
 def test_equal_arguments_are_one_key_in_each_process():
     text = """
-from leveret.tasks.endpoint.keys import named
+from leveret.tasks.endpoint.unique_keys import named
 print(named("", "feed", [{"fox", "hare", "owl"}]))
 """
     names = {
@@ -324,7 +337,7 @@ print(named("", "feed", [{"fox", "hare", "owl"}]))
 
     assert 1 == len(names)
     with pytest.raises(ImproperlyConfigured, match="arguments that have plain values"):
-        named("", "feed", object())
+        key_queue_name("", "feed", object())
 
 
 async def test_no_value_is_a_value_too(app, leveret_worker, autojump_clock):

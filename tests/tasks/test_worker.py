@@ -8,7 +8,7 @@ import trio
 
 from leveret.client import AccessRefused, Message, MessageTooLarge, PreconditionFailed, connect
 from leveret.tasks import App, chord, states
-from leveret.tasks.endpoint.native import declare
+from leveret.tasks.endpoint.trio_transport import declare_bound_queue
 from leveret.tasks.exceptions import (
     Ignore,
     NotRegistered,
@@ -16,9 +16,9 @@ from leveret.tasks.exceptions import (
     SoftTimeLimitExceeded,
     TaskRevokedError,
 )
-from leveret.tasks.ids import new_id
+from leveret.tasks.protocol.ids import new_id
 from leveret.tasks.routing import Queue
-from leveret.tasks.worker.control import VERBS
+from leveret.tasks.worker.control import COMMANDS
 from leveret.testing import broker
 from leveret.testing.tasks import worker
 
@@ -294,7 +294,7 @@ async def test_a_worker_has_no_more_messages_than_it_runs_slow_tasks(
             await slow.send()
         await trio.sleep(1)
 
-        assert 4 == len(worker.registry.scopes)
+        assert 4 == len(worker.registry.cancel_scopes)
 
 
 @pytest.mark.parametrize("raised", [SystemExit(3), asyncio.CancelledError("gone"), GeneratorExit()])
@@ -325,7 +325,7 @@ async def take_over(worker):
     queue = worker.app.routes.queue("aside")
     url = worker.app.conf.broker_url
     async with connect(url) as connection, connection.channel() as channel:
-        await declare(channel, queue)
+        await declare_bound_queue(channel, queue)
         async with channel.consume(queue.name) as deliveries:
             await anext(deliveries)
     await worker.add_queue(queue)
@@ -506,13 +506,13 @@ async def test_an_operator_who_errs_ends_no_worker(app, leveret_worker, autojump
         async with connect(app.conf.broker_url) as connection, connection.channel() as channel:
             await channel.declare_queue("feeds", durable=True, arguments={"x-max-length": 7})
         with pytest.raises(PreconditionFailed):
-            await VERBS["add_consumer"](worker, {"queue": "feeds"})
+            await COMMANDS["add_consumer"](worker, {"queue": "feeds"})
         assert "hare" == await (await fine.send())
 
         # It is configured, so the worker knows its arguments.
         app.routes.queues["feeds"] = Queue("feeds", queue_arguments={"x-max-length": 7})
-        app.routes.queues["feeds"] = app.routes._completed(app.routes.queues["feeds"])
-        await VERBS["add_consumer"](worker, {"queue": "feeds"})
+        app.routes.queues["feeds"] = app.routes._with_defaults(app.routes.queues["feeds"])
+        await COMMANDS["add_consumer"](worker, {"queue": "feeds"})
         assert "hare" == await (await app.call_async(fine.s(), queue="feeds"))
 
 
@@ -565,7 +565,7 @@ async def test_a_queue_that_somebody_has_for_himself_ends_no_worker(
     async with leveret_worker(app) as worker:
         queue = app.routes.queue("own")
         async with connect(app.conf.broker_url) as connection, connection.channel() as channel:
-            await declare(channel, queue)
+            await declare_bound_queue(channel, queue)
             async with channel.consume("own", exclusive=True) as deliveries:
                 await channel.publish(b"", "own")
                 await anext(deliveries)
@@ -670,7 +670,7 @@ async def test_an_early_acknowledgement_has_left_when_the_task_begins(
     ack = Message.ack
 
     async def note(self):
-        lives.append(self._life)
+        lives.append(self._epoch)
         return await ack(self)
 
     monkeypatch.setattr(Message, "ack", note)

@@ -8,7 +8,7 @@ import pika
 import pytest
 
 from leveret.client.blocking import connect
-from leveret.node.definitions.contents import DefinitionsError
+from leveret.node.definitions.schema import DefinitionsError
 from leveret.testing.blocking import broker, cluster
 
 

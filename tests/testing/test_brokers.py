@@ -18,8 +18,8 @@ from leveret.client import (
     connect,
 )
 from leveret.client.address import parse_url
-from leveret.client.streams import dial
-from leveret.node.definitions.contents import DefinitionsError
+from leveret.client.sockets import dial
+from leveret.node.definitions.schema import DefinitionsError
 from leveret.testing import broker, cluster
 
 

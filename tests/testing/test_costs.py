@@ -35,7 +35,7 @@ async def test_a_start_and_its_end_are_few_syncs_tasks_and_steps() -> None:
     counter = Counter()
     trio.lowlevel.add_instrument(counter)
     async with broker() as b:
-        syncs = b._nodes[1].disk.syncs
+        syncs = b._nodes[1].disk.sync_count
     trio.lowlevel.remove_instrument(counter)
 
     print(f"{syncs} syncs, {counter.tasks} tasks, {counter.steps} steps")

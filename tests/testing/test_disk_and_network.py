@@ -12,13 +12,13 @@ from leveret.testing.network import WINDOW_BYTES, Host, MemorySocket, Network
 
 
 def content(disk: Disk, name: str) -> bytes:
-    return disk.read_file(name).read(0, 1000)
+    return disk.open_for_read(name).read(0, 1000)
 
 
 def test_what_was_appended_is_there_when_the_file_is_opened_again() -> None:
     disk: Disk = MemoryDisk()
-    disk.append_file("segments/1", preallocate_bytes=1 << 30).write([b"one ", b"two"])
-    again = disk.append_file("segments/1")
+    disk.open_for_append("segments/1", preallocate_bytes=1 << 30).write([b"one ", b"two"])
+    again = disk.open_for_append("segments/1")
 
     assert again.size == 7
     again.write([b"!"])
@@ -29,29 +29,29 @@ def test_what_was_appended_is_there_when_the_file_is_opened_again() -> None:
 
 def test_a_file_is_cut_read_in_part_and_written_again() -> None:
     disk = MemoryDisk()
-    file = disk.append_file("log")
+    file = disk.open_for_append("log")
     file.write([b"0123456789"])
     file.truncate(6)
-    file.write_again(2, b"23")
+    file.overwrite(2, b"23")
 
     assert content(disk, "log") == b"012345"
-    assert disk.read_file("log").read(4, 10) == b"45"
-    assert disk.read_file("log").read(10, 10) == b""
+    assert disk.open_for_read("log").read(4, 10) == b"45"
+    assert disk.open_for_read("log").read(10, 10) == b""
 
 
 async def test_a_file_is_replaced_renamed_and_removed() -> None:
     disk = MemoryDisk()
-    await disk.write_aside("boot", [b"1"])
-    await disk.write_aside("boot", [b"2", b"3"])
+    await disk.write_atomically("boot", [b"1"])
+    await disk.write_atomically("boot", [b"2", b"3"])
     disk.rename("boot", "old")
 
     assert content(disk, "old") == b"23"
     with pytest.raises(FileNotFoundError):
-        disk.read_file("boot")
+        disk.open_for_read("boot")
     disk.remove("old")
     with pytest.raises(FileNotFoundError):
         disk.remove("old")
-    assert disk.syncs == 2
+    assert disk.sync_count == 2
 
 
 async def connected() -> tuple[Host, MemorySocket, MemorySocket]:

@@ -111,7 +111,7 @@ async def test_publishers_are_held_back_by_the_length_limit(autojump_clock) -> N
 
 
 async def test_a_slow_disk_and_the_publishers_that_wait_for_it(autojump_clock, monkeypatch) -> None:
-    synced = _MemoryAppendFile.synced
+    synced = _MemoryAppendFile.wait_synced
 
     async def slowly(file: _MemoryAppendFile) -> None:
         await synced(file)
@@ -125,8 +125,8 @@ async def test_a_slow_disk_and_the_publishers_that_wait_for_it(autojump_clock, m
     settings = {"limits.in_flight_bytes": 65_536}
     async with opened(3, **settings) as (here, channel, nursery):
         await trio.sleep(20)
-        monkeypatch.setattr(_MemoryAppendFile, "synced", slowly)
-        monkeypatch.setattr(_MemoryAppendFile, "has_synced", lambda _: False)
+        monkeypatch.setattr(_MemoryAppendFile, "wait_synced", slowly)
+        monkeypatch.setattr(_MemoryAppendFile, "poll_synced", lambda _: False)
         nursery.start_soon(publish)
         await trio.sleep(1)
         found = await causes(here.api)

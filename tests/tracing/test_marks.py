@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from leveret.amqp.delivery import encode_record, encode_route, with_header
 from leveret.amqp.fields import Long
 from leveret.amqp.properties import Properties, with_table_entry
-from leveret.broker.tracing import marks
+from leveret.broker.tracing import fingerprints
 from tests.support.calls import calls_of
 
 NAMES = st.sampled_from(["task", "id", "argsrepr", "kwargsrepr", "told-task", "at_ms", "other"])
@@ -32,22 +32,27 @@ def stored(header: bytes, body: bytes = b"") -> bytes:
 def test_a_message_stays_in_or_out_of_a_sample_when_deliveries_are_counted(properties, body):
     record = stored(properties.encode(len(body)), body)
 
-    assert marks.sample_of(with_header(record, "x-delivery-count", Long(3))) == marks.sample_of(
-        record
-    )
+    assert fingerprints.sample_hash(
+        with_header(record, "x-delivery-count", Long(3))
+    ) == fingerprints.sample_hash(record)
 
 
 @settings(max_examples=200, derandomize=True)
 @given(PROPERTIES, st.lists(PIECES, max_size=6))
 def test_malformed_headers_give_a_short_mark_that_keeps_the_message_id(properties, pieces) -> None:
     record = stored(with_table_entry(properties.encode(0), b"".join(pieces)))
-    mark = marks.full_mark(record)
+    mark = fingerprints.full_fingerprint(record)
 
-    assert len(mark) <= marks.HEADER_MAX + 200
-    assert marks.read_mark(mark).message_id in {properties.message_id or "", ""}
-    assert marks.read_mark(marks.short_mark(record) or mark).text("argsrepr") == ""
+    assert len(mark) <= fingerprints.HEADER_BYTES_MAX + 200
+    assert fingerprints.parse_fingerprint(mark).message_id in {properties.message_id or "", ""}
+    assert (
+        fingerprints.parse_fingerprint(fingerprints.short_fingerprint(record) or mark).header_text(
+            "argsrepr"
+        )
+        == ""
+    )
     if not pieces:
-        assert marks.read_mark(mark).message_id == (properties.message_id or "")
+        assert fingerprints.parse_fingerprint(mark).message_id == (properties.message_id or "")
 
 
 @pytest.mark.parametrize("padding", [{"a": [None] * 20_000}, dict.fromkeys(map(str, range(9_000)))])
@@ -55,7 +60,11 @@ def test_a_mark_of_large_headers_is_cheap_and_names_the_task(padding) -> None:
     headers = {"first": "kept", **padding, "task": "add", "id": "7", "retries": 2}
     record = stored(Properties(content_type="text/plain", headers=headers).encode(0))
 
-    marked = marks.read_mark(marks.full_mark(record))
+    marked = fingerprints.parse_fingerprint(fingerprints.full_fingerprint(record))
 
-    assert ("7", "2", "kept") == (marked.task_id, marked.text("retries"), marked.text("first"))
-    assert calls_of(lambda: marks.full_mark(record)) < 3_000
+    assert ("7", "2", "kept") == (
+        marked.task_id,
+        marked.header_text("retries"),
+        marked.header_text("first"),
+    )
+    assert calls_of(lambda: fingerprints.full_fingerprint(record)) < 3_000

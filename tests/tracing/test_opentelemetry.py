@@ -50,7 +50,7 @@ async def collector(monkeypatch, *statuses: int) -> AsyncIterator[tuple[str, lis
                 status, data = answers.pop(0) if answers else 200, b""
                 await stream.send_all(b"HTTP/1.1 %d X\r\ncontent-length: 0\r\n\r\n" % status)
 
-    monkeypatch.setattr(span_export, "EVERY_S", 0.02)
+    monkeypatch.setattr(span_export, "EXPORT_INTERVAL_S", 0.02)
     [listener] = await trio.open_tcp_listeners(0, host="127.0.0.1")
     async with trio.open_nursery() as nursery:
 

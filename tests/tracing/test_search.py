@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
-from leveret.broker.queues.actions import searching
+from leveret.broker.queues.actions import search as searching
 from leveret.client import Channel, Properties, connect
 from leveret.management.operations.tracing import search as operations
 from tests.support.http_api import Answer, Api, managed
@@ -81,7 +81,7 @@ async def test_each_criterion_finds_its_messages(autojump_clock, kind) -> None:
 
 
 async def test_a_search_takes_turns_and_leaves_messages_as_they_are(autojump_clock, monkeypatch):
-    monkeypatch.setattr(operations, "SEARCH_FOR_S", 0)
+    monkeypatch.setattr(operations, "SEARCH_TIME_LIMIT_S", 0)
     async with opened(3) as (api, channel):
         await fill(channel, 3_000)
         held = await channel.get("q")
@@ -97,7 +97,7 @@ async def test_a_search_takes_turns_and_leaves_messages_as_they_are(autojump_clo
         ("0 even", "unacknowledged"),
         ("2 even", "ready"),
     ]
-    assert max(turn["scanned"] for turn in turns) <= searching.WORK_MAX
+    assert max(turn["scanned"] for turn in turns) <= searching.WORK_PER_STEP_MAX
     assert sum(turn["matched"] for turn in turns) == 1_500
     assert (following.body, following.redelivered) == (b"1 odd", False)
 

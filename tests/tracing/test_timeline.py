@@ -11,9 +11,9 @@ from urllib.parse import quote
 import pytest
 import trio
 
-from leveret.broker.tracing.copies import Copies
+from leveret.broker.tracing.replication import TraceReplicator
 from leveret.client import Channel, Properties, PublishRefused, connect
-from leveret.management.operations.tracing.timeline import STEPS_MAX, TASKS_MAX
+from leveret.management.operations.tracing.timeline import RELATED_TASKS_MAX, TIMELINE_STEPS_MAX
 from leveret.tasks import App
 from leveret.testing.tasks import worker
 from tests.support.http_api import Api, Managed, managed
@@ -126,13 +126,13 @@ async def test_timelines_survive_when_nodes_are_killed_and_restarted_in_turn(aut
 
 async def test_arguments_results_and_error_messages_are_not_recorded(autojump_clock, monkeypatch):
     written = []
-    write = Copies.write
+    write = TraceReplicator.write_events
 
     def spy(self, groups, *args, **options) -> None:
         written.append(groups)
         write(self, groups, *args, **options)
 
-    monkeypatch.setattr(Copies, "write", spy)
+    monkeypatch.setattr(TraceReplicator, "write_events", spy)
     async with managed() as here:
         await set_trace(here.api, ".*", 100)
         id_ = await run_charge(here)
@@ -387,11 +387,11 @@ async def test_a_timeline_does_not_depend_on_other_virtual_hosts(autojump_clock,
         await own.publish(b"", "q", properties=task("order", customer="ada"))
         before = await timeline(first, "order")
         async with other.publisher("q") as publisher:
-            for number in range(TASKS_MAX):
+            for number in range(RELATED_TASKS_MAX):
                 await publisher.send(b"", properties=task(f"t{number}", customer="ada"))
         assert not (await timeline(second, "ada"))["is_cut"]
         async with other.publisher("q") as publisher:
-            for _ in range(STEPS_MAX + 1):
+            for _ in range(TIMELINE_STEPS_MAX + 1):
                 await publisher.send(b"", properties=task("order"))
 
         assert (await timeline(second, "order"))["is_cut"]

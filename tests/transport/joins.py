@@ -12,14 +12,14 @@ import trio
 
 from leveret.transport import (
     Address,
-    Admission,
-    Joined,
+    HandshakeRefused,
+    JoinAdmission,
     JoinRequest,
+    JoinResult,
     NodeId,
-    Refused,
     TlsFiles,
     TransportConfig,
-    join,
+    join_cluster,
 )
 
 from .support import ONE, TOKEN, Node, identity, start
@@ -46,18 +46,18 @@ class Cluster:
         self.members[ONE] = (1, address)
         return address
 
-    async def admit(self, request: JoinRequest) -> Admission:
+    async def admit(self, request: JoinRequest) -> JoinAdmission:
         self.requests.append(request)
         await trio.lowlevel.checkpoint()
         if self.is_stuck:
             await trio.sleep_forever()
         if self.refuses:
-            raise Refused(self.refuses)
+            raise HandshakeRefused(self.refuses)
         known = [n for n, (life, _) in self.members.items() if life == request.incarnation]
         node = known[0] if known else NodeId(max(self.members) + 1)
         self.members[node] = (request.incarnation, request.address)
         self.node.peers.add_peer(node, request.address)
-        return Admission(
+        return JoinAdmission(
             node=node,
             name=request.name or f"node-{node}",
             members={node: at for node, (_, at) in self.members.items()},
@@ -74,8 +74,8 @@ async def newcomer(
     name: str = "",
     cluster: str = "",
     config: TransportConfig | None = None,
-) -> Joined:
-    return await join(
+) -> JoinResult:
+    return await join_cluster(
         at,
         token=token,
         listen_on=listen_on,

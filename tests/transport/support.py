@@ -41,7 +41,7 @@ def identity(
         incarnation=incarnation,
         boot=boot,
         software="leveret test",
-        instance=instance,
+        instance_id=instance,
         newest_format=newest_format,
     )
 

@@ -12,10 +12,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from trio.testing import MockClock, memory_stream_pair
 
-from leveret.transport import Address, ClusterCredentials, Identity, Refused
-from leveret.transport.handshake import HELLO, Hello, Party
+from leveret.transport import Address, ClusterCredentials, HandshakeRefused, Identity
+from leveret.transport.handshake import HELLO_CHANNEL, Handshaker, Hello
+from leveret.transport.handshake_frames import read_frame, send_refusal
 from leveret.transport.identity import NodeId
-from leveret.transport.opening import read_opening, say_refused
 
 from .support import ONE, TOKEN, identity
 
@@ -28,8 +28,8 @@ class MemoryWire:
         stream: trio.StapledStream[trio.testing.MemorySendStream, trio.testing.MemoryReceiveStream],
         certified: tuple[str, NodeId] | None = None,
     ) -> None:
-        self.remote = Address("127.0.0.1", 1)
-        self.certified = certified
+        self.remote_address = Address("127.0.0.1", 1)
+        self.certified_peer = certified
         self.peer_certificate: bytes | None = None
         self.is_tls = certified is not None
         self._stream = stream
@@ -40,7 +40,7 @@ class MemoryWire:
     async def send_all(self, data: bytes | bytearray) -> None:
         await self._stream.send_all(data)
 
-    async def finish(self) -> None:
+    async def send_eof(self) -> None:
         await self._stream.send_eof()
 
     def close(self) -> None:
@@ -57,11 +57,11 @@ class MemoryWire:
         await self._stream.send_all(struct.pack("<I", len(body)) + body)
 
 
-def party(me: Identity, token: bytes = TOKEN) -> Party:
+def party(me: Identity, token: bytes = TOKEN) -> Handshaker:
     def nonce(size: int) -> bytes:
         return bytes([me.node]) * size
 
-    return Party(me, ClusterCredentials(me.cluster, token), nonce, 4096)
+    return Handshaker(me, ClusterCredentials(me.cluster, token), nonce, 4096)
 
 
 def wires(
@@ -74,9 +74,9 @@ def wires(
     )
 
 
-async def accept(acceptor: Party, wire: MemoryWire) -> tuple[Hello, bytes]:
+async def accept(acceptor: Handshaker, wire: MemoryWire) -> tuple[Hello, bytes]:
     """Speak as `acceptor` from the first byte on."""
-    first = await read_opening(wire, (HELLO,), max_bytes=4096)
+    first = await read_frame(wire, (HELLO_CHANNEL,), max_bytes=4096)
     return await acceptor.accept(wire, first, lambda _: False)
 
 
@@ -85,8 +85,8 @@ def anyone(_: Hello) -> None:
 
 
 async def meet(
-    dialler: Party,
-    acceptor: Party,
+    dialler: Handshaker,
+    acceptor: Handshaker,
     *,
     expected: NodeId = ONE,
     check: Callable[[Hello], None] = anyone,
@@ -99,10 +99,10 @@ async def meet(
     async def end(side: str, wire: MemoryWire, speak: Callable[[], Awaitable[object]]) -> None:
         try:
             ends[side] = await speak()
-        except Refused as refused:
+        except HandshakeRefused as refused:
             ends[side] = (refused.by_peer, str(refused))
             if not refused.by_peer:
-                await say_refused(wire, str(refused))
+                await send_refusal(wire, str(refused))
             wire.close()
 
     async def welcome() -> Hello:
@@ -116,7 +116,7 @@ async def meet(
                 end,
                 "dial",
                 near,
-                lambda: dialler.dial(near, expected=expected, number=3, check=check),
+                lambda: dialler.dial(near, expected_node=expected, dial_number=3, check_peer=check),
             )
             nursery.start_soon(end, "accept", far, welcome)
     return ends["dial"], ends["accept"]
@@ -130,8 +130,8 @@ async def test_both_sides_learn_who_the_other_is() -> None:
 
     assert isinstance(dialled, Hello)
     assert isinstance(accepted, Hello)
-    assert (one, 0) == (dialled.identity, dialled.dial)
-    assert (two, 3) == (accepted.identity, accepted.dial)
+    assert (one, 0) == (dialled.identity, dialled.dial_number)
+    assert (two, 3) == (accepted.identity, accepted.dial_number)
 
 
 @pytest.mark.parametrize(
@@ -179,7 +179,7 @@ async def test_the_dialler_refuses_another_node_than_it_dialled() -> None:
 
 async def test_what_the_dialler_does_not_accept_is_refused_before_the_link_is_made() -> None:
     def nobody(hello: Hello) -> None:
-        raise Refused(f"not node {hello.identity.node}")
+        raise HandshakeRefused(f"not node {hello.identity.node}")
 
     dialled, accepted = await meet(party(identity(2)), party(identity(1)), check=nobody)
 
@@ -214,9 +214,9 @@ async def test_a_proof_that_is_reflected_is_refused() -> None:
     async with trio.open_nursery() as nursery:
         nursery.start_soon(reflect)
         with pytest.raises(
-            Refused, match="the two nodes have different cluster tokens; copy the token"
+            HandshakeRefused, match="the two nodes have different cluster tokens; copy the token"
         ):
-            await party(identity(2)).dial(near, expected=ONE, number=1, check=anyone)
+            await party(identity(2)).dial(near, expected_node=ONE, dial_number=1, check_peer=anyone)
 
 
 async def test_the_token_never_crosses_the_wire() -> None:
@@ -236,7 +236,7 @@ async def test_the_token_never_crosses_the_wire() -> None:
     async with trio.open_nursery() as nursery:
         nursery.start_soon(accept, party(identity(1)), far)
         with trio.move_on_after(0.1):
-            await party(identity(2)).dial(near, expected=ONE, number=1, check=anyone)
+            await party(identity(2)).dial(near, expected_node=ONE, dial_number=1, check_peer=anyone)
         nursery.cancel_scope.cancel()
 
     assert len(seen) > 300
@@ -285,7 +285,7 @@ def hello_payload(**changes: object) -> dict[str, object]:
     ],
 )
 def test_a_hello_out_of_bounds_is_refused(payload: object, reason: str) -> None:
-    with pytest.raises(Refused, match=reason):
+    with pytest.raises(HandshakeRefused, match=reason):
         Hello.parse(payload)
 
 
@@ -315,7 +315,7 @@ async def test_garbage_is_refused_with_a_reason(said: bytes, reason: str) -> Non
     near, far = wires()
     await far.send_all(said)
 
-    with pytest.raises(Refused, match=reason):
+    with pytest.raises(HandshakeRefused, match=reason):
         await accept(party(identity(1)), near)
 
 
@@ -323,8 +323,8 @@ async def test_a_refusal_cannot_forge_lines_of_the_log() -> None:
     near, far = wires()
     await far.write_frame("#refused", "no\n2026 ERROR all is lost" + "x" * 500)
 
-    with pytest.raises(Refused, match=r"^no\?2026 ERROR all is lostx{175}$") as caught:
-        await party(identity(2)).dial(near, expected=ONE, number=1, check=anyone)
+    with pytest.raises(HandshakeRefused, match=r"^no\?2026 ERROR all is lostx{175}$") as caught:
+        await party(identity(2)).dial(near, expected_node=ONE, dial_number=1, check_peer=anyone)
 
     assert caught.value.by_peer
 
@@ -339,7 +339,7 @@ async def test_what_follows_the_welcome_is_left_to_the_link() -> None:
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(welcome)
-        await party(identity(2)).dial(near, expected=ONE, number=1, check=anyone)
+        await party(identity(2)).dial(near, expected_node=ONE, dial_number=1, check_peer=anyone)
 
     assert b"later" == await near.receive(100)
 
@@ -352,8 +352,8 @@ def test_arbitrary_first_bytes_end_in_a_refusal_or_a_lost_connection(
     async def main() -> None:
         near, far = wires()
         await far.send_all(struct.pack("<I", len(said)) + said if as_body else said)
-        await far.finish()
-        with pytest.raises((Refused, ConnectionResetError)):
+        await far.send_eof()
+        with pytest.raises((HandshakeRefused, ConnectionResetError)):
             await accept(party(identity(1)), near)
 
     trio.run(main, clock=MockClock(autojump_threshold=0))

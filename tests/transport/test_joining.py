@@ -12,20 +12,20 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 
 from leveret.transport import (
     Address,
-    Admission,
     CertificateAuthority,
     ClusterCredentials,
+    HandshakeRefused,
+    JoinAdmission,
     JoinRequest,
-    NotReached,
+    JoinUnreachable,
     Peers,
-    Refused,
     TlsFiles,
-    found_cluster,
+    create_cluster_credentials,
 )
-from leveret.transport.join_frames import Admitted, JoinAnswer, Proofs
-from leveret.transport.opening import read_opening, say
-from leveret.transport.security import binding, newcomer_context
-from leveret.transport.wire import TlsWire, connect, plain, secure
+from leveret.transport.handshake_frames import read_frame, send_frame
+from leveret.transport.join_frames import AdmittedFrame, JoinProofs, JoinResponse
+from leveret.transport.security import channel_binding, unverified_context
+from leveret.transport.wire import TlsWire, connect, plain_wire, tls_wire
 
 from .joins import HERE, NOW, Cluster, frame, is_empty, liar, newcomer
 from .support import ANYWHERE, ONE, THREE, TOKEN, TWO, Node, identity, reason, start
@@ -134,7 +134,7 @@ async def test_a_stranger_is_refused_and_the_cluster_is_not_asked(
     cluster = Cluster()
     async with trio.open_nursery() as nursery:
         at = await cluster.start(nursery)
-        with pytest.raises(Refused, match=why) as caught:
+        with pytest.raises(HandshakeRefused, match=why) as caught:
             await newcomer(at, tmp_path, **given)  # type: ignore[arg-type]
         await wait_all_tasks_blocked()
         nursery.cancel_scope.cancel()
@@ -155,7 +155,9 @@ async def test_what_the_cluster_refuses_is_told_to_both_each_time(
     async with trio.open_nursery() as nursery:
         at = await cluster.start(nursery)
         for _ in range(2):
-            with pytest.raises(Refused, match="the name 'zwei' is taken by node 2") as caught:
+            with pytest.raises(
+                HandshakeRefused, match="the name 'zwei' is taken by node 2"
+            ) as caught:
                 await newcomer(at, tmp_path, name="zwei")
             assert caught.value.by_peer
         nursery.cancel_scope.cancel()
@@ -170,7 +172,7 @@ async def test_a_node_that_does_not_admit_says_so(
     async with trio.open_nursery() as nursery:
         at = await start(nursery, Node(identity(1)))
         with pytest.raises(
-            Refused, match="the node that you contacted is still starting; try again"
+            HandshakeRefused, match="the node that you contacted is still starting; try again"
         ):
             await newcomer(at, tmp_path)
         nursery.cancel_scope.cancel()
@@ -185,7 +187,7 @@ async def test_a_cluster_that_does_not_decide_refuses_after_half_a_minute(
         at = await cluster.start(nursery)
         since = trio.current_time()
         with pytest.raises(
-            Refused, match="did not admit the new node within 30 s; check that a majority"
+            HandshakeRefused, match="did not admit the new node within 30 s; check that a majority"
         ):
             await newcomer(at, tmp_path)
 
@@ -205,14 +207,14 @@ async def test_no_more_than_four_join_at_once(
 
         async def wait(number: int) -> None:
             listen_on = Address("127.0.0.1", 30000 + number)
-            with pytest.raises(Refused, match="did not admit"):
+            with pytest.raises(HandshakeRefused, match="did not admit"):
                 await newcomer(at, tmp_path, listen_on=listen_on, incarnation=number)
 
         async with trio.open_nursery() as waiting:
             for number in range(2, 6):
                 waiting.start_soon(wait, number)
             await wait_all_tasks_blocked()
-            with pytest.raises(Refused, match="you contacted is busy admitting 4"):
+            with pytest.raises(HandshakeRefused, match="you contacted is busy admitting 4"):
                 await newcomer(at, tmp_path, listen_on=Address("127.0.0.1", 30009))
         cluster.is_stuck = False
         await newcomer(at, tmp_path)
@@ -233,7 +235,8 @@ async def test_a_newcomer_that_is_not_where_it_says_is_refused(
 
         nursery.start_soon(lose_port)
         with pytest.raises(
-            Refused, match=r"cannot reach the new node at 127.0.0.1:30002 \(.*refused\); start"
+            HandshakeRefused,
+            match=r"cannot reach the new node at 127.0.0.1:30002 \(.*refused\); start",
         ):
             await newcomer(at, tmp_path)
         nursery.cancel_scope.cancel()
@@ -257,7 +260,9 @@ async def test_somebody_else_at_the_newcomers_address_is_no_newcomer(
             net.listeners[HERE.host, HERE.port] = net.listeners[at.host, at.port]
 
         nursery.start_soon(take_port)
-        with pytest.raises(Refused, match=r"another program is listening .* 127\.0\.0\.1:30002"):
+        with pytest.raises(
+            HandshakeRefused, match=r"another program is listening .* 127\.0\.0\.1:30002"
+        ):
             await newcomer(at, tmp_path)
         nursery.cancel_scope.cancel()
     assert [] == cluster.requests
@@ -291,9 +296,11 @@ async def test_a_member_that_goes_away_is_not_reached(
                 socket.close()
 
         nursery.start_soon(accept)
-        with pytest.raises(NotReached, match=r"127\.0\.0\.1:9 (did not answer|was lost)"):
+        with pytest.raises(JoinUnreachable, match=r"127\.0\.0\.1:9 (did not answer|was lost)"):
             await newcomer(Address("127.0.0.1", 9), tmp_path)
-        with pytest.raises(NotReached, match=r"cannot reach a node at 127\.0\.0\.1:8: Connection"):
+        with pytest.raises(
+            JoinUnreachable, match=r"cannot reach a node at 127\.0\.0\.1:8: Connection"
+        ):
             await newcomer(Address("127.0.0.1", 8), tmp_path)
 
 
@@ -303,7 +310,7 @@ async def test_nothing_is_said_to_a_member_off_loopback_without_tls(
     far = Socket(net)
     await far.bind(("10.0.0.9", 5))
     far.listen()
-    with pytest.raises(NotReached, match="did not answer in time"):
+    with pytest.raises(JoinUnreachable, match="did not answer in time"):
         await newcomer(Address("10.0.0.9", 5), tmp_path)
 
     ((_, acceptor),) = net.connections
@@ -318,7 +325,7 @@ async def test_without_tls_a_node_that_listens_off_loopback_does_not_join(
     async with trio.open_nursery() as nursery:
         at = await cluster.start(nursery)
         with pytest.raises(
-            Refused, match=rf"does not use TLS, .* replace {host} with 127\.0\.0\.1"
+            HandshakeRefused, match=rf"does not use TLS, .* replace {host} with 127\.0\.0\.1"
         ) as caught:
             await newcomer(at, tmp_path, listen_on=Address(host, 30002))
         nursery.cancel_scope.cancel()
@@ -338,7 +345,7 @@ async def test_without_tls_a_member_admits_nobody_from_off_loopback(
         far.listen()
         socket = Socket(net)
         await socket.connect(at)
-        wire = plain(socket)
+        wire = plain_wire(socket)
         request = JoinRequest(
             name="",
             address=Address("10.0.0.2", 30002),
@@ -347,12 +354,19 @@ async def test_without_tls_a_member_admits_nobody_from_off_loopback(
             cluster="",
             public_key=b"",
         )
-        asked = await say(wire, "#join", request.payload(bytes(32)))
-        answer = await read_opening(wire, ("#join",), max_bytes=4096)
-        proofs = Proofs(token=TOKEN, binding=binding(None), request=asked, answer=answer.body)
-        await say(wire, "#proof", proofs.newcomer())
-        with pytest.raises(Refused, match=r"does not use TLS.* instead of 10\.0\.0\.2:30002"):
-            await read_opening(wire, ("#admitted",), max_bytes=4096)
+        asked = await send_frame(wire, "#join", request.payload(bytes(32)))
+        answer = await read_frame(wire, ("#join",), max_bytes=4096)
+        proofs = JoinProofs(
+            token=TOKEN,
+            channel_binding=channel_binding(None),
+            request_body=asked,
+            response_body=answer.body,
+        )
+        await send_frame(wire, "#proof", proofs.new_node_proof())
+        with pytest.raises(
+            HandshakeRefused, match=r"does not use TLS.* instead of 10\.0\.0\.2:30002"
+        ):
+            await read_frame(wire, ("#admitted",), max_bytes=4096)
         nursery.cancel_scope.cancel()
     assert [] == cluster.requests
 
@@ -361,7 +375,9 @@ async def test_without_tls_a_member_admits_nobody_from_off_loopback(
 
 
 def founded(folder: Path) -> TlsFiles:
-    credentials = found_cluster("hares", ONE, folder, needs_tls=True, token=TOKEN, now=NOW)
+    credentials = create_cluster_credentials(
+        "hares", ONE, folder, needs_tls=True, token=TOKEN, now=NOW
+    )
     assert credentials.tls is not None
     return credentials.tls
 
@@ -385,8 +401,8 @@ async def test_under_tls_a_newcomer_becomes_a_member_like_any_other(tmp_path: Pa
         await cluster.node.heard("up", TWO)
 
         # It admits others itself, for it has the authority's key.
-        async def admit(request: JoinRequest) -> Admission:
-            return Admission(node=THREE, name="drei", members={THREE: request.address})
+        async def admit(request: JoinRequest) -> JoinAdmission:
+            return JoinAdmission(node=THREE, name="drei", members={THREE: request.address})
 
         second.peers.on_join(admit, now=lambda: NOW)
         third = await newcomer(second.address, tmp_path / "3", listen_on=Address("127.0.0.3", 0))
@@ -403,7 +419,7 @@ async def test_without_the_authoritys_key_a_member_says_who_can_admit(
     async with trio.open_nursery() as nursery:
         at = await cluster.start(nursery)
         with pytest.raises(
-            Refused, match=r"signing key \(ca\.key\)\. Join through a node that has"
+            HandshakeRefused, match=r"signing key \(ca\.key\)\. Join through a node that has"
         ):
             await newcomer(at, tmp_path / "2", listen_on=ANYWHERE)
         nursery.cancel_scope.cancel()
@@ -421,12 +437,12 @@ async def test_without_a_certificate_one_may_only_ask_to_join(
         at = await cluster.start(nursery)
         cluster.node.peers.add_peer(TWO, ANYWHERE)
         second = Node(identity(2), members={ONE: at}, tls=founded(tmp_path / "2"))
-        second.peers._client_tls = newcomer_context()
+        second.peers._client_tls = unverified_context()
         await start(nursery, second)
         with trio.fail_after(30):
             while not any("did not present a certificate" in why for _, why in said(caplog)):
                 await trio.lowlevel.checkpoint()
-        assert frozenset() == cluster.node.peers.up
+        assert frozenset() == cluster.node.peers.up_nodes
         nursery.cancel_scope.cancel()
 
 
@@ -454,9 +470,9 @@ class ManInTheMiddle:
             if (await socket.recv(1, trio.socket.MSG_PEEK)) != b"\x16":
                 await socket.send(b"\x15\x03\x03\x00\x02\x02\x46")  # an alert, as a TLS server's
                 return
-            context = self._tls.context(server_side=True)
-            near = await secure(socket, context, server_side=True)
-            far = await secure(onward, newcomer_context(), server_side=False)
+            context = self._tls.create_ssl_context(server_side=True)
+            near = await tls_wire(socket, context, server_side=True)
+            far = await tls_wire(onward, unverified_context(), server_side=False)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._pass_on, near, far)
                 await self._pass_on(far, near)
@@ -465,7 +481,7 @@ class ManInTheMiddle:
         while chunk := await source.receive(65536):
             self.heard += chunk
             await sink.send_all(chunk)
-        await sink.finish()
+        await sink.send_eof()
 
 
 async def test_a_man_in_the_middle_learns_no_secret_and_changes_nothing(tmp_path: Path) -> None:
@@ -474,7 +490,7 @@ async def test_a_man_in_the_middle_learns_no_secret_and_changes_nothing(tmp_path
         man = ManInTheMiddle(tmp_path / "man", await cluster.start(nursery))
         at = await nursery.start(man.run)
         with pytest.raises(
-            Refused, match="the new node could not prove that it has the cluster's token"
+            HandshakeRefused, match="the new node could not prove that it has the cluster's token"
         ):
             await newcomer(at, tmp_path / "2", listen_on=ANYWHERE)
         nursery.cancel_scope.cancel()
@@ -488,9 +504,9 @@ async def test_a_man_in_the_middle_learns_no_secret_and_changes_nothing(tmp_path
 async def test_a_member_that_does_not_hold_the_token_gives_nothing_to_keep(
     autojump_clock: MockClock, net: Net, tmp_path: Path
 ) -> None:
-    admission = Admission(node=TWO, name="zwei", members={TWO: HERE})
-    admitted = Admitted(cluster="hares", admission=admission, certified=None)
-    answer = JoinAnswer(cluster="hares", node=ONE, name="eins", software="x")
+    admission = JoinAdmission(node=TWO, name="zwei", members={TWO: HERE})
+    admitted = AdmittedFrame(cluster="hares", admission=admission, certificates=None)
+    answer = JoinResponse(cluster="hares", node=ONE, name="eins", software="x")
     async with trio.open_nursery() as nursery:
         at = await liar(
             net,
@@ -502,7 +518,8 @@ async def test_a_member_that_does_not_hold_the_token_gives_nothing_to_keep(
             ],
         )
         with pytest.raises(
-            Refused, match="has a different cluster token from this node; check the address"
+            HandshakeRefused,
+            match="has a different cluster token from this node; check the address",
         ) as caught:
             await newcomer(at, tmp_path)
         nursery.cancel_scope.cancel()
@@ -532,7 +549,7 @@ async def test_the_newcomers_port_answers_nobody_but_the_member(
 
 
 async def newcomer_until_refused(at: Address, folder: Path) -> None:
-    with pytest.raises(Refused):
+    with pytest.raises(HandshakeRefused):
         await newcomer(at, folder)
 
 
@@ -542,7 +559,7 @@ def test_an_address_that_leads_each_machine_to_itself_is_refused(tmp_path: Path)
         async with trio.open_nursery() as nursery:
             at = await cluster.start(nursery)
             cluster.node.peers.add_peer(THREE, Address("10.0.0.3", 25672))
-            with pytest.raises(Refused, match=r"has a loopback address \(127\.0\.0\.1"):
+            with pytest.raises(HandshakeRefused, match=r"has a loopback address \(127\.0\.0\.1"):
                 await newcomer(at, tmp_path / "2", listen_on=ANYWHERE)
             nursery.cancel_scope.cancel()
 

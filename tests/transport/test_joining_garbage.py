@@ -14,8 +14,8 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from trio.testing import MockClock, wait_all_tasks_blocked
 
-from leveret.transport import Admission, JoinRequest, NotReached, Refused
-from leveret.transport.join_frames import Admitted, JoinAnswer
+from leveret.transport import HandshakeRefused, JoinAdmission, JoinRequest, JoinUnreachable
+from leveret.transport.join_frames import AdmittedFrame, JoinResponse
 
 from .joins import HERE, Cluster, frame, is_empty, liar, newcomer
 from .support import ONE, TWO
@@ -39,11 +39,11 @@ VALUES = st.recursive(
 REQUEST = JoinRequest(
     name="zwei", address=HERE, incarnation=7, software="x", cluster="", public_key=b""
 ).payload(bytes(32))
-ANSWER = JoinAnswer(cluster="hares", node=ONE, name="eins", software="x").payload(bytes(32))
-ADMITTED = Admitted(
+ANSWER = JoinResponse(cluster="hares", node=ONE, name="eins", software="x").payload(bytes(32))
+ADMITTED = AdmittedFrame(
     cluster="hares",
-    admission=Admission(node=TWO, name="zwei", members={TWO: HERE}),
-    certified=None,
+    admission=JoinAdmission(node=TWO, name="zwei", members={TWO: HERE}),
+    certificates=None,
 ).payload()
 
 
@@ -70,9 +70,9 @@ MANY = settings(max_examples=150, suppress_health_check=[HealthCheck.function_sc
     ("parse", "whole"),
     [
         (JoinRequest.parse, REQUEST),
-        (JoinAnswer.parse, ANSWER),
-        (lambda payload: Admitted.parse(payload, needs_certificate=False), ADMITTED),
-        (lambda payload: Admitted.parse(payload, needs_certificate=True), ADMITTED),
+        (JoinResponse.parse, ANSWER),
+        (lambda payload: AdmittedFrame.parse(payload, needs_certificate=False), ADMITTED),
+        (lambda payload: AdmittedFrame.parse(payload, needs_certificate=True), ADMITTED),
     ],
 )
 @MANY
@@ -83,8 +83,8 @@ def test_what_is_parsed_is_whole_or_refused(
     payload = msgpack.unpackb(
         msgpack.packb(data.draw(mutations(whole))), use_list=False, strict_map_key=False
     )
-    with contextlib.suppress(Refused):
-        assert isinstance(parse(payload), JoinRequest | JoinAnswer | Admitted)
+    with contextlib.suppress(HandshakeRefused):
+        assert isinstance(parse(payload), JoinRequest | JoinResponse | AdmittedFrame)
 
 
 @MANY
@@ -106,7 +106,7 @@ def test_a_member_survives_whatever_a_newcomer_says(said: list[bytes]) -> None:
             await wait_all_tasks_blocked()
 
             assert [] == cluster.requests
-            assert not cluster.node.peers._strangers
+            assert not cluster.node.peers._unauthenticated_connections
             nursery.cancel_scope.cancel()
 
     trio.run(main, clock=MockClock(autojump_threshold=0))
@@ -125,7 +125,7 @@ def test_a_newcomer_survives_whatever_a_member_says(
         net = Net()
         async with trio.open_nursery() as nursery:
             at = await liar(net, nursery, [*answers, *admissions, *proofs])
-            with pytest.raises((Refused, NotReached)):
+            with pytest.raises((HandshakeRefused, JoinUnreachable)):
                 await newcomer(at, tmp_path)
             nursery.cancel_scope.cancel()
 
@@ -142,7 +142,7 @@ async def test_a_frame_beyond_the_limit_is_refused_unread_on_both_sides(
         for script, limit in (([huge], 4096), ([answer, huge], 65536)):
             at = await liar(net, nursery, script)
             with pytest.raises(
-                Refused, match=f"a frame has 4294967295 bytes, but the limit is {limit}"
+                HandshakeRefused, match=f"a frame has 4294967295 bytes, but the limit is {limit}"
             ):
                 await newcomer(at, tmp_path)
         nursery.cancel_scope.cancel()

@@ -13,7 +13,7 @@ from leveret.transport import TransportConfig
 from .support import ONE, TWO, Node, pair
 from .virtual import WINDOW_BYTES, Net
 
-IN_PARTS = TransportConfig(whole_bytes_max=4096, part_bytes=1024)
+IN_PARTS = TransportConfig(unfragmented_bytes_max=4096, fragment_bytes=1024)
 
 
 async def lanes(nursery: trio.Nursery, config: TransportConfig = IN_PARTS) -> tuple[Node, Node]:
@@ -64,7 +64,7 @@ async def test_a_message_waits_for_one_part_and_what_the_kernel_took(
         dialler.outgoing.changed.unpark_all()
         await first.heard(TWO, "passes")
 
-        assert sum(dialler.outgoing.sizes[before:]) <= WINDOW_BYTES + 2 * IN_PARTS.part_bytes
+        assert sum(dialler.outgoing.sizes[before:]) <= WINDOW_BYTES + 2 * IN_PARTS.fragment_bytes
         assert [(TWO, "passes")] == first.events
         nursery.cancel_scope.cancel()
 
@@ -92,11 +92,11 @@ async def test_what_waits_in_parts_counts_as_queued_until_it_is_sent(
         first, second = await lanes(nursery, config)
 
         second.peers.send(ONE, "large", bytes(1_000_000))
-        was_congested = second.peers.congested(ONE)
+        was_congested = second.peers.is_congested(ONE)
         await first.heard("large", 1_000_000)
 
         assert was_congested
-        assert not second.peers.congested(ONE)
+        assert not second.peers.is_congested(ONE)
         nursery.cancel_scope.cancel()
 
 

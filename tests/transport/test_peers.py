@@ -13,7 +13,7 @@ import trio
 from leveret.transport import (
     Address,
     CertificateAuthority,
-    EnvelopeError,
+    FrameError,
     NodeId,
     TlsFiles,
     TransportConfig,
@@ -35,7 +35,7 @@ async def test_three_nodes_link_each_with_each() -> None:
         for node in (first, second, third):
             for other in {ONE, TWO, THREE} - {node.me.node}:
                 await node.heard("up", other)
-            assert {ONE, TWO, THREE} - {node.me.node} == node.peers.up
+            assert {ONE, TWO, THREE} - {node.me.node} == node.peers.up_nodes
 
         assert third.peers.send(ONE, "test", ("hello", 1))
         assert first.peers.send(THREE, "test", {"body": b"x" * 65536})
@@ -60,12 +60,12 @@ async def test_a_node_whose_process_has_ended_is_known_by_its_port() -> None:
         async with trio.open_nursery() as threes:
             await start(threes, third)
             first.peers.add_peer(THREE, third.address)
-            assert not await first.peers.has_ended(THREE)
+            assert not await first.peers.is_process_down(THREE)
             threes.cancel_scope.cancel()
 
-        assert await first.peers.has_ended(THREE)
+        assert await first.peers.is_process_down(THREE)
         first.peers.remove_peer(THREE)
-        assert not await first.peers.has_ended(THREE)
+        assert not await first.peers.is_process_down(THREE)
         nursery.cancel_scope.cancel()
 
 
@@ -95,16 +95,16 @@ async def test_100_000_small_messages_arrive_in_order() -> None:
 async def test_a_large_payload_does_not_silence_the_link() -> None:
     # The pings behind it wait; its own bytes are the sign of life. The limits are tight enough
     # that a link which counted only pings would be given up while it crosses.
-    config = TransportConfig(ping_idle_s=0.02, silence_s=0.04)
+    config = TransportConfig(ping_idle_s=0.02, silence_timeout_s=0.04)
     body = bytes(32 << 20)
     async with trio.open_nursery() as nursery:
         first, second = await pair(nursery, config=config)
         for _ in range(3):
             assert second.peers.send(ONE, "test", body)
-        assert second.peers.congested(ONE)
+        assert second.peers.is_congested(ONE)
         await first.heard(TWO, body, times=3)
 
-        assert not second.peers.congested(ONE)
+        assert not second.peers.is_congested(ONE)
         assert [("up", TWO)] + [(TWO, body)] * 3 == first.events
         nursery.cancel_scope.cancel()
 
@@ -114,7 +114,7 @@ async def test_an_oversize_payload_is_refused_where_it_is_sent() -> None:
     async with trio.open_nursery() as nursery:
         first, second = await pair(nursery, config=config)
 
-        with pytest.raises(EnvelopeError, match="bytes, but the limit is 10000"):
+        with pytest.raises(FrameError, match="bytes, but the limit is 10000"):
             first.peers.send(TWO, "test", bytes(10_000))
         assert first.peers.send(TWO, "test", "still up")
         await second.heard(ONE, "still up")
@@ -195,7 +195,7 @@ async def test_a_member_that_is_not_known_is_taken_only_while_that_is_wanted() -
     async with trio.open_nursery() as nursery:
         first = Node(identity(1))
         taken = True
-        first.peers.take_unknown(lambda: taken)
+        first.peers.accept_unknown_nodes(lambda: taken)
         address = await start(nursery, first)
         seventh = Node(identity(7), members={ONE: address})
         await start(nursery, seventh)
@@ -369,7 +369,7 @@ async def test_a_node_is_linked_when_it_becomes_a_member_and_not_after() -> None
         first.peers.remove_peer(TWO)
         await first.heard("down", TWO)
 
-        assert frozenset() == first.peers.up
+        assert frozenset() == first.peers.up_nodes
         assert first.peers.send(TWO, "test", 1) is False
         nursery.cancel_scope.cancel()
 
@@ -503,7 +503,7 @@ async def test_half_a_frame_and_a_lost_connection_hand_nothing_on() -> None:
         await trio.testing.wait_all_tasks_blocked()
 
         assert [("up", TWO)] == first.events
-        assert MEMBERS.keys() >= first.peers.up
+        assert MEMBERS.keys() >= first.peers.up_nodes
         nursery.cancel_scope.cancel()
 
 

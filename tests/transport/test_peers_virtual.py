@@ -10,7 +10,7 @@ import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
 from leveret.transport import Address, TransportConfig
-from leveret.transport.notices import TOLD_MAX, Notices
+from leveret.transport.log_filter import REMEMBERED_MESSAGES_MAX, RepeatedLogFilter
 
 from .support import ANYWHERE, MEMBERS, ONE, TWO, Node, identity, pair, reason, start
 from .virtual import Net, Socket
@@ -197,7 +197,7 @@ async def test_a_peer_that_does_not_keep_up_is_dropped_and_linked_anew(
         was_congested: list[bool] = []
         while second.peers.send(ONE, "test", body):
             taken += 1
-            was_congested.append(second.peers.congested(ONE))
+            was_congested.append(second.peers.is_congested(ONE))
 
         assert 7 == taken  # of 512 KiB and some bytes each; the eighth is above 4 MiB
         assert [False] + [True] * 6 == was_congested
@@ -349,7 +349,7 @@ async def test_the_lower_id_dials_only_to_hear_why_nobody_does(
         await trio.sleep(15)
 
         assert removed
-        assert not first.peers.up
+        assert not first.peers.up_nodes
         nursery.cancel_scope.cancel()
 
 
@@ -453,11 +453,11 @@ async def test_a_handler_that_raises_ends_the_node(autojump_clock: MockClock, ne
 
 
 def test_notices_are_news_once_and_bounded() -> None:
-    notices = Notices()
+    notices = RepeatedLogFilter()
 
-    assert [True, False, True] == [notices.is_news("a", text) for text in ("x", "x", "y")]
-    notices.forget("a")
-    assert notices.is_news("a", "x")
-    for number in range(TOLD_MAX):
-        assert notices.is_news("b", str(number))
-    assert notices.is_news("a", "x")
+    assert [True, False, True] == [notices.should_log("a", text) for text in ("x", "x", "y")]
+    notices.reset("a")
+    assert notices.should_log("a", "x")
+    for number in range(REMEMBERED_MESSAGES_MAX):
+        assert notices.should_log("b", str(number))
+    assert notices.should_log("a", "x")

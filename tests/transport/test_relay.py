@@ -11,11 +11,11 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from chaos.simulation.network import Network
-from chaos.simulation.process import HERE, Process
+from chaos.simulation.network import SimulatedNetwork
+from chaos.simulation.process import CURRENT_PROCESS, SimulatedProcess
 from leveret.transport import Address, NodeId
-from leveret.transport.link import RESUME_FORMAT
-from leveret.transport.relay import WINDOW_BYTES
+from leveret.transport.link import LINK_RESUME_FIRST_FORMAT
+from leveret.transport.relay import TUNNEL_WINDOW_BYTES
 
 from .support import ONE, THREE, TWO, Node, identity
 
@@ -29,30 +29,32 @@ class Mesh:
 
     def __init__(self, nursery: trio.Nursery, size: int, seed: int) -> None:
         self.nursery = nursery
-        self.network = Network(Random(seed), trace=lambda _: None)
+        self.network = SimulatedNetwork(Random(seed), trace=lambda _: None)
         self.members = {NodeId(n): Address(host(n), 1) for n in range(1, size + 1)}
         self.nodes: dict[int, Node] = {}
-        self._processes: dict[int, Process] = {}
+        self._processes: dict[int, SimulatedProcess] = {}
 
-    async def start(self, node: int, *, boot: int = 1, newest_format: int = RESUME_FORMAT) -> None:
+    async def start(
+        self, node: int, *, boot: int = 1, newest_format: int = LINK_RESUME_FIRST_FORMAT
+    ) -> None:
         me = identity(node, boot=boot, newest_format=newest_format)
         self.nodes[node] = Node(me, members=self.members, listen=self.members[me.node])
-        self._processes[node] = Process(me.name, host(node))
-        token = HERE.set(self._processes[node])
+        self._processes[node] = SimulatedProcess(me.name, host(node))
+        token = CURRENT_PROCESS.set(self._processes[node])
         await self.nursery.start(self.nodes[node].run)
-        HERE.reset(token)
+        CURRENT_PROCESS.reset(token)
 
     def kill(self, node: int) -> None:
         self.nodes[node].scope.cancel()
-        self._processes[node].die(tell_peers=True)
+        self._processes[node].kill(notify_peers=True)
 
     def cut(self, *paths: tuple[int, int]) -> None:
         for source, target in paths:
             self.network.block(host(source), host(target))
 
     def heal(self) -> None:
-        self.network.blocked.clear()
-        self.network.let_flow()
+        self.network.blocked_paths.clear()
+        self.network.resume_stalled()
 
     def received(self, node: int, sender: int) -> list[object]:
         return [event[1] for event in self.nodes[node].events if event[0] == sender]
@@ -72,11 +74,11 @@ class Mesh:
 @asynccontextmanager
 async def mesh(size: int = 3, *, seed: int = 0, old: int = 0) -> AsyncIterator[Mesh]:
     async with trio.open_nursery() as nursery:
-        HERE.set(Process("test", host(9)))
+        CURRENT_PROCESS.set(SimulatedProcess("test", host(9)))
         made = Mesh(nursery, size, seed)
         nursery.start_soon(made.network.run)
         for node in made.members:
-            await made.start(node, newest_format=RESUME_FORMAT - (node == old))
+            await made.start(node, newest_format=LINK_RESUME_FIRST_FORMAT - (node == old))
             await trio.sleep(made.network.rng.random())
         await trio.sleep(1)
         yield made
@@ -105,11 +107,11 @@ async def test_a_link_moves_to_a_relay_and_back_without_loss(
         await m.chat(2.2, sent)
         assert sent == m.received(1, 2) == m.received(2, 1)
         await m.chat(8, sent)
-        assert [{TWO}, {ONE}] == [m.nodes[n].peers.relayed.keys() for n in (1, 2)]
+        assert [{TWO}, {ONE}] == [m.nodes[n].peers.relay_by_node.keys() for n in (1, 2)]
         m.heal()
         await m.chat(4, sent)
 
-        assert not any(node.peers.relayed for node in m.nodes.values())
+        assert not any(node.peers.relay_by_node for node in m.nodes.values())
         assert sent == m.received(1, 2) == m.received(2, 1)
         assert [] == m.downs()
     assert 2 == sum("a third node relays it" in line for line in caplog.messages)
@@ -119,7 +121,7 @@ async def test_a_link_moves_to_a_relay_and_back_without_loss(
 async def test_large_messages_pass_a_relay_whole_and_within_its_window(
     autojump_clock: MockClock,
 ) -> None:
-    bodies = [Random(n).randbytes(3 * WINDOW_BYTES) for n in range(3)]
+    bodies = [Random(n).randbytes(3 * TUNNEL_WINDOW_BYTES) for n in range(3)]
     async with mesh() as m:
         for body in bodies:
             m.nodes[2].peers.send(ONE, "test", body)
@@ -132,8 +134,8 @@ async def test_large_messages_pass_a_relay_whole_and_within_its_window(
         await trio.sleep(1)
 
         assert bodies == m.received(1, 2)
-        assert most < 1.1 * WINDOW_BYTES
-        assert len(m.nodes[2].peers._links[ONE]._unacked) < 100
+        assert most < 1.1 * TUNNEL_WINDOW_BYTES
+        assert len(m.nodes[2].peers._links[ONE]._unacked_data) < 100
 
 
 async def test_a_forgotten_connection_is_replaced_without_loss_and_without_a_relay(
@@ -141,7 +143,7 @@ async def test_a_forgotten_connection_is_replaced_without_loss_and_without_a_rel
 ) -> None:
     sent: list[object] = []
     async with mesh(2) as m:
-        m.network.forget(m.network.between(host(1), host(2)))
+        m.network.blackhole(m.network.connections_between(host(1), host(2)))
         await m.chat(2, sent)
 
         assert sent == m.received(1, 2) == m.received(2, 1)
@@ -159,7 +161,7 @@ async def test_a_node_that_restarts_behind_a_broken_link_is_reached_through_a_re
         await trio.sleep(3)
         m.kill(node)
         await trio.sleep(0.1)
-        assert {THREE} == m.nodes[3 - node].peers.up
+        assert {THREE} == m.nodes[3 - node].peers.up_nodes
         await m.start(node, boot=2)
         await trio.sleep(2)
         await m.chat(1, sent)
@@ -172,11 +174,11 @@ async def test_another_relay_takes_over(autojump_clock: MockClock, is_killed: bo
     async with mesh(5) as m:
         m.cut(*BOTH_WAYS)
         await trio.sleep(3)
-        via = m.nodes[2].peers.relayed[ONE]
+        via = m.nodes[2].peers.relay_by_node[ONE]
         if is_killed:
             m.kill(via)
         else:
-            m.network.dark[host(via)] = None
+            m.network.powered_off_addresses[host(via)] = None
         await trio.sleep(2.5)
         m.nodes[2].peers.send(ONE, "test", "again")
         await trio.sleep(0.1)
@@ -186,7 +188,7 @@ async def test_another_relay_takes_over(autojump_clock: MockClock, is_killed: bo
 
 async def test_a_node_that_nobody_reaches_is_down(autojump_clock: MockClock) -> None:
     async with mesh() as m:
-        m.network.dark[host(1)] = None
+        m.network.powered_off_addresses[host(1)] = None
         await trio.sleep(4.6)
 
         assert [(1, TWO), (1, THREE), (2, ONE), (3, ONE)] == sorted(m.downs())
@@ -197,10 +199,10 @@ async def test_a_node_that_others_reach_has_not_ended_although_its_port_refuses(
 ) -> None:
     async with mesh() as m:
         m.nodes[2].peers.add_peer(ONE, Address(host(1), 2))
-        assert not await m.nodes[2].peers.has_ended(ONE)
+        assert not await m.nodes[2].peers.is_process_down(ONE)
         m.kill(1)
         await trio.sleep(0.1)
-        assert await m.nodes[2].peers.has_ended(ONE)
+        assert await m.nodes[2].peers.is_process_down(ONE)
 
 
 @pytest.mark.parametrize("old", [1, 2, 3])
@@ -212,7 +214,7 @@ async def test_an_older_program_neither_relays_nor_is_relayed(
         await trio.sleep(10)
 
         assert [(1, TWO), (2, ONE)] == m.downs()
-        assert {THREE} == m.nodes[1].peers.up
+        assert {THREE} == m.nodes[1].peers.up_nodes
     assert not any("unknown type" in line for line in caplog.messages)
 
 
@@ -223,7 +225,7 @@ async def test_a_path_that_keeps_failing_is_tried_less_and_less(
     sent: list[object] = []
     async with mesh() as m:
         for _ in range(60):  # each connection dies soon after its handshake
-            m.network.forget(m.network.between(host(1), host(2)))
+            m.network.blackhole(m.network.connections_between(host(1), host(2)))
             await m.chat(1, sent)
         await trio.sleep(3)
 

@@ -1,11 +1,12 @@
-"""Actors: each owns its state and has a mailbox, in a tree of trio nurseries.
+"""A small actor library: mailboxes, supervisors and timers on top of trio.
 
-Actors tell; edges (socket readers, HTTP handlers, the command line) ask and wait for room. Knows
-trio and nothing of Leveret.
+Actors send each other messages with `tell` and never wait. Code outside the actors (socket readers,
+HTTP handlers, the command line) may `ask` and wait for room in a mailbox. The package depends on no
+other part of Leveret.
 """
 
-from leveret.actors.actor import Actor, EndBatch, EndSlice, Probe
-from leveret.actors.pacing import Pacer, is_slice_over, paced
+from leveret.actors.actor import Actor, ActorObserver, EndBatch, EndSlice
+from leveret.actors.pacing import Pacer, is_time_slice_used_up, paced
 from leveret.actors.ref import (
     ActorError,
     ActorStopped,
@@ -16,28 +17,28 @@ from leveret.actors.ref import (
     tell,
 )
 from leveret.actors.supervisor import Supervisor, supervise
-from leveret.actors.timers import Timer, Timers
-from leveret.actors.turn import Turn, this_turn
+from leveret.actors.timers import Timer, TimerWheel
+from leveret.actors.turn import Turn, current_turn
 
 __all__ = [
     "Actor",
     "ActorError",
+    "ActorObserver",
     "ActorStopped",
     "EndBatch",
     "EndSlice",
     "MailboxFull",
     "Pacer",
-    "Probe",
     "Ref",
     "RefStatistics",
     "Request",
     "Supervisor",
     "Timer",
-    "Timers",
+    "TimerWheel",
     "Turn",
-    "is_slice_over",
+    "current_turn",
+    "is_time_slice_used_up",
     "paced",
     "supervise",
     "tell",
-    "this_turn",
 ]

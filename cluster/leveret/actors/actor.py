@@ -1,4 +1,4 @@
-"""What users of the kernel write: actors, and probes that watch them for metrics and logs."""
+"""The base classes for actors, and for observers that collect their metrics."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from leveret.actors.ref import M_contra, Ref
 
 
 class EndBatch(Exception):
-    """Raised by `receive` at the end of a message that made much work: `flush`, and let others on.
+    """Raised by `receive` to end the batch early after an expensive message.
 
-    The message counts as handled.
+    The actor then flushes, and other actors get to run. The message counts as handled.
     """
 
 
 class EndSlice(EndBatch):
-    """As `EndBatch`; the next batch starts only after `wait` has returned (see `pacing`)."""
+    """Ends the current batch early, and delays the next batch until `wait` has returned."""
 
     def __init__(self, wait: Callable[[], Awaitable[None]]) -> None:
         super().__init__()
@@ -24,57 +24,60 @@ class EndSlice(EndBatch):
 
 
 class Actor(Generic[M_contra]):
-    """One owner of some state. Every restart is a new instance, behind the same `Ref`."""
+    """An object with private state that handles one message at a time.
+
+    Each restart creates a new instance with the same `Ref`.
+    """
 
     __slots__ = ("ref",)
 
-    # The actor's own address, set before `start`: for timers, and for partners to answer to.
+    # The actor's own address, for timers and replies. It is set before `start`.
     ref: Ref[M_contra]
 
     async def start(self) -> None:
-        """Recover state before the first message. An error here counts as a crash."""
+        """Recover the actor's state before the first message. An error counts as a crash."""
 
     def receive(self, message: M_contra) -> None:
-        """Handle one message: change state and queue effects, do not perform them."""
+        """Handle one message: change the state, and queue any side effects for `flush`."""
         raise NotImplementedError
 
     def flush(self) -> Coroutine[Any, Any, None] | None:
-        """Perform what the batch queued. On a graceful stop the last batch is flushed too.
+        """Perform the side effects that the last batch of messages queued.
 
-        What must wait for something is returned, and awaited in the actor's own task before the
-        next batch; None is the fast way, without a turn of the loop. It may be an `async def`.
+        This also runs for the last batch of a graceful stop. If it has to wait, it returns a
+        coroutine (or is an `async def`), which the actor's own task awaits before the next batch.
+        Returning None is faster.
 
-        A crash here or in `receive` loses the batch's effects that were not yet performed: a tell
-        is delivered at most once.
+        A crash here or in `receive` loses the batch's remaining side effects, so messages are
+        delivered at most once.
         """
 
     def handle_error(self, error: Exception) -> bool:
-        """Return True to go on after an error in `receive` or `flush`, instead of crashing.
+        """Return True to continue after an error in `receive` or `flush`, instead of crashing.
 
         The rest of the batch stays in the mailbox, and `flush` is called after the next message.
         """
         return False
 
 
-class Probe:
-    """Hooks that do nothing; override those that you need.
+class ActorObserver:
+    """Hooks for an actor's life cycle. Override the ones that you need.
 
-    They run inside the watched actor's task: they must not block, and an error in one is a crash
-    of that actor.
+    The hooks must not block, and an error in a hook crashes the observed actor.
     """
 
-    def started(self, ref: Ref[Never]) -> None:
-        """A new instance has ended its `start` and begins to take messages."""
+    def on_started(self, ref: Ref[Never]) -> None:
+        """Called when a new instance has finished `start` and begins to receive messages."""
 
-    def batch(self, ref: Ref[Never], count: int, busy_s: float) -> None:
-        """`count` messages were received and flushed in `busy_s` seconds of trio's clock.
+    def on_batch(self, ref: Ref[Never], count: int, busy_s: float) -> None:
+        """Called after `count` messages were received and flushed in `busy_s` seconds.
 
-        `busy_s` includes what `flush` waited for (a sync, a socket), since that is how long the
-        mailbox stood still.
+        `busy_s` includes the time that `flush` waited, because the actor could handle no messages
+        during that time.
         """
 
-    def crashed(self, ref: Ref[Never], error: Exception) -> None:
-        """An instance died of `error`; another one follows unless the supervisor gives up."""
+    def on_crashed(self, ref: Ref[Never], error: Exception) -> None:
+        """Called when an instance crashes. It is restarted unless the supervisor gives up."""
 
-    def stopped(self, ref: Ref[Never]) -> None:
-        """The actor is gone for good, whether gracefully or not."""
+    def on_stopped(self, ref: Ref[Never]) -> None:
+        """Called when the actor has stopped permanently, gracefully or not."""

@@ -1,8 +1,8 @@
-"""The receiving side of a `Ref`: how the messages of one actor get to it, batch by batch.
+"""An actor's mailbox, which feeds the queued messages to the actor in batches.
 
-A batch is handled in somebody's turn (see `turn`), most often that of who told the actor. The
-actor's own task is parked meanwhile; it goes on when the actor waits for something, has failed,
-has too much to do for one turn, or is at its end.
+A batch usually runs in the sender's trio task (see `turn.py`), while the actor's own task sleeps.
+The actor's task wakes up only if the actor has to wait, has crashed, has too much work for one
+iteration of the event loop, or is stopping.
 """
 
 from __future__ import annotations
@@ -13,52 +13,63 @@ from typing import Any, Final, TypeVar
 import trio
 from trio.lowlevel import Abort, RaiseCancelT
 
-from leveret.actors.actor import Actor, EndBatch, EndSlice, Probe
-from leveret.actors.ref import ActorStopped, Ref, _Owed
+from leveret.actors.actor import Actor, ActorObserver, EndBatch, EndSlice
+from leveret.actors.ref import ActorStopped, Ref, _PendingRequest
 
-# Messages between two flushes, which bounds the wait of a ready neighbour: about 1 ms at 4 µs each.
-BATCH_MAX: Final = 256
+# The maximum number of messages per batch. It limits how long other actors wait: about 1 ms, at 4
+# µs per message.
+BATCH_MESSAGES_MAX: Final = 256
 
 M = TypeVar("M")
 
 
 class Mailbox(Ref[M]):
-    """See the module. For the supervisor alone."""
+    """An actor's message queue and run loop. Only the supervisor uses this class."""
 
-    __slots__ = ("_actor", "_began_s", "_error", "_probe", "_rest", "_taken")
+    __slots__ = (
+        "_actor",
+        "_batch_size",
+        "_batch_started_s",
+        "_error",
+        "_observer",
+        "_pending_flush",
+    )
 
-    def __init__(self, name: str, *, high: int, limit: int, probe: Probe) -> None:
-        super().__init__(name, high=high, limit=limit)
-        # Two looks at the clock are a tenth of a batch of 16: not taken where nobody is told.
-        self._probe = None if type(probe).batch is Probe.batch else probe
-        self._actor: Actor[M] | None = None  # None: it takes no messages now
-        # What is left of the flush, for the actor's own task.
-        self._rest: Coroutine[Any, Any, None] | None = None
+    def __init__(
+        self, name: str, *, high_watermark: int, limit: int, observer: ActorObserver
+    ) -> None:
+        super().__init__(name, high_watermark=high_watermark, limit=limit)
+        # The observer is None unless it overrides `on_batch`, because timing a batch of 16 messages
+        # makes it a tenth slower.
+        self._observer = None if type(observer).on_batch is ActorObserver.on_batch else observer
+        self._actor: Actor[M] | None = None  # None while the actor can't receive messages
+        # The coroutine that `flush` returned, which the actor's own task has to await.
+        self._pending_flush: Coroutine[Any, Any, None] | None = None
         self._error: Exception | None = None
-        self._taken = 0
-        self._began_s = 0.0
+        self._batch_size = 0
+        self._batch_started_s = 0.0
 
     async def serve(self, actor: Actor[M]) -> None:
-        """Give `actor` what is told, until the mailbox is closed and drained.
+        """Deliver messages to `actor` until the mailbox is closed and drained.
 
         Raises:
-            Exception: the actor's own.
+            Exception: any error that the actor raised.
         """
         self._actor = actor
         try:
             while True:
                 if self._error is not None:
                     raise self._error
-                if self._rest is not None:
-                    rest, self._rest = self._rest, None
-                    await rest
-                    self._flushed()
+                if self._pending_flush is not None:
+                    pending_flush, self._pending_flush = self._pending_flush, None
+                    await pending_flush
+                    self._on_flushed()
                     self._actor = actor
                 elif self._queue:
-                    # A busy mailbox yields to its neighbours once a batch.
+                    # A busy mailbox yields to other tasks once per batch.
                     await trio.lowlevel.checkpoint()
                     with self._turn:
-                        self._turn.ready.append(self)
+                        self._turn.ready_actors.append(self)
                 elif self._is_closed:
                     await trio.lowlevel.checkpoint()
                     return
@@ -66,11 +77,11 @@ class Mailbox(Ref[M]):
                     self._is_idle = True
                     self._task = trio.lowlevel.current_task()
                     await trio.lowlevel.wait_task_rescheduled(self._abort)
-                    if self._queue and self._error is None and self._rest is None:
+                    if self._queue and self._error is None and self._pending_flush is None:
                         with self._turn:
-                            self._turn.ready.append(self)
+                            self._turn.ready_actors.append(self)
         finally:
-            self._actor = self._error = self._rest = None
+            self._actor = self._error = self._pending_flush = None
             self._is_idle = False
 
     def _abort(self, _raise_cancel: RaiseCancelT) -> Abort:
@@ -78,92 +89,99 @@ class Mailbox(Ref[M]):
         self._is_idle = False
         return trio.lowlevel.Abort.SUCCEEDED
 
-    def step(self) -> int:
-        """Handle a batch; see `turn.Ready`."""
+    def run_batch(self) -> int:
+        """Handle one batch of messages, and return its cost, measured in messages."""
         actor, queue = self._actor, self._queue
         if actor is None:
             return 0
         count = weight = len(queue)
-        if count > self._queued_max:  # noqa: PLR1730 - no call for what is rare
-            self._queued_max = count
-        if self._probe is not None:
-            self._began_s = trio.current_time()
-        done, wait = 1, None
+        if count > self._peak_queued_count:  # noqa: PLR1730 - no call for what is rare
+            self._peak_queued_count = count
+        if self._observer is not None:
+            self._batch_started_s = trio.current_time()
+        handled_count, wait = 1, None
         try:
             try:
-                if count == 1:  # most often, while a program works one message at a time
+                if count == 1:  # the common case when a client sends one message at a time
                     actor.receive(queue.popleft())
                 else:
-                    count = weight = min(count, BATCH_MAX)
+                    count = weight = min(count, BATCH_MESSAGES_MAX)
                     receive, take = actor.receive, queue.popleft
-                    for done in range(1, count + 1):  # noqa: B007 - for whoever ends the batch
+                    for handled_count in range(1, count + 1):  # noqa: B007 - for whoever ends the batch
                         receive(take())
             except EndBatch as end:
-                count, weight = done, BATCH_MAX
+                count, weight = handled_count, BATCH_MESSAGES_MAX
                 wait = end.wait if isinstance(end, EndSlice) else None
-            rest = actor.flush()
+            pending_flush = actor.flush()
             if wait is not None:
-                rest = _in_order(rest, wait)
-            if rest is not None:
-                self._taken, self._rest = count, rest
-            elif self._edges is None and self._probe is None:
-                self._received += count
-                self._batches += 1
+                pending_flush = _flush_then_wait(pending_flush, wait)
+            if pending_flush is not None:
+                self._batch_size, self._pending_flush = count, pending_flush
+            elif self._blocked_senders is None and self._observer is None:
+                self._received_count += count
+                self._batch_count += 1
             else:
-                self._taken = count
-                self._flushed()
+                self._batch_size = count
+                self._on_flushed()
         except Exception as error:  # noqa: BLE001 - it is raised in the actor's own task
             self._error = None if actor.handle_error(error) else error
-            rest = None
-        if rest is not None or self._error is not None:
+            pending_flush = None
+        if pending_flush is not None or self._error is not None:
             self._actor = None
             self._wake()
         elif queue or self._is_closed:
-            # Work is cut in parts so that others have turns: the next part is the own task's.
+            # Let the actor's own task handle the next batch, so that other tasks can run first.
             self._wake()
         else:
             self._is_idle = True
         return weight
 
     def wake(self) -> None:
-        """See `turn.Ready`."""
+        """Wake up the actor's own task."""
         self._wake()
 
-    def _flushed(self) -> None:
-        """Count a flushed batch, and let edges in if there is room again."""
-        self._received += self._taken
-        self._batches += 1
-        # After the flush and not before it, so that its time is part of the back-pressure.
-        if self._edges is not None and len(self._queue) <= self._high // 2:
-            self._edges.unpark_all()
-            self._edges = None
-        if self._probe is not None:
-            self._probe.batch(self, self._taken, trio.current_time() - self._began_s)
+    def _on_flushed(self) -> None:
+        """Count a flushed batch, and wake up blocked senders if there is room again."""
+        self._received_count += self._batch_size
+        self._batch_count += 1
+        # Senders are woken only after the flush, so that a slow flush slows them down too.
+        if self._blocked_senders is not None and len(self._queue) <= self._high_watermark // 2:
+            self._blocked_senders.unpark_all()
+            self._blocked_senders = None
+        if self._observer is not None:
+            self._observer.on_batch(
+                self, self._batch_size, trio.current_time() - self._batch_started_s
+            )
 
-    def crashed(self, error: Exception) -> None:
-        """Fail the requests that the dead instance had taken; those still queued stay owed."""
-        self._crashes += 1
+    def on_crash(self, error: Exception) -> None:
+        """Fail the requests that the crashed actor was handling. Queued requests are kept."""
+        self._crash_count += 1
         queued = {id(message) for message in self._queue}
-        self._fail([request for request in self._owed if id(request) not in queued], repr(error))
+        self._fail_requests(
+            [request for request in self._pending_requests if id(request) not in queued],
+            repr(error),
+        )
 
-    def end(self) -> None:
-        """Close, drop what is queued, fail all that is owed, wake who waits for the end."""
+    def shut_down(self) -> None:
+        """Close the mailbox, drop its messages, fail pending requests and mark it as stopped."""
         self.close()
         self._queue.clear()
-        self._fail(list(self._owed), "stopped")
+        self._fail_requests(list(self._pending_requests), "stopped")
         self._stopped.set()
 
     def is_drained(self) -> bool:
         """Whether the mailbox is closed and nothing is queued."""
         return self._is_closed and not self._queue
 
-    def _fail(self, requests: list[_Owed], reason: str) -> None:
+    def _fail_requests(self, requests: list[_PendingRequest], reason: str) -> None:
         for request in requests:
-            del self._owed[request]
+            del self._pending_requests[request]
             request.fail(ActorStopped(f"{self.name}: {reason}"))
 
 
-async def _in_order(rest: Awaitable[None] | None, wait: Callable[[], Awaitable[None]]) -> None:
-    if rest is not None:
-        await rest
+async def _flush_then_wait(
+    pending_flush: Awaitable[None] | None, wait: Callable[[], Awaitable[None]]
+) -> None:
+    if pending_flush is not None:
+        await pending_flush
     await wait()

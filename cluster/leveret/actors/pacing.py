@@ -1,10 +1,11 @@
-"""Shares the event loop between the clients whose work is expensive, and all others.
+"""Keeps clients with expensive requests from monopolizing the event loop.
 
-Work whose cost a client controls runs in *slices*, and each slice is timed. Once slices have taken
-`SLICE_S` together, further expensive ones wait until the loop has served everybody else. So the
-delay for a cheap request doesn't grow with the number of expensive clients.
+If a client controls how expensive some work is, the work runs in timed *slices*. Once the slices
+add up to `SLICE_S`, further expensive slices wait until the event loop has served the other tasks.
+So the delay for a cheap request doesn't grow with the number of expensive clients.
 
-A simulated clock stands still during a slice, so nothing waits there; nor does it without a loop.
+A simulated clock doesn't advance during a slice, so slices never wait in a simulation. They never
+wait outside an event loop either.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from typing import TYPE_CHECKING, Final, Self, TypeVar
 
 import trio
 
-from leveret.actors.turn import this_turn
+from leveret.actors.turn import current_turn
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterable
@@ -23,35 +24,37 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 SLICE_S: Final = 0.02
-CHEAP_S: Final = 0.001
-"""Work that is expected to take less never waits."""
-PASSES: Final = 12
-"""Passes of the loop between two slices: enough to read, store and confirm a message."""
-UNKNOWN_S_PER_BYTE: Final = 1e-6
-"""The expected cost of a client's work before it has been timed."""
+CHEAP_WORK_S: Final = 0.001
+"""Work never has to wait if it is expected to take less than this time."""
+LOOP_ITERATIONS_BETWEEN_SLICES: Final = 12
+"""The number of event loop iterations between two slices. It is enough to read, store and confirm a
+message."""
+INITIAL_S_PER_BYTE: Final = 1e-6
+"""The assumed processing time per byte, until a client's work has been measured."""
 S_PER_BYTE_MIN: Final = 1e-10
-PENALTY: Final = 200
-"""Cheaper work overtakes waiting work for so many times the cost of the latter."""
+COST_PENALTY_FACTOR: Final = 200
+"""Waiting work is ranked by its arrival time plus its cost times this factor, so cheap work can
+overtake expensive work for a limited time."""
 
 
-class _Scheduler:
-    """The slices that wait, in one run of the loop."""
+class _SliceScheduler:
+    """A priority queue of the time slices that wait to run. Each event loop has one."""
 
     def __init__(self) -> None:
         self.spent_s = 0.0
-        """By slices, since everybody else was last served."""
+        """The time spent in slices since the event loop last served the other tasks."""
         self._waiting: list[tuple[float, int, float, Callable[[], object]]] = []
-        self._numbers = count()
+        self._tiebreaker = count()
 
-    def add(self, since_s: float, cost_s: float, resume: Callable[[], object]) -> None:
+    def add(self, started_s: float, cost_s: float, resume: Callable[[], object]) -> None:
         if not self._waiting:
             trio.lowlevel.spawn_system_task(self._run, name="pacing")
-        rank = since_s + PENALTY * min(cost_s, 2 * SLICE_S)
-        heappush(self._waiting, (rank, next(self._numbers), cost_s, resume))
+        rank = started_s + COST_PENALTY_FACTOR * min(cost_s, 2 * SLICE_S)
+        heappush(self._waiting, (rank, next(self._tiebreaker), cost_s, resume))
 
     async def _run(self) -> None:
         while self._waiting:
-            for _ in range(PASSES):
+            for _ in range(LOOP_ITERATIONS_BETWEEN_SLICES):
                 await trio.lowlevel.checkpoint()
             self.spent_s = planned_s = 0.0
             while self._waiting and planned_s < SLICE_S:
@@ -60,18 +63,18 @@ class _Scheduler:
                 resume()
 
 
-_SCHEDULER: trio.lowlevel.RunVar[_Scheduler] = trio.lowlevel.RunVar("leveret pacing")
+_SCHEDULER: trio.lowlevel.RunVar[_SliceScheduler] = trio.lowlevel.RunVar("leveret pacing")
 
 
-def _scheduler() -> _Scheduler:
+def _scheduler() -> _SliceScheduler:
     try:
         return _SCHEDULER.get()
     except LookupError:
-        scheduler = _Scheduler()
+        scheduler = _SliceScheduler()
         _SCHEDULER.set(scheduler)
         return scheduler
     except RuntimeError:
-        return _Scheduler()
+        return _SliceScheduler()
 
 
 def _now_s() -> float:
@@ -82,101 +85,125 @@ def _now_s() -> float:
 
 
 class Pacer:
-    """Paces one kind of work for one client. Run each slice in `with pacer.timing(size_bytes)`."""
+    """Limits one client's share of the event loop for one kind of expensive work.
 
-    __slots__ = ("_began_s", "_is_next", "_s_per_byte", "_scheduler", "_size_bytes")
+    Run each slice of the work in `with pacer.time_slice(size_bytes)`.
+    """
+
+    __slots__ = (
+        "_estimated_s_per_byte",
+        "_is_admitted",
+        "_scheduler",
+        "_slice_bytes",
+        "_started_s",
+    )
 
     def __init__(self) -> None:
         self._scheduler = _scheduler()
-        self._s_per_byte = UNKNOWN_S_PER_BYTE
-        self._is_next = False
-        self._began_s = 0.0
-        self._size_bytes = 1
+        self._estimated_s_per_byte = INITIAL_S_PER_BYTE
+        self._is_admitted = False
+        self._started_s = 0.0
+        self._slice_bytes = 1
 
     @property
-    def affordable_bytes(self) -> int:
-        """How many bytes of this work are expected to take two slices."""
-        return int(2 * SLICE_S / self._s_per_byte)
+    def slice_budget_bytes(self) -> int:
+        """The number of bytes that can probably be processed in two time slices."""
+        return int(2 * SLICE_S / self._estimated_s_per_byte)
 
     def must_wait(self, size_bytes: int) -> bool:
-        """Say whether a slice for so many bytes has to `wait` or `defer` first."""
-        if self._is_next:
-            self._is_next = False
+        """Return whether the caller must `wait` or `defer` before processing `size_bytes`."""
+        if self._is_admitted:
+            self._is_admitted = False
             return False
-        return self._scheduler.spent_s > SLICE_S and size_bytes * self._s_per_byte > CHEAP_S
+        return (
+            self._scheduler.spent_s > SLICE_S
+            and size_bytes * self._estimated_s_per_byte > CHEAP_WORK_S
+        )
 
     def defer(
         self, size_bytes: int, resume: Callable[[], object], since_s: float | None = None
     ) -> None:
-        """Call `resume`, which must not raise, when it is the turn of the next slice.
+        """Call `resume`, which must not raise, when the next slice may run.
 
-        since_s: when the work began, if it holds much memory. It then ends before newer work.
+        since_s: when the work started. Pass it for work that holds much memory, so that it finishes
+            before newer work.
         """
 
         def allow() -> None:
-            self._is_next = True
+            self._is_admitted = True
             resume()
 
         if since_s is None:
-            self._scheduler.add(trio.current_time(), size_bytes * self._s_per_byte, allow)
+            self._scheduler.add(trio.current_time(), size_bytes * self._estimated_s_per_byte, allow)
         else:
             self._scheduler.add(since_s, 2 * SLICE_S, allow)
 
     async def wait(self, size_bytes: int) -> None:
-        """Wait for the turn of the next slice."""
+        """Wait until the next slice may run."""
         allowed = trio.Event()
         self.defer(size_bytes, allowed.set)
         await allowed.wait()
 
     async def admit(self, size_bytes: int) -> Self:
-        """Wait if the next slice has to, and then do as `timing`. A checkpoint only if it waits."""
+        """Wait if the event loop is busy, then return a context manager that times the work.
+
+        This is a trio checkpoint only if it waits.
+        """
         while self.must_wait(size_bytes):
             await self.wait(size_bytes)
-        return self.timing(size_bytes)
+        return self.time_slice(size_bytes)
 
-    def timing(self, size_bytes: int) -> Self:
-        """Return the context manager that times a slice."""
-        self._size_bytes = size_bytes or 1
+    def time_slice(self, size_bytes: int) -> Self:
+        """Return a context manager that measures the time taken to process `size_bytes`."""
+        self._slice_bytes = size_bytes or 1
         return self
 
     def __enter__(self) -> None:
-        self._began_s = _now_s()
+        self._started_s = _now_s()
 
     def __exit__(self, *_: object) -> None:
-        took_s = _now_s() - self._began_s
+        took_s = _now_s() - self._started_s
         self._scheduler.spent_s += took_s
         # The estimate falls slowly, so that one cheap slice doesn't hide the expensive ones.
-        self._s_per_byte = max(took_s / self._size_bytes, self._s_per_byte / 2, S_PER_BYTE_MIN)
+        self._estimated_s_per_byte = max(
+            took_s / self._slice_bytes, self._estimated_s_per_byte / 2, S_PER_BYTE_MIN
+        )
 
 
-def is_slice_over() -> bool:
-    """Say whether the actors' turn has lasted for a slice, counted from its first such question."""
+def is_time_slice_used_up() -> bool:
+    """Return whether the actors have run for more than `SLICE_S` without yielding.
+
+    The time is measured from the first call of `Turn.now_s` in the current run of the actors.
+    """
     now_s = _now_s()
-    return now_s > 0 and now_s - this_turn().now_s() > SLICE_S
+    return now_s > 0 and now_s - current_turn().now_s() > SLICE_S
 
 
-class _Paced:
-    """See `paced`. It is no generator, because a loop that ends early wouldn't close one."""
+class _PacedIterator:
+    """The async iterator that `paced` returns.
+
+    It is a class because an async generator wouldn't be closed after a `break`.
+    """
 
     def __init__(self, items: Iterable[object]) -> None:
         self._items = iter(items)
-        self._began_s = trio.current_time()
+        self._started_s = trio.current_time()
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> object:
-        took_s = trio.current_time() - self._began_s
+        took_s = trio.current_time() - self._started_s
         if took_s > SLICE_S:
             allowed = trio.Event()
             _scheduler().add(trio.current_time(), SLICE_S, allowed.set)
             await allowed.wait()
-            self._began_s = trio.current_time()
+            self._started_s = trio.current_time()
         for item in self._items:
             return item
         raise StopAsyncIteration
 
 
 def paced(items: Iterable[T]) -> AsyncIterator[T]:
-    """Iterate with `async for`, and let others be served whenever the loop has run for a slice."""
-    return _Paced(items)  # type: ignore[return-value]
+    """Iterate asynchronously, and yield to other tasks after each time slice."""
+    return _PacedIterator(items)  # type: ignore[return-value]

@@ -1,13 +1,12 @@
-"""The address of one actor, and what it is asked: all that its senders see.
+"""An actor's address (`Ref`), and requests that expect a reply.
 
-`mailbox.Mailbox` is the same object from inside.
+`mailbox.Mailbox` is the receiving side of the same object. A `Ref` outlives restarts: the new
+instance receives the messages that were queued at the crash.
 
-It outlives restarts: what is queued when an instance crashes is received by the next one.
-
-A mailbox is a deque and the one task that reads it. A memory channel costs 4-8 µs a message for
-its checkpoint at each send and receive; a deque that is drained in batches costs 0.2-0.8 µs. One
-reader needs no `ParkingLot`, 240 bytes while empty and a dict's bookkeeping at each wake-up: the
-task itself is kept. The edges that wait for room are many and rare, and share a lot made on demand.
+A mailbox is a plain deque, which costs 0.2-0.8 µs per message when drained in batches. A trio
+memory channel costs 4-8 µs because of its checkpoints. The single reader's task is stored directly,
+which is cheaper than a `DeadLetterParking`. Senders rarely wait for room, so their
+`DeadLetterParking` is created on demand.
 """
 
 from __future__ import annotations
@@ -21,37 +20,40 @@ import outcome
 import trio
 from trio.lowlevel import ParkingLot, Task
 
-from leveret.actors.turn import this_turn
+from leveret.actors.turn import current_turn
 
 M = TypeVar("M")
-# Contravariant: an actor that takes `Publish | Ack` may stand wherever one for `Ack` is wanted.
+# Contravariant, so that an actor for `Publish | Ack` can be used as an actor for `Ack`.
 M_contra = TypeVar("M_contra", contravariant=True)
 R = TypeVar("R")
 
 
 class ActorError(Exception):
-    """Something is wrong with the actor that was told or asked."""
+    """A message or request couldn't be delivered to an actor."""
 
 
 class ActorStopped(ActorError):
-    """The actor is closed, or crashed while the request was in its hands. Ask its successor."""
+    """The actor is closed, or crashed while it was handling the request."""
 
 
 class MailboxFull(ActorError):
-    """The hard limit was hit: some edge does not await `Ref.room`. A bug, not an overload."""
+    """The mailbox hit its hard limit, because a sender doesn't await `Ref.wait_for_room`.
+
+    This indicates a bug, not an overload.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class RefStatistics:
-    """What one mailbox has seen, over all instances of its actor.
+    """A mailbox's counters, summed over all instances of its actor.
 
-    queued: messages that wait now.
-    queued_max: the most messages found waiting when a batch began.
-    received: messages handled in whole batches.
+    queued: messages in the mailbox now.
+    queued_max: the highest number of messages that were queued at the start of a batch.
+    received: messages handled in completed batches.
     batches: batches handled, each with one flush.
-    crashes: instances that died.
-    owed: requests asked and not yet answered.
-    waiting_edges: tasks that wait for room now.
+    crashes: instances that crashed.
+    pending_requests: requests that have no reply yet.
+    blocked_senders: tasks that are waiting for room.
     """
 
     queued: int
@@ -59,111 +61,108 @@ class RefStatistics:
     received: int
     batches: int
     crashes: int
-    owed: int
-    waiting_edges: int
+    pending_requests: int
+    blocked_senders: int
 
 
 class Request(Generic[R]):
-    """A message that is owed one answer: at once, or kept until (say) its entry commits.
+    """A message that expects exactly one reply, either now or later.
 
-    The first answer wins, so a crash later in the batch cannot take it back, and an answer to an
-    asker that has given up is dropped.
+    The first reply wins, so a crash later in the batch can't undo it. If the caller has stopped
+    waiting, the reply is dropped.
     """
 
-    __slots__ = ("_answered", "_result")
+    __slots__ = ("_replied", "_result")
 
     def __init__(self) -> None:
-        self._answered = trio.Event()
+        self._replied = trio.Event()
         self._result: outcome.Outcome[R] | None = None
 
-    def answer(self, result: outcome.Outcome[R]) -> None:
-        """Give the asker a value or an error, whichever `result` holds."""
+    def set_outcome(self, result: outcome.Outcome[R]) -> None:
+        """Complete the request with a value or an error."""
         if self._result is None:
             self._result = result
-            self._answered.set()
+            self._replied.set()
 
     def reply(self, value: R) -> None:
-        """Answer with `value`."""
-        self.answer(outcome.Value(value))
+        """Complete the request with `value`."""
+        self.set_outcome(outcome.Value(value))
 
     def fail(self, error: Exception) -> None:
-        """Answer with `error`, which is raised where the request was asked."""
-        self.answer(outcome.Error(error))
+        """Complete the request with `error`, which is raised in the caller."""
+        self.set_outcome(outcome.Error(error))
 
-    async def answered(self) -> R:
-        """Wait for the answer and return its value. A checkpoint.
-
-        Raises:
-            Exception: whatever the request was failed with.
-        """
-        await self._answered.wait()
+    async def wait_for_reply(self) -> R:
+        """Wait for the reply and return its value. This is a trio checkpoint."""
+        await self._replied.wait()
         assert self._result is not None
         return self._result.unwrap()
 
 
-class _Owed(Protocol):
-    """The part of a request that does not depend on the type of its answer."""
+class _PendingRequest(Protocol):
+    """The part of a `Request` that doesn't depend on the type of its reply."""
 
     def fail(self, error: Exception) -> None: ...
 
 
 class Ref(Generic[M_contra]):
-    """Stable address of one actor. First in, first out; one reader."""
+    """An actor's address, which stays the same across restarts. Messages arrive in order."""
 
     __slots__ = (
-        "_batches",
-        "_crashes",
-        "_edges",
-        "_high",
+        "_batch_count",
+        "_blocked_senders",
+        "_crash_count",
+        "_hard_limit",
+        "_high_watermark",
         "_is_closed",
         "_is_idle",
-        "_limit",
-        "_owed",
+        "_peak_queued_count",
+        "_pending_requests",
         "_queue",
-        "_queued_max",
-        "_received",
+        "_received_count",
         "_stopped",
         "_task",
         "_turn",
         "name",
     )
 
-    def __init__(self, name: str, *, high: int, limit: int) -> None:
-        assert 0 < high <= limit
+    def __init__(self, name: str, *, high_watermark: int, limit: int) -> None:
+        assert 0 < high_watermark <= limit
         self.name = name
-        self._high = high
-        self._limit = limit
+        self._high_watermark = high_watermark
+        self._hard_limit = limit
         self._queue: deque[M_contra] = deque()
-        # Asked and unanswered. A dict, since a set's order would differ from run to run.
-        self._owed: dict[_Owed, None] = {}
+        # The requests that have no reply yet. This is a dict because a set's order differs from run
+        # to run.
+        self._pending_requests: dict[_PendingRequest, None] = {}
         self._is_closed = False
         self._stopped = trio.Event()
-        self._turn = this_turn()
-        self._task: Task | None = None  # the actor's own, while it is parked
-        # Whether nobody has been told yet that there is something to do. Only then is `_task` set.
+        self._turn = current_turn()
+        self._task: Task | None = None  # the actor's task, while it is parked
+        # This is True while the actor's task sleeps and the actor isn't scheduled to run.
         self._is_idle = False
-        self._edges: ParkingLot | None = None  # made by the first edge that has to wait
-        self._queued_max = self._received = self._batches = self._crashes = 0
+        self._blocked_senders: ParkingLot | None = None  # created when the first sender has to wait
+        self._peak_queued_count = self._received_count = self._batch_count = self._crash_count = 0
 
     def __repr__(self) -> str:
         return f"<Ref {self.name!r}>"
 
     @property
     def queued(self) -> int:
-        """Messages that wait now."""
+        """The number of messages in the mailbox."""
         return len(self._queue)
 
-    def waiting(self) -> list[object]:
-        """Return the messages that wait now, and leave them in the mailbox."""
+    def queued_messages(self) -> list[object]:
+        """Return the queued messages without removing them."""
         return list(self._queue)
 
     @property
     def is_closed(self) -> bool:
-        """Whether it takes no more messages."""
+        """Whether the mailbox refuses new messages."""
         return self._is_closed
 
     def tell(self, message: M_contra) -> None:
-        """Queue `message` and return. Never waits, so a cycle of actors cannot deadlock.
+        """Queue `message` without waiting, so that a cycle of actors cannot deadlock.
 
         Raises:
             ActorStopped: the actor is closed; the message was not queued.
@@ -172,89 +171,89 @@ class Ref(Generic[M_contra]):
         queue = self._queue
         if self._is_closed:
             raise ActorStopped(self.name)
-        if len(queue) >= self._limit:
+        if len(queue) >= self._hard_limit:
             raise MailboxFull(self.name)
         queue.append(message)
         if self._is_idle:
             self._is_idle = False
             if self._turn.is_running:
-                self._turn.ready.append(self)  # type: ignore[arg-type]  # it is a `Mailbox`
+                self._turn.ready_actors.append(self)  # type: ignore[arg-type]  # it is a `Mailbox`
             else:
                 self._wake()
 
-    def put_back(self, message: M_contra) -> None:
-        """Queue `message` before all others. For the actor itself: the rest of what it received."""
+    def push_front(self, message: M_contra) -> None:
+        """Put `message` at the front of the mailbox. Actors use this for unfinished work."""
         self._queue.appendleft(message)
 
     def peek(self) -> Iterator[object]:
-        """Iterate over the messages that wait now."""
+        """Iterate over the queued messages without removing them."""
         return iter(self._queue)
 
     async def ask(self, request: Request[R], *, within_s: float) -> R:
-        """Tell `request` and wait for its answer. For edges; an actor takes replies as messages.
+        """Send `request` and wait for its reply. Actors must not call this.
 
-        A checkpoint. On Cancelled or a timeout the request may still be handled.
+        This is a trio checkpoint. After a cancellation or timeout, the actor may still handle the
+        request.
 
         Raises:
-            ActorStopped: the actor is closed, or its instance crashed with the request in hand.
+            ActorStopped: the actor is closed, or its instance crashed while handling the request.
             MailboxFull: as for `tell`.
             trio.TooSlowError: no answer within `within_s` seconds.
             Exception: whatever the actor failed the request with.
         """
-        self._owed[request] = None
+        self._pending_requests[request] = None
         try:
             with trio.fail_after(within_s):
                 self.tell(cast("M_contra", request))
-                return await request.answered()
+                return await request.wait_for_reply()
         finally:
-            self._owed.pop(request, None)
+            self._pending_requests.pop(request, None)
 
-    async def room(self) -> None:
-        """Wait while more than `high` messages are queued. For edges (socket readers) only.
+    async def wait_for_room(self) -> None:
+        """Wait while the mailbox is above its high watermark. Actors must not call this.
 
-        Who had to wait goes on when the mailbox has fallen to half of `high`, so that edges are
-        woken in bulk and rarely. Returns at once, without a checkpoint, when there is room or the
-        actor is closed.
+        Blocked senders resume when the mailbox has drained to half the watermark, so they are woken
+        rarely and together. This is not a checkpoint if there is room or the actor is closed.
         """
-        while len(self._queue) > self._high and not self._is_closed:
-            if self._edges is None:
-                self._edges = ParkingLot()
-            await self._edges.park()
+        while len(self._queue) > self._high_watermark and not self._is_closed:
+            if self._blocked_senders is None:
+                self._blocked_senders = ParkingLot()
+            await self._blocked_senders.park()
 
     def close(self) -> None:
-        """Let the actor end: it takes no more messages and handles those that are queued."""
+        """Refuse new messages. The actor stops after it has handled the queued ones."""
         self._is_closed = True
         if self._is_idle:
             self._is_idle = False
             self._wake()
-        if self._edges is not None:
-            self._edges.unpark_all()
+        if self._blocked_senders is not None:
+            self._blocked_senders.unpark_all()
 
-    async def stopped(self) -> None:
-        """Wait until the actor is gone for good. A checkpoint."""
+    async def wait_stopped(self) -> None:
+        """Wait until the actor has stopped permanently."""
         await self._stopped.wait()
 
     def statistics(self) -> RefStatistics:
-        """Return what the mailbox has seen. Costs nothing between calls."""
+        """Return the mailbox's counters."""
         return RefStatistics(
             queued=len(self._queue),
-            queued_max=self._queued_max,
-            received=self._received,
-            batches=self._batches,
-            crashes=self._crashes,
-            owed=len(self._owed),
-            waiting_edges=len(self._edges) if self._edges is not None else 0,
+            queued_max=self._peak_queued_count,
+            received=self._received_count,
+            batches=self._batch_count,
+            crashes=self._crash_count,
+            pending_requests=len(self._pending_requests),
+            blocked_senders=len(self._blocked_senders) if self._blocked_senders is not None else 0,
         )
 
     def _wake(self) -> None:
-        """Have the actor's task go on, if it is parked."""
+        """Wake up the actor's task if it is parked."""
         if self._task is not None:
             trio.lowlevel.reschedule(self._task)
             self._task = None
 
 
 def tell(ref: Ref[M], message: M) -> bool:
-    """Tell an actor that may be gone; False if it is, and then nobody needs the message."""
+    """Send `message` to an actor. Return False if the actor has stopped."""
     try:
         ref.tell(message)
     except ActorStopped:

@@ -1,13 +1,13 @@
-"""Run loops, restarts and the order of stopping.
+"""Supervisors, which run actors, restart them after crashes and stop them in order.
 
-One for one: the crashed child alone is built anew, behind the same `Ref`. More than `CRASHES_MAX`
-crashes of its children within `CRASH_PERIOD_S` make a supervisor give up: the last error leaves
-its nursery, trio cancels the siblings, and the supervisor around it sees one crash.
+The strategy is one-for-one: only the crashed actor is restarted, with the same `Ref`. After more
+than `CRASHES_MAX` crashes within `CRASH_PERIOD_S`, the supervisor gives up: it raises the last
+error, trio cancels the other actors, and the parent supervisor sees one crash.
 
-A child whose state is nobody else's matter may have an heir: its crashes count for it alone, and
-after one too many the heir takes its place instead.
+An actor whose state affects no other actor may have a *fallback*. Its crashes are counted
+separately, and after too many the fallback replaces it.
 
-Only this module catches `Exception`: any error that leaves an actor is a mistake in its program.
+Any exception that escapes from an actor is a bug.
 """
 
 from __future__ import annotations
@@ -21,11 +21,12 @@ from typing import Final, Never, TypeVar
 
 import trio
 
-from leveret.actors.actor import Actor, Probe
+from leveret.actors.actor import Actor, ActorObserver
 from leveret.actors.mailbox import Mailbox
 from leveret.actors.ref import ActorStopped, Ref
 
-# Crashes of all children of one supervisor that are mended within the period; one more escalates.
+# The maximum number of crashes within `CRASH_PERIOD_S`, counted over all of a supervisor's actors.
+# After one more crash, the supervisor gives up.
 CRASHES_MAX: Final = 3
 CRASH_PERIOD_S: Final = 5.0
 
@@ -35,58 +36,61 @@ log = logging.getLogger(__name__)
 
 
 class Supervisor:
-    """A place in the supervision tree. Made by `supervise` only."""
+    """Runs actors and restarts them after crashes. Create it with `supervise`."""
 
-    def __init__(self, nursery: trio.Nursery, probe: Probe) -> None:
+    def __init__(self, nursery: trio.Nursery, observer: ActorObserver) -> None:
         self._nursery = nursery
-        self._probe = probe
-        self._children: dict[Ref[Never], None] = {}  # in order of birth
-        self._crash_times_s = _crash_times()
+        self._observer = observer
+        self._children: dict[Ref[Never], None] = {}  # in order of creation
+        self._crash_times_s = _new_crash_history()
         self._is_stopping = False
 
     def spawn(
         self,
-        make: Callable[[], Actor[M]],
+        factory: Callable[[], Actor[M]],
         name: str,
         *,
-        high: int = 4_096,
+        high_watermark: int = 4_096,
         limit: int = 65_536,
-        heir: Callable[[Exception], Actor[M]] | None = None,
-        escalates: Callable[[Exception], bool] = lambda _: False,
+        fallback: Callable[[Exception], Actor[M]] | None = None,
+        is_fatal: Callable[[Exception], bool] = lambda _: False,
     ) -> Ref[M]:
-        """Start an actor and return its address; messages may be told at once.
+        """Start an actor and return its address, which accepts messages immediately.
 
-        make: builds an instance, now and after each crash.
-        high: queued messages above which `Ref.room` waits.
-        limit: queued messages at which `Ref.tell` raises.
-        heir: builds who takes the place of an actor that crashed too often, from its last error,
-            and later of the heir itself. None: it is the supervisor that gives up.
-        escalates: says of which errors the supervisor gives up at once, heir or not: those that
-            another instance would meet again, and that are not the actor's own.
+        factory: creates an instance, now and after each crash.
+        high_watermark: the mailbox size above which `Ref.wait_for_room` waits.
+        limit: the mailbox size at which `Ref.tell` raises.
+        fallback: creates a replacement, from the last error, for an actor that crashed too often.
+            If None, the supervisor gives up instead.
+        is_fatal: returns True for errors that a restart can't fix. The supervisor then gives up at
+            once, even if there is a fallback.
 
-        Raises:
-            ActorStopped: the supervisor is stopping.
+        Raises `ActorStopped` if the supervisor is stopping.
         """
         if self._is_stopping:
             raise ActorStopped(
                 f"the internal task {name} cannot start, because the node is stopping"
             )
-        mailbox: Mailbox[M] = Mailbox(name, high=high, limit=limit, probe=self._probe)
+        mailbox: Mailbox[M] = Mailbox(
+            name, high_watermark=high_watermark, limit=limit, observer=self._observer
+        )
         self._children[mailbox] = None
-        self._nursery.start_soon(self._keep, mailbox, make, heir, escalates, name=name)
+        self._nursery.start_soon(
+            self._run_with_restarts, mailbox, factory, fallback, is_fatal, name=name
+        )
         return mailbox
 
     async def stop(self, *, within_s: float) -> None:
-        """Stop all children, youngest first: close, drain, flush, and on to the next older.
+        """Stop all actors one by one, newest first, letting each drain its mailbox.
 
-        What is left after `within_s` seconds is cancelled. A child must not call this: it would
-        wait for itself.
+        Actors that still run after `within_s` seconds are cancelled. A supervised actor must not
+        call this, because it would wait for itself.
         """
         self._is_stopping = True
         with trio.move_on_after(within_s) as deadline:
             for ref in reversed(self._children.copy()):
                 ref.close()
-                await ref.stopped()
+                await ref.wait_stopped()
         if deadline.cancelled_caught:
             log.warning(
                 "the node cancelled some of its internal tasks (actors), because they did not "
@@ -95,88 +99,93 @@ class Supervisor:
             )
         self._nursery.cancel_scope.cancel()
 
-    async def _keep(
+    async def _run_with_restarts(
         self,
         mailbox: Mailbox[M],
-        make: Callable[[], Actor[M]],
-        heir: Callable[[Exception], Actor[M]] | None,
-        escalates: Callable[[Exception], bool],
+        factory: Callable[[], Actor[M]],
+        fallback: Callable[[Exception], Actor[M]] | None,
+        is_fatal: Callable[[Exception], bool],
     ) -> None:
-        """Run instance after instance of one actor until it is stopped or given up."""
-        times_s = self._crash_times_s if heir is None else _crash_times()
+        """Run an actor, and restart it until it stops or the supervisor gives up."""
+        crash_times_s = self._crash_times_s if fallback is None else _new_crash_history()
         try:
             while True:
                 try:
-                    await self._run(mailbox, make)
+                    await self._run_instance(mailbox, factory)
                 except Exception as error:
-                    if escalates(error):
+                    if is_fatal(error):
                         error.add_note(f"{mailbox.name} was not restarted after this error")
                         raise
-                    if self._is_over(mailbox, error, times_s, "replace" if heir else "give up"):
-                        if heir is None:
+                    if self._record_crash(
+                        mailbox, error, crash_times_s, "replace" if fallback else "give up"
+                    ):
+                        if fallback is None:
                             raise
-                        make = partial(heir, error)
-                        times_s.clear()
-                        await trio.lowlevel.checkpoint()  # should heir after heir fail at once
+                        factory = partial(fallback, error)
+                        crash_times_s.clear()
+                        # Avoid a busy loop if the fallback crashes at once.
+                        await trio.lowlevel.checkpoint()
                     if not mailbox.is_drained():
                         continue
                 return
         finally:
-            mailbox.end()
+            mailbox.shut_down()
             del self._children[mailbox]
-            self._probe.stopped(mailbox)
+            self._observer.on_stopped(mailbox)
 
-    async def _run(self, mailbox: Mailbox[M], make: Callable[[], Actor[M]]) -> None:
+    async def _run_instance(self, mailbox: Mailbox[M], factory: Callable[[], Actor[M]]) -> None:
         """Run one instance until its mailbox is closed and drained, or it crashes."""
-        actor = make()
+        actor = factory()
         actor.ref = mailbox
         await actor.start()
-        self._probe.started(mailbox)
+        self._observer.on_started(mailbox)
         await mailbox.serve(actor)
 
-    def _is_over(
-        self, mailbox: Mailbox[M], error: Exception, times_s: deque[float], remedy: str
+    def _record_crash(
+        self, mailbox: Mailbox[M], error: Exception, crash_times_s: deque[float], action: str
     ) -> bool:
-        """Note a crash, and tell whether it was one too many, so that `remedy` is taken."""
+        """Record and log a crash. Return whether the actor has now crashed too often."""
         now_s = trio.current_time()
-        times_s.append(now_s)
-        is_over = len(times_s) > CRASHES_MAX and now_s - times_s[0] < CRASH_PERIOD_S
-        mailbox.crashed(error)
-        seen = mailbox.statistics()
+        crash_times_s.append(now_s)
+        is_exceeded = len(crash_times_s) > CRASHES_MAX and now_s - crash_times_s[0] < CRASH_PERIOD_S
+        mailbox.on_crash(error)
+        statistics = mailbox.statistics()
         log.error(
             "an internal task (actor) of this node crashed; please report the stack trace",
             exc_info=error,
             extra={
                 "actor": mailbox.name,
-                "crashes": seen.crashes,
-                "received": seen.received,
-                "queued": seen.queued,
-                "action": remedy if is_over else "restart",
+                "crashes": statistics.crashes,
+                "received": statistics.received,
+                "queued": statistics.queued,
+                "action": action if is_exceeded else "restart",
             },
         )
-        if is_over:
+        if is_exceeded:
             error.add_note(
-                f"{mailbox.name} is not restarted any more, because it crashed {len(times_s)} "
-                f"times within {now_s - times_s[0]:.3g} s"
+                f"{mailbox.name} is not restarted any more, because it crashed "
+                f"{len(crash_times_s)} times within {now_s - crash_times_s[0]:.3g} s"
             )
-        self._probe.crashed(mailbox, error)
-        return is_over
+        self._observer.on_crashed(mailbox, error)
+        return is_exceeded
 
 
-def _crash_times() -> deque[float]:
+def _new_crash_history() -> deque[float]:
     return deque(maxlen=CRASHES_MAX + 1)
 
 
 @asynccontextmanager
 async def supervise(
-    probe: Probe | None = None, *, stop_within_s: float = 5.0
+    observer: ActorObserver | None = None, *, stop_within_s: float = 5.0
 ) -> AsyncGenerator[Supervisor, None]:
-    """Open a supervisor; nest them for a tree. Leaving the block stops it gracefully.
+    """Open a supervisor, and stop its actors gracefully when the block ends.
+
+    Nest these blocks to build a supervision tree.
 
     Raises:
-        ExceptionGroup: a child crashed too often; it holds the last error.
+        ExceptionGroup: an actor crashed too often; the group holds its last error.
     """
     async with trio.open_nursery() as nursery:
-        supervisor = Supervisor(nursery, probe or Probe())
+        supervisor = Supervisor(nursery, observer or ActorObserver())
         yield supervisor
         await supervisor.stop(within_s=stop_within_s)

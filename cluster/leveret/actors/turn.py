@@ -1,12 +1,11 @@
-"""What happens between two waits of the loop: all actors that have something to do, in order.
+"""Runs all actors that have messages in one *turn*, without yielding to the event loop.
 
-To wake a task costs a turn of the loop, with a look at all sockets: as much as ten messages. So an
-actor that is told something while another one works is run behind it in the same turn, by whoever
-runs the turn, although it has a task of its own. Its task is woken for what the actor waits for,
-for its errors and for its end.
+Waking a task costs an iteration of the event loop, which is as expensive as ten messages. So if a
+running actor sends a message to another actor, the receiver runs next, in the same task. An actor's
+own task is woken only to wait, to raise an error or to stop.
 
-A turn takes so many messages at most; who is left over is woken by its task, behind the loop's
-look at the sockets and everybody else.
+A turn handles a limited number of messages. The remaining actors continue in their own tasks, after
+the event loop has polled the sockets.
 """
 
 from __future__ import annotations
@@ -18,33 +17,36 @@ from typing import Final, Protocol
 
 import trio
 
-MESSAGES_MAX: Final = 512
-"""In one turn, which bounds how long sockets and timers wait: about 2 ms at 4 µs each."""
+MESSAGES_PER_TURN_MAX: Final = 512
+"""The maximum number of messages that actors handle before they yield to the event loop. It limits
+how long sockets and timers wait: about 2 ms."""
 
 
-class Ready(Protocol):
-    """An actor with messages."""
+class RunnableActor(Protocol):
+    """An actor that has messages to handle."""
 
-    def step(self) -> int:
-        """Handle a batch, if the actor still can, and return how many messages' work it was."""
+    def run_batch(self) -> int:
+        """Handle one batch of messages if possible. Return its cost, measured in messages."""
 
     def wake(self) -> None:
-        """Have the actor's own task go on."""
+        """Wake up the actor's own task."""
 
 
 class Turn:
-    """The turns of one run of the loop, one after the other.
+    """The queue of actors that are ready to run. Each event loop has one.
 
-    An edge that tells several actors, or that wants them to begin at once, does so `with` it.
+    Send messages inside `with turn:` to run their receivers as soon as the block ends. One such run
+    of the actors is called a turn.
     """
 
-    __slots__ = ("_ends", "_now_s", "is_running", "ready")
+    __slots__ = ("_end_callbacks", "_now_s", "is_running", "ready_actors")
 
     def __init__(self) -> None:
         self.is_running = False
-        self.ready: deque[Ready] = deque()
-        """Who was told something in this turn, in order. Empty between turns."""
-        self._ends: dict[Callable[[], None], None] = {}
+        self.ready_actors: deque[RunnableActor] = deque()
+        """The actors that have received messages and will run next, in order. It is empty while no
+        actors are running."""
+        self._end_callbacks: dict[Callable[[], None], None] = {}
         self._now_s: float | None = None
 
     def __enter__(self) -> None:
@@ -55,44 +57,45 @@ class Turn:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, _: TracebackType | None
     ) -> None:
-        ready, count = self.ready, 0
+        ready, count = self.ready_actors, 0
         try:
             while True:
-                while ready and count < MESSAGES_MAX:
-                    count += ready.popleft().step()
-                if not self._ends:
+                while ready and count < MESSAGES_PER_TURN_MAX:
+                    count += ready.popleft().run_batch()
+                if not self._end_callbacks:
                     break
-                ends, self._ends = self._ends, {}
-                for end in ends:
-                    end()
+                callbacks, self._end_callbacks = self._end_callbacks, {}
+                for callback in callbacks:
+                    callback()
         finally:
             self.is_running = False
             while ready:
                 ready.popleft().wake()
 
     def now_s(self) -> float:
-        """Return the loop's time, which stands still in a turn: it is asked for often."""
+        """Return trio's current time. The time is cached until the actors yield to the loop."""
         if not self.is_running:
             return trio.current_time()
         if self._now_s is None:
             self._now_s = trio.current_time()
         return self._now_s
 
-    def at_end(self, end: Callable[[], None]) -> bool:
-        """Call `end` once when the actors of this turn are done; False outside of a turn.
+    def call_at_end(self, callback: Callable[[], None]) -> bool:
+        """Call `callback` once, after all ready actors have run.
 
-        For what is cheaper once than for each of them: a write to a socket or a disk.
+        Return False, without scheduling the call, if no actors are running. Use this to combine
+        several actors' writes to a socket or a disk.
         """
         if self.is_running:
-            self._ends[end] = None
+            self._end_callbacks[callback] = None
         return self.is_running
 
 
 _TURN: trio.lowlevel.RunVar[Turn] = trio.lowlevel.RunVar("leveret turn")
 
 
-def this_turn() -> Turn:
-    """Return the turns of this run of the loop."""
+def current_turn() -> Turn:
+    """Return the `Turn` of the running event loop."""
     try:
         return _TURN.get()
     except LookupError:

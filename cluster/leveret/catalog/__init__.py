@@ -1,7 +1,7 @@
-"""Metadata: users, permissions, exchanges, queues and bindings, replicated on all nodes.
+"""The cluster's metadata: users, permissions, exchanges, queues and bindings.
 
-One Raft group (group 0) carries it to every node.
-Nothing here knows a wire format of clients: arguments are opaque bytes.
+Raft group 0 replicates it to every node. This package knows no client protocol, and treats
+arguments as opaque bytes.
 """
 
 from leveret.catalog.catalog import (
@@ -12,14 +12,14 @@ from leveret.catalog.catalog import (
     ChangeRefused,
 )
 from leveret.catalog.machine import CatalogMachine
-from leveret.catalog.model import Model
+from leveret.catalog.model import CatalogModel
 
 __all__ = [
     "Catalog",
     "CatalogError",
     "CatalogGroup",
     "CatalogMachine",
+    "CatalogModel",
     "CatalogTimeout",
     "ChangeRefused",
-    "Model",
 ]

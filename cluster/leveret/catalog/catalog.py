@@ -1,4 +1,4 @@
-"""The catalog as the node sees it: the applied model, changes through the group, and their news."""
+"""A node's interface to the catalog: read it, change it and listen for changes."""
 
 from __future__ import annotations
 
@@ -8,34 +8,44 @@ from typing import Final, Protocol, TypeVar, cast
 
 import trio
 
-from leveret.catalog.commands import Command, Done, Event, Refusal, Restored, encode, in_format
-from leveret.catalog.everywhere import Everywhere, Progress
+from leveret.catalog.apply_tracker import ApplyProgress, ApplyTracker
+from leveret.catalog.commands import (
+    Command,
+    CommandResult,
+    Event,
+    Refusal,
+    Restored,
+    adapt_to_format,
+    encode,
+)
 from leveret.catalog.machine import CatalogMachine
-from leveret.catalog.model import Binding, Entity, Model
-from leveret.consensus import NEWEST_FORMAT, Unknown
+from leveret.catalog.model import Binding, CatalogModel, Entity
+from leveret.consensus import NEWEST_FORMAT, UnknownReply
 from leveret.transport import Peers
 
 E = TypeVar("E", bound=Entity)
 
-FORMAT_WITHIN_S: Final = 2.0
-FORMAT_POLL_S: Final = 0.05
+FORMAT_UPGRADE_TIMEOUT_S: Final = 2.0
+FORMAT_POLL_INTERVAL_S: Final = 0.05
 
 
-class CatalogGroup(Progress, Protocol):
-    """What the catalog needs of its Raft group, whose machine is the `CatalogMachine`."""
+class CatalogGroup(ApplyProgress, Protocol):
+    """The interface of the Raft group that runs the `CatalogMachine`."""
 
-    def submit(self, command: bytes, done: Callable[[object], None], *, needs: int) -> None:
-        """Carry `command` through the log once, then call `done` with this node's reply.
+    def submit(
+        self, command: bytes, on_done: Callable[[object], None], *, required_format: int
+    ) -> None:
+        """Replicate and apply `command` exactly once, then call `on_done` with the reply.
 
-        needs: the format that it takes.
+        required_format: the oldest format version that supports the command.
         """
 
-    def barrier(self, done: Callable[[], None]) -> None:
-        """Call `done` when all that was committed before now is applied on this node."""
+    def barrier(self, on_done: Callable[[], None]) -> None:
+        """Call `on_done` once this node has applied everything that is committed now."""
 
 
 class CatalogError(Exception):
-    """Base of what the facade raises."""
+    """Base class for the errors that `Catalog` raises."""
 
 
 class ChangeRefused(CatalogError):
@@ -47,83 +57,98 @@ class ChangeRefused(CatalogError):
 
 
 class CatalogTimeout(CatalogError):
-    """No majority answered in time. A change may still happen later: ask before trying again."""
+    """No majority answered in time. The change may still be applied later."""
 
 
 class Catalog:
-    """The facade over group 0; everything in it runs on the loop.
+    """A node's interface to the cluster's metadata, which Raft group 0 stores.
 
-    `model` is what this node has applied. It may lag behind the other nodes until `barrier`.
+    `model` is the state that this node has applied. It may lag behind other nodes; call `barrier`
+    to catch up.
     """
 
     def __init__(self, group: CatalogGroup, machine: CatalogMachine, links: Peers) -> None:
-        self.model: Model = machine.model
+        self.model: CatalogModel = machine.model
         self._group = group
         self._machine = machine
         self._listeners: list[Callable[[Event], None]] = []
         self._binding_listeners: list[Callable[[Event], None]] = []
-        self._is_barrier_under_way = False
+        self._is_barrier_in_flight = False
         self._next_barrier: trio.Event | None = None
-        """What those wait for who came while a barrier was under way: they share the next."""
+        """The event for the next read barrier. All callers that arrive while a barrier is in flight
+        wait for this event."""
         self._may_wait_for_format = True
-        group.on_applied(self._tell_listeners)
-        self._everywhere = Everywhere(group, links)
+        group.on_applied(self._notify_listeners)
+        self._apply_tracker = ApplyTracker(group, links)
 
-    def on_change(self, listener: Callable[[Event], None], *, hears_bindings: bool = False) -> None:
-        """Call `listener` with each later event, in order, when the model has the change.
+    def on_change(
+        self, listener: Callable[[Event], None], *, include_bindings: bool = False
+    ) -> None:
+        """Call `listener` with each future event, in order, after the model has changed.
 
-        hears_bindings: also with those of bindings, of which one queue may have ten thousands.
-        The model may already hold later changes too. A listener must not raise.
+        The model may already contain later changes. The listener must not raise.
+
+        include_bindings: also report events of bindings, of which a queue may have tens of
+            thousands.
         """
         self._listeners.append(listener)
-        if hears_bindings:
+        if include_bindings:
             self._binding_listeners.append(listener)
 
-    def submit(self, command: Command[E], done: Callable[[Done[E] | Refusal], None]) -> None:
-        """Send `command`; `done` gets the answer on the loop, after the listeners had the events.
+    def submit(
+        self, command: Command[E], on_done: Callable[[CommandResult[E] | Refusal], None]
+    ) -> None:
+        """Submit `command`, and call `on_done` with the reply after notifying the listeners.
 
-        Commands of this node are carried out in the order of their submission.
+        This node's commands are applied in the order of their submission.
         """
-        command = in_format(command, self.model.format)
+        command = adapt_to_format(command, self.model.format)
         try:
             encoded = encode(command)
         except UnicodeEncodeError:
-            # A name whose bytes are not UTF-8 (clients may send any) has no MessagePack form.
-            done(Refusal("malformed", "command", "a name is not UTF-8"))
+            # Clients may send names that aren't valid UTF-8, and MessagePack can't encode those.
+            on_done(Refusal("malformed", "command", "a name is not UTF-8"))
             return
-        self._group.submit(encoded, partial(self._answer, command, done), needs=command.needs)
+        self._group.submit(
+            encoded,
+            partial(self._on_reply, command, on_done),
+            required_format=command.required_format,
+        )
 
-    def _answer(
-        self, command: Command[E], done: Callable[[Done[E] | Refusal], None], reply: object
+    def _on_reply(
+        self,
+        command: Command[E],
+        on_done: Callable[[CommandResult[E] | Refusal], None],
+        reply: object,
     ) -> None:
         # The group may answer before it reports the applied batch. The submitter must find
         # routers and caches up to date, so the listeners are notified first.
-        self._tell_listeners()
-        if isinstance(reply, Unknown):
+        self._notify_listeners()
+        if isinstance(reply, UnknownReply):
             # The command was applied while this node was away. Repeating a command is safe: it
             # changes nothing, and returns the current state.
-            self.submit(command, done)
+            self.submit(command, on_done)
         else:
-            done(cast("Done[E] | Refusal", reply))
+            on_done(cast("CommandResult[E] | Refusal", reply))
 
-    async def change(self, command: Command[E], within_s: float) -> Done[E]:
-        """Carry out `command` and return the answer; edges only, a checkpoint.
+    async def change(self, command: Command[E], within_s: float) -> CommandResult[E]:
+        """Submit `command` and wait for its reply. Actors must not call this.
 
-        On Cancelled, as on a timeout, the change may still happen.
+        The change may still happen after a cancellation or a timeout.
 
         Raises:
             ChangeRefused: nothing changed.
             CatalogTimeout: no answer within `within_s` seconds.
         """
-        replies: list[Done[E] | Refusal] = []
+        replies: list[CommandResult[E] | Refusal] = []
         answered = trio.Event()
 
-        def done(reply: Done[E] | Refusal) -> None:
+        def on_done(reply: CommandResult[E] | Refusal) -> None:
             replies.append(reply)
             answered.set()
 
         await self.wait_for_format(command)
-        self.submit(command, done)
+        self.submit(command, on_done)
         with trio.move_on_after(within_s):
             await answered.wait()
         if not replies:
@@ -136,62 +161,62 @@ class Catalog:
         return replies[0]
 
     async def wait_for_format(self, command: Command[E]) -> None:
-        """Wait briefly if `command` does more in a newer format; otherwise not a checkpoint.
+        """Wait briefly for a format upgrade if `command` has a better variant in that format.
 
-        A new or upgraded cluster agrees on its format only just after its start. If it doesn't,
-        some member is older, and later commands don't wait.
+        A new or upgraded cluster agrees on its format version shortly after it starts. A timeout
+        means that some member runs an older release, so only the first such command waits.
         """
-        needed = in_format(command, NEWEST_FORMAT).needs
-        if self._may_wait_for_format and needed > command.needs:
-            with trio.move_on_after(FORMAT_WITHIN_S):
+        needed = adapt_to_format(command, NEWEST_FORMAT).required_format
+        if self._may_wait_for_format and needed > command.required_format:
+            with trio.move_on_after(FORMAT_UPGRADE_TIMEOUT_S):
                 while self.model.format < needed:  # noqa: ASYNC110 - there is no event for it
-                    await trio.sleep(FORMAT_POLL_S)
+                    await trio.sleep(FORMAT_POLL_INTERVAL_S)
             self._may_wait_for_format = False
 
     async def barrier(self, within_s: float) -> None:
-        """Wait until the model holds all that was committed before the call; a checkpoint.
+        """Wait until the model contains every change that was committed before the call.
 
-        However many wait, at most one barrier is on its way and one is to follow.
+        Concurrent callers share barriers: at most one is in flight, and one more is queued.
 
         Raises:
             CatalogTimeout: no majority confirmed it within `within_s` seconds.
         """
-        if self._is_barrier_under_way:
-            # That one may have been committed before something that counts for this call.
+        if self._is_barrier_in_flight:
+            # The barrier in flight may predate a change that this caller must see.
             if self._next_barrier is None:
                 self._next_barrier = trio.Event()
-            passed = self._next_barrier
+            barrier_done = self._next_barrier
         else:
-            passed = trio.Event()
-            self._send_barrier(passed)
+            barrier_done = trio.Event()
+            self._send_barrier(barrier_done)
         with trio.move_on_after(within_s):
-            await passed.wait()
-        if not passed.is_set():
+            await barrier_done.wait()
+        if not barrier_done.is_set():
             raise CatalogTimeout(
                 f"no majority of the cluster's nodes answered within {within_s} s; start the "
                 "nodes that are down"
             )
 
-    async def known_everywhere(self) -> None:
-        """Wait until the nodes in reach know what this one knows; a checkpoint.
+    async def wait_applied_on_all(self) -> None:
+        """Wait until all connected nodes have applied the catalog as far as this node.
 
-        Not for ever: see `everywhere`.
+        A node that doesn't respond within one second is skipped.
         """
-        await self._everywhere.wait()
+        await self._apply_tracker.wait()
 
-    def _send_barrier(self, passed: trio.Event) -> None:
-        self._is_barrier_under_way = True
+    def _send_barrier(self, barrier_done: trio.Event) -> None:
+        self._is_barrier_in_flight = True
 
-        def done() -> None:
-            self._is_barrier_under_way = False
-            passed.set()
-            following, self._next_barrier = self._next_barrier, None
-            if following is not None:
-                self._send_barrier(following)
+        def on_done() -> None:
+            self._is_barrier_in_flight = False
+            barrier_done.set()
+            next_barrier, self._next_barrier = self._next_barrier, None
+            if next_barrier is not None:
+                self._send_barrier(next_barrier)
 
-        self._group.barrier(done)
+        self._group.barrier(on_done)
 
-    def _tell_listeners(self) -> None:
+    def _notify_listeners(self) -> None:
         for event in self._machine.take_events():
             is_binding = not isinstance(event, Restored) and isinstance(event.entity, Binding)
             for listener in self._binding_listeners if is_binding else self._listeners:

@@ -1,8 +1,8 @@
-"""What may be asked of the catalog, what it answers, and what it tells its listeners.
+"""The catalog's commands, replies and change events.
 
-A command travels as a version byte and a MessagePack array `[op code, argument, ...]`.
-An op code, its arguments and what it does never change once released: a change is a new command
-beside it, whose `needs` is the format that brings it (see `leveret.consensus.formats`).
+A command is encoded as a version byte and a MessagePack array `[op code, argument, ...]`. A
+released command never changes. Instead, add a new command whose `required_format` is the format
+version that introduces it (see `leveret.consensus.formats`).
 """
 
 from __future__ import annotations
@@ -21,38 +21,38 @@ from leveret.catalog.model import (
     DestinationKind,
     Entity,
     Exchange,
-    Location,
     Node,
+    NodeLocation,
+    NodeVersion,
     Parameter,
     PasswordHash,
     Permission,
     Placement,
     Policy,
-    Program,
     Queue,
     TopicPermission,
     User,
     VirtualHost,
 )
 
-VERSION: Final = 1
+ENCODING_VERSION: Final = 1
 SHARDS_MAX: Final = 64
-COPIES_MAX: Final = 7
+REPLICAS_MAX: Final = 7
 ARGUMENTS_BYTES_MAX: Final = 128 * 1024
-"""A client's default largest frame: the arguments of one declaration cannot be longer."""
+"""The maximum size of a declaration's arguments. It equals a client's default frame size."""
 
 Name = Annotated[str, msgspec.Meta(max_length=255)]
 Pattern = Annotated[str, msgspec.Meta(max_length=4096)]
 Arguments = Annotated[bytes, msgspec.Meta(max_length=ARGUMENTS_BYTES_MAX)]
-NODES_MAX: Final = 2**16 - 1
-"""The largest number of a node: it travels in two octets."""
+NODE_ID_MAX: Final = 2**16 - 1
+"""The highest node ID. Node IDs are encoded in two bytes."""
 
-FORMAT_MAX: Final = 127
-"""The largest number of a format: an entry of the log says it in seven bits."""
+FORMAT_VERSION_MAX: Final = 127
+"""The highest format version. Log entries encode the version in seven bits."""
 
-Positive = Annotated[int, msgspec.Meta(ge=1, le=2**63 - 1)]
-Natural = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
-NodeNumber = Annotated[int, msgspec.Meta(ge=1, le=NODES_MAX)]
+PositiveInt = Annotated[int, msgspec.Meta(ge=1, le=2**63 - 1)]
+NonNegativeInt = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
+ValidNodeId = Annotated[int, msgspec.Meta(ge=1, le=NODE_ID_MAX)]
 Limit = Annotated[int, msgspec.Meta(ge=-1, le=2**63 - 1)]
 Text = Annotated[str, msgspec.Meta(max_length=4096)]
 Tags = Annotated[tuple[Name, ...], msgspec.Meta(max_length=64)]
@@ -68,20 +68,20 @@ class Command(
     gc=False,
     array_like=True,
     forbid_unknown_fields=True,
-    tag_field="op",  # not on the wire; the default name is a field of DeclareExchange
+    tag_field="op",  # never encoded; the default "type" would clash with a field
 ):
-    """A change of the catalog whose answer is about an entity of type `E_co`."""
+    """A change to the catalog. Its reply contains an entity of type `E_co`."""
 
     @property
-    def needs(self) -> int:
-        """The format that a program must know to apply it."""
-        return _NEEDS.get(type(self), 1)
+    def required_format(self) -> int:
+        """The format version that a node must support to apply this command."""
+        return _REQUIRED_FORMATS.get(type(self), 1)
 
 
 class Bootstrap(Command[Cluster], frozen=True, gc=False, tag=1):
-    """Found the cluster: virtual host `/` and a first administrator, for loopback only.
+    """Initialize the cluster with the virtual host `/` and a loopback-only administrator.
 
-    The second and later ones change nothing, so every node may send one at its first start.
+    Repeating the command changes nothing, so every node may send it at its first start.
     """
 
     cluster_id: Name
@@ -91,7 +91,7 @@ class Bootstrap(Command[Cluster], frozen=True, gc=False, tag=1):
 
 
 class AddVirtualHost(Command[VirtualHost], frozen=True, gc=False, tag=2):
-    """Create a virtual host with the predeclared exchanges, or answer `exists`."""
+    """Create a virtual host with the standard exchanges. Reply `exists` if it exists."""
 
     name: Annotated[str, msgspec.Meta(min_length=1, max_length=255)]
     description: Text = ""
@@ -100,18 +100,19 @@ class AddVirtualHost(Command[VirtualHost], frozen=True, gc=False, tag=2):
 
 
 class DeleteVirtualHost(Command[VirtualHost], frozen=True, gc=False, tag=3):
-    """Delete the virtual host with everything in it; refused as not_allowed if it is protected."""
+    """Delete a virtual host and its contents. Refused as not_allowed if it is protected."""
 
     name: Name
 
 
 class PutUser(Command[User], frozen=True, gc=False, tag=4):
-    """Create or replace a user; `loopback_only` of one that exists stays as it was.
+    """Create or replace a user. An existing user's `loopback_only` is preserved.
 
-    `part` restricts what may happen, so that two who change the same user do not undo each other:
-    "new" answers `exists` for a user that is there, whatever it is like; "password", "tags" and
-    "limits" change that alone, and are refused as not_found for a user that is not there.
-    A limit that is None stays as it was; one below zero is none.
+    `part` limits the change, so that concurrent edits don't undo each other. "new" only creates,
+    and replies `exists` otherwise. "password", "tags" and "limits" change only that part, and are
+    refused as not_found if the user doesn't exist.
+
+    A limit of None is left unchanged, and a negative limit means unlimited.
     """
 
     name: Annotated[str, msgspec.Meta(min_length=1, max_length=255)]
@@ -129,7 +130,7 @@ class DeleteUser(Command[User], frozen=True, gc=False, tag=5):
 
 
 class SetPermission(Command[Permission], frozen=True, gc=False, tag=6):
-    """Create or replace what the user may do in the virtual host."""
+    """Create or replace a user's permissions in a virtual host."""
 
     user: Name
     vhost: Name
@@ -139,14 +140,14 @@ class SetPermission(Command[Permission], frozen=True, gc=False, tag=6):
 
 
 class ClearPermission(Command[Permission], frozen=True, gc=False, tag=7):
-    """Take from the user every right in the virtual host."""
+    """Remove a user's permissions in a virtual host."""
 
     user: Name
     vhost: Name
 
 
 class DeclareExchange(Command[Exchange], frozen=True, gc=False, tag=8):
-    """Create the exchange, or answer `exists` with the one of that name, however it differs."""
+    """Create an exchange. If the name is taken, reply `exists` with the existing exchange."""
 
     vhost: Name
     name: Name
@@ -158,15 +159,15 @@ class DeclareExchange(Command[Exchange], frozen=True, gc=False, tag=8):
 
 
 class DeleteExchange(Command[Exchange], frozen=True, gc=False, tag=9):
-    """Delete the exchange; with `if_unused` only if no binding starts from it."""
+    """Delete an exchange. With `if_unused`, refuse if it is the source of a binding."""
 
     vhost: Name
     name: Name
     if_unused: bool
 
 
-class _OfBinding(Command[Binding], frozen=True, gc=False):
-    """Its fields are those of `Binding`."""
+class _BindingCommand(Command[Binding], frozen=True, gc=False):
+    """The fields that `Bind` and `Unbind` share with `Binding`."""
 
     vhost: Name
     source: Name
@@ -176,18 +177,19 @@ class _OfBinding(Command[Binding], frozen=True, gc=False):
     arguments: Arguments
 
 
-class Bind(_OfBinding, frozen=True, gc=False, tag=10):
+class Bind(_BindingCommand, frozen=True, gc=False, tag=10):
     """Create the binding."""
 
 
-class Unbind(_OfBinding, frozen=True, gc=False, tag=11):
-    """Delete the binding, and an auto-delete source that has none left."""
+class Unbind(_BindingCommand, frozen=True, gc=False, tag=11):
+    """Delete a binding. An auto-delete exchange is deleted with its last binding."""
 
 
 class DeclareQueue(Command[Queue], frozen=True, gc=False, tag=12):
-    """Create the queue, or answer `exists` with the one of that name, however it differs.
+    """Create a queue. If the name is taken, reply `exists` with the existing queue.
 
-    `node` and `boot` name the start of the node that asks; `owner` is as in `Queue`.
+    `node` is the requesting node, and `boot` counts that node's starts. `owner` identifies the
+    connection that owns an exclusive queue.
     """
 
     vhost: Name
@@ -196,74 +198,76 @@ class DeclareQueue(Command[Queue], frozen=True, gc=False, tag=12):
     exclusive: bool
     auto_delete: bool
     arguments: Arguments
-    node: Positive
-    boot: Positive
-    owner: Natural
+    node: PositiveInt
+    boot: PositiveInt
+    owner: NonNegativeInt
 
 
 class DeleteQueue(Command[Queue], frozen=True, gc=False, tag=13):
-    """Delete the queue of that name if it still is the one with `uid`, else answer `absent`."""
+    """Delete a queue if its ID is still `uid`; otherwise reply `absent`."""
 
     vhost: Name
     name: Name
-    uid: Positive
+    uid: PositiveInt
 
 
 class RegisterNode(Command[Node], frozen=True, gc=False, tag=14):
-    """Tell a start of a node: the first command that it sends.
+    """Record that a node has started. This is the first command that a node sends.
 
-    What lived in its earlier starts goes: its queues that are not replicated, and,
-    if it is the only node, the exchanges that are not durable.
-    Refused as stale for an older incarnation, or an older start of the same one; as not_allowed
-    for a number that was removed; as in_use for another node's name.
+    It deletes the node's non-replicated queues from earlier boots. In a single-node cluster, it
+    also deletes the non-durable exchanges.
+
+    Refused as stale for an older incarnation or boot, as not_allowed for a removed node ID, and as
+    in_use if another node has the name.
     """
 
-    node: NodeNumber
+    node: ValidNodeId
     name: Name
     addresses: Annotated[tuple[Name, ...], msgspec.Meta(max_length=16)]
-    boot: Positive
+    boot: PositiveInt
     peer: Name = ""
-    incarnation: Natural = 0
+    incarnation: NonNegativeInt = 0
 
 
 class AdmitNode(Command[Node], frozen=True, gc=False, tag=15):
-    """Make an incarnation of a node a member, before its first start registers.
+    """Add a node to the cluster, before it registers its first start.
 
-    `node` 0 asks for the next number; asked again for the same name and incarnation it answers
-    `exists`. A given number creates that node, or replaces an older incarnation of it (`changed`),
-    whose queues that are not replicated go.
-    Refused as stale for an older incarnation; as not_allowed for a number that was removed, or if
-    no number is left to give; as in_use for another node's name.
+    If `node` is 0, the next free ID is assigned; repeating that for the same name and incarnation
+    replies `exists`. Otherwise the command creates that node, or replaces an older incarnation
+    (`changed`) and deletes its non-replicated queues.
+
+    Refused as stale for an older incarnation, as not_allowed if the ID was removed or no ID is
+    free, and as in_use if another node has the name.
     """
 
-    node: Annotated[int, msgspec.Meta(ge=0, le=NODES_MAX)]
+    node: Annotated[int, msgspec.Meta(ge=0, le=NODE_ID_MAX)]
     name: Annotated[str, msgspec.Meta(min_length=1, max_length=255)]
     peer: Name
-    incarnation: Positive
+    incarnation: PositiveInt
 
 
 class RemoveNode(Command[Node], frozen=True, gc=False, tag=16):
-    """Make a node leave for ever: its queues that are not replicated go, its number stays used.
+    """Remove a node permanently and delete its non-replicated queues.
 
-    Refused as not_allowed for the only node.
+    The node's ID is never reused. Refused as not_allowed for the last node.
     """
 
-    node: NodeNumber
+    node: ValidNodeId
 
 
-class LoseNode(Command[Node], frozen=True, gc=False, tag=17):
-    """Take it that start `boot` of a node is gone: its queues that are not replicated go.
+class MarkNodeLost(Command[Node], frozen=True, gc=False, tag=17):
+    """Delete the non-replicated queues of a node that is presumed dead.
 
-    The node stays a member. Answers `changed` if queues went and `exists` if it had none.
-    Refused as stale if it has started again since.
+    The node stays a member. The reply is `changed` if it had such queues, and `exists` otherwise.
+    Refused as stale if the node has restarted since `boot`.
     """
 
-    node: NodeNumber
-    boot: Positive
+    node: ValidNodeId
+    boot: PositiveInt
 
 
 class SetTopicPermission(Command[TopicPermission], frozen=True, gc=False, tag=18):
-    """Create or replace which routing keys the user may use with the topic exchange."""
+    """Set the routing keys that a user may use with a topic exchange."""
 
     user: Name
     vhost: Name
@@ -273,9 +277,10 @@ class SetTopicPermission(Command[TopicPermission], frozen=True, gc=False, tag=18
 
 
 class ClearTopicPermission(Command[TopicPermission], frozen=True, gc=False, tag=19):
-    """Let the user use all routing keys with an exchange again, or with all those of the host.
+    """Remove a user's routing key restrictions for an exchange.
 
-    `exchange` None means all of them; the answer then is about one of those that went.
+    If `exchange` is None, remove them for the whole virtual host; the reply then contains one of
+    the deleted permissions.
     """
 
     user: Name
@@ -284,7 +289,7 @@ class ClearTopicPermission(Command[TopicPermission], frozen=True, gc=False, tag=
 
 
 class SetPolicy(Command[Policy], frozen=True, gc=False, tag=20):
-    """Create or replace the policy of that name and kind; its fields are as in `Policy`."""
+    """Create or replace a policy or operator policy."""
 
     vhost: Name
     is_operator: bool
@@ -296,7 +301,7 @@ class SetPolicy(Command[Policy], frozen=True, gc=False, tag=20):
 
 
 class ClearPolicy(Command[Policy], frozen=True, gc=False, tag=21):
-    """Delete the policy of that name and kind."""
+    """Delete a policy or operator policy."""
 
     vhost: Name
     is_operator: bool
@@ -304,9 +309,9 @@ class ClearPolicy(Command[Policy], frozen=True, gc=False, tag=21):
 
 
 class UpdateVirtualHost(Command[VirtualHost], frozen=True, gc=False, tag=22):
-    """Change properties of the virtual host; those that are None stay as they were.
+    """Change a virtual host's properties. Fields that are None are left unchanged.
 
-    A limit below zero is none.
+    A negative limit means unlimited.
     """
 
     name: Name
@@ -319,29 +324,29 @@ class UpdateVirtualHost(Command[VirtualHost], frozen=True, gc=False, tag=22):
     queues_max: Limit | None = None
 
 
-class AgreeFormat(Command[Program], frozen=True, gc=False, tag=23):
-    """Use a later format from now on; it never goes back.
+class UpgradeFormat(Command[NodeVersion], frozen=True, gc=False, tag=23):
+    """Switch the cluster to a newer format version, irreversibly.
 
-    `programs` are those of all members, each of which knows it.
+    `programs` lists the software versions of all members, which must all support the format.
     """
 
-    format: Annotated[int, msgspec.Meta(ge=2, le=FORMAT_MAX)]
-    programs: Annotated[tuple[Program, ...], msgspec.Meta(max_length=NODES_MAX)]
+    format: Annotated[int, msgspec.Meta(ge=2, le=FORMAT_VERSION_MAX)]
+    programs: Annotated[tuple[NodeVersion, ...], msgspec.Meta(max_length=NODE_ID_MAX)]
 
     @property
-    def needs(self) -> int:
-        """The format itself: whoever does not know it stops before it."""
+    def required_format(self) -> int:
+        """The new format version, so that older nodes stop before they apply this command."""
         return self.format
 
 
-class TellProgram(Command[Program], frozen=True, gc=False, tag=24):
-    """Keep what a node runs; refused as not_found for one that is no member."""
+class ReportNodeVersion(Command[NodeVersion], frozen=True, gc=False, tag=24):
+    """Record a node's software version. Refused as not_found for a non-member."""
 
-    program: Program
+    program: NodeVersion
 
 
 class SetParameter(Command[Parameter], frozen=True, gc=False, tag=25):
-    """Create or replace the parameter of that component and name; fields are as in `Parameter`."""
+    """Create or replace a runtime parameter."""
 
     vhost: Name
     component: Annotated[str, msgspec.Meta(min_length=1, max_length=255)]
@@ -350,7 +355,7 @@ class SetParameter(Command[Parameter], frozen=True, gc=False, tag=25):
 
 
 class ClearParameter(Command[Parameter], frozen=True, gc=False, tag=26):
-    """Delete the parameter of that component and name."""
+    """Delete a runtime parameter."""
 
     vhost: Name
     component: Name
@@ -358,32 +363,35 @@ class ClearParameter(Command[Parameter], frozen=True, gc=False, tag=26):
 
 
 class PlaceGroup(Command[Placement], frozen=True, gc=False, tag=27):
-    """Have these nodes keep a copy of a group, and the first of them lead it.
+    """Assign a Raft group's replicas to `nodes`. The first node is the preferred leader.
 
-    Refused as not_found if one of them is no member.
+    Refused as not_found if any of the nodes isn't a member.
     """
 
     group: Annotated[int, msgspec.Meta(ge=0, le=SHARDS_MAX)]
-    nodes: Annotated[tuple[NodeNumber, ...], msgspec.Meta(min_length=1, max_length=COPIES_MAX)]
+    nodes: Annotated[tuple[ValidNodeId, ...], msgspec.Meta(min_length=1, max_length=REPLICAS_MAX)]
 
 
-class TellLocation(Command[Location], frozen=True, gc=False, tag=28):
-    """Keep where a node is; refused as not_found for one that is no member."""
+class ReportLocation(Command[NodeLocation], frozen=True, gc=False, tag=28):
+    """Record a node's host and zone. Refused as not_found for a non-member."""
 
-    node: NodeNumber
+    node: ValidNodeId
     host: Name
     zone: Name
     shards: Annotated[int, msgspec.Meta(ge=0, le=SHARDS_MAX)] = 0
 
 
-class PausePlacing(Command[Placement], frozen=True, gc=False, tag=29):
-    """Have all groups stay where they are, or be placed again."""
+class PausePlacement(Command[Placement], frozen=True, gc=False, tag=29):
+    """Pause or resume the automatic placement of replicas."""
 
     is_paused: bool
 
 
 class GrowShards(Command[Cluster], frozen=True, gc=False, tag=30):
-    """Have queues on so many shards, which all nodes have; never on fewer than before."""
+    """Increase the number of shards that hold queues.
+
+    The Raft groups of the new shards must already exist on all nodes.
+    """
 
     shards: Annotated[int, msgspec.Meta(ge=1, le=SHARDS_MAX)]
 
@@ -391,33 +399,36 @@ class GrowShards(Command[Cluster], frozen=True, gc=False, tag=30):
 AnyCommand: TypeAlias = Command[Entity]
 
 
-class DeclareQueueNear(DeclareQueue, frozen=True, gc=False, tag=31):
-    """The same as `DeclareQueue`, but of the shards with the fewest queues, it prefers `shards`."""
+class DeclareQueueOnPreferredShards(DeclareQueue, frozen=True, gc=False, tag=31):
+    """Create a queue on a shard with the fewest queues, preferring those in `shards`."""
 
-    shards: tuple[Positive, ...]
+    shards: tuple[PositiveInt, ...]
 
 
 class RehashPassword(Command[User], frozen=True, gc=False, tag=32):
-    """Replace a user's password hash; refused as stale if it is no longer `old`."""
+    """Replace a user's password hash. Refused as stale if the hash is no longer `old`."""
 
     name: Name
     old: PasswordHash
     new: PasswordHash
 
 
-class DeclareAutoDeleteQueue(DeclareQueueNear, frozen=True, gc=False, tag=33):
-    """The same as `DeclareQueueNear`, but a durable auto-delete queue is replicated, too."""
+class DeclareAutoDeleteQueue(DeclareQueueOnPreferredShards, frozen=True, gc=False, tag=33):
+    """Create a durable auto-delete queue that is replicated.
+
+    The older declare commands keep such a queue on a single node.
+    """
 
 
-_NEEDS: Final[dict[type, int]] = {
-    TellProgram: 2,
+_REQUIRED_FORMATS: Final[dict[type, int]] = {
+    ReportNodeVersion: 2,
     SetParameter: 3,
     ClearParameter: 3,
     PlaceGroup: 3,
-    TellLocation: 3,
-    PausePlacing: 3,
+    ReportLocation: 3,
+    PausePlacement: 3,
     GrowShards: 3,
-    DeclareQueueNear: 4,
+    DeclareQueueOnPreferredShards: 4,
     RehashPassword: 5,
     DeclareAutoDeleteQueue: 5,
 }
@@ -425,11 +436,11 @@ _NEEDS: Final[dict[type, int]] = {
 Outcome = Literal["created", "exists", "changed", "deleted", "absent"]
 
 
-class Done(msgspec.Struct, Generic[E_co], frozen=True, gc=False):
-    """The answer to a command that was carried out.
+class CommandResult(msgspec.Struct, Generic[E_co], frozen=True, gc=False):
+    """The reply to a command that succeeded.
 
-    `entity` is the one that is there now (`created`, `exists`, `changed`), the one that went
-    (`deleted`), or None (`absent`: there was nothing to delete).
+    `entity` is the current entity (`created`, `exists`, `changed`), the deleted entity (`deleted`),
+    or None if there was nothing to delete (`absent`).
     """
 
     outcome: Outcome
@@ -439,81 +450,85 @@ class Done(msgspec.Struct, Generic[E_co], frozen=True, gc=False):
 RefusalKind = Literal[
     "malformed", "version", "not_found", "in_use", "not_allowed", "stale", "limit"
 ]
-Subject = Literal["command", "vhost", "user", "exchange", "queue", "node"]
+RefusalSubject = Literal["command", "vhost", "user", "exchange", "queue", "node"]
 
 
 class Refusal(msgspec.Struct, frozen=True, gc=False):
-    """The answer to a command that changed nothing.
+    """The reply to a command that was refused and changed nothing.
 
-    malformed: not a command; version: of a later release; not_found: `subject` `name` is missing;
-    in_use: the exchange has bindings, or another node has the name;
-    not_allowed: it is the default or a predeclared exchange, a protected virtual host, the only
-    node, a node that was removed, or one too many;
-    limit: the virtual host has `limit` queues, as many as it may have;
-    stale: the node has started again since, or with a new data folder; or the password has changed.
+    malformed: the command can't be decoded.
+    version: the command is from a later release.
+    not_found: no `subject` has this `name`.
+    in_use: the exchange has bindings, or another node has the name.
+    not_allowed: the target is a built-in exchange, a protected virtual host, the last node or a
+        removed node, or there are too many nodes.
+    limit: the virtual host has reached its `limit` of queues.
+    stale: the node has restarted or has a new data folder, or the password has changed.
     """
 
     kind: RefusalKind
-    subject: Subject
+    subject: RefusalSubject
     name: str
     vhost: str = ""
     limit: int = 0
 
 
-Reply = Done[Entity] | Refusal
+Reply = CommandResult[Entity] | Refusal
 
 
 class Created(msgspec.Struct, frozen=True, gc=False):
-    """`entity` is new."""
+    """Event: `entity` was created."""
 
     entity: Entity
 
 
 class Changed(msgspec.Struct, frozen=True, gc=False):
-    """`entity` replaces the one with the same identity."""
+    """Event: `entity` replaced an earlier version of itself."""
 
     entity: Entity
 
 
 class Deleted(msgspec.Struct, frozen=True, gc=False):
-    """`entity` is gone."""
+    """Event: `entity` was deleted."""
 
     entity: Entity
 
 
 class Restored(msgspec.Struct, frozen=True, gc=False):
-    """The whole model was replaced by a snapshot: read everything again."""
+    """Event: a snapshot replaced the whole model, so listeners must reread it."""
 
 
 Event = Created | Changed | Deleted | Restored
 
 
-def put_entity(new: E, old: E | None, put: Callable[[E], None], events: list[Event]) -> Done[E]:
-    """Have `new` in place of `old`, unless they are the same; return the answer to its command."""
+def put_entity(
+    new: E, old: E | None, store: Callable[[E], None], events: list[Event]
+) -> CommandResult[E]:
+    """Replace `old` with `new` if they differ, and return the command's reply."""
     if new == old:
-        return Done("exists", old)
-    put(new)
+        return CommandResult("exists", old)
+    store(new)
     events.append(Created(new) if old is None else Changed(new))
-    return Done("created" if old is None else "changed", new)
+    return CommandResult("created" if old is None else "changed", new)
 
 
 _encoder = msgspec.msgpack.Encoder()
-_KINDS: Final = [
+_COMMAND_TYPES: Final = [
     kind
     for kind in list(globals().values())
     if isinstance(kind, type)
     and issubclass(kind, Command)
     and type(kind.__struct_config__.tag) is int
 ]
-_decoder: msgspec.msgpack.Decoder[AnyCommand] = msgspec.msgpack.Decoder(reduce(or_, _KINDS))
+_decoder: msgspec.msgpack.Decoder[AnyCommand] = msgspec.msgpack.Decoder(reduce(or_, _COMMAND_TYPES))
 
 
-def in_format(command: Command[E], agreed: int) -> Command[E]:
-    """Return the command that does what `command` means as well as format `agreed` allows."""
+def adapt_to_format(command: Command[E], agreed_format: int) -> Command[E]:
+    """Return the best variant of `command` that the cluster's format version supports."""
     if (
         isinstance(command, DeclareQueue)
         and (command.durable and command.auto_delete and not command.exclusive)
-        and agreed >= _NEEDS[DeclareAutoDeleteQueue]
+        and agreed_format >= _REQUIRED_FORMATS[DeclareAutoDeleteQueue]
     ):
         fields: dict[str, Any] = {"shards": (), **msgspec.structs.asdict(command)}
         return cast("Command[E]", DeclareAutoDeleteQueue(**fields))
@@ -521,18 +536,18 @@ def in_format(command: Command[E], agreed: int) -> Command[E]:
 
 
 def encode(command: Command[Entity]) -> bytes:
-    """Return the bytes of `command` for the log."""
-    return bytes((VERSION,)) + _encoder.encode(command)
+    """Encode `command` for the Raft log."""
+    return bytes((ENCODING_VERSION,)) + _encoder.encode(command)
 
 
 def decode(data: bytes) -> AnyCommand | Refusal:
-    """Return the command in `data`, or why it is none; raises for no input."""
+    """Decode a command. Return a `Refusal` for invalid data instead of raising."""
     if not data:
         return Refusal("malformed", "command", "empty")
-    if data[0] != VERSION:
+    if data[0] != ENCODING_VERSION:
         return Refusal("version", "command", str(data[0]))
     try:
         return _decoder.decode(memoryview(data)[1:])
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-        # ValueError: text that is not UTF-8. The detail is the same on every node of one version.
+        # ValueError means invalid UTF-8. The error text is the same on all nodes of one version.
         return Refusal("malformed", "command", str(error))

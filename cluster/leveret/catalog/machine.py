@@ -1,7 +1,8 @@
-"""The catalog's replicated state machine: what each command does to the model.
+"""The catalog's replicated state machine, which applies commands to the model.
 
-Pure and total: the same commands give the same model, replies and snapshot bytes on every node,
-and no input raises. A command that makes an entity has its fields, in their order.
+It is deterministic: the same commands give the same model, replies and snapshots on every node. It
+never raises, whatever the input. A command that creates an entity must list the entity's fields in
+the same order as the entity.
 """
 
 from __future__ import annotations
@@ -13,46 +14,52 @@ import msgspec
 from msgspec.structs import astuple
 
 from leveret.catalog import commands as c
-from leveret.catalog.copies import pick_shard
 from leveret.catalog.model import (
     EMPTY_TABLE,
     NO_LIMIT,
     PREDECLARED_EXCHANGES,
     PREDECLARED_NAMES,
     Binding,
+    CatalogModel,
+    CatalogSnapshot,
     Cluster,
     Exchange,
-    Location,
-    Model,
     Node,
+    NodeLocation,
     Parameter,
     Placement,
     Policy,
     Queue,
-    SecondState,
-    State,
+    SnapshotV2,
     User,
     VirtualHost,
 )
-from leveret.catalog.users import Users
+from leveret.catalog.placement import pick_shard
+from leveret.catalog.users import UserCommandHandlers
 from leveret.storage import NewerFormat
 
 SNAPSHOT_VERSION: Final = 5
-"""Older ones differ in what they leave out, for which the fields' defaults stand: 1 knew neither
-incarnations nor removed nodes, 2 no policies, 3 no formats, 4 neither parameters nor placements."""
-FIRST_VERSION: Final = 3
-"""What is written under format 1: the first release reads it."""
+"""The version of the catalog's snapshot encoding.
+
+Version 2 added incarnations and removed nodes, version 3 policies, version 4 format versions,
+and version 5 parameters and placements. Fields that an older snapshot lacks get their defaults."""
+FIRST_RELEASE_SNAPSHOT_VERSION: Final = 3
+"""The snapshot version that is written while the cluster uses format 1, so that the first release
+can read it."""
 
 
 class CatalogMachine:
-    """The machine of group 0; `model` stays the same object for the machine's whole life."""
+    """The catalog's replicated state machine, which runs in Raft group 0.
 
-    refusal: Final = c.Refusal("malformed", "command", "the nodes cannot read the command")
+    Its `model` is updated in place, so references to it stay valid.
+    """
+
+    poison_reply: Final = c.Refusal("malformed", "command", "the nodes cannot read the command")
 
     def __init__(self) -> None:
-        self.model = Model()
+        self.model = CatalogModel()
         self._events: list[c.Event] = []
-        self._users = users = Users(self.model, self._events)
+        self._users = users = UserCommandHandlers(self.model, self._events)
         self._handlers: dict[type, Callable[..., c.Reply]] = {
             c.Bootstrap: self._bootstrap,
             c.AddVirtualHost: self._add_vhost,
@@ -67,52 +74,58 @@ class CatalogMachine:
             c.Bind: self._bind,
             c.Unbind: self._unbind,
             c.DeclareQueue: self._declare_queue,
-            c.DeclareQueueNear: self._declare_queue,
+            c.DeclareQueueOnPreferredShards: self._declare_queue,
             c.DeclareAutoDeleteQueue: self._declare_queue,
             c.DeleteQueue: self._delete_queue,
             c.RegisterNode: self._register_node,
             c.AdmitNode: self._admit_node,
             c.RemoveNode: self._remove_node,
-            c.LoseNode: self._lose_node,
+            c.MarkNodeLost: self._mark_node_lost,
             c.SetTopicPermission: users.set_topic_permission,
             c.ClearTopicPermission: users.clear_topic_permission,
             c.SetPolicy: self._set_policy,
             c.ClearPolicy: self._clear_policy,
             c.UpdateVirtualHost: self._update_vhost,
-            c.AgreeFormat: self._agree_format,
-            c.TellProgram: self._tell_program,
+            c.UpgradeFormat: self._upgrade_format,
+            c.ReportNodeVersion: self._report_node_version,
             c.SetParameter: self._set_parameter,
             c.ClearParameter: self._clear_parameter,
             c.PlaceGroup: self._place_group,
-            c.TellLocation: self._tell_location,
-            c.PausePlacing: self._pause_placing,
+            c.ReportLocation: self._report_location,
+            c.PausePlacement: self._pause_placement,
             c.GrowShards: self._grow_shards,
         }
 
-    def apply(self, index: int, stamp_ms: int, command: bytes | memoryview, offset: int) -> c.Reply:
-        """Carry out one command and return the answer to its submitter."""
+    def apply(
+        self, index: int, timestamp_ms: int, command: bytes | memoryview, offset: int
+    ) -> c.Reply:
+        """Apply one command and return its reply."""
         decoded = c.decode(bytes(command))
         if isinstance(decoded, c.Refusal):
             return decoded
         return self._handlers[type(decoded)](decoded)
 
     def take_events(self) -> list[c.Event]:
-        """Return what happened since the last call, in order."""
+        """Return and clear the events since the last call, oldest first."""
         events = self._events[:]
         self._events.clear()
         return events
 
     def snapshot(self) -> bytes:
         state = self.model.dump()
-        version = FIRST_VERSION + isinstance(state, SecondState) + isinstance(state, State)
+        version = (
+            FIRST_RELEASE_SNAPSHOT_VERSION
+            + isinstance(state, SnapshotV2)
+            + isinstance(state, CatalogSnapshot)
+        )
         return bytes((version,)) + msgspec.msgpack.encode(state)
 
     def restore(self, state: bytes) -> None:
-        """Become the machine that gave `state`.
+        """Replace the model with the snapshot `state`.
 
         Raises:
-            NewerFormat: a later program wrote it.
-            ValueError: it is damaged.
+            NewerFormat: a newer release wrote the snapshot.
+            ValueError: the snapshot is damaged.
         """
         if not state or not state[0]:
             raise ValueError("the data is not a valid snapshot of the cluster's definitions")
@@ -123,18 +136,18 @@ class CatalogMachine:
                 state[0],
                 SNAPSHOT_VERSION,
             )
-        self.model.load(msgspec.msgpack.decode(memoryview(state)[1:], type=State))
+        self.model.load(msgspec.msgpack.decode(memoryview(state)[1:], type=CatalogSnapshot))
         self._events[:] = [c.Restored()]
 
     def live_entries(self) -> Iterable[int]:
-        """No entry is needed after it was applied: the model holds everything."""
+        """Return no entries, because the model never refers back to the log."""
         return ()
 
     # Cluster and nodes.
 
     def _bootstrap(self, command: c.Bootstrap) -> c.Reply:
         if self.model.cluster is not None:
-            return c.Done("exists", self.model.cluster)
+            return c.CommandResult("exists", self.model.cluster)
         cluster = Cluster(command.cluster_id, command.shards)
         self.model.cluster = cluster
         self._events.append(c.Created(cluster))
@@ -143,75 +156,75 @@ class CatalogMachine:
         self.model.put_user(user)
         self._events.append(c.Created(user))
         self._users.set_permission(c.SetPermission(user.name, "/", ".*", ".*", ".*"))
-        return c.Done("created", cluster)
+        return c.CommandResult("created", cluster)
 
     def _register_node(self, command: c.RegisterNode) -> c.Reply:
-        refusal = self._refuse_node(command.node, command.name, command.incarnation)
+        refusal = self._check_node_may_join(command.node, command.name, command.incarnation)
         if refusal is not None:
             return refusal
         old = self.model.node(command.node)
         node = Node(*astuple(command))
-        if old is not None and _start(node) < _start(old):
+        if old is not None and _node_start_sort_key(node) < _node_start_sort_key(old):
             return c.Refusal("stale", "node", old.name)
         if node == old:
-            return c.Done("exists", node)
-        if old is None or _start(node) > _start(old):
-            self._drop_queues_at(node)
-            self._forget_transient_exchanges(node)
+            return c.CommandResult("exists", node)
+        if old is None or _node_start_sort_key(node) > _node_start_sort_key(old):
+            self._drop_local_queues(node)
+            self._drop_transient_exchanges(node)
         return self._put_node(node)
 
     def _admit_node(self, command: c.AdmitNode) -> c.Reply:
-        same_name = self.model.node_named(command.name)
-        number = command.node
-        if number == 0 and same_name is not None and same_name.incarnation == command.incarnation:
-            return c.Done("exists", same_name)
-        number = number or self.model.node_next
-        if number > c.NODES_MAX:
+        same_name = self.model.node_by_name(command.name)
+        node_id = command.node
+        if node_id == 0 and same_name is not None and same_name.incarnation == command.incarnation:
+            return c.CommandResult("exists", same_name)
+        node_id = node_id or self.model.next_node_id
+        if node_id > c.NODE_ID_MAX:
             return c.Refusal("not_allowed", "node", command.name)
-        refusal = self._refuse_node(number, command.name, command.incarnation)
+        refusal = self._check_node_may_join(node_id, command.name, command.incarnation)
         if refusal is not None:
             return refusal
-        old = self.model.node(number)
+        old = self.model.node(node_id)
         if old is not None and old.incarnation == command.incarnation:
-            return c.Done("exists", old)
-        node = Node(number, command.name, (), 0, command.peer, command.incarnation)
-        self._drop_queues_at(node)
+            return c.CommandResult("exists", old)
+        node = Node(node_id, command.name, (), 0, command.peer, command.incarnation)
+        self._drop_local_queues(node)
         return self._put_node(node)
 
     def _remove_node(self, command: c.RemoveNode) -> c.Reply:
         node = self.model.node(command.node)
         if node is None:
-            return c.Done("absent", None)
+            return c.CommandResult("absent", None)
         if len(self.model.nodes()) == 1:
             return c.Refusal("not_allowed", "node", node.name)
-        self._drop_queues_at(node)
+        self._drop_local_queues(node)
         self.model.remove_node(node)
         self._events.append(c.Deleted(node))
-        return c.Done("deleted", node)
+        return c.CommandResult("deleted", node)
 
-    def _lose_node(self, command: c.LoseNode) -> c.Reply:
+    def _mark_node_lost(self, command: c.MarkNodeLost) -> c.Reply:
         node = self.model.node(command.node)
         if node is None:
-            return c.Done("absent", None)
+            return c.CommandResult("absent", None)
         if node.boot > command.boot:
             return c.Refusal("stale", "node", node.name)
-        return c.Done("changed" if self._drop_queues_at(node) else "exists", node)
+        return c.CommandResult("changed" if self._drop_local_queues(node) else "exists", node)
 
-    def _agree_format(self, command: c.AgreeFormat) -> c.Reply:
+    def _upgrade_format(self, command: c.UpgradeFormat) -> c.Reply:
         if command.format <= self.model.format:
-            return c.Done("exists", None)
+            return c.CommandResult("exists", None)
         self.model.format = command.format
-        for program in command.programs:
-            if self.model.node(program.node) is not None:
-                self.model.put_program(program)
-        return c.Done("changed", None)
+        for version in command.programs:
+            if self.model.node(version.node) is not None:
+                self.model.put_node_version(version)
+        return c.CommandResult("changed", None)
 
-    def _tell_program(self, command: c.TellProgram) -> c.Reply:
-        program = command.program
-        if self.model.node(program.node) is None:
-            return c.Refusal("not_found", "node", str(program.node))
-        self.model.put_program(program)
-        return c.Done("changed", program)
+    def _report_node_version(self, command: c.ReportNodeVersion) -> c.Reply:
+        version = command.program
+        if self.model.node(version.node) is None:
+            return c.Refusal("not_found", "node", str(version.node))
+        self.model.put_node_version(version)
+        return c.CommandResult("changed", version)
 
     def _place_group(self, command: c.PlaceGroup) -> c.Reply:
         for node in command.nodes:
@@ -219,36 +232,36 @@ class CatalogMachine:
                 return c.Refusal("not_found", "node", str(node))
         placement = Placement(command.group, tuple(dict.fromkeys(command.nodes)))
         self.model.put_placement(placement)
-        return c.Done("changed", placement)
+        return c.CommandResult("changed", placement)
 
-    def _tell_location(self, command: c.TellLocation) -> c.Reply:
+    def _report_location(self, command: c.ReportLocation) -> c.Reply:
         if self.model.node(command.node) is None:
             return c.Refusal("not_found", "node", str(command.node))
-        location = Location(*astuple(command))
+        location = NodeLocation(*astuple(command))
         self.model.put_location(location)
-        return c.Done("changed", location)
+        return c.CommandResult("changed", location)
 
-    def _pause_placing(self, command: c.PausePlacing) -> c.Reply:
-        self.model.is_placing_paused = command.is_paused
-        return c.Done("changed", None)
+    def _pause_placement(self, command: c.PausePlacement) -> c.Reply:
+        self.model.is_placement_paused = command.is_paused
+        return c.CommandResult("changed", None)
 
     def _grow_shards(self, command: c.GrowShards) -> c.Reply:
         old = self.model.cluster
         if old is None:
             return c.Refusal("not_found", "command", "GrowShards")
         if command.shards <= old.shards:
-            return c.Done("exists", old)
+            return c.CommandResult("exists", old)
         self.model.cluster = Cluster(old.id, command.shards)
-        return c.Done("changed", self.model.cluster)
+        return c.CommandResult("changed", self.model.cluster)
 
-    def _refuse_node(self, number: int, name: str, incarnation: int) -> c.Refusal | None:
-        """Return why node `number` cannot be a member as `incarnation` named `name`, or None."""
-        if number in self.model.removed_nodes:
+    def _check_node_may_join(self, node_id: int, name: str, incarnation: int) -> c.Refusal | None:
+        """Return a `Refusal` if the given node may not be a member, or None if it may."""
+        if node_id in self.model.removed_nodes:
             return c.Refusal("not_allowed", "node", name)
-        same_name = self.model.node_named(name)
-        if same_name is not None and same_name.id != number:
+        same_name = self.model.node_by_name(name)
+        if same_name is not None and same_name.id != node_id:
             return c.Refusal("in_use", "node", name)
-        old = self.model.node(number)
+        old = self.model.node(node_id)
         if old is not None and incarnation < old.incarnation:
             return c.Refusal("stale", "node", old.name)
         return None
@@ -257,26 +270,26 @@ class CatalogMachine:
         is_new = self.model.node(node.id) is None
         self.model.put_node(node)
         self._events.append(c.Created(node) if is_new else c.Changed(node))
-        return c.Done("created" if is_new else "changed", node)
+        return c.CommandResult("created" if is_new else "changed", node)
 
-    def _drop_queues_at(self, node: Node) -> bool:
-        """Remove the queues that live on the node alone; True if there were any."""
-        queues = list(self.model.queues_at(node.id))
+    def _drop_local_queues(self, node: Node) -> bool:
+        """Delete the node's non-replicated queues. Return whether it had any."""
+        queues = list(self.model.local_queues(node.id))
         for queue in queues:
             self._drop_queue(queue)
         return bool(queues)
 
-    def _forget_transient_exchanges(self, node: Node) -> None:
-        # An exchange that is not durable lives as long as the cluster runs. Only a lone node can
-        # know that the whole cluster was down; among several nodes such exchanges stay.
+    def _drop_transient_exchanges(self, node: Node) -> None:
+        # A non-durable exchange lasts until the whole cluster stops. Only a single-node cluster can
+        # know that this has happened.
         if all(other.id == node.id for other in self.model.nodes()):
             for vhost in self.model.vhosts():
                 for exchange in list(self.model.exchanges(vhost.name)):
-                    # One that went with the last binding of an earlier one is gone already.
-                    if not exchange.durable and self._is_there(exchange):
+                    # Dropping an earlier exchange may have auto-deleted this one.
+                    if not exchange.durable and self._exchange_exists(exchange):
                         self._drop_exchange(exchange)
 
-    def _is_there(self, exchange: Exchange) -> bool:
+    def _exchange_exists(self, exchange: Exchange) -> bool:
         return self.model.exchange(exchange.vhost, exchange.name) is exchange
 
     # Virtual hosts.
@@ -284,7 +297,7 @@ class CatalogMachine:
     def _add_vhost(self, command: c.AddVirtualHost) -> c.Reply:
         old = self.model.vhost(command.name)
         if old is not None:
-            return c.Done("exists", old)
+            return c.CommandResult("exists", old)
         vhost = VirtualHost(
             command.name, command.description, command.tags, command.default_queue_type
         )
@@ -294,18 +307,18 @@ class CatalogMachine:
             exchange = Exchange(vhost.name, name, type_, True, False, internal, EMPTY_TABLE)
             self.model.add_exchange(exchange)
             self._events.append(c.Created(exchange))
-        return c.Done("created", vhost)
+        return c.CommandResult("created", vhost)
 
     def _delete_vhost(self, command: c.DeleteVirtualHost) -> c.Reply:
         vhost = self.model.vhost(command.name)
         if vhost is None:
-            return c.Done("absent", None)
+            return c.CommandResult("absent", None)
         if vhost.is_protected:
             return c.Refusal("not_allowed", "vhost", vhost.name)
         for queue in list(self.model.queues(vhost.name)):
             self._drop_queue(queue)
         for exchange in list(self.model.exchanges(vhost.name)):
-            if self._is_there(exchange):
+            if self._exchange_exists(exchange):
                 self._drop_exchange(exchange)
         self._users.drop_permissions(lambda permission: permission.vhost == vhost.name)
         self._users.drop_topic_permissions(lambda permission: permission.vhost == vhost.name)
@@ -315,7 +328,7 @@ class CatalogMachine:
             self._drop_parameter(parameter)
         self.model.remove_vhost(vhost)
         self._events.append(c.Deleted(vhost))
-        return c.Done("deleted", vhost)
+        return c.CommandResult("deleted", vhost)
 
     def _update_vhost(self, command: c.UpdateVirtualHost) -> c.Reply:
         old = self.model.vhost(command.name)
@@ -328,10 +341,10 @@ class CatalogMachine:
         }
         vhost = msgspec.structs.replace(old, **changes)
         if vhost == old:
-            return c.Done("exists", old)
+            return c.CommandResult("exists", old)
         self.model.replace_vhost(vhost)
         self._events.append(c.Changed(vhost))
-        return c.Done("changed", vhost)
+        return c.CommandResult("changed", vhost)
 
     # Policies.
 
@@ -345,9 +358,9 @@ class CatalogMachine:
     def _clear_policy(self, command: c.ClearPolicy) -> c.Reply:
         policy = self.model.policy(command.vhost, command.name, is_operator=command.is_operator)
         if policy is None:
-            return c.Done("absent", None)
+            return c.CommandResult("absent", None)
         self._drop_policy(policy)
-        return c.Done("deleted", policy)
+        return c.CommandResult("deleted", policy)
 
     def _drop_policy(self, policy: Policy) -> None:
         self.model.remove_policy(policy)
@@ -365,9 +378,9 @@ class CatalogMachine:
     def _clear_parameter(self, command: c.ClearParameter) -> c.Reply:
         parameter = self.model.parameter(command.vhost, command.component, command.name)
         if parameter is None:
-            return c.Done("absent", None)
+            return c.CommandResult("absent", None)
         self._drop_parameter(parameter)
-        return c.Done("deleted", parameter)
+        return c.CommandResult("deleted", parameter)
 
     def _drop_parameter(self, parameter: Parameter) -> None:
         self.model.remove_parameter(parameter)
@@ -380,26 +393,26 @@ class CatalogMachine:
             return c.Refusal("not_found", "vhost", command.vhost)
         old = self.model.exchange(command.vhost, command.name)
         if old is not None:
-            return c.Done("exists", old)
+            return c.CommandResult("exists", old)
         exchange = Exchange(*astuple(command))
         self.model.add_exchange(exchange)
         self._events.append(c.Created(exchange))
-        return c.Done("created", exchange)
+        return c.CommandResult("created", exchange)
 
     def _delete_exchange(self, command: c.DeleteExchange) -> c.Reply:
         if command.name in PREDECLARED_NAMES:
             return c.Refusal("not_allowed", "exchange", command.name, command.vhost)
         exchange = self.model.exchange(command.vhost, command.name)
         if exchange is None:
-            return c.Done("absent", None)
+            return c.CommandResult("absent", None)
         if command.if_unused and self.model.bindings_from(exchange.vhost, exchange.name):
             return c.Refusal("in_use", "exchange", exchange.name, exchange.vhost)
         self._drop_exchange(exchange)
-        return c.Done("deleted", exchange)
+        return c.CommandResult("deleted", exchange)
 
     def _bind(self, command: c.Bind) -> c.Reply:
         vhost, source, destination = command.vhost, command.source, command.destination
-        # RabbitMQ names the source first when both ends are missing.
+        # If both source and destination are missing, RabbitMQ reports the source.
         if self.model.exchange(vhost, source) is None:
             return c.Refusal("not_found", "exchange", source, vhost)
         if command.kind == "queue":
@@ -411,41 +424,44 @@ class CatalogMachine:
             return c.Refusal("not_allowed", "exchange", "", vhost)
         binding = Binding(*astuple(command))
         if self.model.has_binding(binding):
-            return c.Done("exists", binding)
+            return c.CommandResult("exists", binding)
         self.model.add_binding(binding)
         self._events.append(c.Created(binding))
-        return c.Done("created", binding)
+        return c.CommandResult("created", binding)
 
     def _unbind(self, command: c.Unbind) -> c.Reply:
         binding = Binding(*astuple(command))
         if not self.model.has_binding(binding):
-            return c.Done("absent", None)
+            return c.CommandResult("absent", None)
         self._drop_bindings([binding])
-        return c.Done("deleted", binding)
+        return c.CommandResult("deleted", binding)
 
     def _drop_exchange(self, exchange: Exchange) -> None:
-        to_it = list(self.model.bindings_to(exchange.vhost, "exchange", exchange.name))
+        incoming = list(self.model.bindings_to(exchange.vhost, "exchange", exchange.name))
         for binding in list(self.model.bindings_from(exchange.vhost, exchange.name)):
             self._drop_binding(binding)
         self.model.remove_exchange(exchange)
-        self._drop_bindings([b for b in to_it if self.model.has_binding(b)])
+        self._drop_bindings([b for b in incoming if self.model.has_binding(b)])
         self._events.append(c.Deleted(exchange))
 
     def _drop_bindings(self, bindings: list[Binding]) -> None:
-        """Remove `bindings`, and the auto-delete exchanges whose last binding went with them.
+        """Remove `bindings`, and any auto-delete exchange that loses its last binding.
 
-        An exchange that goes takes the bindings that end in it, which may take further exchanges.
+        Deleting an exchange also removes the bindings to it, so the deletion can cascade.
         """
-        pending = list(bindings)
-        while pending:
-            binding = pending.pop()
-            if not self.model.has_binding(binding):  # went with an exchange meanwhile
+        bindings_to_drop = list(bindings)
+        while bindings_to_drop:
+            binding = bindings_to_drop.pop()
+            # The binding was already removed together with its exchange.
+            if not self.model.has_binding(binding):
                 continue
             self._drop_binding(binding)
             source = self.model.exchange(binding.vhost, binding.source)
-            assert source is not None  # an exchange goes only after the bindings from it
+            assert source is not None  # an exchange outlives its outgoing bindings
             if source.auto_delete and not self.model.bindings_from(source.vhost, source.name):
-                pending.extend(self.model.bindings_to(source.vhost, "exchange", source.name))
+                bindings_to_drop.extend(
+                    self.model.bindings_to(source.vhost, "exchange", source.name)
+                )
                 self.model.remove_exchange(source)
                 self._events.append(c.Deleted(source))
 
@@ -464,25 +480,29 @@ class CatalogMachine:
         if node is None:
             return c.Refusal("not_found", "node", str(command.node))
         if node.boot != command.boot:
-            # A command of an earlier start that comes late: nobody would ever remove its queue.
+            # This command was delayed and is from before the node's last restart. If it created a
+            # queue, nothing would ever delete that queue.
             return c.Refusal("stale", "node", node.name)
         old = self.model.queue(command.vhost, command.name)
         if old is not None:
-            return c.Done("exists", old)
+            return c.CommandResult("exists", old)
         if vhost.queues_max != NO_LIMIT and (
             len(self.model.queues(command.vhost)) >= vhost.queues_max
         ):
             return c.Refusal("limit", "queue", command.name, command.vhost, vhost.queues_max)
         shard = 0
-        # Before format 5, auto-delete queues were transient, and the older commands keep to that.
+        # Before format 5, auto-delete queues were transient. The older commands keep that
+        # behaviour.
         is_transient = command.auto_delete and not isinstance(command, c.DeclareAutoDeleteQueue)
         if command.durable and not command.exclusive and not is_transient:
             shards = range(1, cluster.shards + 1)
-            loads = [len(self.model.queues_in_shard(number)) for number in shards]
-            near = command.shards if isinstance(command, c.DeclareQueueNear) else ()
-            shard = pick_shard(loads, near)
+            loads = [len(self.model.queues_in_shard(node_id)) for node_id in shards]
+            preferred_shards = (
+                command.shards if isinstance(command, c.DeclareQueueOnPreferredShards) else ()
+            )
+            shard = pick_shard(loads, preferred_shards)
         queue = Queue(
-            uid=self.model.uid_next,
+            uid=self.model.next_queue_uid,
             vhost=command.vhost,
             name=command.name,
             durable=command.durable,
@@ -494,17 +514,17 @@ class CatalogMachine:
             boot=0 if shard else command.boot,
             owner=command.owner if command.exclusive else 0,
         )
-        self.model.uid_next += 1
+        self.model.next_queue_uid += 1
         self.model.add_queue(queue)
         self._events.append(c.Created(queue))
-        return c.Done("created", queue)
+        return c.CommandResult("created", queue)
 
     def _delete_queue(self, command: c.DeleteQueue) -> c.Reply:
         queue = self.model.queue(command.vhost, command.name)
         if queue is None or queue.uid != command.uid:
-            return c.Done("absent", None)
+            return c.CommandResult("absent", None)
         self._drop_queue(queue)
-        return c.Done("deleted", queue)
+        return c.CommandResult("deleted", queue)
 
     def _drop_queue(self, queue: Queue) -> None:
         self._drop_bindings(list(self.model.bindings_to(queue.vhost, "queue", queue.name)))
@@ -512,10 +532,10 @@ class CatalogMachine:
         self._events.append(c.Deleted(queue))
 
 
-def _start(node: Node) -> tuple[int, int]:
-    """Return what grows with each start of a node.
+def _node_start_sort_key(node: Node) -> tuple[int, int]:
+    """Return a sort key that increases each time a node starts.
 
-    The boot alone may not: it comes from the clock, and a new data folder may be on a machine
+    The boot number isn't enough: it comes from the clock, and a new data folder may be on a machine
     whose clock is behind.
     """
     return node.incarnation, node.boot

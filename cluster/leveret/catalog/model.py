@@ -1,8 +1,7 @@
-"""The entities of the catalog and the indexes over them.
+"""The catalog's entities, and indexes to look them up.
 
-Rule: this file holds what *is*; what may change, and what follows from a change, is `machine.py`.
-Only the machine calls the verbs of `Model`; everybody else reads.
-Every table is a dict in insertion order, never a set, so that replicas iterate alike.
+Only the state machine in `machine.py` may modify the `CatalogModel`. Tables
+are dicts, never sets, so that all replicas iterate in the same order.
 """
 
 from __future__ import annotations
@@ -16,7 +15,8 @@ DestinationKind = Literal["queue", "exchange"]
 ApplyTo = Literal["all", "queues", "classic_queues", "quorum_queues", "streams", "exchanges"]
 
 PREDECLARED_EXCHANGES: tuple[tuple[str, str, bool], ...] = (
-    # name, type, internal: what RabbitMQ puts into each new virtual host (observed on 3.10.8).
+    # These are the exchanges of every new virtual host, as in RabbitMQ 3.10.8. Each tuple is (name,
+    # type, internal).
     ("", "direct", False),
     ("amq.direct", "direct", False),
     ("amq.fanout", "fanout", False),
@@ -30,23 +30,23 @@ PREDECLARED_NAMES = frozenset(name for name, _, _ in PREDECLARED_EXCHANGES)
 NO_LIMIT: Final = -1
 
 EMPTY_TABLE = b"\x00\x00\x00\x00"
-"""The arguments of an exchange that nobody declared: an encoded table without fields."""
+"""An encoded AMQP table without fields, used as the arguments of predeclared exchanges."""
 
 
 class Cluster(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """The identity of the cluster; `shards` is the number of shard groups, 1..64, and may grow."""
+    """The cluster's ID and its number of shards (1 to 64, which can only grow)."""
 
     id: str
     shards: int
 
 
 class Node(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """A broker node: a member of the cluster, whether it runs or not.
+    """A member of the cluster, whether it is running or not.
 
-    `addresses` are URLs for clients such as `amqp://h:5672`, `peer` is where the other nodes
-    reach it ("host:port", "" if unknown).
-    `incarnation` grows with each new data folder under the same number, `boot` with each start;
-    `boot` is 0 for an incarnation that was admitted and has not registered a start yet.
+    addresses: URLs for clients, such as `amqp://h:5672`.
+    peer: "host:port" for other nodes, or "" if unknown.
+    incarnation: increases each time the node gets a new data folder.
+    boot: increases with each start. It is 0 until an admitted node registers its first start.
     """
 
     id: int
@@ -57,10 +57,10 @@ class Node(msgspec.Struct, frozen=True, gc=False, array_like=True):
     incarnation: int = 0
 
 
-class Program(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """What a node runs, as it was when the node last said so.
+class NodeVersion(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """The software version that a node last reported.
 
-    `software` is name and version, `newest_format` the newest format that it knows.
+    `software` is the name and version; `newest_format` is the newest format that it supports.
     """
 
     node: int
@@ -68,11 +68,11 @@ class Program(msgspec.Struct, frozen=True, gc=False, array_like=True):
     newest_format: int
 
 
-class Location(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """What a node shares with others, by its own account; "" is nothing.
+class NodeLocation(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """A node's failure domains, as the node reported them. "" means unspecified.
 
-    What ends a `host` ends all nodes on it, and what cuts off a `zone` all nodes in it. The node
-    could serve so many `shards`.
+    Nodes on the same `host` or in the same `zone` can fail together. `shards` is the number of
+    shards that the node is configured to serve.
     """
 
     node: int
@@ -82,18 +82,19 @@ class Location(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class Placement(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """Which nodes keep a copy of a group; the first of them is to lead it."""
+    """The nodes that hold a Raft group's replicas. The first is the preferred leader."""
 
     group: int
     nodes: tuple[int, ...]
 
 
 class VirtualHost(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """A name space of exchanges, queues and permissions.
+    """A namespace for exchanges, queues and permissions.
 
-    `default_queue_type` is the `x-queue-type` of queues that are declared without ("": none).
-    One that `is_protected` cannot be deleted; of one that `is_traced` the firehose gets a copy of
-    each message. `connections_max` and `queues_max` are `NO_LIMIT` or the most there may be.
+    default_queue_type: used for queues declared without `x-queue-type`; "" for none.
+    is_protected: the virtual host can't be deleted.
+    is_traced: the firehose gets a copy of each message.
+    connections_max, queues_max: limits, or `NO_LIMIT`.
     """
 
     name: str
@@ -107,7 +108,7 @@ class VirtualHost(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class PasswordHash(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """A password as it is kept: the algorithm's name, the salt and the digest."""
+    """A stored password: the hash algorithm's name, the salt and the digest."""
 
     algorithm: str
     salt: bytes
@@ -115,10 +116,10 @@ class PasswordHash(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class User(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """A user; `password` None means that no password opens it.
+    """A user account. If `password` is None, the user can't log in with a password.
 
-    `loopback_only` users may only log in from the node's own machine.
-    `connections_max` and `channels_max` are `NO_LIMIT` or the most the user may have.
+    A `loopback_only` user may log in only from the node's own machine. `connections_max` and
+    `channels_max` are limits, or `NO_LIMIT`.
     """
 
     name: str
@@ -130,7 +131,7 @@ class User(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class Permission(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """What `user` may do in `vhost`: a regular expression over resource names for each right."""
+    """A user's permissions in a virtual host, as regular expressions over resource names."""
 
     user: str
     vhost: str
@@ -140,9 +141,9 @@ class Permission(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class TopicPermission(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """Which routing keys `user` may use with a topic exchange: a regular expression for each right.
+    """The routing keys that a user may use with a topic exchange, as regular expressions.
 
-    Without one, all keys may be used. The exchange need not be there.
+    Without a topic permission, all keys are allowed. The exchange doesn't have to exist.
     """
 
     user: str
@@ -153,7 +154,7 @@ class TopicPermission(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class Exchange(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """An exchange; `arguments` are the encoded bytes that the declaration carried."""
+    """An exchange. `arguments` is the encoded table from its declaration."""
 
     vhost: str
     name: str
@@ -165,11 +166,12 @@ class Exchange(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class Queue(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """A queue; `uid` is never used again, so a re-declared queue is another one.
+    """A queue. `uid` is never reused, so a redeclared queue has a new ID.
 
-    Invariant: either `shard` >= 1 (replicated) and `home`, `boot` are 0,
-    or `shard` is 0 and the queue lives in start `boot` of node `home`.
-    `owner` is the connection of that start which alone may use it, 0 if not exclusive.
+    A replicated queue has a `shard` of at least 1, and its `home` and `boot` are 0. Otherwise
+    `shard` is 0, and the queue lives on node `home` until that node restarts; `boot` is the node's
+    boot number when the queue was declared. `owner` is the connection that owns an exclusive queue,
+    or 0.
     """
 
     uid: int
@@ -186,9 +188,9 @@ class Queue(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class Binding(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """A binding; all its fields together are its identity.
+    """A binding, identified by all of its fields together.
 
-    `arguments` are compared as bytes: who writes them encodes equal tables equally.
+    `arguments` are compared as bytes, so callers must encode them canonically.
     """
 
     vhost: str
@@ -202,9 +204,8 @@ class Binding(msgspec.Struct, frozen=True, gc=False, array_like=True):
 class Policy(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """Settings for the queues and exchanges of `vhost` whose names match `pattern`.
 
-    An operator policy (`is_operator`) is a limit beside the policy that users are given; the two
-    kinds have names of their own. `definition` is a JSON object: who writes it encodes equal
-    definitions equally.
+    An operator policy (`is_operator`) sets limits in addition to the ordinary policy. The two kinds
+    have separate namespaces. `definition` is a canonically encoded JSON object.
     """
 
     vhost: str
@@ -217,9 +218,9 @@ class Policy(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class Parameter(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """A named object of `vhost` that some `component` of the nodes gives a meaning.
+    """A runtime parameter of a virtual host, which `component` interprets.
 
-    `value` is a JSON object: who writes it encodes equal ones equally.
+    `value` is a canonically encoded JSON object.
     """
 
     vhost: str
@@ -231,9 +232,9 @@ class Parameter(msgspec.Struct, frozen=True, gc=False, array_like=True):
 Entity = (
     Cluster
     | Node
-    | Program
+    | NodeVersion
     | Placement
-    | Location
+    | NodeLocation
     | VirtualHost
     | User
     | Permission
@@ -246,11 +247,11 @@ Entity = (
 )
 
 
-class FirstState(msgspec.Struct, frozen=True, array_like=True):
-    """Everything a snapshot of format 1 holds, each list in the order of the model's iteration."""
+class SnapshotV1(msgspec.Struct, frozen=True, array_like=True):
+    """The contents of a snapshot in format 1. Each tuple is in the model's iteration order."""
 
     cluster: Cluster | None
-    uid_next: int
+    next_queue_uid: int
     nodes: tuple[Node, ...]
     vhosts: tuple[VirtualHost, ...]
     users: tuple[User, ...]
@@ -258,58 +259,63 @@ class FirstState(msgspec.Struct, frozen=True, array_like=True):
     exchanges: tuple[Exchange, ...]
     queues: tuple[Queue, ...]
     bindings: tuple[Binding, ...]
-    node_next: int = 1
+    next_node_id: int = 1
     removed_nodes: tuple[int, ...] = ()
     topic_permissions: tuple[TopicPermission, ...] = ()
     policies: tuple[Policy, ...] = ()
 
 
-class SecondState(FirstState, frozen=True, array_like=True):
-    """Likewise for format 2, and for later ones as long as nothing of them is there."""
+class SnapshotV2(SnapshotV1, frozen=True, array_like=True):
+    """The contents of a snapshot in format 2.
+
+    Later formats use this layout too, as long as their additional fields are empty.
+    """
 
     format: int = 1
-    programs: tuple[Program, ...] = ()
+    node_versions: tuple[NodeVersion, ...] = ()
 
 
-class State(SecondState, frozen=True, array_like=True):
-    """Everything a snapshot holds; reads what earlier formats wrote, too."""
+class CatalogSnapshot(SnapshotV2, frozen=True, array_like=True):
+    """A snapshot in the current format. Older snapshots decode into this type too."""
 
     parameters: tuple[Parameter, ...] = ()
     placements: tuple[Placement, ...] = ()
-    locations: tuple[Location, ...] = ()
-    is_placing_paused: bool = False
+    locations: tuple[NodeLocation, ...] = ()
+    is_placement_paused: bool = False
 
 
 _NO_BINDINGS: dict[Binding, None] = {}
 
 
-class Model:
-    """The applied metadata; every lookup costs one dict access, every listing what it lists.
+class CatalogModel:
+    """The catalog's applied state, indexed so that each lookup is a dict access.
 
-    The collections that the listings give are live views: copy before a change may come between.
+    Methods that return collections return live views. Copy them if the model may change while you
+    iterate.
     """
 
-    policy_changes: int = 0
-    """Grows with each change of a policy: what was concluded from them must be looked up again."""
+    policy_version: int = 0
+    """Increases whenever a policy changes, so that callers can invalidate their caches."""
 
     def __init__(self) -> None:
-        self.load(State(None, 1, (), (), (), (), (), (), ()))
+        self.load(CatalogSnapshot(None, 1, (), (), (), (), (), (), ()))
 
-    def load(self, state: State) -> None:
-        """Become `state`; the object stays, so those who hold it see the new content."""
+    def load(self, state: CatalogSnapshot) -> None:
+        """Replace the contents with `state` in place, so that existing references stay valid."""
         self.cluster = state.cluster
-        self.uid_next = state.uid_next
-        self.node_next = state.node_next
-        """The number that the next newcomer gets; greater than every number ever used."""
+        self.next_queue_uid = state.next_queue_uid
+        self.next_node_id = state.next_node_id
+        """The ID for the next new node. It is greater than every ID used so far."""
         self.removed_nodes = state.removed_nodes
-        """The numbers of the nodes that left: none of them comes back."""
+        """The IDs of removed nodes, which can never rejoin."""
         self.format = state.format
-        """What the cluster has agreed to use; see `leveret.consensus.formats`."""
-        self._programs = {program.node: program for program in state.programs}
+        """The format version that the cluster has agreed on. It determines which commands and
+        messages the nodes may use."""
+        self._node_versions = {version.node: version for version in state.node_versions}
         self._placements = {placement.group: placement.nodes for placement in state.placements}
         self._locations = {location.node: location for location in state.locations}
-        self.is_placing_paused = state.is_placing_paused
-        """Whether all groups stay where they are."""
+        self.is_placement_paused = state.is_placement_paused
+        """Whether the automatic placement of replicas is paused."""
         self._nodes: dict[int, Node] = {}
         for node in state.nodes:
             self.put_node(node)
@@ -326,7 +332,7 @@ class Model:
         self._queues_by_home: dict[int, dict[int, Queue]] = {}
         self._policies: dict[str, dict[tuple[bool, str], Policy]] = {}
         self._parameters = {(p.vhost, p.component, p.name): p for p in state.parameters}
-        self.policy_changes += 1
+        self.policy_version += 1
         self._bindings: dict[Binding, None] = {}
         self._bindings_from: dict[tuple[str, str], dict[Binding, None]] = {}
         self._bindings_to: dict[tuple[str, str, str], dict[Binding, None]] = {}
@@ -341,36 +347,38 @@ class Model:
         for policy in state.policies:
             self.put_policy(policy)
 
-    def dump(self) -> FirstState:
-        """Return the whole content; `load` of it gives an equal model with equal iteration.
+    def dump(self) -> SnapshotV1:
+        """Return a snapshot from which `load` restores an equal model, in the same order.
 
-        Under format 1 it is what the first release writes and reads.
+        Under format 1, the snapshot is compatible with the first release.
         """
-        content = (
+        v1_fields = (
             self.cluster,
-            self.uid_next,
+            self.next_queue_uid,
             tuple(self._nodes.values()),
             tuple(self._vhosts.values()),
             tuple(self._users.values()),
             tuple(self._permissions.values()),
-            tuple(x for of_vhost in self._exchanges.values() for x in of_vhost.values()),
+            tuple(x for in_vhost in self._exchanges.values() for x in in_vhost.values()),
             tuple(self._queues_by_uid.values()),
             tuple(self._bindings),
-            self.node_next,
+            self.next_node_id,
             self.removed_nodes,
             tuple(self._topic_permissions.values()),
-            tuple(p for of_vhost in self._policies.values() for p in of_vhost.values()),
+            tuple(p for in_vhost in self._policies.values() for p in in_vhost.values()),
         )
         if self.format == 1:
-            return FirstState(*content)
-        second = *content, self.format, tuple(self._programs.values())
-        is_new = self._parameters or self._placements or self._locations or self.is_placing_paused
-        if not is_new:
-            return SecondState(*second)
+            return SnapshotV1(*v1_fields)
+        v2_fields = *v1_fields, self.format, tuple(self._node_versions.values())
+        needs_v3_fields = (
+            self._parameters or self._placements or self._locations or self.is_placement_paused
+        )
+        if not needs_v3_fields:
+            return SnapshotV2(*v2_fields)
         placements = tuple(Placement(*placed) for placed in self._placements.items())
         parameters, locations = self._parameters.values(), self._locations.values()
-        third = tuple(parameters), placements, tuple(locations), self.is_placing_paused
-        return State(*second, *third)
+        v3_fields = tuple(parameters), placements, tuple(locations), self.is_placement_paused
+        return CatalogSnapshot(*v2_fields, *v3_fields)
 
     # Reading.
 
@@ -380,23 +388,29 @@ class Model:
     def nodes(self) -> Collection[Node]:
         return self._nodes.values()
 
-    def node_named(self, name: str) -> Node | None:
+    def node_by_name(self, name: str) -> Node | None:
         return next((node for node in self._nodes.values() if node.name == name), None)
 
-    def program(self, node: int) -> Program | None:
-        """What `node` runs; None under format 1, and of one that has never registered since."""
-        return self._programs.get(node)
+    def node_version(self, node: int) -> NodeVersion | None:
+        """Return the node's software version, or None if the node hasn't reported it.
 
-    def placed(self, group: int) -> tuple[int, ...]:
-        """Return the nodes that are to keep a copy of a group; nobody if that was never said."""
+        Nodes don't report their version while the cluster uses format 1.
+        """
+        return self._node_versions.get(node)
+
+    def replica_nodes(self, group: int) -> tuple[int, ...]:
+        """Return the nodes assigned to hold a group's replicas; empty if none were assigned."""
         return self._placements.get(group, ())
 
-    def is_in_use(self, group: int) -> bool:
-        """Whether a group has a history: a node may be configured with more of them."""
+    def is_group_in_use(self, group: int) -> bool:
+        """Return whether the cluster uses the Raft group `group`.
+
+        A node may be configured with more groups than the cluster uses.
+        """
         return self.cluster is None or group <= self.cluster.shards or group in self._placements
 
-    def location(self, node: int) -> Location | None:
-        """Where `node` is; None if it never said."""
+    def location(self, node: int) -> NodeLocation | None:
+        """Return the node's host and zone, or None if it hasn't reported them."""
         return self._locations.get(node)
 
     def vhost(self, name: str) -> VirtualHost | None:
@@ -424,15 +438,15 @@ class Model:
         return self._topic_permissions.values()
 
     def exchange(self, vhost: str, name: str) -> Exchange | None:
-        of_vhost = self._exchanges.get(vhost)
-        return None if of_vhost is None else of_vhost.get(name)
+        in_vhost = self._exchanges.get(vhost)
+        return None if in_vhost is None else in_vhost.get(name)
 
     def exchanges(self, vhost: str) -> Collection[Exchange]:
         return self._exchanges.get(vhost, {}).values()
 
     def queue(self, vhost: str, name: str) -> Queue | None:
-        of_vhost = self._queues.get(vhost)
-        return None if of_vhost is None else of_vhost.get(name)
+        in_vhost = self._queues.get(vhost)
+        return None if in_vhost is None else in_vhost.get(name)
 
     def queue_by_uid(self, uid: int) -> Queue | None:
         return self._queues_by_uid.get(uid)
@@ -441,11 +455,11 @@ class Model:
         return self._queues.get(vhost, {}).values()
 
     def queues_in_shard(self, shard: int) -> Collection[Queue]:
-        """The replicated queues whose messages group `shard` carries."""
+        """Return the replicated queues that `shard` stores."""
         return self._queues_by_shard.get(shard, {}).values()
 
-    def queues_at(self, node: int) -> Collection[Queue]:
-        """The queues that are not replicated and live on `node`."""
+    def local_queues(self, node: int) -> Collection[Queue]:
+        """Return the non-replicated queues that live on `node`."""
         return self._queues_by_home.get(node, {}).values()
 
     def has_binding(self, binding: Binding) -> bool:
@@ -455,21 +469,21 @@ class Model:
         return self._bindings.keys()
 
     def bindings_from(self, vhost: str, source: str) -> Collection[Binding]:
-        """The bindings of which exchange `source` is the source."""
+        """Return the bindings whose source is the exchange `source`."""
         return self._bindings_from.get((vhost, source), _NO_BINDINGS).keys()
 
     def bindings_to(
         self, vhost: str, kind: DestinationKind, destination: str
     ) -> Collection[Binding]:
-        """The bindings that end in the queue or exchange `destination`."""
+        """Return the bindings whose destination is the given queue or exchange."""
         return self._bindings_to.get((vhost, kind, destination), _NO_BINDINGS).keys()
 
     def policy(self, vhost: str, name: str, *, is_operator: bool) -> Policy | None:
-        of_vhost = self._policies.get(vhost)
-        return None if of_vhost is None else of_vhost.get((is_operator, name))
+        in_vhost = self._policies.get(vhost)
+        return None if in_vhost is None else in_vhost.get((is_operator, name))
 
     def policies(self, vhost: str) -> Collection[Policy]:
-        """The policies of both kinds."""
+        """Return the virtual host's policies and operator policies."""
         return self._policies.get(vhost, {}).values()
 
     def parameter(self, vhost: str, component: str, name: str) -> Parameter | None:
@@ -478,27 +492,28 @@ class Model:
     def parameters(self) -> Collection[Parameter]:
         return self._parameters.values()
 
-    # Changing: for the machine only. An entity that is added is new, one that is removed is there.
+    # Only the state machine may call the following methods. An entity that is added must be new,
+    # and one that is removed must exist.
 
     def put_node(self, node: Node) -> None:
         self._nodes[node.id] = node
-        self.node_next = max(self.node_next, node.id + 1)
+        self.next_node_id = max(self.next_node_id, node.id + 1)
 
     def remove_node(self, node: Node) -> None:
-        """Remove a node for ever."""
+        """Remove a node permanently."""
         del self._nodes[node.id]
-        self._programs.pop(node.id, None)
+        self._node_versions.pop(node.id, None)
         self._locations.pop(node.id, None)
         self.removed_nodes += (node.id,)
 
     def put_placement(self, placement: Placement) -> None:
         self._placements[placement.group] = placement.nodes
 
-    def put_location(self, location: Location) -> None:
+    def put_location(self, location: NodeLocation) -> None:
         self._locations[location.node] = location
 
-    def put_program(self, program: Program) -> None:
-        self._programs[program.node] = program
+    def put_node_version(self, version: NodeVersion) -> None:
+        self._node_versions[version.node] = version
 
     def add_vhost(self, vhost: VirtualHost) -> None:
         self._vhosts[vhost.name] = vhost
@@ -507,7 +522,7 @@ class Model:
         self._policies[vhost.name] = {}
 
     def replace_vhost(self, vhost: VirtualHost) -> None:
-        """Give a virtual host other properties; what is in it stays."""
+        """Update a virtual host's properties and keep its contents."""
         self._vhosts[vhost.name] = vhost
 
     def remove_vhost(self, vhost: VirtualHost) -> None:
@@ -578,11 +593,11 @@ class Model:
 
     def put_policy(self, policy: Policy) -> None:
         self._policies[policy.vhost][policy.is_operator, policy.name] = policy
-        self.policy_changes += 1
+        self.policy_version += 1
 
     def remove_policy(self, policy: Policy) -> None:
         del self._policies[policy.vhost][policy.is_operator, policy.name]
-        self.policy_changes += 1
+        self.policy_version += 1
 
     def put_parameter(self, parameter: Parameter) -> None:
         self._parameters[parameter.vhost, parameter.component, parameter.name] = parameter

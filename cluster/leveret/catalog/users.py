@@ -1,4 +1,4 @@
-"""Users and what they may do, as commands change them: a part of `machine`, and as pure."""
+"""The part of the catalog's state machine that handles users and permissions."""
 
 from __future__ import annotations
 
@@ -7,16 +7,13 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from leveret.catalog import commands as c
-from leveret.catalog.model import NO_LIMIT, Model, Permission, TopicPermission, User
+from leveret.catalog.model import NO_LIMIT, CatalogModel, Permission, TopicPermission, User
 
 
-class Users:
-    """The machine's hand on them.
+class UserCommandHandlers:
+    """Applies user and permission commands to the model, and records the change events."""
 
-    events: takes what happens.
-    """
-
-    def __init__(self, model: Model, events: list[c.Event]) -> None:
+    def __init__(self, model: CatalogModel, events: list[c.Event]) -> None:
         self._model = model
         self._events = events
 
@@ -24,7 +21,7 @@ class Users:
         old = self._model.user(command.name)
         password, tags = command.password, command.tags
         if old is not None and command.part == "new":
-            return c.Done("exists", old)
+            return c.CommandResult("exists", old)
         if command.part in ("password", "tags", "limits"):
             if old is None:
                 return c.Refusal("not_found", "user", command.name)
@@ -51,12 +48,12 @@ class Users:
     def delete_user(self, command: c.DeleteUser) -> c.Reply:
         user = self._model.user(command.name)
         if user is None:
-            return c.Done("absent", None)
+            return c.CommandResult("absent", None)
         self.drop_permissions(lambda permission: permission.user == user.name)
         self.drop_topic_permissions(lambda permission: permission.user == user.name)
         self._model.remove_user(user)
         self._events.append(c.Deleted(user))
-        return c.Done("deleted", user)
+        return c.CommandResult("deleted", user)
 
     def set_permission(self, command: c.SetPermission) -> c.Reply:
         if self._model.user(command.user) is None:
@@ -72,13 +69,13 @@ class Users:
     def clear_permission(self, command: c.ClearPermission) -> c.Reply:
         permission = self._model.permission(command.user, command.vhost)
         if permission is None:
-            return c.Done("absent", None)
+            return c.CommandResult("absent", None)
         self.drop_permissions(lambda other: other is permission)
-        return c.Done("deleted", permission)
+        return c.CommandResult("deleted", permission)
 
-    def drop_permissions(self, is_chosen: Callable[[Permission], bool]) -> None:
-        """Remove those that are chosen."""
-        for permission in [p for p in self._model.permissions() if is_chosen(p)]:
+    def drop_permissions(self, predicate: Callable[[Permission], bool]) -> None:
+        """Remove the permissions that match `predicate`."""
+        for permission in [p for p in self._model.permissions() if predicate(p)]:
             self._model.remove_permission(permission)
             self._events.append(c.Deleted(permission))
 
@@ -94,20 +91,22 @@ class Users:
         return c.put_entity(permission, old, self._model.put_topic_permission, self._events)
 
     def clear_topic_permission(self, command: c.ClearTopicPermission) -> c.Reply:
-        gone = self.drop_topic_permissions(
+        removed = self.drop_topic_permissions(
             lambda permission: (
                 (permission.user, permission.vhost) == (command.user, command.vhost)
                 and command.exchange in (None, permission.exchange)
             )
         )
-        return c.Done("deleted", gone[0]) if gone else c.Done("absent", None)
+        return (
+            c.CommandResult("deleted", removed[0]) if removed else c.CommandResult("absent", None)
+        )
 
     def drop_topic_permissions(
-        self, is_chosen: Callable[[TopicPermission], bool]
+        self, predicate: Callable[[TopicPermission], bool]
     ) -> list[TopicPermission]:
-        """Remove those that are chosen, and return them."""
-        chosen = [p for p in self._model.topic_permissions() if is_chosen(p)]
-        for permission in chosen:
+        """Remove and return the topic permissions that match `predicate`."""
+        matching = [p for p in self._model.topic_permissions() if predicate(p)]
+        for permission in matching:
             self._model.remove_topic_permission(permission)
             self._events.append(c.Deleted(permission))
-        return chosen
+        return matching

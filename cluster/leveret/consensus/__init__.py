@@ -1,17 +1,16 @@
-"""Consensus: Raft groups, in which the nodes agree on every change.
+"""Raft consensus, with which the nodes agree on every change.
 
-From the top down to the core; each folder uses only those below it:
+Each of these subpackages uses only those that are listed after it:
 
-replicas    all groups of a node: which it leads, when snapshots are saved
-repair      damaged entries and snapshots, fetched from other replicas
-group       one group on one node: the actor that the broker uses, and what its member does
-snapshots   how they are kept, fetched by a member that lags behind the log, and copied
-state       what a group computes from its log, exactly once a command
-raft        the engine over PySyncObj's core, and the guard that makes it safe
+- `replicas` runs all Raft groups of a node, balances leaders and saves snapshots.
+- `repair` replaces damaged entries and snapshots with data from other replicas.
+- `group` is one node's member of one group, and the actor that the broker uses.
+- `snapshots` retains snapshots, sends them to lagging members, and makes backups.
+- `state` applies each command of the log to the state machine exactly once.
+- `raft` is the Raft engine, which wraps PySyncObj and adds safety checks.
 
-Beside them is what all of them know: `membership`, `entries`, `messages`, `formats`,
-`durability`.
-`docs/internals/consensus.md` names all files.
+All of them share the modules `membership`, `entries`, `messages`, `formats` and `durability`.
+`docs/internals/consensus.md` describes every file.
 """
 
 from leveret.consensus.config import EngineConfig, GroupConfig, ReplicasConfig
@@ -24,17 +23,17 @@ from leveret.consensus.errors import (
     MachineFailed,
     SafetyViolation,
 )
-from leveret.consensus.formats import NEWEST as NEWEST_FORMAT
-from leveret.consensus.formats import Formats
+from leveret.consensus.formats import NEWEST_FORMAT as NEWEST_FORMAT
+from leveret.consensus.formats import FormatVersions
 from leveret.consensus.group.group import Group
 from leveret.consensus.group.status import GroupStatus, PeerStatus
 from leveret.consensus.membership import Configuration, Members
-from leveret.consensus.raft.engine import Role, SnapshotMark
+from leveret.consensus.raft.engine import Role, SnapshotPosition
 from leveret.consensus.replicas.replicas import Replicas
-from leveret.consensus.snapshots.copying import GroupCopy, Lent, NoCopy
-from leveret.consensus.snapshots.survival import go_on_alone
-from leveret.consensus.state.applying import Machine, PutAside
-from leveret.consensus.state.sessions import Unknown
+from leveret.consensus.snapshots.backup import FetchResult, GroupBackup, GroupBackupFailed
+from leveret.consensus.snapshots.force_new_cluster import force_single_member
+from leveret.consensus.state.applier import PoisonCommand, StateMachine
+from leveret.consensus.state.sessions import UnknownReply
 
 __all__ = [
     "NEWEST_FORMAT",
@@ -45,23 +44,23 @@ __all__ = [
     "ConsensusError",
     "Durability",
     "EngineConfig",
-    "Formats",
+    "FetchResult",
+    "FormatVersions",
     "Group",
+    "GroupBackup",
+    "GroupBackupFailed",
     "GroupConfig",
-    "GroupCopy",
     "GroupStatus",
-    "Lent",
-    "Machine",
     "MachineFailed",
     "Members",
-    "NoCopy",
     "PeerStatus",
-    "PutAside",
+    "PoisonCommand",
     "Replicas",
     "ReplicasConfig",
     "Role",
     "SafetyViolation",
-    "SnapshotMark",
-    "Unknown",
-    "go_on_alone",
+    "SnapshotPosition",
+    "StateMachine",
+    "UnknownReply",
+    "force_single_member",
 ]

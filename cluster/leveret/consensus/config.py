@@ -1,27 +1,27 @@
-"""Timing and limits of groups."""
+"""Timeouts and limits for Raft groups."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
 
 COMMAND_BYTES_MAX = 144 * 1024 * 1024
-"""Of one command. An entry of it alone fits into one frame of the transport (160 MiB), and
-RabbitMQ's largest message is 128 MiB."""
+"""The maximum size of one command. It exceeds RabbitMQ's largest message (128 MiB), but such a
+command still fits into a transport frame (160 MiB)."""
 
-TRANSFER_LAG_MAX = 16
-"""Entries that a member may lack when it asks for leadership."""
+LEADERSHIP_TRANSFER_LAG_MAX = 16
+"""The maximum number of entries by which a member may lag when it requests the leadership."""
 
 
 @dataclass(frozen=True, slots=True)
 class EngineConfig:
-    """Timing and limits of one engine.
+    """Timeouts and limits of a Raft engine.
 
-    election_timeout_s: a follower that hears no leader for a random time in this range asks for
-        an election; the lower end is also how long it sticks to a leader that it heard.
-    heartbeat_s: the longest silence of a leader; well below the election timeout.
-    quorum_timeout_s: a leader that hears no majority for this long steps down.
-    append_bytes_max: entries of one append message, unless a single one is larger.
-    in_flight_bytes_max: entries sent to one follower and not yet answered.
+    election_timeout_s: the range of the random election timeout. After a follower has heard from a
+        leader, it also refuses to vote for other nodes until the lower bound has passed.
+    heartbeat_s: the heartbeat interval; well below the election timeout.
+    quorum_timeout_s: a leader steps down if no majority responds for this long.
+    append_bytes_max: the size limit of an append message, unless a single entry is larger.
+    in_flight_bytes_max: the maximum size of the unacknowledged entries per follower.
     """
 
     election_timeout_s: tuple[float, float] = (0.5, 1.0)
@@ -39,17 +39,18 @@ class EngineConfig:
 
 @dataclass(frozen=True, slots=True)
 class GroupConfig:
-    """Limits of one group.
+    """Limits of one Raft group.
 
-    entries_in_flight_max: entries proposed and not yet applied; while one is, the next gathers.
-    stall_s: submissions are sent again when none of them was applied for this long.
-    pending_bytes_high: `room` waits above it.
-    snapshot_entries, snapshot_bytes: a snapshot is taken after so many applied, whichever is first.
+    entries_in_flight_max: the maximum number of entries that are proposed but not yet applied.
+    resend_timeout_s: submissions are resent if none of them was applied for this long.
+    pending_bytes_high: above this many pending bytes, `wait_for_room` waits.
+    snapshot_entries, snapshot_bytes: take a snapshot after this many applied entries or bytes,
+        whichever comes first.
     """
 
     engine: EngineConfig = field(default_factory=EngineConfig)
     entries_in_flight_max: int = 4
-    stall_s: float = 1.0
+    resend_timeout_s: float = 1.0
     pending_bytes_high: int = 16 * 1024 * 1024
     snapshot_entries: int = 50_000
     snapshot_bytes: int = 256 * 1024 * 1024
@@ -57,18 +58,18 @@ class GroupConfig:
 
 @dataclass(frozen=True, slots=True)
 class ReplicasConfig:
-    """Timing of a node's groups.
+    """Intervals and limits for all Raft groups of a node.
 
-    tick_s: how often elections and heartbeats look at the clock; well below the heartbeat.
-    snapshot_check_s: how often each group is asked whether a snapshot is due.
-    spread_s: how often a preferred leader looks whether it leads.
-    spread_retry_s: how long it waits after it has asked for leadership, or given it away.
-    move_bytes_per_s: what this node sends to new copies at most; 0: without a limit.
+    tick_s: how often election and heartbeat timers are checked.
+    snapshot_check_s: how often each group checks whether a snapshot is due.
+    balance_interval_s: how often a preferred leader checks whether it is the leader.
+    balance_retry_s: how long a node waits after requesting or giving up the leadership.
+    move_bytes_per_s: the rate limit for sending data to new replicas; 0 for none.
     """
 
     group: GroupConfig = field(default_factory=GroupConfig)
     tick_s: float = 0.1
     snapshot_check_s: float = 1.0
-    spread_s: float = 2.0
-    spread_retry_s: float = 10.0
+    balance_interval_s: float = 2.0
+    balance_retry_s: float = 10.0
     move_bytes_per_s: int = 0

@@ -1,7 +1,8 @@
-"""The rule that nothing leaves a node before it is durable, and all exceptions to it.
+"""Durability modes, which define when a command's result may be sent to a client.
 
 Every command for a Raft group, and every confirm and delivery for a client, has a `Durability`.
-The code that could wait reads its column of the table below, and decides nothing by itself.
+Each mode is a row of three flags. Code that may have to wait reads one of these flags, and has no
+rules of its own.
 
 waits_for_batch: the command isn't proposed until another command is, or until the group's next
     tick. This saves a log entry and a sync. See `state.sessions.Outbox`.
@@ -9,9 +10,9 @@ waits_for_idle_disk: on a single node, the command isn't written while a sync is
     written afterwards, together with all commands that have arrived meanwhile (group commit).
 waits_for_sync: no client sees the result before the command is on disk. A cluster applies such a
     command only after its commit. A single node applies it during the sync, and holds the output
-    back in `storage.gate`. If this column is false, a cluster applies the command once a majority
-    has it in memory (`raft.early`), and a single node sends the output at once. A crash can then
-    lose a command whose result a client has seen.
+    back in `storage.sync_barrier`. If this column is false, a cluster applies the command once a
+    majority has it in memory (`raft.speculative`), and a single node sends the output at once. A
+    crash can then lose a command whose result a client has seen.
 
 Only the last column affects safety. The other two trade latency against throughput.
 
@@ -25,7 +26,7 @@ from enum import Enum
 
 
 class Durability(Enum):
-    """What a command and its result wait for.
+    """A durability mode, which defines what a command and its result must wait for.
 
     Users choose `SYNCED` or `WRITTEN` with `x-durability`. The output of a transient queue is
     `WRITTEN`, because there is no disk to wait for. Each of the two has these variants:

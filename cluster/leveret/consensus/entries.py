@@ -1,18 +1,15 @@
-"""The bytes of a log entry: a constant frame, and inside it what a group applies.
+"""The binary format of Raft log entries: a fixed frame around a payload.
 
-Owns both layouts; knows no clock, no term, no network.
+The frame is a pickled PySyncObj call with one bytes argument: a constant header, a length and a
+constant footer. Nothing unpickles it any more, but existing logs and older nodes use it.
 
-The frame is the pickle of PySyncObj's call of one method with one argument of bytes: a constant
-header, a length and a constant footer. Nothing unpickles it any more, but logs and other nodes
-have it, and `is_entry` knows by it what one of us wrote.
+The payload starts with `<BQH` (version, timestamp in ms, batch count). Each batch starts with
+`<HQQII` (node, boot, sequence, command count, size). Each command is a `<I` length and its bytes.
+An empty command is only a marker among a node's submissions, and never reaches the state machine. A
+payload that starts with `CONFIGURATION_PREFIX` instead is a membership change.
 
-Inside: `<BQH` version, stamp in ms, batches; a batch is `<HQQII` node, boot, sequence,
-commands, bytes of the commands; a command is `<I` length and its bytes. An empty command
-only marks a place among a node's submissions and never reaches the machine. A payload that
-begins with `CONFIGURATION` in place of the version is a configuration (see `membership`).
-
-The version is 1 for entries that any program can apply, else `FORMATTED` and the format that it
-takes (see `formats`).
+The version is 1 if every release can apply the entry. Otherwise it is `FORMAT_FLAG` plus the
+required format version (see `formats`).
 """
 
 from __future__ import annotations
@@ -24,7 +21,7 @@ from operator import attrgetter, methodcaller
 from typing import Final, NamedTuple
 
 from leveret.consensus.errors import BadEntry
-from leveret.consensus.formats import NEWEST
+from leveret.consensus.formats import NEWEST_FORMAT
 from leveret.consensus.membership import (
     Configuration,
     decode_configuration,
@@ -34,168 +31,172 @@ from leveret.storage import NewerFormat
 from leveret.transport import NodeId
 
 NO_OP = b"\x01"
-"""What PySyncObj appends at the start of a term, and as entry 1 of every log."""
+"""The entry that PySyncObj appends at the start of each term, and at index 1 of every log."""
 
-_REGULAR = b"\x00"
-_PICKLE_HEAD = b"\x80\x04K\x00B"  # protocol 4, method number 0, BINBYTES with 4 bytes of length
-_PICKLE_TAIL = b"\x85\x86."  # a tuple of one, a pair, stop
-_LENGTH = struct.Struct("<I")
-_HEAD = _REGULAR + _PICKLE_HEAD
-_HEAD_SIZE = len(_HEAD) + _LENGTH.size
-_FRAME_SIZE = _HEAD_SIZE + len(_PICKLE_TAIL)
-PAYLOAD = slice(_HEAD_SIZE, -len(_PICKLE_TAIL))
-"""Where the payload is in a sealed command."""
+_REGULAR_COMMAND_TYPE = b"\x00"
+# These bytes mean pickle protocol 4, method number 0, and BINBYTES with a 4-byte length.
+_PICKLE_HEAD = b"\x80\x04K\x00B"
+_PICKLE_TAIL = b"\x85\x86."  # the pickle opcodes TUPLE1, TUPLE2 and STOP
+_LENGTH_FIELD = struct.Struct("<I")
+_FRAME_PREFIX = _REGULAR_COMMAND_TYPE + _PICKLE_HEAD
+_FRAME_HEADER_SIZE = len(_FRAME_PREFIX) + _LENGTH_FIELD.size
+_FRAME_OVERHEAD_BYTES = _FRAME_HEADER_SIZE + len(_PICKLE_TAIL)
+PAYLOAD_SLICE = slice(_FRAME_HEADER_SIZE, -len(_PICKLE_TAIL))
+"""The position of the payload inside a framed entry."""
 
-VERSION = 1
-FORMATTED = 0x80
-CONFIGURATION = b"\x02"
-_ENTRY = struct.Struct("<BQH")
-_BATCH = struct.Struct("<HQQII")
-BATCHES_MAX = 0xFFFF
-BATCH_HEAD_SIZE = _BATCH.size
-COMMAND_HEAD_SIZE = _LENGTH.size
+BASE_ENTRY_VERSION = 1
+FORMAT_FLAG = 0x80
+CONFIGURATION_PREFIX = b"\x02"
+_ENTRY_HEADER = struct.Struct("<BQH")
+_BATCH_HEADER = struct.Struct("<HQQII")
+BATCHES_PER_ENTRY_MAX = 0xFFFF
+BATCH_HEADER_SIZE = _BATCH_HEADER.size
+COMMAND_HEADER_SIZE = _LENGTH_FIELD.size
 
 
 class Batch(NamedTuple):
-    """Commands of one submitter in one go; the unit of exactly-once.
+    """Commands that one node submits together. Each batch is applied exactly once.
 
-    boot: grows with every start of the submitter's process.
-    sequence: contiguous from 1 within a boot.
-    body: `commands` commands, each a length and its bytes.
-    needs: the format that a program must know to apply it; kept a whole entry.
-    is_early: none of its commands has to wait for the disk (see `raft.early`); isn't stored.
+    boot: increases with every start of the submitting node.
+    sequence: counts from 1 within a boot, without gaps.
+    body: `command_count` commands, each as a length and its bytes.
+    required_format: the format version needed to apply the batch; stored once per entry.
+    apply_before_commit: whether the batch may be applied speculatively. This flag isn't stored.
     """
 
     node: NodeId
     boot: int
     sequence: int
-    commands: int
+    command_count: int
     body: bytes | memoryview
-    needs: int = 1
-    is_early: bool = False
+    required_format: int = 1
+    apply_before_commit: bool = False
 
 
-new_batch: Final = partial(tuple.__new__, Batch)
-"""Makes a `Batch` of a tuple of all its fields, without a call in Python."""
-_needs = attrgetter("needs")
+batch_from_tuple: Final = partial(tuple.__new__, Batch)
+"""Creates a `Batch` from a tuple of all its fields, faster than the constructor."""
+_get_required_format = attrgetter("required_format")
 
 
-def seal(*payload: bytes | memoryview) -> bytes:
-    """Put the frame around a payload, which may come in several parts."""
-    return b"".join((_HEAD, _LENGTH.pack(sum(map(len, payload))), *payload, _PICKLE_TAIL))
+def frame_entry(*payload: bytes | memoryview) -> bytes:
+    """Join the parts of a payload and wrap them in the entry frame."""
+    return b"".join(
+        (_FRAME_PREFIX, _LENGTH_FIELD.pack(sum(map(len, payload))), *payload, _PICKLE_TAIL)
+    )
 
 
-def unseal(command: bytes) -> memoryview:
-    """Return the payload of a sealed command, without a copy."""
-    return memoryview(command)[PAYLOAD]
+def unframe_entry(command: bytes) -> memoryview:
+    """Return the payload of a framed entry, without copying it."""
+    return memoryview(command)[PAYLOAD_SLICE]
 
 
-def stamp_in(command: bytes) -> int:
-    """Return the stamp of a sealed command; 0 for one that has none."""
-    if command == NO_OP or holds_configuration(command):
+def entry_timestamp(command: bytes) -> int:
+    """Return the timestamp of a framed entry, or 0 if it has none."""
+    if command == NO_OP or is_configuration_entry(command):
         return 0
-    stamp_ms: int = _ENTRY.unpack_from(command, _HEAD_SIZE)[1]
-    return stamp_ms
+    timestamp_ms: int = _ENTRY_HEADER.unpack_from(command, _FRAME_HEADER_SIZE)[1]
+    return timestamp_ms
 
 
-def stamp_of(payload: memoryview) -> int:
-    """Return the stamp of an entry's payload."""
-    stamp_ms: int = _ENTRY.unpack_from(payload)[1]
-    return stamp_ms
+def payload_timestamp(payload: memoryview) -> int:
+    """Return the timestamp in an entry's payload."""
+    timestamp_ms: int = _ENTRY_HEADER.unpack_from(payload)[1]
+    return timestamp_ms
 
 
-def is_entry(command: bytes) -> bool:
-    """Whether a command from a peer is one of ours: a sealed payload or the no-op."""
+def is_valid_entry(command: bytes) -> bool:
+    """Return whether data from a peer is a correctly framed entry or the no-op entry."""
     if command == NO_OP:
         return True
     if not (
-        len(command) >= _FRAME_SIZE
-        and command.startswith(_HEAD)
+        len(command) >= _FRAME_OVERHEAD_BYTES
+        and command.startswith(_FRAME_PREFIX)
         and command.endswith(_PICKLE_TAIL)
-        and _LENGTH.unpack_from(command, len(_HEAD))[0] == len(command) - _FRAME_SIZE
+        and _LENGTH_FIELD.unpack_from(command, len(_FRAME_PREFIX))[0]
+        == len(command) - _FRAME_OVERHEAD_BYTES
     ):
         return False
-    if holds_configuration(command):
+    if is_configuration_entry(command):
         try:
-            configuration_in(command)
+            parse_configuration_entry(command)
         except BadEntry:
             return False
     return True
 
 
-def seal_configuration(configuration: Configuration) -> bytes:
-    """Return the command of the entry that puts a configuration in force."""
-    return seal(CONFIGURATION + encode_configuration(configuration))
+def frame_configuration(configuration: Configuration) -> bytes:
+    """Return the framed entry for a membership configuration."""
+    return frame_entry(CONFIGURATION_PREFIX + encode_configuration(configuration))
 
 
-holds_configuration: Callable[[bytes], bool] = methodcaller("startswith", CONFIGURATION, _HEAD_SIZE)
-"""Whether a sealed command is a configuration."""
+is_configuration_entry: Callable[[bytes], bool] = methodcaller(
+    "startswith", CONFIGURATION_PREFIX, _FRAME_HEADER_SIZE
+)
+"""Returns whether a framed entry contains a membership configuration."""
 
 
-def configuration_in(command: bytes) -> Configuration:
-    """Return the configuration that a sealed command says it holds.
-
-    Raises:
-        BadEntry: it does not.
-    """
-    return decode_configuration(unseal(command)[1:])
+def parse_configuration_entry(command: bytes) -> Configuration:
+    """Return the configuration in a framed entry, or raise `BadEntry` if it is malformed."""
+    return decode_configuration(unframe_entry(command)[1:])
 
 
 def encode_commands(commands: Iterable[bytes]) -> bytes:
-    """Join commands to the body of a batch."""
+    """Encode commands as the body of a batch."""
     parts: list[bytes] = []
     for command in commands:
-        parts.append(_LENGTH.pack(len(command)))
+        parts.append(_LENGTH_FIELD.pack(len(command)))
         parts.append(command)
     return b"".join(parts)
 
 
-def encode_entry(stamp_ms: int, batches: Sequence[Batch]) -> list[bytes | memoryview]:
-    """Return the payload of one entry in parts, which `seal` joins with a single copy."""
-    needs = max(map(_needs, batches), default=1)
-    version = VERSION if needs == 1 else FORMATTED | needs
-    parts: list[bytes | memoryview] = [_ENTRY.pack(version, stamp_ms, len(batches))]
+def encode_entry(timestamp_ms: int, batches: Sequence[Batch]) -> list[bytes | memoryview]:
+    """Encode an entry's payload as parts, so that `frame_entry` copies the data only once."""
+    required_format = max(map(_get_required_format, batches), default=1)
+    version = BASE_ENTRY_VERSION if required_format == 1 else FORMAT_FLAG | required_format
+    parts: list[bytes | memoryview] = [_ENTRY_HEADER.pack(version, timestamp_ms, len(batches))]
     for node, boot, sequence, commands, body, _, _ in batches:
-        parts.append(_BATCH.pack(node, boot, sequence, commands, len(body)))
+        parts.append(_BATCH_HEADER.pack(node, boot, sequence, commands, len(body)))
         parts.append(body)
     return parts
 
 
 class Entry(NamedTuple):
-    """A decoded payload: the stamp, and each batch with the offset of its body in the payload."""
+    """A decoded log entry: a timestamp and a list of (batch, offset of the batch's body)."""
 
-    stamp_ms: int
+    timestamp_ms: int
     batches: list[tuple[Batch, int]]
 
 
-def decode_entry(payload: bytes | memoryview, *, newest: int = NEWEST) -> Entry:
-    """Take a payload apart. If it is a view, the bodies of its batches are views too.
+def decode_entry(payload: bytes | memoryview, *, newest_format: int = NEWEST_FORMAT) -> Entry:
+    """Decode a payload. If it is a memoryview, the batches' bodies are views too.
 
     Raises:
-        NewerFormat: it takes a later format than `newest`.
+        NewerFormat: the entry needs a format later than `newest_format`.
         BadEntry: an unknown version, or lengths that do not add up.
     """
     try:
-        version, stamp_ms, count = _ENTRY.unpack_from(payload)
-        if version > FORMATTED + newest:
+        version, timestamp_ms, count = _ENTRY_HEADER.unpack_from(payload)
+        if version > FORMAT_FLAG + newest_format:
             raise NewerFormat(
                 "an entry of the Raft log is too new for this version of Leveret",
-                version - FORMATTED,
-                newest,
+                version - FORMAT_FLAG,
+                newest_format,
             )
-        if version != VERSION and version < FORMATTED:
+        if version != BASE_ENTRY_VERSION and version < FORMAT_FLAG:
             raise BadEntry(f"the log entry has the unknown version {version}")
-        offset = _ENTRY.size
+        offset = _ENTRY_HEADER.size
         batches: list[tuple[Batch, int]] = []
         for _ in range(count):
-            node, boot, sequence, commands, size = _BATCH.unpack_from(payload, offset)
-            offset += _BATCH.size
+            node, boot, sequence, commands, size = _BATCH_HEADER.unpack_from(payload, offset)
+            offset += _BATCH_HEADER.size
             body = payload[offset : offset + size]
             if len(body) != size:
                 raise BadEntry(
                     "the log entry is damaged: it ends in the middle of a batch of commands"
                 )
-            batches.append((new_batch((node, boot, sequence, commands, body, 1, False)), offset))
+            batches.append(
+                (batch_from_tuple((node, boot, sequence, commands, body, 1, False)), offset)
+            )
             offset += size
     except struct.error as error:
         raise BadEntry(
@@ -205,7 +206,7 @@ def decode_entry(payload: bytes | memoryview, *, newest: int = NEWEST) -> Entry:
         raise BadEntry(
             "the log entry is damaged: there are extra bytes after its last batch of commands"
         )
-    return Entry(stamp_ms, batches)
+    return Entry(timestamp_ms, batches)
 
 
 def split_commands(batch: Batch) -> list[tuple[bytes | memoryview, int]]:
@@ -217,11 +218,11 @@ def split_commands(batch: Batch) -> list[tuple[bytes | memoryview, int]]:
     body = batch.body
     commands: list[tuple[bytes | memoryview, int]] = []
     offset = 0
-    for _ in range(batch.commands):
-        start = offset + COMMAND_HEAD_SIZE
+    for _ in range(batch.command_count):
+        start = offset + COMMAND_HEADER_SIZE
         if start > len(body):
             raise BadEntry("the Raft log entry is damaged: it ends in the middle of a length field")
-        offset = start + _LENGTH.unpack_from(body, offset)[0]
+        offset = start + _LENGTH_FIELD.unpack_from(body, offset)[0]
         if offset > len(body):
             raise BadEntry(
                 "the log entry is damaged: a batch of commands ends in the middle of a command"
@@ -234,13 +235,13 @@ def split_commands(batch: Batch) -> list[tuple[bytes | memoryview, int]]:
     return commands
 
 
-def is_whole(batch: Batch) -> bool:
-    """Whether the lengths and the count of a batch's commands add up."""
+def is_valid_batch(batch: Batch) -> bool:
+    """Return whether a batch's body matches its command count and lengths."""
     body, size = batch.body, len(batch.body)
     offset = 0
-    for _ in range(batch.commands):
-        start = offset + COMMAND_HEAD_SIZE
+    for _ in range(batch.command_count):
+        start = offset + COMMAND_HEADER_SIZE
         if start > size:
             return False
-        offset = start + _LENGTH.unpack_from(body, offset)[0]
+        offset = start + _LENGTH_FIELD.unpack_from(body, offset)[0]
     return offset == size

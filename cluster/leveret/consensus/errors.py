@@ -1,30 +1,33 @@
-"""What can go wrong in consensus, and what the caller can do about it."""
+"""The exceptions of the consensus package."""
 
 from __future__ import annotations
 
 
 class ConsensusError(Exception):
-    """Base of this package's errors."""
+    """Base class for this package's errors."""
 
 
 class BadMessage(ConsensusError):
-    """A peer sent something that is no message of ours: drop it, and the link may be closed."""
+    """A peer sent a malformed message. Drop the message; the link may be closed too."""
 
 
 class BadEntry(ConsensusError):
-    """The bytes of a log entry or a batch do not follow the layout of `entries`."""
+    """A log entry or batch is malformed."""
 
 
 class BadSnapshot(ConsensusError):
-    """A snapshot does not fit the log beside it, or its bytes are not ours: restore a backup."""
+    """A snapshot is malformed or doesn't match the log. Restore a backup."""
 
 
 class SafetyViolation(ConsensusError):
-    """Going on could lose what was acknowledged: the process must end, and a person must look."""
+    """A Raft safety rule was about to be broken, so the process must stop.
+
+    Continuing could lose acknowledged data. An operator has to investigate.
+    """
 
 
 class MachineFailed(ConsensusError):
-    """The replicated machine raised while applying: its state is unknown, so the process ends.
+    """The state machine raised an exception, so its state is unknown.
 
-    The cause is chained; it is a bug of the machine, for a machine is total.
+    The process must stop. The chained cause is a bug, because a state machine must never raise.
     """

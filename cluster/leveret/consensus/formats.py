@@ -1,12 +1,11 @@
-"""Formats: what the nodes of a cluster may write into the log, by number.
+"""Format versions, which let nodes of different releases run in one cluster.
 
-A format is everything that a program of some release can apply and read: commands, snapshots,
-messages. `NEWEST` is what this program knows. The cluster uses the newest that all its members
-know, which it agrees on through the catalog and never takes back.
+A format version covers the commands, snapshots and messages that a release understands. The cluster
+uses the newest version that all members support. It records the version in the catalog and never
+lowers it.
 
-Each batch in the log carries the format that was agreed on where it was submitted. A program that
-does not know it stops there, before it applies anything: it would go on with another state than
-the others.
+Each batch in the log carries the version that was in use when it was submitted. A node that doesn't
+support that version stops before applying the batch, because its state would diverge.
 """
 
 from __future__ import annotations
@@ -15,23 +14,25 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-NEWEST: Final = 5
-"""1: the first release. 2: the catalog keeps the agreement, and each member's program. 3: it keeps
-runtime parameters, and which nodes have a copy of which group. 4: shards keep the chunks,
-stored offsets and consumer groups of the stream protocol, members apply early entries, and a
-new queue can prefer some shards. Shards also keep the notes of messages. 5: members repair
-damaged records from each other, and the catalog replaces password hashes. It also replicates
-durable auto-delete queues; shards confirm acknowledgements, and nodes report to new leaders.
-Links between nodes are resumed and relayed."""
+NEWEST_FORMAT: Final = 5
+"""The newest format version that this release supports.
+
+1: the first release.
+2: the catalog stores the format version and each member's software version.
+3: runtime parameters and replica placement.
+4: the stream protocol's chunks, offsets and consumer groups; speculative apply; preferred shards
+for new queues; message notes.
+5: repair from other replicas; password rehashing; replicated auto-delete queues; confirmed
+acknowledgements; nodes report to new leaders; resumed and relayed links."""
 
 
 @dataclass(frozen=True, slots=True)
-class Formats:
-    """What one node may read and write.
+class FormatVersions:
+    """The format versions that a node may read and write.
 
-    newest: what its program knows.
-    agreed: what the cluster has agreed on, as far as this node has applied the catalog.
+    newest: the newest version that this release supports.
+    agreed: returns the cluster's version, according to this node's catalog.
     """
 
-    newest: int = NEWEST
+    newest: int = NEWEST_FORMAT
     agreed: Callable[[], int] = lambda: 1

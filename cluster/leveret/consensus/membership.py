@@ -1,13 +1,12 @@
-"""Who belongs to a group, and the next step towards who should. Pure.
+"""Raft membership configurations, and the steps that lead from one to another.
 
-A configuration is an entry of the group's own log. It is in force from the moment at which it is
-appended, committed or not, and a cut of the log takes it back (Ongaro's thesis, 4.1). One
-configuration differs from the one before by one voter at most, so that any majority of the one
-shares a member with any majority of the other; learners may come and go freely.
+A configuration is an entry in the group's log. It takes effect as soon as it is appended, and
+truncating the log reverts it (Ongaro's thesis, 4.1). Consecutive configurations differ by at most
+one voter, so their majorities overlap. Learners can change freely.
 
-A member is a node *and* its incarnation, the life of its data folder. A node that comes back with
-an empty disk has forgotten its votes and acknowledgements, so it is another member: it must not
-count until a configuration, decided without it, names its new incarnation as a voter.
+A member is a node *and* its incarnation, which identifies its data folder. A node that returns with
+an empty disk has forgotten its votes and acknowledgements. So it doesn't count until a
+configuration, committed without it, makes its new incarnation a voter.
 """
 
 from __future__ import annotations
@@ -21,50 +20,46 @@ import msgpack
 from leveret.consensus.errors import BadEntry
 from leveret.transport import NodeId
 
-NODES_MAX = 256
-"""Nodes of one configuration; a cluster has seldom more than seven."""
+MEMBERS_MAX = 256
+"""The maximum number of nodes in one Raft configuration. Clusters rarely have more than seven."""
 
 Members = Mapping[NodeId, int]
-"""Nodes and their incarnations."""
+"""Maps each node to its incarnation."""
 
 
 @dataclass(frozen=True, slots=True)
 class Configuration:
-    """The members of a group. Learners get the log, and neither vote nor count."""
+    """The members of a Raft group. Learners receive the log, but don't vote."""
 
     voters: Members = field(default_factory=dict)
     learners: Members = field(default_factory=dict)
 
     def incarnation(self, node: NodeId) -> int | None:
-        """Return the incarnation of a member; None for a node that is none."""
-        found = self.voters.get(node)
-        return self.learners.get(node) if found is None else found
+        """Return a member's incarnation, or None if `node` isn't a member."""
+        incarnation = self.voters.get(node)
+        return self.learners.get(node) if incarnation is None else incarnation
 
     @property
     def nodes(self) -> list[NodeId]:
-        """All members' nodes, ascending."""
+        """The IDs of all voters and learners, in ascending order."""
         return sorted({**self.voters, **self.learners})
 
     def is_majority(self, count: int) -> bool:
-        """Whether so many voters decide."""
+        """Return whether `count` voters are a majority."""
         return count * 2 > len(self.voters)
 
 
 def encode_configuration(configuration: Configuration) -> bytes:
-    """Return the bytes of a configuration."""
+    """Encode a configuration as MessagePack."""
     rows = [sorted(part.items()) for part in (configuration.voters, configuration.learners)]
     return bytes(msgpack.packb(rows))
 
 
 def decode_configuration(data: bytes | memoryview) -> Configuration:
-    """Return the configuration in `data`.
-
-    Raises:
-        BadEntry: it is none.
-    """
+    """Decode a configuration, or raise `BadEntry` if it is malformed."""
     try:
         voters, learners = msgpack.unpackb(
-            data, use_list=False, max_array_len=NODES_MAX, max_map_len=0, max_ext_len=0
+            data, use_list=False, max_array_len=MEMBERS_MAX, max_map_len=0, max_ext_len=0
         )
         parts = [dict(rows) for rows in (voters, learners)]
     except (ValueError, TypeError, msgpack.UnpackException) as error:
@@ -81,102 +76,106 @@ def decode_configuration(data: bytes | memoryview) -> Configuration:
     return Configuration(*parts)
 
 
-class Configurations:
-    """The configurations of one log, oldest first, each with the index of its entry.
+class ConfigurationHistory:
+    """The configurations in a log, with the indexes of their entries, oldest first.
 
-    latest: the one in force.
-    Invariant: there is at least one, which no cut takes away.
+    `latest` is the configuration in effect. Truncation never removes the oldest configuration.
     """
 
     def __init__(self, index: int, configuration: Configuration) -> None:
         self._indexes = [index]
-        self._known = [configuration]
+        self._configurations = [configuration]
         self.latest = configuration
 
     @property
     def latest_index(self) -> int:
-        """Where it stands in the log."""
+        """The log index of the latest configuration."""
         return self._indexes[-1]
 
-    def at(self, index: int) -> Configuration:
-        """Return the one that was in force behind entry `index`."""
-        return self._known[bisect_right(self._indexes, index) - 1]
+    def at_index(self, index: int) -> Configuration:
+        """Return the configuration that was in effect after entry `index`."""
+        return self._configurations[bisect_right(self._indexes, index) - 1]
 
     def add(self, index: int, configuration: Configuration) -> None:
-        """Note the configuration of entry `index`, once; in any order."""
-        at = bisect_left(self._indexes, index)
-        if at == len(self._indexes) or self._indexes[at] != index:
-            self._indexes.insert(at, index)
-            self._known.insert(at, configuration)
-            self.latest = self._known[-1]
+        """Record the configuration in entry `index`. Calls may repeat or come out of order."""
+        position = bisect_left(self._indexes, index)
+        if position == len(self._indexes) or self._indexes[position] != index:
+            self._indexes.insert(position, index)
+            self._configurations.insert(position, configuration)
+            self.latest = self._configurations[-1]
 
-    def cut_from(self, index: int) -> None:
-        """The entries from `index` on are gone."""
-        at = max(bisect_left(self._indexes, index), 1)
-        del self._indexes[at:], self._known[at:]
-        self.latest = self._known[-1]
+    def truncate_from(self, index: int) -> None:
+        """Forget the configurations at `index` and later."""
+        position = max(bisect_left(self._indexes, index), 1)
+        del self._indexes[position:], self._configurations[position:]
+        self.latest = self._configurations[-1]
 
 
-def differ_by_one(one: Configuration, other: Configuration) -> bool:
-    """Whether at most one voter differs, so that each majority shares a member with the other's."""
+def differ_by_one_voter(one: Configuration, other: Configuration) -> bool:
+    """Return whether at most one voter differs, so that the majorities overlap."""
     return len(one.voters.items() ^ other.voters.items()) <= 1
 
 
-def voting(now: Configuration, members: Collection[NodeId], placed: Collection[int]) -> set[NodeId]:
-    """Return who is to vote now in a group that is to be on the nodes `placed`.
+def desired_voters(
+    current: Configuration, members: Collection[NodeId], assigned: Collection[int]
+) -> set[NodeId]:
+    """Return the nodes that should be voters in a group that is assigned to `assigned`.
 
-    members: of the cluster. Who has a copy and is to give it up keeps it, there or not, until all
-    others have theirs.
+    `members` are the cluster's nodes. A voter that is no longer assigned keeps its vote, even while
+    it is down, until all assigned nodes are voters.
     """
-    wanted = {node for node in members if node in placed}
-    if not wanted <= now.voters.keys():
-        wanted |= now.voters.keys() & set(members)
+    wanted = {node for node in members if node in assigned}
+    if not wanted <= current.voters.keys():
+        wanted |= current.voters.keys() & set(members)
     return wanted
 
 
 def next_configuration(
-    now: Configuration,
+    current: Configuration,
     desired: Configuration,
     *,
-    is_linked: Callable[[NodeId], bool],
+    is_connected: Callable[[NodeId], bool],
     is_caught_up: Callable[[NodeId], bool],
 ) -> Configuration | None:
-    """Return the next step from `now` to `desired`, or None if there is none to take now.
+    """Return the next configuration on the way to `desired`, or None to wait.
 
-    is_linked: whether a member is reached, oneself included.
-    is_caught_up: whether a learner holds nearly all of the log.
+    is_connected: whether a member is reachable; True for this node.
+    is_caught_up: whether a learner has nearly all of the log.
 
-    Learners come and go at once. Of the voters one changes: a replaced one goes first (it holds
-    nothing any more), then one that is no longer desired, then a learner that has caught up
-    becomes one. A voter that is to be a learner goes last, when nobody who is there is still on
-    the way to its vote. No step is taken that would leave the group without a majority that is
-    linked; then the one after it may be.
+    Learners change immediately, but only one voter changes per step. In order of priority: remove a
+    voter whose data folder was replaced, remove an unwanted voter, promote a learner that has
+    caught up, and demote a voter once no connected learner awaits promotion. A step is skipped if
+    it would leave the group without a connected majority.
     """
     wanted = {**desired.voters, **desired.learners}
-    voters, learners = dict(now.voters), dict(now.learners)
+    voters, learners = dict(current.voters), dict(current.learners)
     for node in [node for node in learners if node not in wanted]:
         del learners[node]
     for node, incarnation in wanted.items():
         if node not in voters:
             learners[node] = max(incarnation, learners.get(node, 0))
-    ready = [node for node in sorted(now.learners) if node in desired.voters and is_caught_up(node)]
-    ready = [node for node in ready if learners[node] == now.learners[node]]
-    leaving = [node for node in sorted(voters) if node in desired.learners]
-    if any(is_linked(node) for node in learners if node in desired.voters):
-        leaving = []
-    for candidate in _steps(voters, learners, wanted, ready=ready, leaving=leaving):
-        if candidate != now and _is_able(candidate, is_linked):
+    promotable = [
+        node for node in sorted(current.learners) if node in desired.voters and is_caught_up(node)
+    ]
+    promotable = [node for node in promotable if learners[node] == current.learners[node]]
+    demotable = [node for node in sorted(voters) if node in desired.learners]
+    if any(is_connected(node) for node in learners if node in desired.voters):
+        demotable = []
+    for candidate in _candidate_steps(
+        voters, learners, wanted, promotable=promotable, demotable=demotable
+    ):
+        if candidate != current and _has_connected_majority(candidate, is_connected):
             return candidate
     return None
 
 
-def _steps(
+def _candidate_steps(
     voters: Members,
     learners: Members,
     wanted: Members,
     *,
-    ready: Sequence[NodeId],
-    leaving: Sequence[NodeId],
+    promotable: Sequence[NodeId],
+    demotable: Sequence[NodeId],
 ) -> Iterator[Configuration]:
     if len(voters) > 1:
         for node, incarnation in sorted(voters.items()):
@@ -186,11 +185,11 @@ def _steps(
         for node in sorted(voters):
             if node not in wanted:
                 yield Configuration(_without(voters, node), learners)
-    for node in ready:
+    for node in promotable:
         yield Configuration({**voters, node: learners[node]}, _without(learners, node))
     yield Configuration(voters, learners)
     if len(voters) > 1:
-        for node in leaving:
+        for node in demotable:
             yield Configuration(_without(voters, node), {**learners, node: voters[node]})
 
 
@@ -198,6 +197,7 @@ def _without(members: Members, node: NodeId) -> Members:
     return {other: incarnation for other, incarnation in members.items() if other != node}
 
 
-def _is_able(configuration: Configuration, is_linked: Callable[[NodeId], bool]) -> bool:
-    """Whether a configuration can commit anything with the links that there are."""
-    return configuration.is_majority(sum(map(is_linked, configuration.voters)))
+def _has_connected_majority(
+    configuration: Configuration, is_connected: Callable[[NodeId], bool]
+) -> bool:
+    return configuration.is_majority(sum(map(is_connected, configuration.voters)))

@@ -1,10 +1,8 @@
-"""What members of one group say to each other, and the only way in from the wire.
+"""The messages between the members of a Raft group, and their validation.
 
-Owns the wire form: a tuple of a kind number and plain values (MessagePack by the transport),
-and `parse`, which lets nothing through that is not whole and in range. Knows no state.
-
-PySyncObj's own messages are dicts with string keys, some of them with pickles; none is ever
-taken from the wire. `apply_command` and the utility messages have no wire form at all.
+On the wire, a message is a tuple of a type number and plain values. `parse` rejects anything that
+is incomplete or out of range. PySyncObj's own messages can contain pickles, so they are never
+accepted from the network.
 """
 
 from __future__ import annotations
@@ -14,340 +12,356 @@ from typing import Annotated, NamedTuple, cast
 
 from msgspec import Meta, ValidationError, convert
 
-from leveret.consensus.entries import is_entry
+from leveret.consensus.entries import is_valid_entry
 from leveret.consensus.errors import BadEntry, BadMessage
 from leveret.consensus.membership import decode_configuration
 
 INDEX_MAX = (1 << 63) - 1
 
-FETCH_MAX = 1024
-"""Entries of one request or answer."""
+FETCH_ENTRIES_MAX = 1024
+"""The maximum number of log entries in one fetch request or response."""
 
 
-Number = Annotated[int, Meta(ge=0, le=INDEX_MAX)]
-Positive = Annotated[int, Meta(ge=1, le=INDEX_MAX)]
-Numbers = Annotated[tuple[Number, ...], Meta(max_length=FETCH_MAX)]
+NonNegativeInt = Annotated[int, Meta(ge=0, le=INDEX_MAX)]
+PositiveInt = Annotated[int, Meta(ge=1, le=INDEX_MAX)]
+IndexList = Annotated[tuple[NonNegativeInt, ...], Meta(max_length=FETCH_ENTRIES_MAX)]
 
 
-class Append(NamedTuple):
-    """The leader's entries after `previous_index`; none is a heartbeat.
+class AppendEntries(NamedTuple):
+    """Raft's AppendEntries request. Without entries, it serves as a heartbeat.
 
-    sequence: counts the appends of one leader to one follower; echoed in `Reply`.
-    safe_index: every member holds the log up to here durably; what is below may be trimmed.
-    entries: pairs of term and command; indexes follow `previous_index`.
+    sequence: counts the requests from one leader to one follower. The response echoes it.
+    safe_index: every member has the log on disk up to here, so it may be trimmed.
+    entries: (term, command) pairs that follow `previous_index`.
     """
 
-    term: Number
-    sequence: Number
-    previous_index: Number
-    previous_term: Number
-    commit_index: Number
-    safe_index: Number
+    term: NonNegativeInt
+    sequence: NonNegativeInt
+    previous_index: NonNegativeInt
+    previous_term: NonNegativeInt
+    commit_index: NonNegativeInt
+    safe_index: NonNegativeInt
     entries: tuple[tuple[int, bytes], ...]
 
 
-class Reply(NamedTuple):
-    """The answer to an append. `is_reset`: the logs differ, begin again at `next_index`."""
+class AppendEntriesResponse(NamedTuple):
+    """The response to `AppendEntries`.
 
-    term: Number
-    sequence: Number
-    next_index: Number
+    If `is_reset` is true, the logs differ, and the leader must resend from `next_index`.
+    """
+
+    term: NonNegativeInt
+    sequence: NonNegativeInt
+    next_index: NonNegativeInt
     is_success: bool
     is_reset: bool
 
 
 class VoteRequest(NamedTuple):
-    """A candidate asks; `is_transfer`: the leader itself told it to."""
+    """Raft's RequestVote.
 
-    term: Number
-    last_index: Number
-    last_term: Number
+    `is_transfer` means that the election is part of a leadership transfer.
+    """
+
+    term: NonNegativeInt
+    last_index: NonNegativeInt
+    last_term: NonNegativeInt
     is_transfer: bool
 
 
-class Vote(NamedTuple):
-    """Granted; a refusal is silence."""
+class VoteGranted(NamedTuple):
+    """A granted vote. A voter that refuses sends nothing."""
 
-    term: Number
+    term: NonNegativeInt
 
 
 class PreVoteRequest(NamedTuple):
-    """Would you vote for me in `term`? Asked before any term is raised."""
+    """Asks whether the receiver would vote for the sender in `term`.
 
-    term: Number
-    last_index: Number
-    last_term: Number
+    Unlike a real vote request, this doesn't change any node's current term.
+    """
+
+    term: NonNegativeInt
+    last_index: NonNegativeInt
+    last_term: NonNegativeInt
 
 
-class PreVote(NamedTuple):
-    """`term` as asked; `current_term` is the answerer's own."""
+class PreVoteResponse(NamedTuple):
+    """The response to `PreVoteRequest`. `current_term` is the responder's own term."""
 
-    term: Number
+    term: NonNegativeInt
     is_granted: bool
-    current_term: Number
+    current_term: NonNegativeInt
 
 
-class Stale(NamedTuple):
-    """Your message was of an old term; this is the newest that I know."""
+class StaleTerm(NamedTuple):
+    """The reply to a message from an old term. It carries the current term."""
 
-    term: Number
+    term: NonNegativeInt
 
 
 class TimeoutNow(NamedTuple):
-    """The leader hands over: begin an election at once."""
+    """Tells a follower to start an election now, to complete a leadership transfer."""
 
-    term: Number
-
-
-class Offer(NamedTuple):
-    """The leader has trimmed what you need next: fetch a snapshot from me. Also a sign of life."""
-
-    term: Number
-    first_index: Number
+    term: NonNegativeInt
 
 
-class Installed(NamedTuple):
-    """What was offered is here, or not needed: the sender has all that is committed up to here."""
+class SnapshotOffer(NamedTuple):
+    """Tells a follower to fetch a snapshot, because the entries it needs were trimmed.
 
-    term: Number
-    last_index: Number
-
-
-class FetchState(NamedTuple):
-    """Send me the state of your newest snapshot, from `offset` on.
-
-    snapshot_index: of the snapshot that was begun with; 0 for any.
+    It also counts as a heartbeat.
     """
 
-    snapshot_index: Number
-    offset: Number
+    term: NonNegativeInt
+    first_index: NonNegativeInt
 
 
-class StatePart(NamedTuple):
-    """`part` of a snapshot's state at `offset`; `size` is that of all of it, in bytes."""
+class SnapshotInstalled(NamedTuple):
+    """The response to `SnapshotOffer`: the follower has all entries up to `last_index`."""
 
-    snapshot_index: Number
-    term: Number
-    previous_term: Number
-    size: Number
-    offset: Number
-    part: bytes
+    term: NonNegativeInt
+    last_index: NonNegativeInt
+
+
+class FetchSnapshot(NamedTuple):
+    """Requests a chunk of the receiver's newest snapshot, starting at `offset`.
+
+    snapshot_index: the snapshot that is being fetched, or 0 for any.
+    """
+
+    snapshot_index: NonNegativeInt
+    offset: NonNegativeInt
+
+
+class SnapshotChunk(NamedTuple):
+    """A chunk of a snapshot, starting at `offset`. `size` is the snapshot's total size."""
+
+    snapshot_index: NonNegativeInt
+    term: NonNegativeInt
+    previous_term: NonNegativeInt
+    size: NonNegativeInt
+    offset: NonNegativeInt
+    data: bytes
 
 
 class FetchEntries(NamedTuple):
-    """Send me these entries of your log, of which a snapshot says that they live."""
+    """Requests log entries that a snapshot still refers to (its live entries)."""
 
-    snapshot_index: Number
-    indexes: Numbers
+    snapshot_index: NonNegativeInt
+    indexes: IndexList
 
 
-class EntriesPart(NamedTuple):
-    """Some of the entries asked for, in the order asked: index, term and command of each.
+class EntriesChunk(NamedTuple):
+    """Some of the requested entries, in order, as (index, term, command).
 
-    gone: indexes of those whose messages have been settled meanwhile; nobody needs them any more.
+    obsolete_indexes: the requested entries that are no longer needed, because their messages have
+        been settled since the snapshot.
     """
 
-    entries: Annotated[tuple[tuple[Number, Number, bytes], ...], Meta(max_length=FETCH_MAX)]
-    gone: Numbers
+    entries: Annotated[
+        tuple[tuple[NonNegativeInt, NonNegativeInt, bytes], ...], Meta(max_length=FETCH_ENTRIES_MAX)
+    ]
+    obsolete_indexes: IndexList
 
 
-class Beat(NamedTuple):
-    """The leader of `term` lives, and has nothing new to say. Answered by `Heard`.
+class Heartbeat(NamedTuple):
+    """Tells a follower that the leader of `term` is alive.
 
-    number: of the round of beats; grows within the term.
+    round_number: identifies the round of heartbeats, and increases within a term.
     """
 
-    term: Number
-    number: Number
+    term: NonNegativeInt
+    round_number: NonNegativeInt
 
 
-class Heard(NamedTuple):
-    """The sender still followed the leader of `term` when the beat `number` had come."""
+class HeartbeatResponse(NamedTuple):
+    """Confirms that the sender still followed the leader of `term` in the given round."""
 
-    term: Number
-    number: Number
-
-
-class ReadRequest(NamedTuple):
-    """What is committed now? Asked of the leader; `number` is echoed."""
-
-    number: Number
+    term: NonNegativeInt
+    round_number: NonNegativeInt
 
 
-class ReadGrant(NamedTuple):
-    """All that was committed when `number` was asked is in the log up to `commit_index`."""
+class ReadIndexRequest(NamedTuple):
+    """Asks the leader for its commit index, for a linearizable read (Raft's ReadIndex)."""
 
-    number: Number
-    commit_index: Number
+    request_id: NonNegativeInt
 
 
-class Submit(NamedTuple):
-    """A batch for the leader's log (see `entries.Batch`).
+class ReadIndexResponse(NamedTuple):
+    """The leader's commit index at the time when it received the request `request_id`."""
 
-    On the wire it has three kinds: format 1 doesn't know `needs`, and format 3 not `is_early`.
+    request_id: NonNegativeInt
+    commit_index: NonNegativeInt
+
+
+class SubmitBatch(NamedTuple):
+    """Forwards a batch of commands to the leader.
+
+    It has three type numbers on the wire, because `required_format` was added in format 2 and
+    `apply_before_commit` in format 4.
     """
 
-    boot: Number
-    sequence: Number
-    commands: Number
+    boot: NonNegativeInt
+    sequence: NonNegativeInt
+    command_count: NonNegativeInt
     body: bytes
-    needs: Positive = 1
-    is_early: bool = False
+    required_format: PositiveInt = 1
+    apply_before_commit: bool = False
 
 
-class Resume(NamedTuple):
-    """The leader of `term` next takes batch `sequence` of the receiver's `boot`."""
+class ResumeSubmissions(NamedTuple):
+    """Tells a node which of its batches (`boot`, `sequence`) the leader expects next."""
 
-    term: Number
-    boot: Number
-    sequence: Number
-
-
-class TransferRequest(NamedTuple):
-    """The preferred leader asks the leader of `term` to hand over."""
-
-    term: Number
+    term: NonNegativeInt
+    boot: NonNegativeInt
+    sequence: NonNegativeInt
 
 
-class Leads(NamedTuple):
-    """The sender leads `term` of a group of which the receiver is no member.
+class LeadershipTransferRequest(NamedTuple):
+    """A request from the preferred leader that the leader of `term` hand over to it."""
 
-    configuration: who is (see `membership`); committed, as entry `at`.
+    term: NonNegativeInt
+
+
+class LeaderAnnouncement(NamedTuple):
+    """Tells a non-member that the sender is the group's leader in `term`.
+
+    configuration: the group's committed membership, from entry `configuration_index`.
     """
 
-    term: Number
-    at: Number
+    term: NonNegativeInt
+    configuration_index: NonNegativeInt
     configuration: bytes
 
 
-class Seek(NamedTuple):
-    """Who leads? Asked of everybody by a node that is no member."""
+class FindLeader(NamedTuple):
+    """A request that a non-member broadcasts to find out which node leads the group."""
 
 
-class Replies(NamedTuple):
-    """What the machine replied to the receiver's batch `sequence`, to one that is no voter.
+class BatchReplies(NamedTuple):
+    """The state machine's replies to a batch that a non-voter submitted.
 
-    replies: one a command; none at all if nobody knows them any more.
+    replies: one per command, or empty if they are no longer known.
     """
 
-    boot: Number
-    sequence: Number
+    boot: NonNegativeInt
+    sequence: NonNegativeInt
     replies: tuple[object, ...]
 
 
-class AskHeld(NamedTuple):
-    """Asks whether the follower has the log up to `last_index`, on disk or not."""
+class MemoryAckRequest(NamedTuple):
+    """Asks whether the follower has the log up to `last_index`, at least in memory."""
 
-    term: Number
-    last_index: Number
-
-
-class Held(NamedTuple):
-    """The follower has the log up to `last_index`, but perhaps only in memory."""
-
-    term: Number
-    last_index: Number
+    term: NonNegativeInt
+    last_index: NonNegativeInt
 
 
-class ApplyEarly(NamedTuple):
-    """The follower may apply the log up to `last_index`, before its commit (see `raft.early`)."""
+class MemoryAck(NamedTuple):
+    """Confirms that the follower has the log up to `last_index`, at least in memory."""
 
-    term: Number
-    last_index: Number
+    term: NonNegativeInt
+    last_index: NonNegativeInt
+
+
+class ApplySpeculatively(NamedTuple):
+    """Lets a follower apply the log up to `last_index` before it is committed."""
+
+    term: NonNegativeInt
+    last_index: NonNegativeInt
 
 
 Message = (
-    Append
-    | Reply
+    AppendEntries
+    | AppendEntriesResponse
     | VoteRequest
-    | Vote
+    | VoteGranted
     | PreVoteRequest
-    | PreVote
-    | Stale
+    | PreVoteResponse
+    | StaleTerm
     | TimeoutNow
-    | Offer
-    | Installed
-    | FetchState
-    | StatePart
+    | SnapshotOffer
+    | SnapshotInstalled
+    | FetchSnapshot
+    | SnapshotChunk
     | FetchEntries
-    | EntriesPart
-    | Beat
-    | Heard
-    | ReadRequest
-    | ReadGrant
-    | Submit
-    | Resume
-    | TransferRequest
-    | Leads
-    | Seek
-    | Replies
-    | AskHeld
-    | Held
-    | ApplyEarly
+    | EntriesChunk
+    | Heartbeat
+    | HeartbeatResponse
+    | ReadIndexRequest
+    | ReadIndexResponse
+    | SubmitBatch
+    | ResumeSubmissions
+    | LeadershipTransferRequest
+    | LeaderAnnouncement
+    | FindLeader
+    | BatchReplies
+    | MemoryAckRequest
+    | MemoryAck
+    | ApplySpeculatively
 )
 
-FOR_THE_LOG = frozenset((Append, Reply))
-"""What the engine alone takes: most of all messages. There is more to do only if it says so."""
+REPLICATION_MESSAGES = frozenset((AppendEntries, AppendEntriesResponse))
+"""The most frequent messages. They take a fast path straight to the engine."""
 
-_KINDS: dict[type[Message], int] = {
-    Append: 1,
-    Reply: 2,
+_TYPE_NUMBERS: dict[type[Message], int] = {
+    AppendEntries: 1,
+    AppendEntriesResponse: 2,
     VoteRequest: 3,
-    Vote: 4,
+    VoteGranted: 4,
     PreVoteRequest: 5,
-    PreVote: 6,
-    Stale: 7,
+    PreVoteResponse: 6,
+    StaleTerm: 7,
     TimeoutNow: 8,
-    Submit: 9,
-    Resume: 10,
-    TransferRequest: 11,
-    Offer: 12,
-    Installed: 13,
-    FetchState: 14,
-    StatePart: 15,
+    SubmitBatch: 9,
+    ResumeSubmissions: 10,
+    LeadershipTransferRequest: 11,
+    SnapshotOffer: 12,
+    SnapshotInstalled: 13,
+    FetchSnapshot: 14,
+    SnapshotChunk: 15,
     FetchEntries: 16,
-    EntriesPart: 17,
-    Beat: 18,
-    Heard: 19,
-    ReadRequest: 20,
-    ReadGrant: 21,
-    Leads: 23,
-    Seek: 24,
-    Replies: 25,
-    AskHeld: 27,
-    Held: 28,
-    ApplyEarly: 29,
+    EntriesChunk: 17,
+    Heartbeat: 18,
+    HeartbeatResponse: 19,
+    ReadIndexRequest: 20,
+    ReadIndexResponse: 21,
+    LeaderAnnouncement: 23,
+    FindLeader: 24,
+    BatchReplies: 25,
+    MemoryAckRequest: 27,
+    MemoryAck: 28,
+    ApplySpeculatively: 29,
 }
 
-_SUBMIT_LATER = 22
-"""A `Submit` that needs a later format than 1."""
-_SUBMIT_EARLY = 26
-_SUBMIT_DEFAULTS = {_KINDS[Submit]: (1, False), _SUBMIT_LATER: (False,)}
-"""The fields that these kinds lack on the wire."""
+_SUBMIT_WITH_FORMAT = 22
+"""The wire type number of a `SubmitBatch` that needs a format later than 1."""
+_SUBMIT_SPECULATIVE = 26
+_SUBMIT_DEFAULTS = {_TYPE_NUMBERS[SubmitBatch]: (1, False), _SUBMIT_WITH_FORMAT: (False,)}
+"""Default values for the fields that the older wire encodings of `SubmitBatch` lack."""
 
 
 def to_wire(group: int, message: Message) -> tuple[object, ...]:
-    """Return the flat tuple that the transport packs: group, kind, then the fields."""
-    if isinstance(message, Submit):
-        if message.is_early:
-            return (group, _SUBMIT_EARLY, *message)
-        if message.needs > 1:
-            return (group, _SUBMIT_LATER, *message[:-1])
-        return (group, _KINDS[Submit], *message[:-2])
-    return (group, _KINDS[type(message)], *message)
+    """Return the flat tuple that the transport sends: group, type number and fields."""
+    if isinstance(message, SubmitBatch):
+        if message.apply_before_commit:
+            return (group, _SUBMIT_SPECULATIVE, *message)
+        if message.required_format > 1:
+            return (group, _SUBMIT_WITH_FORMAT, *message[:-1])
+        return (group, _TYPE_NUMBERS[SubmitBatch], *message[:-2])
+    return (group, _TYPE_NUMBERS[type(message)], *message)
 
 
-def _all_numbers(values: tuple[object, ...]) -> tuple[int, ...]:
+def _check_non_negative_ints(values: tuple[object, ...]) -> tuple[int, ...]:
     for value in values:
         if type(value) is not int or not 0 <= value <= INDEX_MAX:
             raise BadMessage("a number in a Raft message is missing or out of range")
     return cast("tuple[int, ...]", values)
 
 
-def _entries(value: object) -> tuple[tuple[int, bytes], ...]:
+def _parse_entries(value: object) -> tuple[tuple[int, bytes], ...]:
     if type(value) is not tuple:
         raise BadMessage("a Raft message is invalid: its log entries are not a list")
-    newest = 0
+    previous_term = 0
     for entry in value:
         if type(entry) is not tuple or len(entry) != 2:
             raise BadMessage(
@@ -356,21 +370,21 @@ def _entries(value: object) -> tuple[tuple[int, bytes], ...]:
         term, command = entry
         if type(term) is not int or not 0 <= term <= INDEX_MAX:
             raise BadMessage("the term of a log entry in a Raft message is not a valid number")
-        if term < newest:
+        if term < previous_term:
             raise BadMessage(
                 "a log entry in a Raft message has a lower term than the entry before it"
             )
-        newest = term
-        if type(command) is not bytes or not is_entry(command):
+        previous_term = term
+        if type(command) is not bytes or not is_valid_entry(command):
             raise BadMessage("a log entry in a Raft message does not have Leveret's format")
     return value
 
 
-def _append(fields: tuple[object, ...]) -> Append:
-    term, sequence, previous_index, previous_term, commit_index, safe_index = _all_numbers(
-        fields[:6]
+def _parse_append(fields: tuple[object, ...]) -> AppendEntries:
+    term, sequence, previous_index, previous_term, commit_index, safe_index = (
+        _check_non_negative_ints(fields[:6])
     )
-    entries = _entries(fields[6])
+    entries = _parse_entries(fields[6])
     if previous_index < 1 or previous_term > term:
         raise BadMessage(
             "a Raft message is invalid: it gives an impossible index or term for the previous log "
@@ -378,11 +392,13 @@ def _append(fields: tuple[object, ...]) -> Append:
         )
     if entries and (entries[0][0] < previous_term or entries[-1][0] > term):
         raise BadMessage("a Raft message is invalid: one of its log entries has an impossible term")
-    return Append(term, sequence, previous_index, previous_term, commit_index, safe_index, entries)
+    return AppendEntries(
+        term, sequence, previous_index, previous_term, commit_index, safe_index, entries
+    )
 
 
-def _reply(fields: tuple[object, ...]) -> Reply:
-    term, sequence, next_index = _all_numbers(fields[:3])
+def _parse_append_response(fields: tuple[object, ...]) -> AppendEntriesResponse:
+    term, sequence, next_index = _check_non_negative_ints(fields[:3])
     is_success, is_reset = fields[3:]
     if type(is_success) is not bool or type(is_reset) is not bool:
         raise BadMessage(
@@ -390,30 +406,35 @@ def _reply(fields: tuple[object, ...]) -> Reply:
         )
     if next_index < 1 or (is_success and is_reset):
         raise BadMessage("the fields of a Raft reply contradict each other")
-    return Reply(term, sequence, next_index, is_success, is_reset)
+    return AppendEntriesResponse(term, sequence, next_index, is_success, is_reset)
 
 
 _Parser = Callable[[tuple[object, ...]], Message]
-_PARSERS: dict[type[Message], tuple[int, _Parser]] = {Append: (7, _append), Reply: (5, _reply)}
-"""Of most of all messages: a general one takes half as long again."""
+_FAST_PARSERS: dict[type[Message], tuple[int, _Parser]] = {
+    AppendEntries: (7, _parse_append),
+    AppendEntriesResponse: (5, _parse_append_response),
+}
+"""Hand-written parsers for the most frequent messages. The generic parser takes 50% longer."""
 
-_TYPES: dict[object, type[Message]] = {number: kind for kind, number in _KINDS.items()}
-_TYPES[_SUBMIT_LATER] = _TYPES[_SUBMIT_EARLY] = Submit
+_TYPES_BY_NUMBER: dict[object, type[Message]] = {
+    number: kind for kind, number in _TYPE_NUMBERS.items()
+}
+_TYPES_BY_NUMBER[_SUBMIT_WITH_FORMAT] = _TYPES_BY_NUMBER[_SUBMIT_SPECULATIVE] = SubmitBatch
 
 
-def _check(message: Message) -> None:
-    """Raise BadMessage or BadEntry for what the types of its fields do not say."""
+def _validate_message(message: Message) -> None:
+    """Check the rules that field types can't express; raise `BadMessage` or `BadEntry`."""
     match message:
-        case StatePart(size=size, offset=offset, part=part):
+        case SnapshotChunk(size=size, offset=offset, data=part):
             if offset + len(part) > size or (not part and size):
                 raise BadMessage(
                     "received an invalid snapshot chunk: the chunk is either empty or longer than "
                     "the whole snapshot"
                 )
-        case EntriesPart(entries):
-            if not all(is_entry(command) for _, _, command in entries):
+        case EntriesChunk(entries):
+            if not all(is_valid_entry(command) for _, _, command in entries):
                 raise BadMessage("a log entry in a Raft message has a malformed command")
-        case Leads(configuration=configuration):
+        case LeaderAnnouncement(configuration=configuration):
             decode_configuration(configuration)
 
 
@@ -421,26 +442,27 @@ def parse(payload: object) -> tuple[int, Message]:
     """Return the group number and the message of a payload from the wire.
 
     Raises:
-        BadMessage: anything else than a whole message with fields in range.
+        BadMessage: the message is incomplete, or a field is out of range.
     """
     if type(payload) is not tuple or len(payload) < 2:
         raise BadMessage("the data does not have the form of a Raft message")
-    group, number = _all_numbers(payload[:2])
-    kind = _TYPES.get(number)
+    group, type_number = _check_non_negative_ints(payload[:2])
+    kind = _TYPES_BY_NUMBER.get(type_number)
     if kind is None:
-        raise BadMessage(f"a Raft message has the unknown type {number}")
+        raise BadMessage(f"a Raft message has the unknown type {type_number}")
     fields = payload[2:]
-    if kind in _PARSERS:
-        size, parser = _PARSERS[kind]
+    if kind in _FAST_PARSERS:
+        size, parser = _FAST_PARSERS[kind]
         if len(fields) != size:
             raise BadMessage(
-                f"a Raft message of type {number} has the wrong number of fields: {len(fields)}"
+                f"a Raft message of type {type_number} has the wrong number of fields: "
+                f"{len(fields)}"
             )
         return group, parser(fields)
-    fields += _SUBMIT_DEFAULTS.get(number, ())
+    fields += _SUBMIT_DEFAULTS.get(type_number, ())
     try:
         message = convert(fields, kind, builtin_types=(bytes,))
-        _check(message)
+        _validate_message(message)
     except (ValidationError, BadEntry) as error:
         raise BadMessage(str(error)) from error
     return group, message

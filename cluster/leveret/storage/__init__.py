@@ -1,23 +1,24 @@
-"""Storage: the journal of all Raft groups, snapshots, and the disk.
+"""The journal that stores the logs of all Raft groups, their snapshots, and disk access.
 
-disk       the seam (Disk, AppendFile, ReadFile) and the real disk
-syncers    fdatasync without stopping the loop
-records    one record as bytes
-segments   a file of flushes
-reader     a segment at boot: torn writes and damage
-end_marker how far the journal went, in case its end is lost
-files      entries, read from their segments
-bitflips   corrects a single bit
-table      where the entries of a log lie, 24 bytes each
-cache      recent commands
-log        the log of one group and its laws
-journal    the one writer: a flush and a sync for all groups
-recovery   reading it all at boot
-reclaim    giving space back
-scrub      finding damage before anybody needs the data
-reserve    room held for a full disk
-preallocation  of files, where the file system can
-snapshots  states, written aside
+disk: the disk interface, and its real implementation.
+syncers: fdatasync without blocking the event loop.
+records: the binary format of a record.
+segments: the journal's files.
+reader: reads a segment at startup, and detects torn writes and damage.
+end_marker: records the journal's length, to detect a lost end.
+files: reads entries from segments.
+bitflips: corrects a single flipped bit.
+table: the index of a log's entries.
+cache: recent commands in memory.
+log: one group's Raft log.
+journal: the single writer, with one sync for all groups.
+sync_barrier: holds output back until the journal is synced.
+recovery: reads the journal at startup.
+reclaim: frees disk space.
+scrub: finds damage before the data is needed.
+reserve: space set aside for a full disk.
+preallocation: reserves space for files.
+snapshots: snapshot files.
 """
 
 from leveret.storage.disk import AppendFile, Disk, ReadFile, RealDisk
@@ -32,13 +33,13 @@ from leveret.storage.errors import (
     StorageError,
     SyncFailed,
 )
-from leveret.storage.gate import Gate
 from leveret.storage.journal import Journal, JournalConfig
 from leveret.storage.log import GroupLog
-from leveret.storage.reclaim import Reclaimed, reclaim
-from leveret.storage.reserve import RESERVE_FILE, write_in_need
+from leveret.storage.reclaim import ReclaimResult, reclaim
+from leveret.storage.reserve import RESERVE_FILE, write_using_reserve
 from leveret.storage.scrub import Scrubber
-from leveret.storage.snapshots import Snapshot, Snapshots
+from leveret.storage.snapshots import Snapshot, SnapshotFiles
+from leveret.storage.sync_barrier import SyncBarrier
 from leveret.storage.syncers import KernelSyncer, Syncer, ThreadSyncer, pick_syncer
 
 __all__ = [
@@ -49,7 +50,6 @@ __all__ = [
     "DamagedEntry",
     "Disk",
     "FolderInUse",
-    "Gate",
     "GroupLog",
     "Journal",
     "JournalConfig",
@@ -59,15 +59,16 @@ __all__ = [
     "NoSuchEntry",
     "ReadFile",
     "RealDisk",
-    "Reclaimed",
+    "ReclaimResult",
     "Scrubber",
     "Snapshot",
-    "Snapshots",
+    "SnapshotFiles",
     "StorageError",
+    "SyncBarrier",
     "SyncFailed",
     "Syncer",
     "ThreadSyncer",
     "pick_syncer",
     "reclaim",
-    "write_in_need",
+    "write_using_reserve",
 ]

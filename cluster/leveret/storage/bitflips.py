@@ -12,29 +12,37 @@ from typing import Final
 import trio
 
 SEARCH_BYTES_MAX: Final = 256 << 10
-"""A search of this size takes up to a minute; one of 16 KiB takes a third of a second."""
+"""The maximum size of the data that is searched for a flipped bit. This size takes up to a minute;
+16 KiB take 0.3 s."""
 
-_BITS: Final = tuple(1 << bit for bit in range(8))
-_STEP_BYTES: Final = 32  # between two checkpoints: 7 ms at the largest size
+_BIT_MASKS: Final = tuple(1 << bit for bit in range(8))
+# Searching this many bytes between two trio checkpoints takes up to 7 ms.
+_BYTES_PER_CHECKPOINT: Final = 32
 
 
-def flip_back(data: bytearray, start: int, stop: int, is_whole: Callable[[], object]) -> bool:
-    """Flip the bit in `data[start:stop]` that makes `is_whole()` true; False if there is none."""
+def correct_bit(data: bytearray, start: int, stop: int, is_valid: Callable[[], object]) -> bool:
+    """Flip the bit in `data[start:stop]` that makes `is_valid()` true.
+
+    Return False, with `data` unchanged, if there is no such bit.
+    """
     for at in range(start, min(stop, len(data))):
         original = data[at]
-        for bit in _BITS:
+        for bit in _BIT_MASKS:
             data[at] = original ^ bit
-            if is_whole():
+            if is_valid():
                 return True
         data[at] = original
     return False
 
 
-async def search(data: bytearray, is_whole: Callable[[], object]) -> bool:
-    """Do as `flip_back` for all of `data`, in steps; of larger data, only for its first bytes."""
-    stop = len(data) if len(data) <= SEARCH_BYTES_MAX else 2 * _STEP_BYTES
-    for start in range(0, stop, _STEP_BYTES):
-        if flip_back(data, start, start + _STEP_BYTES, is_whole):
+async def correct_bit_async(data: bytearray, is_valid: Callable[[], object]) -> bool:
+    """Find and correct a single flipped bit, yielding to the event loop while searching.
+
+    Return whether `is_valid()` became true. In large data, only the header is searched.
+    """
+    stop = len(data) if len(data) <= SEARCH_BYTES_MAX else 2 * _BYTES_PER_CHECKPOINT
+    for start in range(0, stop, _BYTES_PER_CHECKPOINT):
+        if correct_bit(data, start, start + _BYTES_PER_CHECKPOINT, is_valid):
             return True
         await trio.lowlevel.checkpoint()
     return False

@@ -1,47 +1,45 @@
-"""Recent commands, bounded in bytes and shared by all groups."""
+"""A size-limited cache of recent log commands, shared by all Raft groups."""
 
 from __future__ import annotations
 
 from collections import OrderedDict
 
-# What an entry costs beside its bytes: the bytes object's header, the key, the ordered slot.
-_OVERHEAD_BYTES = 200
+# The memory that a cached command needs in addition to its bytes.
+_OVERHEAD_PER_COMMAND_BYTES = 200
 
 
 class CommandCache:
-    """Commands by where they lie on disk; the oldest ones go first.
+    """A FIFO cache of commands, keyed by their position on disk.
 
-    Keyed by position, which is written once and never again, so nothing ever needs to be
-    invalidated: what a log cut off is simply never asked for and ages out.
-    Age is that of the append (or of the read that brought it back), not of the last use:
-    consumers read in the order of the appends, and a hit then costs one look-up.
+    A position is written only once, so nothing needs to be invalidated. Eviction is FIFO instead of
+    LRU, because consumers read in append order and a hit then costs only one lookup.
     """
 
     def __init__(self, bytes_max: int) -> None:
         self.bytes_max = bytes_max
-        self.bytes = 0
+        self.size_bytes = 0
         self._commands: OrderedDict[int, bytes] = OrderedDict()
-        self._passing: dict[int, bytes] = {}
+        self._transient: dict[int, bytes] = {}
 
     def get(self, segment: int, offset: int) -> bytes | None:
-        """Return the command of the record at `offset` of `segment`, if it is here."""
+        """Return the command at `offset` of `segment`, or None if it isn't cached."""
         key = segment << 32 | offset
-        return self._commands.get(key) or self._passing.get(key)
+        return self._commands.get(key) or self._transient.get(key)
 
-    def put_passing(self, segment: int, offset: int, command: bytes) -> None:
-        """Remember a command only until the next one of this kind, so that it displaces nothing."""
-        self._passing = {segment << 32 | offset: command}
+    def put_transient(self, segment: int, offset: int, command: bytes) -> None:
+        """Cache a command only until the next `put_transient`, without evicting anything."""
+        self._transient = {segment << 32 | offset: command}
 
     def put(self, segment: int, offset: int, command: bytes) -> None:
-        """Remember a command; forget the oldest ones beyond the bound.
+        """Cache a command, and evict the oldest ones above the size limit.
 
-        The newest stays, however large: each member is about to be sent it.
+        The newest command always stays, because it is about to be sent to the followers.
         """
         key = segment << 32 | offset
         if key in self._commands:
             return
         self._commands[key] = command
-        self.bytes += len(command) + _OVERHEAD_BYTES
-        while self.bytes > self.bytes_max and len(self._commands) > 1:
+        self.size_bytes += len(command) + _OVERHEAD_PER_COMMAND_BYTES
+        while self.size_bytes > self.bytes_max and len(self._commands) > 1:
             _, oldest = self._commands.popitem(last=False)
-            self.bytes -= len(oldest) + _OVERHEAD_BYTES
+            self.size_bytes -= len(oldest) + _OVERHEAD_PER_COMMAND_BYTES

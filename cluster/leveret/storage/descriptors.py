@@ -1,9 +1,8 @@
-"""Descriptors that are kept for files, so that connections cannot take the last one.
+"""Reserves file descriptors for storage, so that connections can't use them all.
 
-A process may have so many open descriptors and no more. When clients hold all of them, a log that
-must go on in its next file could not open it, and the node would have to end. So some are held
-back from the start; the one that is needed is given up at the moment in which it is taken again.
-That cannot be disturbed: connections are accepted, and files opened, by one thread.
+If clients held every descriptor, the journal couldn't open its next segment and the node would have
+to stop. So some are reserved, and one is released just before it is needed. There is no race,
+because the same thread accepts connections and opens files.
 """
 
 from __future__ import annotations
@@ -15,22 +14,22 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-SPARES: Final = 16
-"""Some new files of the log, and what is open for a moment beside: folders to be synced,
-snapshots. Those that are used up are taken back as soon as there are any."""
-SCARCE: Final = frozenset({errno.EMFILE, errno.ENFILE})
+RESERVED_DESCRIPTOR_COUNT: Final = 16
+"""The number of file descriptors in reserve. It is enough for a few new segments, plus folders and
+snapshots that are opened briefly."""
+OUT_OF_DESCRIPTORS_ERRNOS: Final = frozenset({errno.EMFILE, errno.ENFILE})
 
 
-class Descriptors:
-    """Opens and closes files, and always has a descriptor for the next one."""
+class DescriptorReserve:
+    """Opens and closes files, using reserved descriptors when the process has run out."""
 
-    def __init__(self, spares: int = SPARES) -> None:
-        self._wanted = spares
+    def __init__(self, spares: int = RESERVED_DESCRIPTOR_COUNT) -> None:
+        self._target_count = spares
         self._spares: list[int] = []
         self._refill()
 
     def open(self, path: str | Path, flags: int, mode: int = 0o777) -> int:
-        """Return a descriptor as `os.open` does, closed on exec.
+        """Open a file like `os.open`, using a reserved descriptor if there is no other.
 
         Raises:
             OSError: as `os.open` does; EMFILE or ENFILE when the spare ones are used up, too.
@@ -39,7 +38,7 @@ class Descriptors:
             try:
                 fd = os.open(path, flags | os.O_CLOEXEC, mode)
             except OSError as error:
-                if error.errno not in SCARCE or not self._spares:
+                if error.errno not in OUT_OF_DESCRIPTORS_ERRNOS or not self._spares:
                     raise
                 os.close(self._spares.pop())
             else:
@@ -47,13 +46,13 @@ class Descriptors:
                 return fd
 
     def close(self, fd: int) -> None:
-        """Close a descriptor."""
+        """Close a descriptor and refill the reserve."""
         os.close(fd)
         self._refill()
 
     @contextlib.contextmanager
     def opened(self, path: str | Path, flags: int, mode: int = 0o777) -> Iterator[int]:
-        """Open a file for a while; raises as `open`."""
+        """Open a file, and close its descriptor when the block ends."""
         fd = self.open(path, flags, mode)
         try:
             yield fd
@@ -61,8 +60,8 @@ class Descriptors:
             self.close(fd)
 
     @contextlib.contextmanager
-    def one_free(self) -> Iterator[None]:
-        """Leave room for one that the system opens by itself, and closes before the end."""
+    def release_one(self) -> Iterator[None]:
+        """Free one descriptor temporarily, for a call such as `os.listdir` that opens its own."""
         if self._spares:
             os.close(self._spares.pop())
         try:
@@ -71,17 +70,18 @@ class Descriptors:
             self._refill()
 
     @property
-    def are_scarce(self) -> bool:
-        """Whether some of those held back are in use, and could not be taken back."""
-        return len(self._spares) < self._wanted
+    def is_depleted(self) -> bool:
+        """Whether some reserved descriptors were used and couldn't be replaced yet."""
+        return len(self._spares) < self._target_count
 
-    def close_all(self) -> None:
-        """Hold back none any more."""
-        self._wanted = 0
+    def release_all(self) -> None:
+        """Release all reserved file descriptors."""
+        self._target_count = 0
         while self._spares:
             os.close(self._spares.pop())
 
     def _refill(self) -> None:
-        with contextlib.suppress(OSError):  # there are none; at the next occasion
-            while len(self._spares) < self._wanted:
+        # If no descriptor is free, a later call tries again.
+        with contextlib.suppress(OSError):
+            while len(self._spares) < self._target_count:
                 self._spares.append(os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC))

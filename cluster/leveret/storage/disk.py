@@ -1,7 +1,7 @@
-"""The seam to the disk: what the journal and the snapshots ask of it, and the real one.
+"""The disk interface for the journal and snapshots, and its real implementation.
 
-Names are relative to one data folder, '/' separated, at most one folder deep.
-The simulator puts its own disk behind the same three protocols.
+File names are relative to the data folder, use '/', and are at most one folder deep. The simulator
+implements the same three protocols.
 """
 
 from __future__ import annotations
@@ -17,91 +17,89 @@ from typing import Protocol
 
 import trio
 
-from leveret.storage.descriptors import Descriptors
+from leveret.storage.descriptors import DescriptorReserve
 from leveret.storage.errors import FolderInUse, SyncFailed
 from leveret.storage.preallocation import preallocate
 from leveret.storage.syncers import Syncer, pick_syncer
 
-TEMPORARY = ".tmp"
+TEMPORARY_SUFFIX = ".tmp"
 _IOV_MAX = 1024  # POSIX's and Linux's limit of buffers in one writev
-_SLICE_BYTES = 1 << 20
-_LOCK = "lock"
+_WRITE_SLICE_BYTES = 1 << 20
+_LOCK_FILE = "lock"
 _BLOCK_BYTES = 4096
-_BAD_BLOCK = (errno.EIO, errno.EBADMSG)  # the latter from file systems with checksums
-_BLOCKED_S = 0.1
-"""A read or write that takes longer has waited for the disk, unless it moved very much data."""
-_BYTES_PER_S = 50 << 20
+_BAD_BLOCK_ERRNOS = (errno.EIO, errno.EBADMSG)  # file systems with checksums raise EBADMSG
+_BLOCKED_THRESHOLD_S = 0.1
+"""A read or write counts as blocked if it takes this much longer than expected for its size."""
+_EXPECTED_BYTES_PER_S = 50 << 20
 
 
 class AppendFile(Protocol):
-    """A file that grows at its end only."""
+    """An append-only file."""
 
     @property
     def size(self) -> int:
-        """End of the written data (a preallocated file is longer)."""
+        """The size of the written data. A preallocated file is longer than this."""
 
     def write(self, buffers: Sequence[bytes]) -> None:
-        """Write `buffers` at the end, into the page cache only.
+        """Append `buffers` to the file, without syncing them to disk.
 
         Raises:
-            OSError: nothing counts as written, `size` is as it was, the same write may be
-                tried again.
+            OSError: the write failed. `size` is unchanged, and the same write may be retried.
         """
 
     async def sync(self) -> None:
-        """Wait until all that was written when this was called survives a power loss.
+        """Wait until everything written before this call would survive a power loss.
 
-        That includes the file's name in its folder. A checkpoint; does not block the loop.
-
-        Raises:
-            SyncFailed: fatal, never to be retried.
-        """
-
-    def begin_sync(self) -> bool:
-        """Begin to sync without waiting; `synced` tells its end. False if only `sync` can do it."""
-
-    async def synced(self) -> None:
-        """Wait for the end of a sync that was begun, or is only begun while this waits.
-
-        One task at a time. On Cancelled nothing may be concluded from a sync under way.
+        That includes the file's name in its folder. This is a trio checkpoint, and doesn't block
+        the event loop.
 
         Raises:
-            SyncFailed: as `sync`.
+            SyncFailed: the sync failed. The process must stop, and must not retry it.
         """
 
-    def has_synced(self) -> bool:
-        """Say whether a sync that was begun is known to have ended, of which `synced` tells not.
+    def start_sync(self) -> bool:
+        """Start a sync without waiting. Return False if the caller must use `sync` instead."""
 
-        False if one cannot know without waiting, or if it failed.
+    async def wait_synced(self) -> None:
+        """Wait for a sync from `start_sync` to finish, even one that starts during the wait.
+
+        Only one task may wait at a time. After a cancellation, the sync's outcome is unknown.
+        Raises `SyncFailed` like `sync`.
         """
 
-    def write_again(self, offset: int, data: bytes) -> None:
-        """Overwrite the file from `offset` on, in the page cache only; `size` stays as it is.
+    def poll_synced(self) -> bool:
+        """Return True if a started sync has succeeded; `wait_synced` then won't report it.
 
-        Also for what an earlier sync may have lost: reads still show it, and nothing else would
-        ever write it, since the system takes it for clean.
+        Return False if it failed, or if finding out would block.
         """
 
-    def write_zeros(self, size: int) -> None:
-        """Write so many behind the end, where the next write goes; it matters for speed alone."""
+    def overwrite(self, offset: int, data: bytes) -> None:
+        """Overwrite the file at `offset`, in the page cache only. `size` doesn't change.
+
+        This also marks pages as dirty again after a failed sync, which leaves them readable but
+        never writes them.
+        """
+
+    def prefill_zeros(self, size: int) -> None:
+        """Write `size` zeros after the end of the data, to make later syncs faster."""
 
     def truncate(self, size: int) -> None:
-        """Cut the file to `size` bytes; later writes go there."""
+        """Truncate the file to `size` bytes. Later writes continue from there."""
 
     def close(self) -> None:
-        """Close the file; what was not synced stays in the page cache."""
+        """Close the file without syncing it."""
 
 
 class ReadFile(Protocol):
-    """A file that is read anywhere."""
+    """A file opened for random-access reading."""
 
     def read(self, offset: int, size: int) -> bytes:
         """Return up to `size` bytes from `offset`; fewer only at the end of the file.
 
-        Blocks that the disk can't read come as zeros, so they fail their checksums.
+        Blocks that the disk can't read are returned as zeros, so they fail their checksums.
         """
 
-    def evict(self, offset: int, size: int) -> None:
+    def evict_from_page_cache(self, offset: int, size: int) -> None:
         """Drop a range from the system's cache, so that the next read comes from the disk."""
 
     def close(self) -> None:
@@ -109,41 +107,37 @@ class ReadFile(Protocol):
 
 
 class Disk(Protocol):
-    """One data folder."""
+    """The file operations on a node's data folder."""
 
-    def append_file(
-        self, name: str, *, preallocate_bytes: int = 0, must_hold: bool = False
+    def open_for_append(
+        self, name: str, *, preallocate_bytes: int = 0, force_allocation: bool = False
     ) -> AppendFile:
-        """Create a file, or continue one at its end.
+        """Create a file, or open an existing one for appending.
 
-        preallocate_bytes: reserve this much for a new file, so that writes inside it cannot meet
-            a full disk; the reserved part reads as zeros. Some file systems cannot, NFS and FUSE
-            among them: there the room is looked for and not held, and the file grows.
-        must_hold: hold the room there too, by writing all of it.
+        preallocate_bytes: reserve this much for a new file, so that writes to it can't run out of
+            space. The reserved part reads as zeros. On file systems that can't preallocate, such as
+            NFS and FUSE, only the free space is checked.
+        force_allocation: on such file systems, reserve the space by writing zeros.
 
-        Raises:
-            OSError: for instance ENOSPC; then there is no new file.
+        Raises `OSError`, such as ENOSPC; no file is created then.
         """
 
-    def read_file(self, name: str) -> ReadFile:
-        """Open a file for reading.
+    def open_for_read(self, name: str) -> ReadFile:
+        """Open a file for reading, or raise `FileNotFoundError`."""
+
+    async def write_atomically(self, name: str, buffers: Sequence[bytes]) -> None:
+        """Replace the file `name` atomically, so that a crash leaves the old or the new one.
+
+        The data is written to a temporary file, which is synced and renamed. Then the folder is
+        synced. This is a trio checkpoint.
 
         Raises:
-            FileNotFoundError: there is none.
-        """
-
-    async def write_aside(self, name: str, buffers: Sequence[bytes]) -> None:
-        """Replace the whole file `name`; after a crash it is the old one or the new one.
-
-        Written to a temporary name, synced, renamed, folder synced. Checkpoints.
-
-        Raises:
-            OSError: the old file stands; a temporary file may be left over.
+            OSError: the old file is unchanged; a temporary file may be left over.
             SyncFailed: fatal.
         """
 
     def list(self, folder: str) -> Sequence[str]:
-        """Return the names (without the folder) in `folder`, sorted; empty if there is none."""
+        """Return the sorted names of the files in `folder`, or none if it doesn't exist."""
 
     def remove(self, name: str) -> None:
         """Remove a file; it may come back after a power loss."""
@@ -152,11 +146,11 @@ class Disk(Protocol):
         """Rename a file; the old name may come back after a power loss."""
 
     def free_bytes(self) -> int:
-        """Return how much room the disk has left for us."""
+        """Return the free disk space that this process can use."""
 
     @property
-    def is_short_of_files(self) -> bool:
-        """Whether hardly a file more can be opened: what need not be open should be closed."""
+    def is_low_on_descriptors(self) -> bool:
+        """Whether file descriptors are running out, so that idle files should be closed."""
 
     @property
     def blocked_s(self) -> float:
@@ -164,7 +158,7 @@ class Disk(Protocol):
 
 
 class RealDisk:
-    """A folder of the operating system, held by one process at a time.
+    """A data folder on the real file system, locked for one process at a time.
 
     Raises:
         FolderInUse: another process (or another `RealDisk`) holds the folder.
@@ -173,13 +167,13 @@ class RealDisk:
     def __init__(self, folder: str | Path, *, syncer: Syncer | None = None) -> None:
         self._folder = Path(folder)
         self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        self._lock_fd = _lock(self._folder / _LOCK)
+        self._lock_fd = _lock_folder(self._folder / _LOCK_FILE)
         self._syncer = syncer if syncer is not None else pick_syncer(str(self._folder))
-        self._descriptors = Descriptors()
-        self._blocked = _BlockedTime()
+        self._descriptors = DescriptorReserve()
+        self._blocked_time = _BlockedTimeCounter()
 
-    def append_file(
-        self, name: str, *, preallocate_bytes: int = 0, must_hold: bool = False
+    def open_for_append(
+        self, name: str, *, preallocate_bytes: int = 0, force_allocation: bool = False
     ) -> AppendFile:
         path = self._path(name)
         try:
@@ -187,39 +181,46 @@ class RealDisk:
         except FileExistsError:
             fd = self._descriptors.open(path, os.O_RDWR)
             return _RealAppendFile(
-                fd, path, self._syncer, self._descriptors, self._blocked, size=os.fstat(fd).st_size
+                fd,
+                path,
+                self._syncer,
+                self._descriptors,
+                self._blocked_time,
+                size=os.fstat(fd).st_size,
             )
         if preallocate_bytes:
             try:
                 if not preallocate(fd, preallocate_bytes):
-                    self._look_for_room(preallocate_bytes)
-                    if must_hold:
+                    self._check_free_space(preallocate_bytes)
+                    if force_allocation:
                         _write_zeros(fd, preallocate_bytes)
             except OSError:
                 self._descriptors.close(fd)
                 os.unlink(path)
                 raise
-        return _RealAppendFile(fd, path, self._syncer, self._descriptors, self._blocked, size=0)
+        return _RealAppendFile(
+            fd, path, self._syncer, self._descriptors, self._blocked_time, size=0
+        )
 
-    def _look_for_room(self, size: int) -> None:
+    def _check_free_space(self, size: int) -> None:
         if self.free_bytes() < size:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
-    def read_file(self, name: str) -> ReadFile:
+    def open_for_read(self, name: str) -> ReadFile:
         fd = self._descriptors.open(self._folder / name, os.O_RDONLY)
-        return _RealReadFile(fd, self._descriptors, self._blocked)
+        return _RealReadFile(fd, self._descriptors, self._blocked_time)
 
-    async def write_aside(self, name: str, buffers: Sequence[bytes]) -> None:
+    async def write_atomically(self, name: str, buffers: Sequence[bytes]) -> None:
         path = self._path(name)
-        temporary = path.with_name(path.name + TEMPORARY)
+        temporary = path.with_name(path.name + TEMPORARY_SUFFIX)
         flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC
         with self._descriptors.opened(temporary, flags, 0o600) as fd:
             offset = 0
             for buffer in buffers:
                 view = memoryview(buffer)
-                # In slices, so that a large state does not hold the loop up.
-                for start in range(0, len(view), _SLICE_BYTES):
-                    part = view[start : start + _SLICE_BYTES]
+                # Write in slices, so that a large file doesn't block the event loop.
+                for start in range(0, len(view), _WRITE_SLICE_BYTES):
+                    part = view[start : start + _WRITE_SLICE_BYTES]
                     _write_all(fd, [part], offset)
                     offset += len(part)
                     await trio.lowlevel.checkpoint()
@@ -229,7 +230,7 @@ class RealDisk:
 
     def list(self, folder: str) -> Sequence[str]:
         try:
-            with self._descriptors.one_free():
+            with self._descriptors.release_one():
                 return sorted(os.listdir(self._folder / folder))
         except FileNotFoundError:
             return []
@@ -241,41 +242,41 @@ class RealDisk:
         os.rename(self._folder / old, self._path(new))
 
     def free_bytes(self) -> int:
-        found = os.statvfs(self._folder)
-        return found.f_bavail * found.f_frsize
+        stats = os.statvfs(self._folder)
+        return stats.f_bavail * stats.f_frsize
 
     @property
-    def is_short_of_files(self) -> bool:
-        return self._descriptors.are_scarce
+    def is_low_on_descriptors(self) -> bool:
+        return self._descriptors.is_depleted
 
     @property
     def blocked_s(self) -> float:
-        return self._blocked.total_s
+        return self._blocked_time.total_s
 
     def close(self) -> None:
-        """Let go of the folder and of the syncer."""
+        """Unlock the folder and close the syncer."""
         self._syncer.close()
-        self._descriptors.close_all()
+        self._descriptors.release_all()
         os.close(self._lock_fd)
 
     def _path(self, name: str) -> Path:
         path = self._folder / name
         if not path.parent.is_dir():
             path.parent.mkdir(mode=0o700)
-            # Once in a folder's life, so in line.
+            # This happens only once per folder, so a blocking fsync is acceptable.
             with self._descriptors.opened(self._folder, os.O_RDONLY) as fd:
                 os.fsync(fd)
         return path
 
 
-class _BlockedTime:
+class _BlockedTimeCounter:
     """Sums up the time that reads and writes have waited for the disk."""
 
     total_s = 0.0
 
-    def add(self, began_s: float, size: int) -> None:
-        waited_s = monotonic() - began_s - size / _BYTES_PER_S
-        if waited_s > _BLOCKED_S:
+    def add(self, started_s: float, size: int) -> None:
+        waited_s = monotonic() - started_s - size / _EXPECTED_BYTES_PER_S
+        if waited_s > _BLOCKED_THRESHOLD_S:
             self.total_s += waited_s
 
 
@@ -285,18 +286,19 @@ class _RealAppendFile:
         fd: int,
         path: Path,
         syncer: Syncer,
-        descriptors: Descriptors,
-        blocked: _BlockedTime,
+        descriptors: DescriptorReserve,
+        blocked_time: _BlockedTimeCounter,
         *,
         size: int,
     ) -> None:
-        self._blocked = blocked
+        self._blocked_time = blocked_time
         self._fd = fd
         self._path = path
         self._syncer = syncer
         self._descriptors = descriptors
         self._size = size
-        # Also when continuing: whoever created it may have died before the folder was synced.
+        # The folder must be synced for an existing file too, because its creator may have crashed
+        # before doing so.
         self._is_name_durable = False
 
     @property
@@ -304,10 +306,10 @@ class _RealAppendFile:
         return self._size
 
     def write(self, buffers: Sequence[bytes]) -> None:
-        began_s = monotonic()
+        started_s = monotonic()
         size = _write_all(self._fd, buffers, self._size)
         self._size += size
-        self._blocked.add(began_s, size)
+        self._blocked_time.add(started_s, size)
 
     async def sync(self) -> None:
         await _sync(self._syncer, self._fd, self._path)
@@ -315,23 +317,23 @@ class _RealAppendFile:
             await _sync_folder(self._syncer, self._descriptors, self._path.parent)
             self._is_name_durable = True
 
-    def begin_sync(self) -> bool:
-        return self._is_name_durable and self._syncer.begin(self._fd)
+    def start_sync(self) -> bool:
+        return self._is_name_durable and self._syncer.start_sync(self._fd)
 
-    async def synced(self) -> None:
+    async def wait_synced(self) -> None:
         try:
-            await self._syncer.ended()
+            await self._syncer.wait_finished()
         except OSError as error:
             raise SyncFailed(f"{self._path}: {error}") from error
 
-    def has_synced(self) -> bool:
-        return self._syncer.has_ended()
+    def poll_synced(self) -> bool:
+        return self._syncer.poll_finished()
 
-    def write_again(self, offset: int, data: bytes) -> None:
+    def overwrite(self, offset: int, data: bytes) -> None:
         _write_all(self._fd, [data], offset)
 
-    def write_zeros(self, size: int) -> None:
-        with suppress(OSError):  # whoever needs the room hears of it
+    def prefill_zeros(self, size: int) -> None:
+        with suppress(OSError):  # If the disk is full, the real write will report it.
             _write_all(self._fd, [bytes(size)], self._size)
 
     def truncate(self, size: int) -> None:
@@ -343,26 +345,29 @@ class _RealAppendFile:
 
 
 class _RealReadFile:
-    def __init__(self, fd: int, descriptors: Descriptors, blocked: _BlockedTime) -> None:
+    def __init__(
+        self, fd: int, descriptors: DescriptorReserve, blocked_time: _BlockedTimeCounter
+    ) -> None:
         self._fd = fd
-        self._blocked = blocked
+        self._blocked_time = blocked_time
         self._descriptors = descriptors
 
     def read(self, offset: int, size: int) -> bytes:
-        began_s = monotonic()
+        started_s = monotonic()
         try:
             data = os.pread(self._fd, size, offset)
             while len(data) < size:
-                # A short read in mid-file needs a signal, a bad block or a size beyond 2 GiB.
+                # A read can be short before the end of the file because of a signal, a bad block,
+                # or a size above 2 GiB.
                 more = os.pread(self._fd, size - len(data), offset + len(data))
                 if not more:
                     break
                 data += more
         except OSError as error:
-            if error.errno not in _BAD_BLOCK:
+            if error.errno not in _BAD_BLOCK_ERRNOS:
                 raise
             return self._read_around_bad_blocks(offset, size)
-        self._blocked.add(began_s, len(data))
+        self._blocked_time.add(started_s, len(data))
         return data
 
     def _read_around_bad_blocks(self, offset: int, size: int) -> bytes:
@@ -377,7 +382,7 @@ class _RealReadFile:
             offset += size
         return b"".join(blocks)
 
-    def evict(self, offset: int, size: int) -> None:
+    def evict_from_page_cache(self, offset: int, size: int) -> None:
         if hasattr(os, "posix_fadvise"):  # macOS lacks it
             os.posix_fadvise(self._fd, offset, size, os.POSIX_FADV_DONTNEED)
 
@@ -402,25 +407,25 @@ def _write_all(fd: int, buffers: Sequence[bytes | memoryview], offset: int) -> i
     return offset - start
 
 
-async def _sync(syncer: Syncer, fd: int, path: Path, *, whole: bool = False) -> None:
+async def _sync(syncer: Syncer, fd: int, path: Path, *, with_metadata: bool = False) -> None:
     try:
-        await syncer.sync(fd, whole=whole)
+        await syncer.sync(fd, with_metadata=with_metadata)
     except OSError as error:
         raise SyncFailed(f"{path}: {error}") from error
 
 
-async def _sync_folder(syncer: Syncer, descriptors: Descriptors, folder: Path) -> None:
+async def _sync_folder(syncer: Syncer, descriptors: DescriptorReserve, folder: Path) -> None:
     with descriptors.opened(folder, os.O_RDONLY) as fd:
-        await _sync(syncer, fd, folder, whole=True)
+        await _sync(syncer, fd, folder, with_metadata=True)
 
 
 def _write_zeros(fd: int, size: int) -> None:
-    zeros = memoryview(bytes(_SLICE_BYTES))
-    for start in range(0, size, _SLICE_BYTES):
+    zeros = memoryview(bytes(_WRITE_SLICE_BYTES))
+    for start in range(0, size, _WRITE_SLICE_BYTES):
         _write_all(fd, [zeros[: size - start]], start)
 
 
-def _lock(path: Path) -> int:
+def _lock_folder(path: Path) -> int:
     fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)

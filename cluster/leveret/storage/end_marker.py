@@ -1,8 +1,8 @@
-"""Where the journal ended a moment ago, kept outside of the segments.
+"""A small file that records where the journal recently ended.
 
-A newest segment that was cut short or deleted looks like a journal that was never longer. This file
-tells them apart. It is written only after the fact and synced only once for each segment, so it may
-be old or missing, but it never claims too much.
+Without it, a truncated or deleted last segment would look like a shorter journal. The file is
+written after each sync and synced only once per segment. So it may be stale or missing, but it
+never records an end beyond the durable data.
 """
 
 from __future__ import annotations
@@ -16,59 +16,58 @@ from xxhash import xxh3_64_intdigest
 from leveret.storage.disk import AppendFile, Disk
 from leveret.storage.errors import SyncFailed
 
-NAME: Final = "segments/end"
-_FIELDS: Final = struct.Struct("<QQQ")
+END_MARKER_FILE: Final = "segments/end"
+_END_MARKER_FIELDS: Final = struct.Struct("<QQQ")
 
 
-class End(NamedTuple):
-    """durable: offset in the segment. file_bytes: its length if it was preallocated, else 0."""
+class JournalEnd(NamedTuple):
+    """The newest segment, its durable size, and its file size if it was preallocated."""
 
     segment: int = 0
-    durable: int = 0
+    durable_bytes: int = 0
     file_bytes: int = 0
 
     def encode(self) -> bytes:
-        fields = _FIELDS.pack(*self)
+        fields = _END_MARKER_FIELDS.pack(*self)
         return fields + xxh3_64_intdigest(fields).to_bytes(8, "little")
 
 
-def read_end(disk: Disk) -> End:
-    """Return what the file says; all zeros if it is missing or damaged."""
+def read_end_marker(disk: Disk) -> JournalEnd:
+    """Read the end marker. Return all zeros if it is missing or damaged."""
     try:
-        file = disk.read_file(NAME)
+        file = disk.open_for_read(END_MARKER_FILE)
     except FileNotFoundError:
-        return End()
+        return JournalEnd()
     try:
-        data = file.read(0, _FIELDS.size + 8)
+        data = file.read(0, _END_MARKER_FIELDS.size + 8)
     finally:
         file.close()
-    end = End(*_FIELDS.unpack_from(data.ljust(_FIELDS.size)))
-    return end if end.encode() == data else End()
+    end = JournalEnd(*_END_MARKER_FIELDS.unpack_from(data.ljust(_END_MARKER_FIELDS.size)))
+    return end if end.encode() == data else JournalEnd()
 
 
 class EndMarker:
-    """Writes the file."""
+    """Writes the file that records the journal's end."""
 
     def __init__(self, disk: Disk) -> None:
         self._disk = disk
         self._file: AppendFile | None = None
         self._synced_segment = 0
-        self.last = End()
+        self.last_written = JournalEnd()
 
-    def write(self, end: End) -> None:
+    def write(self, end: JournalEnd) -> None:
         """Overwrite the file, unless the disk is full."""
-        if end != self.last:
+        if end != self.last_written:
             with suppress(OSError):
                 if self._file is None:
-                    self._file = self._disk.append_file(NAME)
-                self._file.write_again(0, end.encode())
-                self.last = end
+                    self._file = self._disk.open_for_append(END_MARKER_FILE)
+                self._file.overwrite(0, end.encode())
+                self.last_written = end
 
-    async def sync_once(self) -> None:
-        """Sync the file, unless that was done for this segment."""
-        if self._file is not None and self._synced_segment != self.last.segment:
-            self._synced_segment = self.last.segment
-            with suppress(SyncFailed):  # nothing was promised
+    async def sync_once_per_segment(self) -> None:
+        if self._file is not None and self._synced_segment != self.last_written.segment:
+            self._synced_segment = self.last_written.segment
+            with suppress(SyncFailed):  # nothing depends on this file
                 await self._file.sync()
 
     def close(self) -> None:

@@ -1,14 +1,14 @@
-"""What can go wrong in storage, by what the caller can do about it."""
+"""The exceptions of the storage package."""
 
 from __future__ import annotations
 
 
 class StorageError(Exception):
-    """Base of this package's errors."""
+    """Base class for this package's errors."""
 
 
 class SyncFailed(StorageError):
-    """The disk did not take what was written: end the process, never retry.
+    """An fsync failed. The process must stop, and must never retry the sync.
 
     After a failed fsync Linux marks the dirty pages clean, so that a second fsync succeeds though
     the data is gone (the lesson of PostgreSQL's "fsyncgate", 2018).
@@ -16,9 +16,9 @@ class SyncFailed(StorageError):
 
 
 class CorruptJournal(StorageError):
-    """A record that was durable is damaged or missing, and the node can't go on without it.
+    """A record that was durable is damaged or missing, and the node can't run without it.
 
-    Serving without it could break promises already made (votes, acknowledged entries).
+    Running without it could lose votes or acknowledged entries.
     """
 
     def __init__(self, file: str, offset: int, reason: str) -> None:
@@ -29,9 +29,9 @@ class CorruptJournal(StorageError):
 
 
 class DamagedEntry(StorageError):
-    """An entry's command can't be read now. Its log has noted that, so it will be repaired.
+    """An entry can't be read now. The log has marked it for repair.
 
-    is_lost: it won't, because no node has a whole copy.
+    is_lost: it can't be repaired, because no node has an intact copy.
     """
 
     def __init__(self, group: int, index: int, *, is_lost: bool = False) -> None:
@@ -40,30 +40,31 @@ class DamagedEntry(StorageError):
 
 
 class CorruptSnapshot(StorageError):
-    """No undamaged snapshot joins up with the log: the state cannot be rebuilt from this disk."""
+    """No intact snapshot matches the log, so the state can't be rebuilt from this disk."""
 
 
 class NewerFormat(StorageError):
-    """A later program wrote what is to be read: that one must be installed again.
+    """The data was written by a newer release, which must be installed again.
 
     Nothing is damaged, and nothing was changed.
     """
 
-    def __init__(self, what: str, found: int, known: int) -> None:
+    def __init__(self, description: str, found_format: int, newest_supported_format: int) -> None:
         super().__init__(
-            f"{what}. It has format {found}, but the newest supported format is {known}"
+            f"{description}. It has format {found_format}, but the newest supported format is "
+            f"{newest_supported_format}"
         )
 
 
 class LogViolation(StorageError):
-    """The caller broke a law of the Raft log (a gap, a falling term, a cut below the commit).
+    """The caller broke a rule of the Raft log, such as by leaving a gap.
 
-    Fatal: the state in memory is no longer to be trusted.
+    This is fatal, because the state in memory can no longer be trusted.
     """
 
 
 class NoSuchEntry(StorageError, LookupError):
-    """The entry is not in the log: never appended, cut off, or trimmed and no longer live."""
+    """The entry was never appended, was truncated, or was trimmed and is no longer live."""
 
 
 class FolderInUse(StorageError):

@@ -1,65 +1,77 @@
-"""Reads entries from the segments, and keeps the files open that were read last."""
+"""Reads entries from segment files, and keeps recently opened files open."""
 
 from __future__ import annotations
 
 from collections import OrderedDict
 from typing import Final
 
-from leveret.storage.bitflips import search
+from leveret.storage.bitflips import correct_bit_async
 from leveret.storage.disk import Disk, ReadFile
-from leveret.storage.records import HEADER_BYTES, Kind, encode_header, new_record, parse
+from leveret.storage.records import (
+    HEADER_BYTES,
+    RecordKind,
+    encode_header,
+    parse_record,
+    record_from_tuple,
+)
 from leveret.storage.segments import segment_name
-from leveret.storage.table import Row
+from leveret.storage.table import EntryLocation
 
 _OPEN_FILES_MAX: Final = 64
 
 
 class SegmentFiles:
-    """The segments of one journal, for reading."""
+    """Read access to the segments of one journal."""
 
     def __init__(self, disk: Disk) -> None:
         self._disk = disk
-        self._open: OrderedDict[int, ReadFile] = OrderedDict()
+        self._open_files: OrderedDict[int, ReadFile] = OrderedDict()
 
-    def anew(self) -> SegmentFiles:
-        """Return a reader with no open files: one that was deleted stays readable while open."""
+    def fresh_reader(self) -> SegmentFiles:
+        """Return a new reader that has no files open yet.
+
+        A file that is already open stays readable after it is deleted, which would hide the loss.
+        """
         return SegmentFiles(self._disk)
 
-    def read_entry(self, group: int, row: Row) -> bytes | None:
-        """Return the command of an entry; None if the segment holds something else there."""
+    def read_entry(self, group: int, location: EntryLocation) -> bytes | None:
+        """Return an entry's command, or None if its record is damaged or missing."""
         try:
-            file = self.open(row.segment)
+            file = self.open(location.segment)
         except FileNotFoundError:
             return None
-        # Two reads, because it would take a copy to cut the header off a large command.
-        header = file.read(row.offset, HEADER_BYTES)
-        command = file.read(row.offset + HEADER_BYTES, row.length)
-        for kind in (Kind.ENTRY, Kind.KEEP):
-            record = new_record((kind, group, row.entry, row.term, command))
-            if header == encode_header(record, row.segment):
+        # Read the header separately, to avoid copying a large command.
+        header = file.read(location.offset, HEADER_BYTES)
+        command = file.read(location.offset + HEADER_BYTES, location.length)
+        for kind in (RecordKind.ENTRY, RecordKind.LIVE_ENTRY):
+            record = record_from_tuple((kind, group, location.entry_index, location.term, command))
+            if header == encode_header(record, location.segment):
                 return command
         return None
 
-    def read_unchecked(self, row: Row | None) -> bytes:
-        """Return what the disk has in the place of an entry's command, whole or not."""
-        return b"" if row is None else self._read_record(row)[HEADER_BYTES:]
+    def read_unchecked(self, location: EntryLocation | None) -> bytes:
+        """Return the bytes at an entry's position, without verifying the checksum."""
+        return b"" if location is None else self._read_record(location)[HEADER_BYTES:]
 
-    def _read_record(self, row: Row) -> bytes:
+    def _read_record(self, location: EntryLocation) -> bytes:
         try:
-            return self.open(row.segment).read(row.offset, HEADER_BYTES + row.length)
+            return self.open(location.segment).read(location.offset, HEADER_BYTES + location.length)
         except FileNotFoundError:
             return b""
 
-    async def correct(self, group: int, row: Row) -> tuple[bytes, int] | None:
-        """Return command and term of an entry whose record has one flipped bit at most."""
-        data = bytearray(self._read_record(row))
-        view, segment = memoryview(data), row.segment
-        if not parse(view, 0, segment):
-            await search(data, lambda: parse(view, 0, segment))
-        found = parse(view, 0, segment)
-        if found is None or (found.group, found.number) != (group, row.entry):
+    async def read_corrected(self, group: int, location: EntryLocation) -> tuple[bytes, int] | None:
+        """Return an entry's command and term, correcting at most one flipped bit.
+
+        Return None if the record can't be corrected.
+        """
+        data = bytearray(self._read_record(location))
+        view, segment = memoryview(data), location.segment
+        if not parse_record(view, 0, segment):
+            await correct_bit_async(data, lambda: parse_record(view, 0, segment))
+        record = parse_record(view, 0, segment)
+        if record is None or (record.group, record.number) != (group, location.entry_index):
             return None
-        return bytes(view[HEADER_BYTES:]), found.term
+        return bytes(view[HEADER_BYTES:]), record.term
 
     def open(self, segment: int) -> ReadFile:
         """Return a segment's file, which stays open only until the next call.
@@ -67,24 +79,24 @@ class SegmentFiles:
         Raises:
             FileNotFoundError: it is missing.
         """
-        file = self._open.get(segment)
+        file = self._open_files.get(segment)
         if file is None:
-            file = self._open[segment] = self._disk.read_file(segment_name(segment))
-            # What is kept open to be read again must not use up what a next segment needs.
-            while len(self._open) > 1 and (
-                len(self._open) > _OPEN_FILES_MAX or self._disk.is_short_of_files
+            file = self._open_files[segment] = self._disk.open_for_read(segment_name(segment))
+            # Cached files must not use up the descriptors that the next segment needs.
+            while len(self._open_files) > 1 and (
+                len(self._open_files) > _OPEN_FILES_MAX or self._disk.is_low_on_descriptors
             ):
-                _, oldest = self._open.popitem(last=False)
+                _, oldest = self._open_files.popitem(last=False)
                 oldest.close()
         return file
 
     def close(self, segment: int) -> None:
         """Close a segment's file, if it is open."""
-        file = self._open.pop(segment, None)
+        file = self._open_files.pop(segment, None)
         if file is not None:
             file.close()
 
     def close_all(self) -> None:
         """Close all files."""
-        for segment in list(self._open):
+        for segment in list(self._open_files):
             self.close(segment)

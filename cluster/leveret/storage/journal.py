@@ -1,23 +1,18 @@
-"""The journal: one stream of records for all groups of a node, made durable in flushes.
+"""The journal: one write-ahead log for all Raft groups of a node, with group commit.
 
-A flush takes everything that was buffered, writes it with one call, syncs once, and tells the
-listeners once. While a sync runs the next batch gathers by itself, so the batch size follows the
-load and nobody waits for a timer.
+A *flush* writes all buffered records with one call, syncs once, and notifies the listeners. The
+next flush accumulates during the sync, so batches grow with the load and no timer is needed.
 
-`run` is the writer. While it only waits for the disk, a turn of actors writes at its end what they
-buffered and begins the sync, for which `run` need not be woken; what takes more is left to it.
+`run` is the writer task. While that task is idle, records are written and their sync is started as
+soon as the ready actors have run, which saves waking the task.
 
-As long as the node has no links, the groups hear that a flush is durable when its sync begins, and
-the `gate` keeps what follows from that inside the node until the sync has ended: so they work while
-the disk does. Nobody else can take part in what they decide, so nobody can miss what a crash takes
-back.
+On a node without peers, the groups apply a flush as soon as its sync starts. The `sync_barrier`
+holds back their output until the sync ends, so a crash loses nothing that anyone has seen.
 
-A full disk shows where a segment is created (segments are preallocated, or where the file system
-cannot do that, given up when a write finds no room). Then a smaller one
-is tried, and when there is no room even for that, the reserve becomes the next segment: what
-consumers settle must be written to make room again, and stands behind what was published before.
-Until a reserve is held again the journal is `blocked`. When the reserve is used up too, it keeps
-what it has, promises nothing, tries again twice a second, and goes on unaided.
+Segments are preallocated, so a full disk usually shows when one is created. The journal then tries
+smaller segments, and finally uses the reserve file, so that acknowledgements can still be written
+and free space. It blocks publishers until it has a new reserve. If the reserve runs out too, the
+journal keeps its buffer and retries twice a second.
 """
 
 from __future__ import annotations
@@ -30,40 +25,47 @@ from dataclasses import dataclass
 
 import trio
 
-from leveret.actors import this_turn
+from leveret.actors import current_turn
 from leveret.storage.cache import CommandCache
 from leveret.storage.disk import Disk
-from leveret.storage.end_marker import End, EndMarker
+from leveret.storage.end_marker import EndMarker, JournalEnd
 from leveret.storage.errors import SyncFailed
 from leveret.storage.files import SegmentFiles
-from leveret.storage.gate import Gate
 from leveret.storage.log import GroupLog
-from leveret.storage.records import HEADER_BYTES, MARK_BYTES, Kind, Record, head
-from leveret.storage.recovery import mark_complete, mark_incomplete, recover
-from leveret.storage.reserve import Reserve, is_full
-from leveret.storage.segments import FOLDER, SEGMENT_BYTES_MAX, Tail, segment_name
-from leveret.storage.table import Row
+from leveret.storage.records import (
+    FLUSH_HEADER_BYTES,
+    HEADER_BYTES,
+    JournalRecord,
+    RecordKind,
+    segment_list_record,
+)
+from leveret.storage.recovery import mark_complete, mark_incomplete, recover_journal
+from leveret.storage.reserve import DiskReserve, is_disk_full
+from leveret.storage.segments import SEGMENT_BYTES_MAX, SEGMENTS_FOLDER, ActiveSegment, segment_name
+from leveret.storage.sync_barrier import SyncBarrier
+from leveret.storage.table import EntryLocation
 
 log = logging.getLogger(__name__)
 
-_RETRY_S = 0.5
-_SEGMENT_BYTES_MIN = 1 << 16  # on a disk that is nearly full; a file takes some room of its own
-_VOUCH_AFTER_S = 1.0
-_CHECKPOINT_SPACING = 16
-_AHEAD_BYTES_MAX = 8 << 20  # limits what a power loss can take from `written` queues
+_DISK_FULL_RETRY_DELAY_S = 0.5
+_SEGMENT_BYTES_MIN = 1 << 16  # This is the smallest segment size to try on a nearly full disk.
+_MARK_DURABLE_INTERVAL_S = 1.0
+_CHECKPOINT_SPACING_FACTOR = 16
+# This limits how much data a power loss can destroy in queues with `x-durability: written`.
+_UNSYNCED_BYTES_MAX = 8 << 20
 
 
 @dataclass(frozen=True)
 class JournalConfig:
-    """The journal's limits.
+    """The journal's size limits.
 
-    segment_bytes: size of a segment; larger ones hold more garbage before it can go, smaller ones
-        are created (and synced into their folder) more often. An entry that is larger gets a
-        segment of its own size.
-    flush_bytes_max: a turn takes no more than this, if it is more than one change.
-    cache_bytes: commands kept in memory, for all groups together.
-    reserve_bytes: room that is held for a full disk. What publishers have under way when they are
-        held back must fit, and then what makes room again; 0 for none.
+    segment_bytes: the size of a segment. Larger segments hold garbage longer; smaller ones are
+        created more often. A larger entry gets a segment of its own size.
+    flush_bytes_max: the size limit of a flush, which is one write to the disk. A single change may
+        exceed it.
+    cache_bytes: the size of the command cache, shared by all groups.
+    reserve_bytes: space set aside for a full disk, or 0. It must fit the publishes in flight and
+        the acknowledgements that free space.
     """
 
     segment_bytes: int = 64 << 20
@@ -81,77 +83,81 @@ class JournalConfig:
 
 
 class Journal:
-    """Every group's log, in one sequence of segments.
+    """Stores the logs of all Raft groups in one sequence of segment files.
 
-    appended: records buffered so far, as a running number.
-    durable: the records up to this number survive a power loss.
-    blocked: the disk is full: publishers are to be held back, so that the rest of the reserve is
-        there for what makes room.
-    sealed: the older segments and their sizes in bytes.
-    gate: closed while groups are ahead of the disk.
-    condemned: the segments that are damaged. damaged_files: how many there were so far.
-    is_incomplete: it may lack votes and entries that this node has promised; see `recovery`.
+    appended_count: the number of records buffered so far.
+    durable_count: the number of records that would survive a power loss.
+    is_blocked: the disk is full, so publishers must wait and leave the reserve for
+        acknowledgements.
+    sealed_segment_sizes: the size in bytes of each finished segment.
+    sync_barrier: closed while the groups have applied entries that aren't on disk.
+    damaged_segments: the segments that are damaged now.
+    damaged_file_count: how many damaged segments were found so far.
+    is_incomplete: votes or acknowledged entries may have been lost to damage.
     """
 
     def __init__(self, disk: Disk, config: JournalConfig) -> None:
-        """Use `open`."""
-        self._reserve = Reserve(disk, FOLDER, config.reserve_bytes)
-        self.appended = 0
-        self.durable = 0
-        self.blocked = not self._reserve.is_whole
-        self.sealed: dict[int, int] = {}
+        """Use `Journal.open` instead of calling this directly."""
+        self._reserve = DiskReserve(disk, SEGMENTS_FOLDER, config.reserve_bytes)
+        self.appended_count = 0
+        self.durable_count = 0
+        self.is_blocked = not self._reserve.is_allocated
+        self.sealed_segment_sizes: dict[int, int] = {}
         self.cache = CommandCache(config.cache_bytes)
-        self._turn = this_turn()
-        self.gate = Gate(self._look, self._turn.at_end)
+        self._turn = current_turn()
+        self.sync_barrier = SyncBarrier(self._poll_sync, self._turn.call_at_end)
         self._disk = disk
         self._config = config
         self._logs: dict[int, GroupLog] = {}
-        self._written_logs: dict[GroupLog, None] = {}  # since the last sync, in order
-        # Changes in the order of the calls; each is written whole or not at all.
-        self._buffered: deque[Sequence[Record]] = deque()
-        self._tail: Tail | None = None
-        self._last_number = 0
-        self._written = 0  # running number of the last record handed to the kernel
-        self._syncing = 0  # that of the last one in the sync that was begun last
-        self._failed: Exception | None = None
-        self._is_stuck = False  # not even the reserve has room for the next change
-        self._idle: trio.CancelScope | None = None
-        """In which the writer waits for the disk, and leaves the writing to turns."""
-        self._has_synced = trio.lowlevel.ParkingLot()
-        self._gave_reserve = trio.lowlevel.ParkingLot()
+        # The logs written since the last sync, in order.
+        self._unsynced_logs: dict[GroupLog, None] = {}
+        # The changes to write, in order. Each is a list of records that is written atomically.
+        self._buffered_changes: deque[Sequence[JournalRecord]] = deque()
+        self._active_segment: ActiveSegment | None = None
+        self._last_segment_number = 0
+        self._written_count = 0  # This counts the records that were passed to the kernel.
+        self._syncing_count = 0  # This counts the records up to the end of the most recent sync.
+        self._error: Exception | None = None
+        # This is True if even the reserve has no room for the next change.
+        self._is_out_of_space = False
+        self._idle_scope: trio.CancelScope | None = None
+        """The cancel scope in which the writer task sleeps while it is idle, or None. During that
+        time, records are written as soon as the ready actors have run."""
+        self._sync_waiters = trio.lowlevel.ParkingLot()
+        self._reserve_refill_waiters = trio.lowlevel.ParkingLot()
         self._durable_listeners: list[Callable[[], None]] = []
         self._blocked_listeners: list[Callable[[bool], None]] = []
         self._segment_listeners: list[Callable[[], None]] = []
         self.files = SegmentFiles(disk)
-        self.condemned: set[int] = set()
-        self.damaged_files = 0
+        self.damaged_segments: set[int] = set()
+        self.damaged_file_count = 0
         self.is_incomplete = False
         self._end_marker = EndMarker(disk)
 
     @classmethod
     async def open(cls, disk: Disk, config: JournalConfig) -> Journal:
-        """Read what `disk` holds; all of it is durable afterwards.
+        """Recover the journal from `disk`, and make all of it durable.
 
         Raises:
-            CorruptJournal: whole records contradict each other.
+            CorruptJournal: intact records contradict each other.
             SyncFailed: the disk failed.
         """
-        recovered = await recover(disk)
+        recovered = await recover_journal(disk)
         journal = cls(disk, config)
-        journal.sealed = recovered.sealed
-        journal._last_number = recovered.last_number
+        journal.sealed_segment_sizes = recovered.sealed_segment_sizes
+        journal._last_segment_number = recovered.last_segment_number
         for number, group in recovered.groups.items():
-            journal.log(number).restore(group.saved, group.table, group.fetched)
-            journal.log(number).damaged = group.damaged
+            journal.log(number).restore(group.written_state, group.table, group.fetched_entries)
+            journal.log(number).damaged_entries = group.damaged_entries
         journal.is_incomplete = recovered.is_incomplete
-        for number, offset in recovered.damaged.items():
-            journal.condemn(number, offset)
+        for number, offset in recovered.damage_offsets.items():
+            journal.mark_segment_damaged(number, offset)
         return journal
 
     @property
     def is_empty(self) -> bool:
-        """Whether nothing was ever written here."""
-        return self._last_number == 0 and not self._buffered
+        """Whether nothing was ever written to this journal."""
+        return self._last_segment_number == 0 and not self._buffered_changes
 
     @property
     def logs(self) -> Sequence[GroupLog]:
@@ -160,343 +166,373 @@ class Journal:
 
     def log(self, group: int) -> GroupLog:
         """Return the log of a group, empty if the group is new."""
-        found = self._logs.get(group)
-        if found is None:
-            found = self._logs[group] = GroupLog(group, self)
-        return found
+        group_log = self._logs.get(group)
+        if group_log is None:
+            group_log = self._logs[group] = GroupLog(group, self)
+        return group_log
 
     def on_durable(self, listener: Callable[[], None]) -> None:
-        """Call `listener` on the loop after each sync, with all numbers up to date.
+        """Call `listener` after each sync.
 
-        With `gate.runs_ahead`, it is called when the sync begins, and `durable` lags behind.
+        If groups apply entries before the sync, it is called when the sync starts, and
+        `durable_count` lags behind.
         """
         self._durable_listeners.append(listener)
 
     def on_blocked(self, listener: Callable[[bool], None]) -> None:
-        """Call `listener` with the new value when `blocked` changes."""
+        """Call `listener` with the new value whenever `is_blocked` changes."""
         self._blocked_listeners.append(listener)
 
-    def on_segment(self, listener: Callable[[], None]) -> None:
-        """Call `listener` when a segment has taken its room; nothing else here takes any."""
+    def on_new_segment(self, listener: Callable[[], None]) -> None:
+        """Call `listener` after a segment is created, which is when the journal uses up space."""
         self._segment_listeners.append(listener)
 
     @property
-    def room_bytes(self) -> int:
-        """What can be written behind all that is buffered, without the reserve."""
-        tail_bytes = 0 if self._tail is None else self._tail.room
-        return tail_bytes + self._disk.free_bytes() - sum(map(_size, self._buffered))
+    def available_bytes(self) -> int:
+        """The space left for new records after the buffered ones, without the reserve."""
+        tail_bytes = 0 if self._active_segment is None else self._active_segment.free_bytes
+        return (
+            tail_bytes + self._disk.free_bytes() - sum(map(_encoded_size, self._buffered_changes))
+        )
 
     @property
     def disk_blocked_s(self) -> float:
         """How long slow reads and writes have blocked the event loop so far."""
         return self._disk.blocked_s
 
-    def probe(self) -> None:
+    def write_probe(self) -> None:
         """Write and sync a record that changes nothing, to see how long the disk takes."""
         self.buffer([self.log(0).commit_record()])
 
-    async def wait_durable(self, number: int) -> None:
-        """Wait until the records up to `number` (as in `appended`) are durable.
+    async def wait_durable(self, record_count: int) -> None:
+        """Wait until the first `record_count` appended records are durable.
 
         Raises:
-            SyncFailed: they never will be.
+            SyncFailed: the disk failed.
         """
-        while self.durable < number:
-            if self._failed is not None:
-                raise self._failed
-            await self._has_synced.park()
+        while self.durable_count < record_count:
+            if self._error is not None:
+                raise self._error
+            await self._sync_waiters.park()
 
-    async def stay_behind(self) -> None:
-        """Let groups be ahead of the disk no more; return when they are not.
+    async def stop_applying_before_sync(self) -> None:
+        """Stop applying entries before their sync, and wait until the applied ones are on disk.
 
-        Raises:
-            SyncFailed: the disk never will have what they have.
+        Raises `SyncFailed` if the disk fails.
         """
-        self.gate.runs_ahead = False
-        if self.gate.is_closed:
-            await self.wait_durable(self._written)
+        self.sync_barrier.applies_before_sync = False
+        if self.sync_barrier.is_closed:
+            await self.wait_durable(self._written_count)
 
     async def run(self) -> None:
-        """Write and sync for ever. On Cancelled nothing is lost that was promised.
+        """Write and sync until cancelled. Cancelling loses nothing that was reported durable.
 
         Raises:
-            SyncFailed: end the process. Running again raises it again.
+            SyncFailed: the disk failed, and the process must end. Calling `run` again raises the
+                same error.
         """
         try:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._vouch)
-                nursery.start_soon(self._keep_reserve)
+                nursery.start_soon(self._run_end_marker_updates)
+                nursery.start_soon(self._run_reserve_refill)
                 await self._write_and_sync()
         except BaseExceptionGroup:
-            if self._failed is not None:
-                raise self._failed from None
+            if self._error is not None:
+                raise self._error from None
             raise
 
     def close(self) -> None:
-        """Close all files; what is buffered is dropped."""
-        if self._tail is not None:
-            self._tail.close()
-            self._tail = None
+        """Close all files, and discard any buffered records."""
+        if self._active_segment is not None:
+            self._active_segment.close()
+            self._active_segment = None
         self.files.close_all()
         self._end_marker.close()
         self._reserve.close()
 
-    # For the logs
+    # `GroupLog` calls the following methods.
 
-    def buffer(self, records: Sequence[Record]) -> None:
-        """Take the records of one change, to be written whole or not at all."""
-        self._buffered.append(records)
-        self.appended += len(records)
-        if self._idle is None or (self._syncing > self.durable and not self.gate.runs_ahead):
-            return  # the next flush takes it
-        if not self._turn.at_end(self._write_now):
+    def buffer(self, records: Sequence[JournalRecord]) -> None:
+        """Queue the records of one change, to be written atomically."""
+        self._buffered_changes.append(records)
+        self.appended_count += len(records)
+        if self._idle_scope is None or (
+            self._syncing_count > self.durable_count and not self.sync_barrier.applies_before_sync
+        ):
+            return  # The next flush will include these records.
+        if not self._turn.call_at_end(self._write_now):
             self._wake_writer()
 
-    def read(self, group: int, row: Row) -> bytes | None:
+    def read_command(self, group: int, location: EntryLocation) -> bytes | None:
         """Return the command of an entry from its segment; None if it is damaged."""
-        command = self.files.read_entry(group, row)
+        command = self.files.read_entry(group, location)
         if command is None:
-            self.condemn(row.segment, row.offset)
+            self.mark_segment_damaged(location.segment, location.offset)
         return command
 
-    # Damage
+    # The following methods handle damaged segments.
 
-    def condemn(self, segment: int, offset: int) -> None:
-        """Note that a segment is damaged at `offset`, so that `reclaim` empties and deletes it."""
-        if segment in self.condemned:
+    def mark_segment_damaged(self, segment: int, offset: int) -> None:
+        """Mark a segment as damaged, so that `reclaim` moves its entries and deletes it."""
+        if segment in self.damaged_segments:
             return
-        self.condemned.add(segment)
-        self.damaged_files += 1
+        self.damaged_segments.add(segment)
+        self.damaged_file_count += 1
         log.warning(
             "a journal file is damaged; check this node's disk. The node replaces the file, and "
             "repairs what it still needs of it",
             extra={"file": segment_name(segment), "offset": offset},
         )
-        if self._tail is not None and self._tail.number == segment:
-            self._tail.end_here()
-            self.probe()
+        if self._active_segment is not None and self._active_segment.number == segment:
+            self._active_segment.mark_full()
+            self.write_probe()
 
-    def durable_sizes(self) -> dict[int, int]:
-        """Return all segments, and how many of their bytes are durable."""
-        if self._tail is None or not self._tail.durable:
-            return self.sealed
-        return {**self.sealed, self._tail.number: self._tail.durable}
+    def durable_segment_sizes(self) -> dict[int, int]:
+        """Return the number of durable bytes in each segment."""
+        if self._active_segment is None or not self._active_segment.durable_bytes:
+            return self.sealed_segment_sizes
+        return {
+            **self.sealed_segment_sizes,
+            self._active_segment.number: self._active_segment.durable_bytes,
+        }
 
     async def mark_incomplete(self) -> None:
-        """Set `is_incomplete` durably, before acknowledged entries are given up."""
+        """Set `is_incomplete` durably, before acknowledged entries are dropped."""
         self.is_incomplete = True
         await mark_incomplete(self._disk)
 
     async def mark_complete(self) -> None:
-        """Clear `is_incomplete`, once all that is buffered is durable."""
-        self.probe()  # the new segment's checkpoint comes after every gap
-        await self.wait_durable(self.appended)
+        """Clear `is_incomplete` once all buffered records are durable."""
+        # This starts a new segment, whose checkpoint comes after all damaged ranges.
+        self.write_probe()
+        await self.wait_durable(self.appended_count)
         if self.is_incomplete:
             self.is_incomplete = False
             await mark_complete(self._disk)
 
-    # For the reclaimer
+    # `reclaim` calls the following method.
 
-    async def drop(self, numbers: Sequence[int]) -> None:
-        """Give up sealed segments that hold nothing of worth, and remove their files.
+    async def drop_segments(self, segment_numbers: Sequence[int]) -> None:
+        """Delete sealed segments that hold nothing that is still needed.
 
-        The records that made them worthless were buffered before, so once the DROP is durable
-        they are too: after a crash the journal is whole without the files.
+        A DROP record is synced first. It follows the records that made the segments obsolete, so
+        recovery never needs the deleted files.
         """
-        self.buffer([Record(Kind.DROP, 0, number, 0) for number in numbers])
-        await self.wait_durable(self.appended)
-        for number in numbers:
+        self.buffer([JournalRecord(RecordKind.DROP, 0, number, 0) for number in segment_numbers])
+        await self.wait_durable(self.appended_count)
+        for number in segment_numbers:
             self.files.close(number)
-            self.condemned.discard(number)
+            self.damaged_segments.discard(number)
             with suppress(FileNotFoundError):
                 self._disk.remove(segment_name(number))
 
-    # The writer
+    # The following methods write and sync the records.
 
     async def _write_and_sync(self) -> None:
-        while self._failed is None:
-            if self._written > self.durable:  # perhaps from a run that was cancelled in its sync
-                assert self._tail is not None
-                self._syncing = self._written
-                await self._sync(self._tail.sync)
-            elif self._buffered:
-                await self._write()
+        while self._error is None:
+            # A cancelled `run` may have left records that are written but not synced.
+            if self._written_count > self.durable_count:
+                assert self._active_segment is not None
+                self._syncing_count = self._written_count
+                await self._sync(self._active_segment.sync)
+            elif self._buffered_changes:
+                await self._write_next_flush()
             else:
-                await self._stand_by()
-        raise self._failed
+                await self._wait_idle()
+        raise self._error
 
-    async def _stand_by(self) -> None:
-        """Let turns write, and wait for the syncs that they begin, until the writer is needed."""
-        tail = self._tail
+    async def _wait_idle(self) -> None:
+        """Sleep until `_wake_writer` is called, completing any syncs that others start."""
+        active = self._active_segment
         try:
-            with trio.CancelScope() as self._idle:
-                if tail is None:
+            with trio.CancelScope() as self._idle_scope:
+                if active is None:
                     await trio.sleep_forever()
                 else:
                     while True:
-                        await self._sync(tail.synced)
+                        await self._sync(active.wait_synced)
         finally:
-            self._idle = None
+            self._idle_scope = None
 
     def _wake_writer(self) -> None:
-        idle, self._idle = self._idle, None
+        idle, self._idle_scope = self._idle_scope, None
         if idle is not None:
             idle.cancel()
 
     def _write_now(self) -> None:
-        """Write what a turn had to store, and begin the sync; else leave it to the writer."""
-        if self._idle is None or (self._written == self.durable and not self._buffered):
-            return
-        tail, is_syncing = self._tail, self._syncing > self.durable
-        if is_syncing and (
-            tail is None
-            or not self.gate.runs_ahead
-            or tail.unsynced_bytes >= _AHEAD_BYTES_MAX
-            or not self._fits(tail)
+        """Write the buffered records and start a sync, or else wake the writer task.
+
+        This is called after all ready actors have run.
+        """
+        if self._idle_scope is None or (
+            self._written_count == self.durable_count and not self._buffered_changes
         ):
-            return  # the next flush takes it
+            return
+        active, is_syncing = self._active_segment, self._syncing_count > self.durable_count
+        if is_syncing and (
+            active is None
+            or not self.sync_barrier.applies_before_sync
+            or active.unsynced_bytes >= _UNSYNCED_BYTES_MAX
+            or not self._next_change_fits(active)
+        ):
+            return  # The next flush will include the buffered records.
         try:
-            if tail is not None and self._begin(tail, is_syncing=is_syncing):
+            if active is not None and self._try_inline_flush(active, is_syncing=is_syncing):
                 return
         except Exception as error:  # noqa: BLE001 - it ends `run`, and not whose turn it was
-            self._failed = error
+            self._error = error
         self._wake_writer()
 
-    def _begin(self, tail: Tail, *, is_syncing: bool) -> bool:
-        """Write a flush, and begin a sync if none is under way; False if the writer has to."""
-        if self._buffered:
-            if not self._fits(tail):
+    def _try_inline_flush(self, active: ActiveSegment, *, is_syncing: bool) -> bool:
+        """Write buffered records without the writer task, and start a sync if none is running.
+
+        Return False if the writer task has to do the work instead.
+        """
+        if self._buffered_changes:
+            if not self._next_change_fits(active):
                 return False
             try:
-                flush = self._put(tail, ())
+                flush = self._write_flush(active, ())
             except OSError:
-                return False  # nothing was written: the writer tries again, and sees to the reason
-            self._note_written(tail, (), *flush)
+                return False  # nothing was written; the writer retries and handles the error
+            self._on_written(active, (), *flush)
         if not is_syncing:
-            if not tail.begin_sync():
+            if not active.start_sync():
                 return False
-            self._syncing = self._written
-        if self.gate.runs_ahead:
-            self.gate.close(self._written)
-            self._tell_synced()
+            self._syncing_count = self._written_count
+        if self.sync_barrier.applies_before_sync:
+            self.sync_barrier.close(self._written_count)
+            self._notify_durable()
         return True
 
-    async def _write(self) -> None:
-        """Write one flush into the page cache, or wait a while if there is no room for it."""
-        tail = None
+    async def _write_next_flush(self) -> None:
+        """Write a batch of buffered records to the page cache, or sleep if the disk is full."""
+        active = None
         try:
-            tail, opening = self._tail_with_room()
-            flush = self._put(tail, opening)
+            active, opening_records = self._segment_with_room()
+            flush = self._write_flush(active, opening_records)
         except OSError as error:
-            if not is_full(error):
+            if not is_disk_full(error):
                 raise
-            if tail is not None and self._leave(tail):
+            if active is not None and self._abandon_segment(active):
                 return
-            if not self._is_stuck:
-                self._is_stuck = True
+            if not self._is_out_of_space:
+                self._is_out_of_space = True
                 log.warning(
                     "the disk is full, and the node has used up its emergency reserve "
                     "(storage.reserve_bytes). The node cannot store anything until you free some "
                     "disk space"
                 )
-            self._note_blocked()
-            await trio.sleep(_RETRY_S)
+            self._update_blocked()
+            await trio.sleep(_DISK_FULL_RETRY_DELAY_S)
             return
-        self._is_stuck = False
-        self._note_blocked()
-        self._note_written(tail, opening, *flush)
+        self._is_out_of_space = False
+        self._update_blocked()
+        self._on_written(active, opening_records, *flush)
 
-    def _put(self, tail: Tail, opening: Sequence[Record]) -> tuple[int, list[Record], list[int]]:
-        """Write the next flush; return its changes, its records and where these lie."""
-        changes, records = self._next_flush(tail, opening)
-        return changes, records, tail.write(records)
+    def _write_flush(
+        self, active: ActiveSegment, opening_records: Sequence[JournalRecord]
+    ) -> tuple[int, list[JournalRecord], list[int]]:
+        """Write the next batch of buffered changes to the segment.
 
-    def _note_written(
+        Return the number of changes, their records, and the records' offsets.
+        """
+        changes, records = self._next_flush(active, opening_records)
+        return changes, records, active.write(records)
+
+    def _on_written(
         self,
-        tail: Tail,
-        opening: Sequence[Record],
+        active: ActiveSegment,
+        opening_records: Sequence[JournalRecord],
         changes: int,
-        records: list[Record],
+        records: list[JournalRecord],
         offsets: list[int],
     ) -> None:
         for _ in range(changes):
-            self._written += len(self._buffered.popleft())
-        first = len(opening)
+            self._written_count += len(self._buffered_changes.popleft())
+        first = len(opening_records)
         for record, offset in zip(records[first:], offsets[first:], strict=True):
-            if record.kind == Kind.DROP:
-                self.sealed.pop(record.number, None)
+            if record.kind == RecordKind.DROP:
+                self.sealed_segment_sizes.pop(record.number, None)
             else:
-                found = self._logs[record.group]
-                found.written(record, tail.number, offset)
-                self._written_logs[found] = None
-        if opening:
+                group_log = self._logs[record.group]
+                group_log.on_written(record, active.number, offset)
+                self._unsynced_logs[group_log] = None
+        if opening_records:
             for listener in self._segment_listeners:
                 listener()
 
-    def _leave(self, tail: Tail) -> bool:
-        """Go on in another segment, as there is no room left for this one; False if there is none.
+    def _abandon_segment(self, active: ActiveSegment) -> bool:
+        """Switch to another segment after a write found the disk full. Return False if none fits.
 
-        That is so where the file system does not hold the room of a preallocated file.
+        Such writes happen on file systems that can't preallocate.
         """
-        if tail.durable:
-            tail.end_here()
+        if active.durable_bytes:
+            active.mark_full()
             return True
-        # The next flush begins the segment; the reserve takes the place of its file.
-        needed_bytes = MARK_BYTES + _size(self._opening()) + _size(self._buffered[0])
-        if not self._has_reserve(needed_bytes + self._commits_bytes()):
+        # The segment is still empty, so the reserve file replaces it.
+        needed_bytes = (
+            FLUSH_HEADER_BYTES
+            + _encoded_size(self._opening_records())
+            + _encoded_size(self._buffered_changes[0])
+        )
+        if not self._has_reserve(needed_bytes + self._commit_records_bytes()):
             return False
-        tail.close()
-        self._tail = self._use_reserve(tail.number)
+        active.close()
+        self._active_segment = self._use_reserve(active.number)
         return True
 
-    def _tail_with_room(self) -> tuple[Tail, Sequence[Record]]:
-        """Return a tail that takes the next change, and what a new one must begin with.
+    def _segment_with_room(self) -> tuple[ActiveSegment, Sequence[JournalRecord]]:
+        """Return a segment with room for the next change, and its opening records if it is new.
 
         Raises:
             OSError: no segment could be created.
         """
-        tail = self._tail
-        if tail is not None and self._fits(tail):
-            return tail, ()
-        size = _size(self._buffered[0]) + self._commits_bytes()
-        opening = self._opening()
-        if tail is None or tail.durable:
-            tail = self._create_tail(MARK_BYTES + _size(opening) + size)
-            if self._tail is not None:
-                self._tail.seal()
-                self.sealed[self._tail.number] = self._tail.durable
-            self._tail = tail
-            self._last_number = tail.number
-        return tail, opening
+        active = self._active_segment
+        if active is not None and self._next_change_fits(active):
+            return active, ()
+        size = _encoded_size(self._buffered_changes[0]) + self._commit_records_bytes()
+        opening_records = self._opening_records()
+        if active is None or active.durable_bytes:
+            active = self._create_segment(
+                FLUSH_HEADER_BYTES + _encoded_size(opening_records) + size
+            )
+            if self._active_segment is not None:
+                self._active_segment.seal()
+                self.sealed_segment_sizes[self._active_segment.number] = (
+                    self._active_segment.durable_bytes
+                )
+            self._active_segment = active
+            self._last_segment_number = active.number
+        return active, opening_records
 
-    def _fits(self, tail: Tail) -> bool:
-        """Whether a segment that was begun takes the next change."""
-        size = _size(self._buffered[0]) + len(self._logs) * HEADER_BYTES
-        return tail.durable > 0 and size <= tail.room
+    def _next_change_fits(self, active: ActiveSegment) -> bool:
+        """Return whether the next change fits into a segment that is already in use."""
+        size = _encoded_size(self._buffered_changes[0]) + len(self._logs) * HEADER_BYTES
+        return active.durable_bytes > 0 and size <= active.free_bytes
 
-    def _opening(self) -> list[Record]:
-        """Return what a segment must begin with."""
-        return self._restated(self.durable_sizes())
+    def _opening_records(self) -> list[JournalRecord]:
+        """Return the checkpoint with which a new segment starts."""
+        return self._checkpoint_records(self.durable_segment_sizes())
 
-    def _restated(self, older: dict[int, int]) -> list[Record]:
-        records = [head(older)]
-        for group, found in self._logs.items():
-            records += found.saved.records(group)
+    def _checkpoint_records(self, older_segment_sizes: dict[int, int]) -> list[JournalRecord]:
+        records = [segment_list_record(older_segment_sizes)]
+        for group, group_log in self._logs.items():
+            records += group_log.written_state.checkpoint_records(group)
         return records
 
-    def _create_tail(self, needed_bytes: int) -> Tail:
-        """Create the next segment: a smaller one where there is no room for a whole one.
+    def _create_segment(self, needed_bytes: int) -> ActiveSegment:
+        """Create the next segment, using a smaller size or the reserve if space is short.
 
-        What consumers settle is written too, and is what makes room again: it must not wait for
-        as much room as a whole segment takes.
+        Acknowledgements free space, so writing them must not wait until a full segment fits.
         """
-        number = self._last_number + 1
+        number = self._last_segment_number + 1
         capacity = max(self._config.segment_bytes, needed_bytes)
         while True:
             try:
-                return Tail.create(self._disk, number, capacity)
+                return ActiveSegment.create(self._disk, number, capacity)
             except OSError as error:
-                if not is_full(error):
+                if not is_disk_full(error):
                     raise
                 smaller = max(capacity // 4, needed_bytes, _SEGMENT_BYTES_MIN)
                 if smaller < capacity:
@@ -506,151 +542,164 @@ class Journal:
                 else:
                     raise
 
-    def _use_reserve(self, number: int) -> Tail:
-        """Make the reserve segment `number`."""
-        file = self._reserve.turn_into(segment_name(number))
-        self._gave_reserve.unpark_all()
-        return Tail(number, file, self._reserve.size_bytes)
+    def _use_reserve(self, number: int) -> ActiveSegment:
+        """Turn the reserve file into segment `number`."""
+        file = self._reserve.convert_to(segment_name(number))
+        self._reserve_refill_waiters.unpark_all()
+        return ActiveSegment(number, file, self._reserve.size_bytes)
 
     def _has_reserve(self, needed_bytes: int) -> bool:
-        return 0 < self._reserve.size_bytes >= needed_bytes and self._reserve.is_whole
+        return 0 < self._reserve.size_bytes >= needed_bytes and self._reserve.is_allocated
 
-    def _next_flush(self, tail: Tail, opening: Sequence[Record]) -> tuple[int, list[Record]]:
-        """Return how many changes fit into the next flush, and all its records."""
-        records = list(opening)
+    def _next_flush(
+        self, active: ActiveSegment, opening_records: Sequence[JournalRecord]
+    ) -> tuple[int, list[JournalRecord]]:
+        """Return how many buffered changes fit into the next write, and the records to write."""
+        records = list(opening_records)
         changes = 0
-        if len(self._buffered) == 1:  # the first one goes whatever its size
-            records += self._buffered[0]
+        if (
+            len(self._buffered_changes) == 1
+        ):  # the first change is always included, whatever its size
+            records += self._buffered_changes[0]
             changes = 1
         else:
-            room = min(tail.room - _size(opening), self._config.flush_bytes_max)
-            size = self._commits_bytes()
-            for change in self._buffered:
-                size += _size(change)
+            room = min(
+                active.free_bytes - _encoded_size(opening_records), self._config.flush_bytes_max
+            )
+            size = self._commit_records_bytes()
+            for change in self._buffered_changes:
+                size += _encoded_size(change)
                 if changes and size > room:
                     break
                 records += change
                 changes += 1
-        if changes == len(self._buffered):
-            # Only behind everything else: a commit index may speak of an entry still buffered.
-            for found in self._logs.values():
-                if found.commit_index != found.saved.commit:
-                    records.append(found.commit_record())
+        if changes == len(self._buffered_changes):
+            # Commit indexes are written only once no other change remains buffered, because a
+            # commit index may refer to a buffered entry.
+            for group_log in self._logs.values():
+                if group_log.commit_index != group_log.written_state.commit_index:
+                    records.append(group_log.commit_record())
         return changes, records
 
-    def _commits_bytes(self) -> int:
+    def _commit_records_bytes(self) -> int:
         return len(self._logs) * HEADER_BYTES
 
     async def _sync(self, sync: Callable[[], Awaitable[None]]) -> None:
-        """Wait for a sync, behind which nothing is written before it ends; tell of it."""
+        """Await `sync`, then mark its records as durable and notify the listeners."""
         try:
             await sync()
         except SyncFailed as error:
-            self._failed = error
-            self._has_synced.unpark_all()
+            self._error = error
+            self._sync_waiters.unpark_all()
             raise
         with self._turn:
-            self._note_synced()
+            self._on_synced()
 
-    def _look(self) -> None:
-        """See whether the disk is done, before anybody waits for it."""
-        tail = self._tail
-        if tail is not None and tail.has_synced():
-            self._note_synced()
+    def _poll_sync(self) -> None:
+        """Check without blocking whether the current sync has finished."""
+        active = self._active_segment
+        if active is not None and active.poll_synced():
+            self._on_synced()
 
-    def _note_synced(self) -> None:
-        self.durable = self._syncing
-        if self._end_marker.last.segment != self._last_number:
-            self._mark_end()
-        self._has_synced.unpark_all()
-        was_ahead = self.gate.is_closed
+    def _on_synced(self) -> None:
+        self.durable_count = self._syncing_count
+        if self._end_marker.last_written.segment != self._last_segment_number:
+            self._update_end_marker()
+        self._sync_waiters.unpark_all()
+        was_ahead = self.sync_barrier.is_closed
         if was_ahead:
-            self.gate.open(self.durable)
-        if self._written_logs or not was_ahead:
-            self._tell_synced()
-        if self._buffered or self._written > self.durable:
-            self._turn.at_end(self._write_now)
+            self.sync_barrier.open(self.durable_count)
+        if self._unsynced_logs or not was_ahead:
+            self._notify_durable()
+        if self._buffered_changes or self._written_count > self.durable_count:
+            self._turn.call_at_end(self._write_now)
 
-    def _tell_synced(self) -> None:
-        """Have the groups go on with what was written."""
-        for found in self._written_logs:
-            found.synced()
-        self._written_logs.clear()
+    def _notify_durable(self) -> None:
+        """Tell the logs and listeners that the written records may be applied."""
+        for group_log in self._unsynced_logs:
+            group_log.on_synced()
+        self._unsynced_logs.clear()
         for listener in self._durable_listeners:
             listener()
 
-    async def _vouch(self) -> None:
-        """Once a second, and after the last write, note how far the journal is durable.
+    async def _run_end_marker_updates(self) -> None:
+        """Record how far the journal is durable, once a second and after the last write.
 
-        Without that, damage in the last flush could look like a torn write. Not synced: it costs
-        the disk nothing now, and the kernel writes it soon.
+        Otherwise damage in the last flush could be mistaken for a torn write. The marker needs no
+        sync of its own, because the kernel writes it soon.
         """
         while True:
-            await self._has_synced.park()
+            await self._sync_waiters.park()
             seen = -1
-            while seen != self.durable:
-                seen = self.durable
-                self._mark_end()
-                await self._end_marker.sync_once()
-                await trio.sleep(_VOUCH_AFTER_S)
-                self.checkpoint(spacing=_CHECKPOINT_SPACING)
-            tail = self._tail
-            if tail is not None and not tail.is_vouched and self._written == self.durable:
-                self._write_unsynced(tail, ())
+            while seen != self.durable_count:
+                seen = self.durable_count
+                self._update_end_marker()
+                await self._end_marker.sync_once_per_segment()
+                await trio.sleep(_MARK_DURABLE_INTERVAL_S)
+                self.write_checkpoint(spacing_factor=_CHECKPOINT_SPACING_FACTOR)
+            active = self._active_segment
+            if (
+                active is not None
+                and not active.is_durable_offset_recorded
+                and self._written_count == self.durable_count
+            ):
+                self._write_unsynced(active, ())
 
-    def checkpoint(self, *, spacing: int = 0) -> None:
-        """Restate what damage to earlier records must not lose (see `recovery`); not synced.
+    def write_checkpoint(self, *, spacing_factor: int = 0) -> None:
+        """Write each group's vote and indexes again, so that earlier damage can't lose them.
 
-        spacing: only if so many times its size was written since the last one.
+        The checkpoint isn't synced.
+
+        spacing_factor: skip the checkpoint unless this multiple of its size was written since the
+            last one.
         """
-        tail = self._tail
-        if tail is None or not tail.durable:
+        active = self._active_segment
+        if active is None or not active.durable_bytes:
             return
         size = len(self._logs) * 4 * HEADER_BYTES
-        if tail.size - tail.checkpoint_at > spacing * size:
-            self._write_unsynced(tail, self._restated(self.sealed))
-            tail.checkpoint_at = tail.size
-        self._mark_end()
+        if active.size - active.checkpoint_offset > spacing_factor * size:
+            self._write_unsynced(active, self._checkpoint_records(self.sealed_segment_sizes))
+            active.checkpoint_offset = active.size
+        self._update_end_marker()
 
-    def _write_unsynced(self, tail: Tail, records: Sequence[Record]) -> None:
-        if tail.room >= _size(records):
+    def _write_unsynced(self, active: ActiveSegment, records: Sequence[JournalRecord]) -> None:
+        if active.free_bytes >= _encoded_size(records):
             try:
-                tail.write(records)
+                active.write(records)
             except OSError as error:
-                if not is_full(error):
+                if not is_disk_full(error):
                     raise
 
-    def _mark_end(self) -> None:
-        tail = self._tail
-        if tail is None or not tail.durable:
+    def _update_end_marker(self) -> None:
+        active = self._active_segment
+        if active is None or not active.durable_bytes:
             return
-        end = self._end_marker.last
-        if end.segment != tail.number:
-            end = End(tail.number)
+        end = self._end_marker.last_written
+        if end.segment != active.number:
+            end = JournalEnd(active.number)
             with suppress(FileNotFoundError):
-                if self.files.open(tail.number).read(tail.capacity - 1, 1):
-                    end = end._replace(file_bytes=tail.capacity)
-        self._end_marker.write(end._replace(durable=tail.durable))
+                if self.files.open(active.number).read(active.capacity - 1, 1):
+                    end = end._replace(file_bytes=active.capacity)
+        self._end_marker.write(end._replace(durable_bytes=active.durable_bytes))
 
-    async def _keep_reserve(self) -> None:
-        """Take the reserve back when there is room for it, and for as much again.
+    async def _run_reserve_refill(self) -> None:
+        """Recreate the reserve whenever it was used and twice its size is free.
 
-        Else it would be given up again at the next segment, and publishers held back and let go
-        in turn.
+        With less margin, the next segment would use it again, and `is_blocked` would flap.
         """
         while True:
-            if self._reserve.is_whole:
-                await self._gave_reserve.park()
-            await trio.sleep(_RETRY_S)
-            self._reserve.take(spare_bytes=self._reserve.size_bytes)
-            self._note_blocked()
+            if self._reserve.is_allocated:
+                await self._reserve_refill_waiters.park()
+            await trio.sleep(_DISK_FULL_RETRY_DELAY_S)
+            self._reserve.allocate(spare_bytes=self._reserve.size_bytes)
+            self._update_blocked()
 
-    def _note_blocked(self) -> None:
-        """See whether publishers are to be held back, and say so if that is new."""
-        blocked = self._is_stuck or not self._reserve.is_whole
-        if blocked == self.blocked:
+    def _update_blocked(self) -> None:
+        """Recompute `is_blocked`, and notify the listeners if it has changed."""
+        blocked = self._is_out_of_space or not self._reserve.is_allocated
+        if blocked == self.is_blocked:
             return
-        self.blocked = blocked
+        self.is_blocked = blocked
         log.warning(
             "the disk is full: publishers have to wait until there is free space"
             if blocked
@@ -660,7 +709,7 @@ class Journal:
             listener(blocked)
 
 
-def _size(records: Sequence[Record]) -> int:
+def _encoded_size(records: Sequence[JournalRecord]) -> int:
     size = len(records) * HEADER_BYTES
     for record in records:
         size += len(record.payload)

@@ -1,10 +1,8 @@
-"""The log of one Raft group: its laws, and where its entries lie.
+"""The Raft log of one group, which enforces the log's rules and locates its entries.
 
-In memory an entry is a row of 24 bytes; its command is in a segment, and for a while in the
-journal's cache. Every change is buffered in the journal in the order of the calls and is valid in
-memory at once; `durable_index` says how far a power loss leaves it.
-
-Must not know: files, flushes, other groups.
+Each entry takes 24 bytes in memory; its command is in a segment and, for a while, in the cache.
+Changes take effect in memory at once and are buffered in the journal in order. `durable_index`
+shows how much would survive a power loss.
 """
 
 from __future__ import annotations
@@ -16,148 +14,152 @@ import trio
 
 from leveret.storage.cache import CommandCache
 from leveret.storage.errors import DamagedEntry, LogViolation, NoSuchEntry
-from leveret.storage.gate import Gate
-from leveret.storage.records import PAYLOAD_BYTES_MAX, Kind, Record, new_record
-from leveret.storage.table import UNWRITTEN, EntryTable, Row
+from leveret.storage.records import PAYLOAD_BYTES_MAX, JournalRecord, RecordKind, record_from_tuple
+from leveret.storage.sync_barrier import SyncBarrier
+from leveret.storage.table import UNWRITTEN_SEGMENT, EntryLocation, EntryTable
 
 _TERM_MAX = (1 << 32) - 1
-_COMMIT_WITHIN_S = 5.0
-_LOOK_EVERY_S = 0.01
+_COMMIT_TIMEOUT_S = 5.0
+_POLL_INTERVAL_S = 0.01
 
 
-class Sink(Protocol):
-    """What a log needs of the journal."""
+class JournalInterface(Protocol):
+    """The part of the journal that a `GroupLog` uses."""
 
     cache: CommandCache
-    gate: Gate
+    sync_barrier: SyncBarrier
 
-    def buffer(self, records: Sequence[Record]) -> None:
-        """Take records that are to be written in this order, and all of them or none."""
+    def buffer(self, records: Sequence[JournalRecord]) -> None:
+        """Queue records to be written atomically and in order."""
 
-    def read(self, group: int, row: Row) -> bytes | None:
+    def read_command(self, group: int, location: EntryLocation) -> bytes | None:
         """Return the command of an entry that was written; None if it is damaged."""
 
 
-class Saved:
-    """What the records *written* so far say of one group; replaying them ends with the same.
+class WrittenState:
+    """A group's term, vote and indexes, according to the records written so far.
 
-    It lags behind the log's own fields by what is buffered. A new segment begins with it, so that
-    the older segments are not needed to know it.
+    It lags behind the `GroupLog` by the buffered records. Each new segment starts with a copy, so
+    that older segments can be deleted.
     """
 
-    __slots__ = ("commit", "first", "last", "term", "voted_for")
+    __slots__ = ("commit_index", "first_index", "last_index", "term", "voted_for")
 
     def __init__(self) -> None:
         self.term = 0
         self.voted_for: int | None = None
-        self.commit = 0
-        self.first = 1
-        self.last = 0
+        self.commit_index = 0
+        self.first_index = 1
+        self.last_index = 0
 
     def apply(self, kind: int, index: int, term: int) -> None:
-        """Take in one record of the group."""
-        if kind == Kind.ENTRY:
-            self.last = index
-        elif kind == Kind.COMMIT:
-            self.commit = index
-        elif kind == Kind.VOTE:
+        """Update the state with the effect of one journal record."""
+        if kind == RecordKind.ENTRY:
+            self.last_index = index
+        elif kind == RecordKind.COMMIT:
+            self.commit_index = index
+        elif kind == RecordKind.VOTE:
             self.term = term
             self.voted_for = index - 1 if index else None
-        elif kind == Kind.TRUNCATE:
-            self.last = index - 1
-        elif kind in (Kind.TRIM, Kind.RESET):
-            self.first = index
-            # What a snapshot stands for is committed, though its own record may be lost.
-            self.commit = max(self.commit, index - 1)
-            if kind == Kind.RESET:
-                self.last = index - 1
+        elif kind == RecordKind.TRUNCATE:
+            self.last_index = index - 1
+        elif kind in (RecordKind.TRIM, RecordKind.RESET):
+            self.first_index = index
+            # Entries covered by a snapshot are committed, even if the COMMIT record was lost.
+            self.commit_index = max(self.commit_index, index - 1)
+            if kind == RecordKind.RESET:
+                self.last_index = index - 1
 
-    def records(self, group: int) -> list[Record]:
-        """Return the records that say all of this anew."""
+    def checkpoint_records(self, group: int) -> list[JournalRecord]:
+        """Return the journal records that describe this state, for a checkpoint."""
         vote = 0 if self.voted_for is None else self.voted_for + 1
         return [
-            Record(Kind.VOTE, group, vote, self.term),
-            Record(Kind.TRIM, group, self.first, 0),
-            Record(Kind.TRUNCATE, group, self.last + 1, 0),
-            Record(Kind.COMMIT, group, self.commit, 0),
+            JournalRecord(RecordKind.VOTE, group, vote, self.term),
+            JournalRecord(RecordKind.TRIM, group, self.first_index, 0),
+            JournalRecord(RecordKind.TRUNCATE, group, self.last_index + 1, 0),
+            JournalRecord(RecordKind.COMMIT, group, self.commit_index, 0),
         ]
 
 
 class GroupLog:
-    """Entries, vote and commit index of one group on this node.
+    """The entries, vote and commit index of one Raft group on this node.
 
-    first_index, last_index: the log holds exactly these; empty when last is first - 1.
-    durable_index: entries up to this one survive a power loss, or nobody outside hears of them
-        before they do (see `gate`).
-    live: set by the machine's owner *after* the machine's state is restored: the indexes of
-        entries whose commands are still needed. Those stay readable below `first_index` too.
-        An index once left out must never come back. None: everything is needed.
-    gate: closed while groups are ahead of the disk.
-    early_index: the machine may apply entries up to this one before they are committed.
-    is_taken_back: the log has lost such an entry, so the machine's state is void.
-    damaged: the entries that can't be read until `repair`, with their terms. None: not even the
-        term is certain, and `term_at` must not be asked.
-    lost: those of them that are live, and of which no node has a whole copy.
-    on_damage: called when `damaged` grows.
+    first_index, last_index: the log's range; empty if `last_index` is `first_index` - 1.
+    durable_index: entries up to here are on disk, or the `sync_barrier` hides their effects until
+        they are.
+    live_entries: returns the indexes whose commands are still needed; these stay readable below
+        `first_index`. Set it only after the state machine is restored. Once it has left out an
+        index, it must never return that index again. None means that all are needed.
+    speculative_index: entries up to here may be applied before they are committed.
+    needs_rollback: the log has lost such an entry, so the state machine must be rebuilt.
+    damaged_entries: the term of each entry that is unreadable until `repair`. None means that the
+        term is unknown too, and `term_at` must not be used.
+    lost_indexes: the damaged live entries of which no node has an intact copy.
+    on_damage: called when another entry is found to be damaged.
     """
 
-    def __init__(self, number: int, sink: Sink) -> None:
-        self.number = number
+    def __init__(self, group_id: int, journal: JournalInterface) -> None:
+        self.group_id = group_id
         self.first_index = 1
         self.last_index = 0
         self.durable_index = 0
         self.term = 0
         self.voted_for: int | None = None
         self.commit_index = 0
-        self.early_index = 0
-        self.is_taken_back = False
-        self._takebacks = 0
-        self.live: Callable[[], Iterable[int]] | None = None
-        self.left_through = 0
-        """The newest segment that holds, for nobody, what this node had of a group that it left."""
-        self.damaged: dict[int, int | None] = {}
-        self.lost: set[int] = set()
+        self.speculative_index = 0
+        self.needs_rollback = False
+        self._rollback_count = 0
+        self.live_entries: Callable[[], Iterable[int]] | None = None
+        self.last_abandoned_segment = 0
+        """The number of the newest segment that held entries when this node last left the group.
+        Those entries are now garbage."""
+        self.damaged_entries: dict[int, int | None] = {}
+        self.lost_indexes: set[int] = set()
         self.on_damage: Callable[[], None] = lambda: None
-        self.gate = sink.gate
-        self.saved = Saved()
+        self.sync_barrier = journal.sync_barrier
+        self.written_state = WrittenState()
         self.table = EntryTable()
-        # Fetched live entries that do not join the rows yet (see `keep`).
-        self.fetched: dict[int, Row] = {}
-        self._sink = sink
-        # Commands that only the journal's buffer holds, by index.
-        self._unwritten: dict[int, Record] = {}
-        # The one that was added last, since it is read soon: to be applied, and to be delivered.
-        self._latest: Record | None = None
+        # These entries were fetched for a snapshot that is being installed. They aren't merged into
+        # `table` yet.
+        self.fetched_entries: dict[int, EntryLocation] = {}
+        self._journal = journal
+        # The records that are still only in the journal's buffer, by index.
+        self._unwritten_records: dict[int, JournalRecord] = {}
+        # The newest entry, cached because it is about to be applied and delivered.
+        self._latest_record: JournalRecord | None = None
         # Invariant: durable_index <= _written_index <= last_index (or first_index - 1).
         self._written_index = 0
 
-    def restore(self, saved: Saved, table: EntryTable, fetched: dict[int, Row]) -> None:
-        """Take over what recovery read; all of it is durable."""
-        self.saved = saved
+    def restore(
+        self, saved: WrittenState, table: EntryTable, fetched: dict[int, EntryLocation]
+    ) -> None:
+        """Initialize the log from the recovered state, all of which is durable."""
+        self.written_state = saved
         self.table = table
-        self.fetched = fetched
+        self.fetched_entries = fetched
         self.term = saved.term
         self.voted_for = saved.voted_for
-        self.commit_index = saved.commit
-        self.first_index = saved.first
-        self.last_index = self.durable_index = self._written_index = saved.last
+        self.commit_index = saved.commit_index
+        self.first_index = saved.first_index
+        self.last_index = self.durable_index = self._written_index = saved.last_index
 
-    # What consensus does
+    # The consensus package calls the following methods.
 
     def append(self, command: bytes, index: int, term: int) -> None:
         """Add an entry at the end.
 
         Raises:
-            LogViolation: `index` leaves a gap or is taken, or `term` is below the last entry's.
+            LogViolation: `index` isn't the next index, or `term` is lower than the last entry's
+                term.
         """
         if index != self.last_index + 1:
-            raise self._violation(
+            raise self._make_violation_error(
                 f"cannot append entry {index} to the log: expected entry {self.last_index + 1}"
             )
-        self._sink.buffer((self._add(command, index, term),))
+        self._journal.buffer((self._append_in_memory(command, index, term),))
 
     def truncate_from(self, index: int) -> None:
-        """Forget the entries from `index` on (a new leader's log differs there).
+        """Remove the entries from `index` on, because a new leader's log differs there.
 
         Raises:
             LogViolation: one of them is committed or was trimmed.
@@ -165,52 +167,53 @@ class GroupLog:
         if index > self.last_index:
             return
         if index <= self.commit_index or index < self.first_index:
-            raise self._violation(
+            raise self._make_violation_error(
                 f"cannot truncate the log at entry {index}, because the entries up to "
                 f"{self.commit_index} are committed"
             )
-        self._forget_from(index)
+        self._drop_from(index)
         self.last_index = index - 1
-        self._buffer(Record(Kind.TRUNCATE, self.number, index, 0))
+        self._buffer(JournalRecord(RecordKind.TRUNCATE, self.group_id, index, 0))
 
     def save_vote(self, term: int, voted_for: int | None) -> None:
         """Remember the current term and the vote given in it.
 
         Raises:
-            LogViolation: the term falls, or a vote of this term is changed.
+            LogViolation: the term decreases, or the vote in the current term changes.
         """
         if (term, voted_for) == (self.term, self.voted_for):
             return
         if term < self.term or (term == self.term and self.voted_for is not None):
-            raise self._violation(
+            raise self._make_violation_error(
                 f"this node tried to cast an invalid Raft vote (term {term}, candidate "
                 f"{voted_for}); please report this. Its last vote was in term {self.term}, for "
                 f"candidate {self.voted_for}"
             )
         self.term, self.voted_for = term, voted_for
         vote = 0 if voted_for is None else voted_for + 1
-        self._buffer(Record(Kind.VOTE, self.number, vote, term))
+        self._buffer(JournalRecord(RecordKind.VOTE, self.group_id, vote, term))
 
     def save_commit(self, index: int) -> None:
-        """Remember that entries up to `index` are committed; lower than before is ignored.
+        """Record that the entries up to `index` are committed. A lower index is ignored.
 
-        Lazy: written with the next record of any group, never alone. It may be lost with a crash,
-        which costs nothing: the leader tells it again.
+        The index is written lazily, with the next record of any group. It may be lost in a crash,
+        which is harmless because the leader resends it.
 
         Raises:
             LogViolation: `index` is beyond the log's end.
         """
         if index > self.last_index:
-            raise self._violation(
+            raise self._make_violation_error(
                 f"cannot mark the entries up to {index} as committed, because the log ends at "
                 f"entry {self.last_index}"
             )
         self.commit_index = max(self.commit_index, index)
 
     def trim(self, index: int) -> None:
-        """Let the log begin at `index`; earlier entries stay readable while they are live.
+        """Drop the entries before `index`. Live entries stay readable.
 
-        Only after a snapshot of entry `index` - 1 or later was saved; they then count as committed.
+        Call this only after saving a snapshot of entry `index` - 1 or later. The dropped entries
+        count as committed.
 
         Raises:
             LogViolation: the log ends before `index` - 1.
@@ -218,19 +221,19 @@ class GroupLog:
         if index <= self.first_index:
             return
         if index > self.last_index + 1:
-            raise self._violation(
+            raise self._make_violation_error(
                 f"cannot delete the log entries before entry {index}, because the log ends at "
                 f"entry {self.last_index}"
             )
         self.first_index = index
         self.commit_index = max(self.commit_index, index - 1)
-        self._buffer(Record(Kind.TRIM, self.number, index, 0))
+        self._buffer(JournalRecord(RecordKind.TRIM, self.group_id, index, 0))
 
     def reset(self, entries: Sequence[tuple[bytes, int, int]]) -> None:
         """Replace the log by `entries` (command, index, term), after a snapshot was installed.
 
-        Atomic: after a crash all of it happened or none. Committed entries before the new ones
-        stay readable while they are live, and so do those that `keep` brought.
+        The change is atomic, even across a crash. Committed entries before the new ones
+        stay readable while they are live, and so do those from `store_live_entry`.
 
         Raises:
             LogViolation: the new log has gaps or ends before the commit index.
@@ -238,226 +241,248 @@ class GroupLog:
         base = entries[0][1] if entries else 1
         last_index = base + len(entries) - 1
         if last_index < self.commit_index:
-            raise self._violation(
+            raise self._make_violation_error(
                 "cannot replace the Raft log, because committed entries would be lost. Entries up "
                 f"to {self.commit_index} are committed, but the replacement ends at entry "
                 f"{last_index}"
             )
-        self._forget_from(min(base, self.commit_index + 1))
-        self.table.merge(row for index, row in self.fetched.items() if index < base)
-        self.fetched = {}
-        for index in [index for index in self._unwritten if index >= base]:
-            del self._unwritten[index]
-        records = [Record(Kind.RESET, self.number, base, self.commit_index)]
+        self._drop_from(min(base, self.commit_index + 1))
+        self.table.merge(row for index, row in self.fetched_entries.items() if index < base)
+        self.fetched_entries = {}
+        for index in [index for index in self._unwritten_records if index >= base]:
+            del self._unwritten_records[index]
+        records = [JournalRecord(RecordKind.RESET, self.group_id, base, self.commit_index)]
         self.first_index, self.last_index = base, base - 1
         self.commit_index = max(self.commit_index, base - 1)
         self.durable_index = self._written_index = base - 1
         for command, index, term in entries:
             if index != self.last_index + 1:
-                raise self._violation(
+                raise self._make_violation_error(
                     "cannot replace the Raft log, because the new entries have a gap: entry "
                     f"{index} comes right after entry {self.last_index}"
                 )
-            records.append(self._add(command, index, term))
+            records.append(self._append_in_memory(command, index, term))
         self._buffer(*records)
 
-    def forget(self) -> None:
-        """Have no entries any more, as in a new folder, but keep the term and the vote given in it.
+    def clear(self) -> None:
+        """Remove all entries atomically, but keep the term and the vote.
 
-        For a group that this node has left. Atomic; older entries are not readable any longer.
+        Use this after the node has left the group.
         """
-        self.left_through = max(self.table.segments, default=self.left_through)
-        self._forget_from(1)
-        self.fetched = {}
-        self._unwritten.clear()
+        self.last_abandoned_segment = max(self.table.segments, default=self.last_abandoned_segment)
+        self._drop_from(1)
+        self.fetched_entries = {}
+        self._unwritten_records.clear()
         self.first_index, self.last_index, self.commit_index = 1, 0, 0
-        self._buffer(Record(Kind.RESET, self.number, 1, 0), Record(Kind.COMMIT, self.number, 0, 0))
+        self._buffer(
+            JournalRecord(RecordKind.RESET, self.group_id, 1, 0),
+            JournalRecord(RecordKind.COMMIT, self.group_id, 0, 0),
+        )
 
-    def keep(self, command: bytes, index: int, term: int) -> None:
-        """Store a live entry that a snapshot names, and that this log may have or not.
+    def store_live_entry(self, command: bytes, index: int, term: int) -> None:
+        """Store a committed entry that a fetched snapshot refers to.
 
-        For an install: fetch and `keep` the live entries, then save the snapshot, then `reset`.
-        The entry is committed. So if the log has it, uncommitted as far as was known, all of the
-        log before it is committed, too; `reset` leaves that readable.
+        To install a snapshot, store its live entries, save it, and then call `reset`. If the log
+        already has the entry, it is marked as committed instead.
 
-        Raises:
-            LogViolation: the log has another entry there.
+        Raises `LogViolation` if the log has a different entry at `index`.
         """
         self.repair(command, index, term)
         if index in self:
-            if self.table.find(index) >= 0 and self.term_at(index) != term:
+            if self.table.find_position(index) >= 0 and self.term_at(index) != term:
                 saved_term = self.term_at(index)
-                raise self._violation(
+                raise self._make_violation_error(
                     f"received entry {index} with term {term}, but the log already has that entry "
                     f"with term {saved_term}"
                 )
             if self.commit_index < index <= self.last_index:
                 self.commit_index = index
-                self._buffer(Record(Kind.COMMIT, self.number, index, 0))
+                self._buffer(JournalRecord(RecordKind.COMMIT, self.group_id, index, 0))
             return
-        record = Record(Kind.KEEP, self.number, index, term, command)
-        self._unwritten[index] = record
+        record = JournalRecord(RecordKind.LIVE_ENTRY, self.group_id, index, term, command)
+        self._unwritten_records[index] = record
         self._buffer(record)
 
-    def begin_again(self) -> None:
-        """Note that the machine starts again from what is committed, after `is_taken_back`."""
-        self.is_taken_back, self.early_index = False, 0
+    def finish_rollback(self) -> None:
+        """Clear `needs_rollback`, because the state machine is being rebuilt."""
+        self.needs_rollback, self.speculative_index = False, 0
 
-    # Damage
+    # The following methods handle damaged entries.
 
     def repair(self, command: bytes, index: int, term: int) -> None:
-        """Store a whole copy of an entry, if it is still damaged and may have this term."""
-        if index not in self.damaged or self.damaged[index] not in {None, term}:
+        """Replace a damaged entry with an intact copy, unless their terms differ."""
+        if index not in self.damaged_entries or self.damaged_entries[index] not in {None, term}:
             return
-        del self.damaged[index]
-        self.lost.discard(index)
-        if self.fetched.pop(index, None) is None:
-            self.table.merge([Row(index, term, UNWRITTEN, 0, len(command))])
-        self._unwritten[index] = record = Record(Kind.KEEP, self.number, index, term, command)
+        del self.damaged_entries[index]
+        self.lost_indexes.discard(index)
+        if self.fetched_entries.pop(index, None) is None:
+            self.table.merge([EntryLocation(index, term, UNWRITTEN_SEGMENT, 0, len(command))])
+        self._unwritten_records[index] = record = JournalRecord(
+            RecordKind.LIVE_ENTRY, self.group_id, index, term, command
+        )
         self._buffer(record)
 
     def mark_damaged(self, terms: Mapping[int, int | None]) -> None:
-        """Note that these committed entries must be repaired, whether the log has them or not."""
+        """Mark these committed entries for repair, even if the log doesn't have them."""
         if not terms:
             return
-        self.join_fetched()
+        self.merge_fetched()
         rows = []
         for index, term in terms.items():
-            position = self.table.find(index)
-            row = Row(index, 0, UNWRITTEN, 0, 0) if position < 0 else self.table.row(position)
+            position = self.table.find_position(index)
+            row = (
+                EntryLocation(index, 0, UNWRITTEN_SEGMENT, 0, 0)
+                if position < 0
+                else self.table.row(position)
+            )
             rows.append(row._replace(term=term or row.term))
         self.table.merge(rows)
-        self.damaged.update(terms)
+        self.damaged_entries.update(terms)
         self.on_damage()
 
-    def learn_terms(self, terms: Mapping[int, int]) -> None:
-        """Take the terms of damaged entries from a snapshot that was made of this log."""
-        self.mark_damaged({at: term for at, term in terms.items() if at in self.damaged})
+    def set_damaged_entry_terms(self, terms: Mapping[int, int]) -> None:
+        """Set the terms of damaged entries to the values that the group's snapshot records."""
+        self.mark_damaged({at: term for at, term in terms.items() if at in self.damaged_entries})
 
-    def forget_damaged(self, live: Container[int]) -> None:
-        """Forget the damaged entries that are neither in the log nor live."""
-        dead = {at for at in self.damaged if at < self.first_index and at not in live}
+    def drop_unneeded_damaged(self, live_indexes: Container[int]) -> None:
+        """Forget the damaged entries that are trimmed and that the state machine doesn't need."""
+        dead = {
+            at for at in self.damaged_entries if at < self.first_index and at not in live_indexes
+        }
         if dead:
-            self.join_fetched()
-            self.table.select([index not in dead for index in self.table.indexes])
-            self.damaged = {at: term for at, term in self.damaged.items() if at not in dead}
-            self.lost -= dead
+            self.merge_fetched()
+            self.table.filter_rows([index not in dead for index in self.table.indexes])
+            self.damaged_entries = {
+                at: term for at, term in self.damaged_entries.items() if at not in dead
+            }
+            self.lost_indexes -= dead
 
-    def realign(self, index: int, term: int, previous_term: int) -> None:
-        """Make the log continue a snapshot of entry `index`, and keep all that agrees with it.
+    def align_with_snapshot(self, index: int, term: int, previous_term: int) -> None:
+        """Make the log continue the snapshot at `index`, keeping all entries that match it.
 
         Entries between the snapshot and the log's start must have been repaired before.
         """
         commit, records = self.commit_index, []
-        if not self.agrees(index, term):
+        if not self.matches_committed(index, term):
             cut = commit + 1 if index > commit else index - 1
-            self._forget_from(cut)
+            self._drop_from(cut)
             self.last_index = self.durable_index = self._written_index = index
             self.commit_index = index
             records += [
-                Record(Kind.TRUNCATE, self.number, cut, 0),
-                Record(Kind.TRUNCATE, self.number, index + 1, 0),
+                JournalRecord(RecordKind.TRUNCATE, self.group_id, cut, 0),
+                JournalRecord(RecordKind.TRUNCATE, self.group_id, index + 1, 0),
             ]
         self.first_index, self.commit_index = index - 1, max(self.commit_index, index)
-        self.table.merge([self.fetched.pop(at) for at in list(self.fetched) if at <= index])
+        self.table.merge(
+            [self.fetched_entries.pop(at) for at in list(self.fetched_entries) if at <= index]
+        )
         self.mark_damaged(
             {
-                at: of
-                for at, of in ((index - 1, previous_term), (index, term))
-                if self.table.find(at) < 0 or at in self.damaged
+                at: entry_term
+                for at, entry_term in ((index - 1, previous_term), (index, term))
+                if self.table.find_position(at) < 0 or at in self.damaged_entries
             }
         )
-        self._buffer(*records, Record(Kind.TRIM, self.number, index - 1, 0), self.commit_record())
+        self._buffer(
+            *records,
+            JournalRecord(RecordKind.TRIM, self.group_id, index - 1, 0),
+            self.commit_record(),
+        )
 
-    def agrees(self, index: int, term: int) -> bool:
-        """Whether the log has had the committed entry `index` of this term."""
+    def matches_committed(self, index: int, term: int) -> bool:
+        """Return whether the log contains, or once contained, this committed entry."""
         known = self.known_term(index) if index >= self.first_index else None
         return index <= self.commit_index if known is None else known == term
 
-    def row(self, index: int) -> Row | None:
-        """Return where an entry lies; None if the log lacks it."""
-        position = self.table.find(index)
-        return self.fetched.get(index) if position < 0 else self.table.row(position)
+    def locate(self, index: int) -> EntryLocation | None:
+        """Return an entry's location on disk, or None if the log doesn't have it."""
+        position = self.table.find_position(index)
+        return self.fetched_entries.get(index) if position < 0 else self.table.row(position)
 
     def known_term(self, index: int) -> int | None:
         """Return the term of an entry; None if the log lacks it, or its term is not certain."""
-        position = self.table.find(index)
-        return None if position < 0 else self.damaged.get(index, self.table.terms[position])
+        position = self.table.find_position(index)
+        return None if position < 0 else self.damaged_entries.get(index, self.table.terms[position])
 
-    # What readers ask
+    # Reading.
 
     async def wait_committed(self) -> bool:
-        """Wait until the early entries in the machine's present state are committed and durable.
+        """Wait until the speculatively applied entries are committed and durable.
 
-        Call it before you store anything that depends on this state.
-        Returns False if they are lost, or if it takes too long.
+        Call this before storing anything that depends on the current state. Return False if the
+        entries were lost, or on a timeout.
         """
-        if self.is_taken_back:
+        if self.needs_rollback:
             return False
-        index, takebacks = self.early_index, self._takebacks
-        for _ in range(int(_COMMIT_WITHIN_S / _LOOK_EVERY_S)):
-            if takebacks != self._takebacks:
+        index, rollbacks = self.speculative_index, self._rollback_count
+        for _ in range(int(_COMMIT_TIMEOUT_S / _POLL_INTERVAL_S)):
+            if rollbacks != self._rollback_count:
                 break
             if index <= min(self.commit_index, self.durable_index):
                 return True
-            await trio.sleep(_LOOK_EVERY_S)
+            await trio.sleep(_POLL_INTERVAL_S)
         return False
 
     def __contains__(self, index: int) -> bool:
-        """Whether `command_at(index)` has an answer."""
-        return self.table.find(index) >= 0 or index in self._unwritten or index in self.fetched
+        """Return whether the log has the entry `index`, including trimmed live entries."""
+        return (
+            self.table.find_position(index) >= 0
+            or index in self._unwritten_records
+            or index in self.fetched_entries
+        )
 
     def term_at(self, index: int) -> int:
-        """Return the term of an entry. Raises NoSuchEntry."""
+        """Return the term of the entry at `index`, or raise `NoSuchEntry`."""
         terms = self.table.terms
-        if self.first_index <= index <= self.last_index:  # the last rows, without gaps
+        # The log's own entries are the last rows of the table, without gaps.
+        if self.first_index <= index <= self.last_index:
             return terms[index - self.last_index - 1]
-        position = self.table.find(index)
+        position = self.table.find_position(index)
         if position < 0:
-            raise self._missing(index)
+            raise self._make_no_such_entry_error(index)
         return terms[position]
 
-    def command_at(self, index: int, *, is_passing: bool = False) -> bytes:
+    def command_at(self, index: int, *, skip_cache: bool = False) -> bytes:
         """Return the command of an entry, from memory or from its segment.
 
-        is_passing: the reader won't come back to this entry, so it isn't worth room in the cache.
+        skip_cache: the entry won't be read again, so don't keep it in the cache.
 
         Raises:
             NoSuchEntry: it is neither in the log nor live.
-            DamagedEntry: the disk returned something else than was written.
+            DamagedEntry: the record on disk is damaged.
         """
-        latest = self._latest
+        latest = self._latest_record
         if latest is not None and latest.number == index:
             return latest.payload
-        unwritten = self._unwritten.get(index)
+        unwritten = self._unwritten_records.get(index)
         if unwritten is not None:
             return unwritten.payload
-        table, cache = self.table, self._sink.cache
-        position = table.find(index)
+        table, cache = self.table, self._journal.cache
+        position = table.find_position(index)
         row = None
         if position < 0:
-            row = self.fetched.get(index)
+            row = self.fetched_entries.get(index)
             if row is None:
-                raise self._missing(index)
+                raise self._make_no_such_entry_error(index)
             command = cache.get(row.segment, row.offset)
         else:
             command = cache.get(table.segments[position], table.offsets[position])
         if command is None:
             row = row or table.row(position)
-            if index in self.damaged:
-                raise DamagedEntry(self.number, index, is_lost=index in self.lost)
-            command = self._sink.read(self.number, row)
+            if index in self.damaged_entries:
+                raise DamagedEntry(self.group_id, index, is_lost=index in self.lost_indexes)
+            command = self._journal.read_command(self.group_id, row)
             if command is None:
-                self.damaged[index] = row.term
+                self.damaged_entries[index] = row.term
                 self.on_damage()
-                raise DamagedEntry(self.number, index)
-            (cache.put_passing if is_passing else cache.put)(row.segment, row.offset, command)
+                raise DamagedEntry(self.group_id, index)
+            (cache.put_transient if skip_cache else cache.put)(row.segment, row.offset, command)
         return command
 
     def entries(self, start: int, stop: int, *, bytes_max: int) -> list[tuple[bytes, int, int]]:
-        """Return (command, index, term) of the entries in [start, stop) as far as the log goes.
+        """Return (command, index, term) for each entry in the range [start, stop) of the log.
 
-        bytes_max: stop when the commands have this many bytes; the first one always comes.
+        bytes_max: stop when the commands have this many bytes; the first entry is always included.
 
         The list ends before a damaged entry, so it may be empty.
 
@@ -465,127 +490,140 @@ class GroupLog:
             NoSuchEntry: `start` was trimmed: the reader needs a snapshot.
         """
         if start < self.first_index:
-            raise self._missing(start)
-        latest = self._latest
+            raise self._make_no_such_entry_error(start)
+        latest = self._latest_record
         if latest is not None and start == latest.number == self.last_index < stop:
             return [(latest.payload, start, latest.term)]
-        found: list[tuple[bytes, int, int]] = []
+        entries: list[tuple[bytes, int, int]] = []
         lengths, terms = self.table.lengths, self.table.terms
-        unwritten = self._unwritten
+        unwritten = self._unwritten_records
         size = 0
         for index in range(start, min(stop, self.last_index + 1)):
-            position = index - self.last_index - 1  # from the end: the last rows have no gaps
+            # Count from the end, because the last rows of the table have no gaps.
+            position = index - self.last_index - 1
             size += lengths[position]
-            if found and size > bytes_max:
+            if entries and size > bytes_max:
                 break
             record = unwritten.get(index)
             try:
                 command = self.command_at(index) if record is None else record.payload
             except DamagedEntry:
                 break
-            found.append((command, index, terms[position]))
-        return found
+            entries.append((command, index, terms[position]))
+        return entries
 
-    # What the journal and the reclaimer do
+    # The journal and `reclaim` call the following methods.
 
-    def written(self, record: Record, segment: int, offset: int) -> None:
-        """Take note that a buffered record now lies at `offset` of `segment`."""
+    def on_written(self, record: JournalRecord, segment: int, offset: int) -> None:
+        """Record that a buffered record was written at `offset` of `segment`."""
         kind, _, index, term, payload = record
-        if kind == Kind.ENTRY:
-            self.saved.last = index
+        if kind == RecordKind.ENTRY:
+            self.written_state.last_index = index
         else:
-            self.saved.apply(kind, index, term)
-        if kind not in (Kind.ENTRY, Kind.KEEP):
+            self.written_state.apply(kind, index, term)
+        if kind not in (RecordKind.ENTRY, RecordKind.LIVE_ENTRY):
             return
-        is_waited_for = self._unwritten.get(index) is record
-        if is_waited_for:
-            del self._unwritten[index]
-            self._sink.cache.put(segment, offset, payload)
-        if kind == Kind.ENTRY:
-            if is_waited_for:
-                # Of the log itself, the rows are the last ones and have no gaps.
+        is_current = self._unwritten_records.get(index) is record
+        if is_current:
+            del self._unwritten_records[index]
+            self._journal.cache.put(segment, offset, payload)
+        if kind == RecordKind.ENTRY:
+            if is_current:
+                # The log's own entries are the last rows of the table, without gaps.
                 at = index - self.last_index - 1
-                at = at if index >= self.first_index else self.table.find(index)
-                self.table.place(at, segment, offset)
+                at = at if index >= self.first_index else self.table.find_position(index)
+                self.table.set_location(at, segment, offset)
                 self._written_index = index
             return
-        position = self.table.find(index)
+        position = self.table.find_position(index)
         if position >= 0:
-            # Moved by the reclaimer, unless the entry has been replaced since.
+            # Compaction has moved the entry. Ignore the move if the entry has been replaced since.
             if self.table.terms[position] == term:
-                self.table.place(position, segment, offset)
-        elif is_waited_for:
-            self.fetched[index] = Row(index, term, segment, offset, len(payload))
+                self.table.set_location(position, segment, offset)
+        elif is_current:
+            self.fetched_entries[index] = EntryLocation(index, term, segment, offset, len(payload))
 
-    def synced(self) -> None:
-        """Take note that all that was written is durable."""
+    def on_synced(self) -> None:
+        """Mark all written entries as durable."""
         self.durable_index = self._written_index
 
-    def commit_record(self) -> Record:
-        """Return the record for a commit index, if it differs from what was written.
+    def commit_record(self) -> JournalRecord:
+        """Return a record of the current commit index.
 
-        To be written behind all that is buffered, of which it may speak.
+        Write it after all buffered records, because it may refer to them.
         """
-        return new_record((Kind.COMMIT, self.number, self.commit_index, 0, b""))
+        return record_from_tuple((RecordKind.COMMIT, self.group_id, self.commit_index, 0, b""))
 
-    def move(self, index: int) -> int:
-        """Have an entry written anew at the journal's end; return the bytes of its command."""
+    def relocate_entry(self, index: int) -> int:
+        """Copy an entry to the end of the journal, and return the size of its command."""
         command = self.command_at(index)
-        self._buffer(Record(Kind.KEEP, self.number, index, self.term_at(index), command))
+        self._buffer(
+            JournalRecord(RecordKind.LIVE_ENTRY, self.group_id, index, self.term_at(index), command)
+        )
         return len(command)
 
-    def join_fetched(self) -> None:
-        """Put fetched entries below the log's start among the rows."""
-        joining = [row for index, row in self.fetched.items() if index < self.first_index]
-        if joining:
-            self.table.merge(joining)
-            for row in joining:
-                del self.fetched[row.entry]
+    def merge_fetched(self) -> None:
+        """Move the fetched entries below `first_index` into the table."""
+        rows_to_merge = [
+            row for index, row in self.fetched_entries.items() if index < self.first_index
+        ]
+        if rows_to_merge:
+            self.table.merge(rows_to_merge)
+            for row in rows_to_merge:
+                del self.fetched_entries[row.entry_index]
 
-    def _add(self, command: bytes, index: int, term: int) -> Record:
-        """Put an entry behind the last one; return its record."""
+    def _append_in_memory(self, command: bytes, index: int, term: int) -> JournalRecord:
+        """Append an entry in memory, and return its record."""
         if self.last_index >= self.first_index and term < self.table.terms[-1]:
-            raise self._violation(
+            raise self._make_violation_error(
                 f"cannot append entry {index}, because its Raft term ({term}) is lower than the "
                 f"previous entry's term ({self.table.terms[-1]})"
             )
         if term > _TERM_MAX or len(command) > PAYLOAD_BYTES_MAX:
-            raise self._violation(
+            raise self._make_violation_error(
                 f"log entry {index} is too large for the journal's format (size: {len(command)} "
                 f"bytes, term: {term})"
             )
-        record = new_record((Kind.ENTRY, self.number, index, term, command))
-        if self.fetched:
-            self.fetched.pop(index, None)
-        self.table.append(index, term, UNWRITTEN, 0, len(command))
-        self._unwritten[index] = self._latest = record
+        record = record_from_tuple((RecordKind.ENTRY, self.group_id, index, term, command))
+        if self.fetched_entries:
+            self.fetched_entries.pop(index, None)
+        self.table.append(index, term, UNWRITTEN_SEGMENT, 0, len(command))
+        self._unwritten_records[index] = self._latest_record = record
         self.last_index = index
         return record
 
-    def _forget_from(self, index: int) -> None:
-        if index <= self.early_index:
-            self.is_taken_back |= self.early_index > self.commit_index
-            self._takebacks += 1
-            self.early_index = 0
-        self._latest = None
-        if self._unwritten:
-            for at in [at for at in self._unwritten if at >= index and self.table.find(at) >= 0]:
-                del self._unwritten[at]
-        self.table.cut_from(index)
-        if self.damaged:
-            self.damaged = {at: term for at, term in self.damaged.items() if at in self}
+    def _drop_from(self, index: int) -> None:
+        if index <= self.speculative_index:
+            self.needs_rollback |= self.speculative_index > self.commit_index
+            self._rollback_count += 1
+            self.speculative_index = 0
+        self._latest_record = None
+        if self._unwritten_records:
+            for at in [
+                at
+                for at in self._unwritten_records
+                if at >= index and self.table.find_position(at) >= 0
+            ]:
+                del self._unwritten_records[at]
+        self.table.truncate_from(index)
+        if self.damaged_entries:
+            self.damaged_entries = {
+                at: term for at, term in self.damaged_entries.items() if at in self
+            }
         self._written_index = min(self._written_index, index - 1)
         self.durable_index = min(self.durable_index, index - 1)
 
-    def _buffer(self, *records: Record) -> None:
-        self._sink.buffer(records)
+    def _buffer(self, *records: JournalRecord) -> None:
+        self._journal.buffer(records)
 
-    def _violation(self, what: str) -> LogViolation:
-        return LogViolation(f"the log of Raft group {self.number} would become invalid: {what}")
+    def _make_violation_error(self, description: str) -> LogViolation:
+        return LogViolation(
+            f"the log of Raft group {self.group_id} would become invalid: {description}"
+        )
 
-    def _missing(self, index: int) -> NoSuchEntry:
+    def _make_no_such_entry_error(self, index: int) -> NoSuchEntry:
         log = f"{self.first_index}..{self.last_index}"
         return NoSuchEntry(
-            f"the log of Raft group {self.number} does not contain entry {index}; it contains "
+            f"the log of Raft group {self.group_id} does not contain entry {index}; it contains "
             f"only {log}"
         )

@@ -1,8 +1,7 @@
-"""Room for a file before it is written, where the file system can reserve it.
+"""Reserves disk space for a file, on file systems that support it.
 
-`os.posix_fallocate` will not do: where the file system cannot, the C library writes an octet into
-each block instead, 16,000 of them for a segment, which takes seconds on a network's. So the
-system's own call is made, which says so.
+`os.posix_fallocate` is unsuitable: without support, the C library writes a byte to each block,
+which takes seconds on a network file system. So this module calls `fallocate` directly.
 """
 
 from __future__ import annotations
@@ -13,36 +12,36 @@ import os
 import sys
 from typing import Any, Final
 
-_CANNOT: Final = (errno.EOPNOTSUPP, errno.ENOSYS)
+_UNSUPPORTED_ERRNOS: Final = (errno.EOPNOTSUPP, errno.ENOSYS)
 
 
 def _find_fallocate() -> Any:  # noqa: ANN401 - a C function
     if sys.platform != "linux":
         return None
     try:
-        # Of the same name where `off_t` has 64 bits anyway.
-        found = ctypes.CDLL(None, use_errno=True).fallocate64
+        # The variant with a 64-bit `off_t`.
+        function = ctypes.CDLL(None, use_errno=True).fallocate64
     except AttributeError:  # musl
-        found = ctypes.CDLL(None, use_errno=True).fallocate
-    found.argtypes = (ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64)
-    return found
+        function = ctypes.CDLL(None, use_errno=True).fallocate
+    function.argtypes = (ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64)
+    return function
 
 
 _fallocate: Final = _find_fallocate()
 
 
 def preallocate(fd: int, size: int) -> bool:
-    """Reserve the first `size` bytes of a file; False if the file system cannot.
+    """Reserve the first `size` bytes of a file. Return False if that isn't supported.
 
     Raises:
-        OSError: it can, and has no room, for instance.
+        OSError: the allocation failed, for example because the disk is full.
     """
     if _fallocate is None:
         return False
     while _fallocate(fd, 0, 0, size) != 0:
-        number = ctypes.get_errno()
-        if number in _CANNOT:
+        error_number = ctypes.get_errno()
+        if error_number in _UNSUPPORTED_ERRNOS:
             return False
-        if number != errno.EINTR:
-            raise OSError(number, os.strerror(number))
+        if error_number != errno.EINTR:
+            raise OSError(error_number, os.strerror(error_number))
     return True

@@ -1,14 +1,12 @@
-"""Giving disk space back.
+"""Frees disk space by deleting and compacting segments.
 
-A sealed segment can go when it holds no entry of a log and no live entry: votes and the like
-stand at the head of every newer segment. A segment of which less than a quarter is live has the
-rest moved: copied to the journal's end, so that the next call can give it up. So has one of which
-less than two thirds are, if this node has left a group that is in it: nothing else would ever give
-back the room of what went to other nodes. So has a damaged one. Nothing is changed in place, so a
-crash at any point leaves either the old copy or both.
+A sealed segment is deleted once it holds no entry that is in a log or live. A segment is compacted
+if less than a quarter of it is live: its entries are copied to the end of the journal, and the next
+call deletes it. The threshold is two thirds if it holds a group that this node has left. Damaged
+segments are always compacted. Nothing is changed in place, so a crash loses nothing.
 
-A copy costs room before it gives any back. So where room is short a segment is emptied only if
-all that is live in it fits into half of what is left: the rest is for what is settled.
+Copying needs space first. So on a nearly full disk, compaction uses at most half of the free space,
+and leaves the rest for acknowledgements.
 """
 
 from __future__ import annotations
@@ -24,122 +22,142 @@ from leveret.storage.journal import Journal
 from leveret.storage.log import GroupLog
 from leveret.storage.records import HEADER_BYTES
 
-_MOVE_BELOW = 0.25
-_MOVE_BELOW_LEFT = 2 / 3
-_ROWS_A_SLICE = 20_000  # about 3 ms on the loop
+_COMPACT_BELOW_RATIO = 0.25
+_COMPACT_ABANDONED_BELOW_RATIO = 2 / 3
+_ROWS_PER_SLICE = 20_000  # Processing this many rows blocks the event loop for about 3 ms.
 
 
 @dataclass(frozen=True)
-class Reclaimed:
-    """What one call did."""
+class ReclaimResult:
+    """The segments that `reclaim` deleted, and the bytes that it copied."""
 
-    dropped: tuple[int, ...]
+    dropped_segments: tuple[int, ...]
     moved_bytes: int
 
 
-async def reclaim(journal: Journal, *, bytes_max: int = 16 << 20) -> Reclaimed:
-    """Drop the segments that hold nothing of worth, and move live entries out of poor ones.
+async def reclaim(journal: Journal, *, bytes_max: int = 16 << 20) -> ReclaimResult:
+    """Delete unneeded segments, and copy the live entries out of sparse ones.
 
-    To be called by one task, now and then, while `journal.run` runs. Returns when all is durable.
+    Call this periodically from a single task, while `journal.run` is running. It returns once its
+    changes are durable.
 
-    bytes_max: move about as much as this, at most; what is left is for the next call.
+    bytes_max: the approximate limit on copied bytes; the rest waits for the next call.
     """
-    # Only what is sealed now: the counts below cannot rise for these while we yield to the loop,
-    # because new entries and copies go to the tail.
-    candidates = dict(journal.sealed)
-    usage = _Usage()
+    # Consider only segments that are sealed now. Their usage can't grow while this function yields.
+    candidates = dict(journal.sealed_segment_sizes)
+    usage = _SegmentUsage()
     for log in journal.logs:
-        await usage.add(log)
-    # At the next start, only the gap in a damaged segment says which entries are in doubt.
-    in_doubt = any(None in log.damaged.values() for log in journal.logs)
+        await usage.count_entries(log)
+    # Keep damaged segments while any entry's term is unknown. After a restart, only the gaps in
+    # those segments show which terms are unknown.
+    has_unknown_terms = any(None in log.damaged_entries.values() for log in journal.logs)
     dropped = tuple(
-        number
-        for number in sorted(candidates)
-        if not usage.bytes.get(number) and not (in_doubt and number in journal.condemned)
+        segment_number
+        for segment_number in sorted(candidates)
+        if not usage.live_bytes.get(segment_number)
+        and not (has_unknown_terms and segment_number in journal.damaged_segments)
     )
     if dropped:
-        await journal.drop(dropped)
-    left_through = max((log.left_through for log in journal.logs), default=0)
+        await journal.drop_segments(dropped)
+    last_abandoned = max((log.last_abandoned_segment for log in journal.logs), default=0)
     moved_bytes = 0
-    is_short = journal.room_bytes // 2 < bytes_max
-    if is_short:
-        bytes_max = journal.room_bytes // 2
-    for number in sorted(candidates, key=lambda number: usage.bytes.get(number, 0)):
-        used = usage.bytes.get(number, 0)
-        worth = _MOVE_BELOW_LEFT if number <= left_through else _MOVE_BELOW
-        is_poor = used < candidates[number] * worth or number in journal.condemned
-        if is_short and moved_bytes + used > bytes_max:
+    is_low_on_space = journal.available_bytes // 2 < bytes_max
+    if is_low_on_space:
+        bytes_max = journal.available_bytes // 2
+    for segment_number in sorted(
+        candidates, key=lambda segment_number: usage.live_bytes.get(segment_number, 0)
+    ):
+        used = usage.live_bytes.get(segment_number, 0)
+        threshold = (
+            _COMPACT_ABANDONED_BELOW_RATIO
+            if segment_number <= last_abandoned
+            else _COMPACT_BELOW_RATIO
+        )
+        should_compact = (
+            used < candidates[segment_number] * threshold
+            or segment_number in journal.damaged_segments
+        )
+        if is_low_on_space and moved_bytes + used > bytes_max:
             break
-        if used and is_poor and number not in usage.pinned and moved_bytes < bytes_max:
-            moved_bytes += await _move_out(journal, number, bytes_max - moved_bytes)
-    await journal.wait_durable(journal.appended)
-    return Reclaimed(dropped, moved_bytes)
+        if (
+            used
+            and should_compact
+            and segment_number not in usage.pinned_segments
+            and moved_bytes < bytes_max
+        ):
+            moved_bytes += await _compact_segment(journal, segment_number, bytes_max - moved_bytes)
+    await journal.wait_durable(journal.appended_count)
+    return ReclaimResult(dropped, moved_bytes)
 
 
-class _Usage:
+class _SegmentUsage:
     """How much of each segment is still needed.
 
-    bytes: of entries that are in a log or live, by segment.
-    pinned: segments with an entry that may not be moved, because it may yet be cut off (or
-        because it waits for a reset to find its place).
+    live_bytes: the size of the needed entries, by segment.
+    pinned_segments: segments with an entry that can't be moved, because it is uncommitted or awaits
+        a log reset.
     """
 
     def __init__(self) -> None:
-        self.bytes: dict[int, int] = {}
-        self.pinned: set[int] = set()
+        self.live_bytes: dict[int, int] = {}
+        self.pinned_segments: set[int] = set()
 
-    async def add(self, log: GroupLog) -> None:
-        """Count one group's entries, and forget its rows that are dead."""
-        log.join_fetched()
-        # First, because a reset meanwhile may put them among rows that were counted already.
-        for row in log.fetched.values():
-            self.bytes[row.segment] = self.bytes.get(row.segment, 0) + HEADER_BYTES + row.length
-            self.pinned.add(row.segment)
-        await _forget_dead(log)
+    async def count_entries(self, log: GroupLog) -> None:
+        """Add one group's entries to the usage, after dropping those that are no longer needed."""
+        log.merge_fetched()
+        # Count these first, because a concurrent reset could move them among rows already counted.
+        for row in log.fetched_entries.values():
+            self.live_bytes[row.segment] = (
+                self.live_bytes.get(row.segment, 0) + HEADER_BYTES + row.length
+            )
+            self.pinned_segments.add(row.segment)
+        await _drop_dead_rows(log)
         table = log.table
         position = 0
         while position < len(table):
-            # Rows appended meanwhile are counted too; none is removed but by us and by a cut or
-            # a reset, which take from the end, where the counts may then be too high.
-            stop = position + _ROWS_A_SLICE
+            # Concurrent appends are counted too. A concurrent truncation can only make the counts
+            # too high.
+            stop = position + _ROWS_PER_SLICE
             for segment, length in zip(
                 table.segments[position:stop], table.lengths[position:stop], strict=True
             ):
-                self.bytes[segment] = self.bytes.get(segment, 0) + HEADER_BYTES + length
+                self.live_bytes[segment] = self.live_bytes.get(segment, 0) + HEADER_BYTES + length
             position = stop
             await trio.lowlevel.checkpoint()
-        uncommitted = table.find(log.commit_index + 1)
+        uncommitted = table.find_position(log.commit_index + 1)
         if uncommitted >= 0:
-            self.pinned.update(table.segments[uncommitted:])
+            self.pinned_segments.update(table.segments[uncommitted:])
 
 
-async def _forget_dead(log: GroupLog) -> None:
-    if log.live is None:
+async def _drop_dead_rows(log: GroupLog) -> None:
+    if log.live_entries is None:
         return
-    live = frozenset(log.live())
+    live = frozenset(log.live_entries())
     indexes = log.table.indexes
     older = indexes[: bisect_left(indexes, log.first_index)]
     if not await log.wait_committed():
-        return  # what an early entry has settled may become live again
-    chosen: list[bool] = []
-    for start in range(0, len(older), _ROWS_A_SLICE):
-        chosen += [index in live for index in older[start : start + _ROWS_A_SLICE]]
+        return  # a rollback could make settled entries live again
+    is_live: list[bool] = []
+    for start in range(0, len(older), _ROWS_PER_SLICE):
+        is_live += [index in live for index in older[start : start + _ROWS_PER_SLICE]]
         await trio.lowlevel.checkpoint()
-    # A reset meanwhile may have put rows between these; then the next call will do.
-    if not all(chosen) and indexes[: len(older)] == older:
-        log.table.select(chosen)
-        log.damaged = {index: term for index, term in log.damaged.items() if index in log}
+    # If a concurrent reset has inserted rows, leave the work to the next call.
+    if not all(is_live) and indexes[: len(older)] == older:
+        log.table.filter_rows(is_live)
+        log.damaged_entries = {
+            index: term for index, term in log.damaged_entries.items() if index in log
+        }
 
 
-async def _move_out(journal: Journal, number: int, bytes_max: int) -> int:
-    """Copy entries that are in segment `number` to the journal's end; return their bytes."""
+async def _compact_segment(journal: Journal, segment_number: int, bytes_max: int) -> int:
+    """Copy a segment's entries to the end of the journal, and return the bytes copied."""
     moved_bytes = 0
     for log in journal.logs:
-        for index in log.table.entries_in(number):
+        for index in log.table.indexes_in_segment(segment_number):
             if moved_bytes >= bytes_max:
                 return moved_bytes
             if index in log:
-                with suppress(DamagedEntry):  # its repair will move it
-                    moved_bytes += HEADER_BYTES + log.move(index)
+                with suppress(DamagedEntry):  # Repairing a damaged entry moves it anyway.
+                    moved_bytes += HEADER_BYTES + log.relocate_entry(index)
             await trio.lowlevel.checkpoint()
     return moved_bytes

@@ -1,7 +1,7 @@
-"""One record of the journal as bytes.
+"""The binary format of a journal record.
 
-Rule: everything that fixes the file format is in this module and in `segments`; nothing here
-knows files. The format is frozen by release: a change is a new file name pattern beside it.
+This module and `segments` define the whole file format. Nothing here
+does I/O. A released format never changes; a new format needs new file names.
 
 A record is a header of 32 bytes and a payload:
 
@@ -10,12 +10,12 @@ A record is a header of 32 bytes and a payload:
     length    u32   of the whole record, so a zero length is no record
     kind      u8    and one byte of zero
     group     u16
-    number    u64   mostly an entry's index, see `Kind`
+    number    u64   mostly an entry's index, see `RecordKind`
     term      u64
 
 Hashing header and payload in a chain of two one-shot calls covers both without copying them
 together. xxh3 instead of crc32: 4 against 53 µs for 100 KiB, and xxh3 of nothing is not zero.
-The segment's number is the salt, so bytes that another segment left in a block never parse.
+The segment's number is the salt, so stale bytes from another segment never parse.
 """
 
 from __future__ import annotations
@@ -29,50 +29,57 @@ from xxhash import xxh3_64_intdigest
 
 HEADER_BYTES = 32
 PAYLOAD_BYTES_MAX = (1 << 32) - 1 - HEADER_BYTES
-MARK_MAGIC = b"\xf1\x8bLvrt\x91\xe6"
+FLUSH_MAGIC = b"\xf1\x8bLvrt\x91\xe6"
 
 _CHECKSUM = struct.Struct("<Q")
-_REST = struct.Struct("<IBxHQQ")
+_HEADER_FIELDS = struct.Struct("<IBxHQQ")
 _HEADER = struct.Struct("<QIBxHQQ")
-_MARK = struct.Struct("<8sQQ")
-_HEAD = struct.Struct("<QQ")
+_FLUSH_PAYLOAD = struct.Struct("<8sQQ")
+_SEGMENT_LIST_ROW = struct.Struct("<QQ")
 
-MARK_BYTES = HEADER_BYTES + _MARK.size
-
-
-class Kind(IntEnum):
-    """What a record says; `number` and `term` are used as noted."""
-
-    FLUSH = 1  # head of one flush; payload: see `mark`
-    HEAD = 2  # begins a checkpoint; payload: the older segments and their sizes
-    ENTRY = 3  # an entry (number: its index); payload: its command
-    TRUNCATE = 4  # entries from `number` on are gone
-    VOTE = 5  # current `term`; number: 0 for no vote, else the node voted for, plus one
-    COMMIT = 6  # entries up to `number` are committed
-    TRIM = 7  # the log begins at `number`
-    RESET = 8  # the log is empty and begins at `number`; of the old one, up to `term` may be live
-    KEEP = 9  # an entry as in ENTRY: a live one's copy, or one fetched from a peer
-    DROP = 10  # segment `number` holds nothing of worth and may be missing
+FLUSH_HEADER_BYTES = HEADER_BYTES + _FLUSH_PAYLOAD.size
 
 
-class Record(NamedTuple):
-    """A record before it is written."""
+class RecordKind(IntEnum):
+    """The type of a record, which defines the meaning of its `number` and `term`."""
 
-    kind: Kind
+    # Starts a batch of records that were written together. The payload holds the batch's length and
+    # the segment's durable offset.
+    FLUSH = 1
+    CHECKPOINT = 2  # Starts a checkpoint. The payload lists the older segments and their sizes.
+    ENTRY = 3  # Stores a log entry. `number` is its index, and the payload is its command.
+    TRUNCATE = 4  # Removes the log's entries from index `number` on.
+    # Stores the current `term` and the vote. `number` is the chosen node's ID plus one, or 0 for no
+    # vote.
+    VOTE = 5
+    COMMIT = 6  # Marks the entries up to index `number` as committed.
+    TRIM = 7  # Removes the entries before index `number` from the log.
+    # Replaces the log with an empty one that starts at index `number`. The `term` field holds the
+    # last index of the old entries that may still be needed.
+    RESET = 8
+    # Stores an entry that compaction has moved, or that was fetched from a peer.
+    LIVE_ENTRY = 9
+    DROP = 10  # Marks segment `number` as no longer needed, so that its file may be missing.
+
+
+class JournalRecord(NamedTuple):
+    """A journal record that is to be written."""
+
+    kind: RecordKind
     group: int
     number: int
     term: int
     payload: bytes = b""
 
 
-_MARK_REST = _REST.pack(MARK_BYTES, Kind.FLUSH, 0, 0, 0)
+_FLUSH_HEADER_FIELDS = _HEADER_FIELDS.pack(FLUSH_HEADER_BYTES, RecordKind.FLUSH, 0, 0, 0)
 
-new_record: Final = partial(tuple.__new__, Record)
-"""Makes a `Record` of a tuple of all its fields, without a call in Python."""
+record_from_tuple: Final = partial(tuple.__new__, JournalRecord)
+"""Creates a `JournalRecord` from a tuple of all its fields, faster than the constructor."""
 
 
-class Parsed(NamedTuple):
-    """A record found in a segment; `offset` is that of its header, `length` that of its payload."""
+class ParsedRecord(NamedTuple):
+    """A record in a segment, with the offset of its header and the length of its payload."""
 
     kind: int
     group: int
@@ -82,15 +89,15 @@ class Parsed(NamedTuple):
     length: int
 
 
-def encode_header(record: Record, segment: int) -> bytes:
+def encode_header(record: JournalRecord, segment: int) -> bytes:
     """Return the header that goes before `record.payload` in segment number `segment`."""
     kind, group, number, term, payload = record
-    rest = _REST.pack(HEADER_BYTES + len(payload), kind, group, number, term)
+    rest = _HEADER_FIELDS.pack(HEADER_BYTES + len(payload), kind, group, number, term)
     return _CHECKSUM.pack(xxh3_64_intdigest(payload, xxh3_64_intdigest(rest, segment))) + rest
 
 
-def parse(data: memoryview, offset: int, segment: int) -> Parsed | None:
-    """Return the record at `offset` of `data`, or None if no whole and undamaged one is there."""
+def parse_record(data: memoryview, offset: int, segment: int) -> ParsedRecord | None:
+    """Return the record at `offset` of `data`, or None if it is incomplete or damaged."""
     start = offset + HEADER_BYTES
     if start > len(data):
         return None
@@ -101,44 +108,46 @@ def parse(data: memoryview, offset: int, segment: int) -> Parsed | None:
     seed = xxh3_64_intdigest(data[offset + 8 : start], segment)
     if xxh3_64_intdigest(data[start:end], seed) != checksum:
         return None
-    return Parsed(kind, group, number, term, offset, length - HEADER_BYTES)
+    return ParsedRecord(kind, group, number, term, offset, length - HEADER_BYTES)
 
 
-def parse_header(data: memoryview, offset: int) -> Parsed | None:
-    """Return what the header at `offset` claims, without its checksum; None if it can't be one."""
+def parse_header(data: memoryview, offset: int) -> ParsedRecord | None:
+    """Parse the header at `offset` without verifying it. Return None if it is implausible."""
     if offset + HEADER_BYTES > len(data):
         return None
     _, length, kind, group, number, term = _HEADER.unpack_from(data, offset)
-    if length < HEADER_BYTES or not Kind.FLUSH <= kind <= Kind.DROP:
+    if length < HEADER_BYTES or not RecordKind.FLUSH <= kind <= RecordKind.DROP:
         return None
-    return Parsed(kind, group, number, term, offset, length - HEADER_BYTES)
+    return ParsedRecord(kind, group, number, term, offset, length - HEADER_BYTES)
 
 
-def mark(segment: int, *, durable: int, length: int) -> bytes:
-    """Return the record that opens a flush.
+def encode_flush_header(segment: int, *, durable_offset: int, length: int) -> bytes:
+    """Return the header record for a flush, which is a batch of records written together.
 
-    durable: everything before this offset of the segment survived a sync before this mark was
-        written, so damage there is no torn write.
-    length: bytes of the records that follow and belong to the flush.
+    durable_offset: the segment was synced up to this offset, so a bad record before it is damage
+        and not a torn write.
+    length: the total size of the flush's records.
     """
-    payload = _MARK.pack(MARK_MAGIC, durable, length)
-    checksum = xxh3_64_intdigest(payload, xxh3_64_intdigest(_MARK_REST, segment))
-    return _CHECKSUM.pack(checksum) + _MARK_REST + payload
+    payload = _FLUSH_PAYLOAD.pack(FLUSH_MAGIC, durable_offset, length)
+    checksum = xxh3_64_intdigest(payload, xxh3_64_intdigest(_FLUSH_HEADER_FIELDS, segment))
+    return _CHECKSUM.pack(checksum) + _FLUSH_HEADER_FIELDS + payload
 
 
-def read_mark(data: memoryview, found: Parsed) -> tuple[int, int]:
-    """Return (durable, length) of a parsed FLUSH record."""
-    _, durable, length = _MARK.unpack_from(data, found.offset + HEADER_BYTES)
+def read_flush_header(data: memoryview, record: ParsedRecord) -> tuple[int, int]:
+    """Return the durable offset and the length that a FLUSH record holds."""
+    _, durable, length = _FLUSH_PAYLOAD.unpack_from(data, record.offset + HEADER_BYTES)
     return durable, length
 
 
-def head(segments: dict[int, int]) -> Record:
-    """Return the HEAD record that lists the older `segments` (number to size)."""
-    payload = b"".join(_HEAD.pack(number, size) for number, size in sorted(segments.items()))
-    return Record(Kind.HEAD, 0, 0, 0, payload)
+def segment_list_record(segments: dict[int, int]) -> JournalRecord:
+    """Return the CHECKPOINT record that lists the older `segments` and their sizes."""
+    payload = b"".join(
+        _SEGMENT_LIST_ROW.pack(number, size) for number, size in sorted(segments.items())
+    )
+    return JournalRecord(RecordKind.CHECKPOINT, 0, 0, 0, payload)
 
 
-def read_head(data: memoryview, found: Parsed) -> dict[int, int]:
-    """Return the older segments (number to size) that a parsed HEAD record lists."""
-    start = found.offset + HEADER_BYTES
-    return dict(_HEAD.iter_unpack(data[start : start + found.length]))
+def read_segment_list(data: memoryview, record: ParsedRecord) -> dict[int, int]:
+    """Return the size of each older segment that a CHECKPOINT record lists."""
+    start = record.offset + HEADER_BYTES
+    return dict(_SEGMENT_LIST_ROW.iter_unpack(data[start : start + record.length]))

@@ -1,11 +1,12 @@
-"""Reading the journal at boot.
+"""Reads the journal at startup.
 
-A *checkpoint* lists the older segments with their sizes, and restates each group's vote, commit
-index, and first and last index. Each segment begins with one, and more follow now and then. So a
-file that is missing or too short is noticed, and a gap (see `reader`) before the last checkpoint
-can cost only entries. These keep their places in the log, marked as damaged, until they are
-repaired. A gap after the last checkpoint makes the journal *incomplete*: it may lack votes, and
-entries that nobody knows of. A file says so until the node has caught up with the others.
+A *checkpoint* lists the older segments with their sizes, and restates each group's vote and
+indexes. Each segment starts with one, and more follow periodically. So missing or truncated files
+are detected, and a gap (see `reader`) before the last checkpoint loses only entries, which are
+marked for repair.
+
+A gap after the last checkpoint makes the journal *incomplete*: it may lack votes and unknown
+entries. A marker file records this until the node has caught up with its peers.
 """
 
 from __future__ import annotations
@@ -19,340 +20,395 @@ from typing import Final
 import trio
 
 from leveret.storage.disk import Disk
-from leveret.storage.end_marker import End, read_end
+from leveret.storage.end_marker import JournalEnd, read_end_marker
 from leveret.storage.errors import CorruptJournal
-from leveret.storage.log import Saved
-from leveret.storage.reader import Damaged, Gap, SegmentReader
-from leveret.storage.records import Kind, Parsed, read_head
-from leveret.storage.reserve import write_in_need
-from leveret.storage.segments import FOLDER, list_segments, segment_name
-from leveret.storage.table import UNWRITTEN, EntryTable, Row
+from leveret.storage.log import WrittenState
+from leveret.storage.reader import DamagedRecord, SegmentReader, UnreadableRange
+from leveret.storage.records import ParsedRecord, RecordKind, read_segment_list
+from leveret.storage.reserve import write_using_reserve
+from leveret.storage.segments import SEGMENTS_FOLDER, list_segments, segment_name
+from leveret.storage.table import UNWRITTEN_SEGMENT, EntryLocation, EntryTable
 
 log = logging.getLogger(__name__)
 
-_INCOMPLETE: Final = f"{FOLDER}/incomplete"
+_INCOMPLETE_FILE: Final = f"{SEGMENTS_FOLDER}/incomplete"
 
 
 class RecoveredGroup:
-    """One group's state while its records are replayed.
+    """One Raft group's log state, as it is rebuilt from the journal at startup.
 
-    damaged: as in `GroupLog`.
+    damaged_entries: the term of each unreadable entry, or None if its term is unknown too.
     """
 
-    def __init__(self, number: int, *, is_after_gap: bool = False) -> None:
-        self.number = number
-        self.saved = Saved()
+    def __init__(self, group_id: int, *, is_after_gap: bool = False) -> None:
+        self.group_id = group_id
+        self.written_state = WrittenState()
         self.table = EntryTable()
-        self.fetched: dict[int, Row] = {}
-        self.damaged: dict[int, int | None] = {}
+        self.fetched_entries: dict[int, EntryLocation] = {}
+        self.damaged_entries: dict[int, int | None] = {}
         self._is_after_gap = is_after_gap
-        """Nothing has said since where the log ends."""
+        """Whether an unreadable range was passed, and no later record has shown yet where the log
+        ends."""
         self._is_first_after_gap = False
-        self._doubtful: dict[int, int] = {}
-        """Terms of the entries that a new leader may have replaced within a gap, by index."""
+        self._unconfirmed_terms: dict[int, int] = {}
+        """The terms of the entries that can't be trusted yet, by index. A new leader may have
+        replaced these entries in an unreadable part of the journal."""
 
-    def replay(self, found: Parsed, segment: int) -> None:
-        """Take in one record."""
-        kind, _, index, term, offset, length = found
-        saved = self.saved
+    def replay(self, record: ParsedRecord, segment: int) -> None:
+        """Apply one record to the group's state."""
+        kind, _, index, term, offset, length = record
+        saved = self.written_state
         if self._is_first_after_gap:
-            self._doubt_uncommitted()
-        if kind == Kind.ENTRY:
-            if index != saved.last + 1:
-                self._go_on_at(found, segment)
-            if self.fetched:
-                self.fetched.pop(index, None)
-            if self._doubtful:
-                self._confirm(term)
+            self._distrust_uncommitted()
+        if kind == RecordKind.ENTRY:
+            if index != saved.last_index + 1:
+                self._resume_after_gap(record, segment)
+            if self.fetched_entries:
+                self.fetched_entries.pop(index, None)
+            if self._unconfirmed_terms:
+                self._confirm_term(term)
             self.table.append(index, term, segment, offset, length)
-            saved.last = index
+            saved.last_index = index
             self._is_after_gap = False
             return
-        if kind == Kind.KEEP:
-            self.damaged.pop(index, None)
-            self._doubtful.pop(index, None)
-            position = self.table.find(index)
+        if kind == RecordKind.LIVE_ENTRY:
+            self.damaged_entries.pop(index, None)
+            self._unconfirmed_terms.pop(index, None)
+            position = self.table.find_position(index)
             if position >= 0:
-                self.table.merge([Row(index, term, segment, offset, length)])
+                self.table.merge([EntryLocation(index, term, segment, offset, length)])
             else:
-                self.fetched[index] = Row(index, term, segment, offset, length)
-        elif kind == Kind.TRUNCATE:
-            self._cut_from(index)
-        elif kind == Kind.RESET:
-            self._cut_from(min(index, term + 1))
-            self.fetched = {at: row for at, row in self.fetched.items() if at < index}
-        elif kind == Kind.VOTE:
+                self.fetched_entries[index] = EntryLocation(index, term, segment, offset, length)
+        elif kind == RecordKind.TRUNCATE:
+            self._truncate_from(index)
+        elif kind == RecordKind.RESET:
+            self._truncate_from(min(index, term + 1))
+            self.fetched_entries = {
+                at: row for at, row in self.fetched_entries.items() if at < index
+            }
+        elif kind == RecordKind.VOTE:
             if term < saved.term:
-                self._refuse(
-                    found,
+                self._raise_corrupt(
+                    record,
                     segment,
                     f"a vote in term {term} was saved after a vote in term {saved.term}, but "
                     "terms never decrease",
                 )
-            self._confirm(term)
+            self._confirm_term(term)
         saved.apply(kind, index, term)
 
-    def replay_damaged(self, found: Damaged, segment: int) -> bool:
-        """Take in an entry that fails its checksum; False if its header can't be believed."""
-        header, saved = found.header, self.saved
-        if header.kind == Kind.KEEP:
-            if not found.is_certain and header.number > saved.last:
+    def replay_damaged(self, record: DamagedRecord, segment: int) -> bool:
+        """Apply an entry that fails its checksum. Return False if its header is implausible."""
+        header, saved = record.header, self.written_state
+        if header.kind == RecordKind.LIVE_ENTRY:
+            if not record.is_header_verified and header.number > saved.last_index:
                 return False
-            position = self.table.find(header.number)
-            older = self.fetched.get(header.number) if position < 0 else self.table.row(position)
+            position = self.table.find_position(header.number)
+            older = (
+                self.fetched_entries.get(header.number)
+                if position < 0
+                else self.table.row(position)
+            )
             if older is not None and older.term == header.term:
                 return True  # the older copy is still there
-            if not found.is_certain:
-                # It has a place from which it may be corrected, but its term is only a claim.
+            if not record.is_header_verified:
+                # Keep its location for bit correction, but don't trust its term.
                 self.replay(header, segment)
-                self.damaged[header.number] = None
+                self.damaged_entries[header.number] = None
                 return True
-        elif not found.is_certain:
+        elif not record.is_header_verified:
             terms = saved.term, *self.table.terms[-1:]
-            if header.number != saved.last + 1 or header.term not in terms:
+            if header.number != saved.last_index + 1 or header.term not in terms:
                 return False
         self.replay(header, segment)
-        self.damaged[header.number] = header.term
+        self.damaged_entries[header.number] = header.term
         return True
 
     def note_gap(self) -> None:
-        """Note that unknown records were lost here."""
+        """Note that an unreadable range of the journal has lost records at this point."""
         self._is_after_gap = self._is_first_after_gap = True
 
-    def _doubt_uncommitted(self) -> None:
-        """Doubt what a later record would build on. Without one, the log is just an older one."""
+    def _distrust_uncommitted(self) -> None:
+        """Mark the uncommitted entries as unconfirmed, as lost records may have replaced them."""
         self._is_first_after_gap = False
         table = self.table
-        start = bisect_left(table.indexes, self.saved.commit + 1)
-        self._doubtful.update(zip(table.indexes[start:], table.terms[start:], strict=True))
+        start = bisect_left(table.indexes, self.written_state.commit_index + 1)
+        self._unconfirmed_terms.update(zip(table.indexes[start:], table.terms[start:], strict=True))
 
-    def _confirm(self, term: int) -> None:
-        """Trust the doubtful entries up to the last one of `term`, which was current after the gap.
+    def _confirm_term(self, term: int) -> None:
+        """Trust the unconfirmed entries up to the last one of `term`.
 
-        Only the leader of a later term could have replaced them.
+        That term was still current after the gap, and only a later leader could have replaced them.
         """
-        last = max((index for index, of in self._doubtful.items() if of == term), default=0)
+        last = max(
+            (index for index, entry_term in self._unconfirmed_terms.items() if entry_term == term),
+            default=0,
+        )
         if last:
-            self._doubtful = {index: of for index, of in self._doubtful.items() if index > last}
+            self._unconfirmed_terms = {
+                index: entry_term
+                for index, entry_term in self._unconfirmed_terms.items()
+                if index > last
+            }
 
-    def _go_on_at(self, found: Parsed, segment: int) -> None:
-        """Accept an entry that doesn't follow the last one, if a gap explains that."""
-        index, saved = found.number, self.saved
+    def _resume_after_gap(self, record: ParsedRecord, segment: int) -> None:
+        """Accept an entry that doesn't follow the previous one, if lost records explain that."""
+        index, saved = record.number, self.written_state
         if not self._is_after_gap:
-            self._refuse(
-                found,
+            self._raise_corrupt(
+                record,
                 segment,
-                f"entry {index} follows entry {saved.last}, so entries are missing or repeated",
+                f"entry {index} follows entry {saved.last_index}, so entries are missing or "
+                "repeated",
             )
-        self._cut_from(index)
-        saved.first, saved.commit = min(saved.first, index), min(saved.commit, index - 1)
+        self._truncate_from(index)
+        saved.first_index, saved.commit_index = (
+            min(saved.first_index, index),
+            min(saved.commit_index, index - 1),
+        )
 
-    def _cut_from(self, index: int) -> None:
+    def _truncate_from(self, index: int) -> None:
         self._is_after_gap = False
-        self.table.cut_from(index)
-        if self.fetched:  # it has the repaired entries whose first records were deleted
-            cut = range(index, self.saved.last + 1)
-            self.fetched = {at: row for at, row in self.fetched.items() if at not in cut}
-        if self.damaged or self._doubtful:
-            self.damaged = {at: term for at, term in self.damaged.items() if at < index}
-            self._doubtful = {at: term for at, term in self._doubtful.items() if at < index}
+        self.table.truncate_from(index)
+        if (
+            self.fetched_entries
+        ):  # These may be repaired entries whose original records were deleted.
+            cut = range(index, self.written_state.last_index + 1)
+            self.fetched_entries = {
+                at: row for at, row in self.fetched_entries.items() if at not in cut
+            }
+        if self.damaged_entries or self._unconfirmed_terms:
+            self.damaged_entries = {
+                at: term for at, term in self.damaged_entries.items() if at < index
+            }
+            self._unconfirmed_terms = {
+                at: term for at, term in self._unconfirmed_terms.items() if at < index
+            }
 
-    def finish(self, name: str, end: int, *, is_incomplete: bool = False) -> None:
-        """Join what was moved, and mark what is missing as damaged.
+    def finish_replay(
+        self, file_name: str, end_offset: int, *, is_incomplete: bool = False
+    ) -> None:
+        """Merge the moved entries into the table, and mark missing entries as damaged.
 
-        name, end: where the journal ends, for the error.
+        file_name, end_offset: the journal's last file and offset, for error messages.
         """
-        saved, table = self.saved, self.table
+        saved, table = self.written_state, self.table
         if is_incomplete:
             # A gap may have held the last entries, or the vote of their term.
-            saved.last = max(saved.last, saved.commit)
+            saved.last_index = max(saved.last_index, saved.commit_index)
             if (term := max(table.terms[-1:], default=0)) > saved.term:
                 saved.term, saved.voted_for = term, None
-        if saved.commit > saved.last:
+        if saved.commit_index > saved.last_index:
             reason = (
-                f"the log of Raft group {self.number} ends at entry {saved.last}, although the "
-                f"entries up to {saved.commit} are committed"
+                f"the log of Raft group {self.group_id} ends at entry {saved.last_index}, although "
+                f"the entries up to {saved.commit_index} are committed"
             )
-            raise CorruptJournal(name, end, reason)
-        table.merge(row for index, row in self.fetched.items() if index <= saved.last)
-        self.fetched = {at: row for at, row in self.fetched.items() if at > saved.last}
-        self.damaged = {at: term for at, term in self.damaged.items() if at <= saved.last}
-        self.damaged.update(dict.fromkeys(self._doubtful))
-        start = bisect_left(table.indexes, saved.first)
-        if len(table) - start != saved.last + 1 - saved.first:
-            missing = self._missing(start, current_term=None if is_incomplete else saved.term)
+            raise CorruptJournal(file_name, end_offset, reason)
+        table.merge(row for index, row in self.fetched_entries.items() if index <= saved.last_index)
+        self.fetched_entries = {
+            at: row for at, row in self.fetched_entries.items() if at > saved.last_index
+        }
+        self.damaged_entries = {
+            at: term for at, term in self.damaged_entries.items() if at <= saved.last_index
+        }
+        self.damaged_entries.update(dict.fromkeys(self._unconfirmed_terms))
+        start = bisect_left(table.indexes, saved.first_index)
+        if len(table) - start != saved.last_index + 1 - saved.first_index:
+            missing = self._missing_rows(start, current_term=None if is_incomplete else saved.term)
             table.merge(list(missing))
 
-    def _missing(self, start: int, *, current_term: int | None) -> Iterable[Row]:
-        """Yield rows for the log's missing entries. Between two of one term, they have it too."""
+    def _missing_rows(self, start: int, *, current_term: int | None) -> Iterable[EntryLocation]:
+        """Yield a row for each missing entry, inferring its term if both neighbours share one."""
         table = self.table
-        before, before_term = self.saved.first - 1, None
+        before, before_term = self.written_state.first_index - 1, None
         present = zip(table.indexes[start:], table.terms[start:], strict=True)
-        for index, found_term in (*present, (self.saved.last + 1, current_term)):
-            term = self.damaged.get(index, found_term)
+        for index, found_term in (*present, (self.written_state.last_index + 1, current_term)):
+            term = self.damaged_entries.get(index, found_term)
             for at in range(before + 1, index):
-                self.damaged[at] = term if term == before_term else None
-                yield Row(at, before_term or 0, UNWRITTEN, 0, 0)
+                self.damaged_entries[at] = term if term == before_term else None
+                yield EntryLocation(at, before_term or 0, UNWRITTEN_SEGMENT, 0, 0)
             before, before_term = index, term
 
-    def _refuse(self, found: Parsed, segment: int, reason: str) -> None:
+    def _raise_corrupt(self, record: ParsedRecord, segment: int, reason: str) -> None:
         name = segment_name(segment)
         raise CorruptJournal(
-            name, found.offset, f"the log of Raft group {self.number} is damaged: {reason}"
+            name, record.offset, f"the log of Raft group {self.group_id} is damaged: {reason}"
         )
 
 
-class Recovered:
-    """What the disk holds.
+class RecoveredJournal:
+    """The journal's state, as read from the disk.
 
-    sealed: the segments that belong to the journal, and their sizes.
-    damaged: those of them that are damaged or missing, and the offset of their first damage.
-    last_number: the highest segment number ever used, 0 if none.
+    sealed_segment_sizes: the size of each segment of the journal.
+    damage_offsets: the offset of the first damage in each damaged or missing segment.
+    last_segment_number: the highest segment number ever used, or 0.
     """
 
     def __init__(self) -> None:
         self.groups: dict[int, RecoveredGroup] = {}
-        self.sealed: dict[int, int] = {}
-        self.damaged: dict[int, int] = {}
-        self.last_number = 0
+        self.sealed_segment_sizes: dict[int, int] = {}
+        self.damage_offsets: dict[int, int] = {}
+        self.last_segment_number = 0
         self.is_incomplete = False
 
-    def replay(self, reader: SegmentReader, parts: Iterable[list[Parsed] | Damaged | Gap]) -> None:
-        """Take in what was read from one segment."""
-        groups, number = self.groups, reader.number
+    def replay(
+        self,
+        reader: SegmentReader,
+        parts: Iterable[list[ParsedRecord] | DamagedRecord | UnreadableRange],
+    ) -> None:
+        """Apply the records read from one segment."""
+        groups, number = self.groups, reader.segment_number
         for part in parts:
             if isinstance(part, list):
                 for record in part:
-                    if record.kind == Kind.HEAD:
+                    if record.kind == RecordKind.CHECKPOINT:
                         self.is_incomplete = False
-                    elif record.kind != Kind.DROP:
+                    elif record.kind != RecordKind.DROP:
                         group = groups.get(record.group) or self._new_group(record.group)
                         group.replay(record, number)
-            elif isinstance(part, Gap) or not self._replay_damaged(part, number):
+            elif isinstance(part, UnreadableRange) or not self._replay_damaged(part, number):
                 self.is_incomplete = True
                 for group in groups.values():
                     group.note_gap()
-        if reader.damaged_at is not None and reader.damaged_at < reader.end:
-            self.damaged[number] = reader.damaged_at
+        if (
+            reader.first_damage_offset is not None
+            and reader.first_damage_offset < reader.end_offset
+        ):
+            self.damage_offsets[number] = reader.first_damage_offset
 
-    def _replay_damaged(self, found: Damaged, segment: int) -> bool:
-        number = found.header.group
-        if number not in self.groups and (found.is_certain or found.header.number == 1):
-            self._new_group(number)
-        return number in self.groups and self.groups[number].replay_damaged(found, segment)
+    def _replay_damaged(self, record: DamagedRecord, segment: int) -> bool:
+        group_id = record.header.group
+        if group_id not in self.groups and (record.is_header_verified or record.header.number == 1):
+            self._new_group(group_id)
+        return group_id in self.groups and self.groups[group_id].replay_damaged(record, segment)
 
-    def _new_group(self, number: int) -> RecoveredGroup:
-        self.groups[number] = RecoveredGroup(number, is_after_gap=self.is_incomplete)
-        return self.groups[number]
+    def _new_group(self, group_id: int) -> RecoveredGroup:
+        self.groups[group_id] = RecoveredGroup(group_id, is_after_gap=self.is_incomplete)
+        return self.groups[group_id]
 
 
-async def recover(disk: Disk) -> Recovered:
-    """Read all segments, cut a torn tail, and leave everything that is returned durable.
+async def recover_journal(disk: Disk) -> RecoveredJournal:
+    """Read all segments, remove a torn write at the end, and make the result durable.
 
     Raises:
-        CorruptJournal: records that are whole contradict each other.
+        CorruptJournal: intact records contradict each other.
         SyncFailed: the disk failed.
     """
-    recovered = Recovered()
+    recovered = RecoveredJournal()
     numbers = list_segments(disk)
-    newest = _find_newest(disk, numbers)
+    newest = _read_newest_segment(disk, numbers)
     if newest is None:
         return recovered
     reader, parts = newest
-    recovered.last_number = reader.number
-    expected = _older_segments(reader, parts)
+    recovered.last_segment_number = reader.segment_number
+    expected = _older_segment_sizes(reader, parts)
     for number in numbers:
-        if number < reader.number and expected is not None and number not in expected:
+        if number < reader.segment_number and expected is not None and number not in expected:
             disk.remove(segment_name(number))
     for number in sorted(numbers if expected is None else expected):
-        if number < reader.number:
+        if number < reader.segment_number:
             older = SegmentReader(disk, number)
-            read = older.read_newest(End()) if expected is None else older.read(expected[number])
+            read = (
+                older.read_newest(JournalEnd())
+                if expected is None
+                else older.read_sealed(expected[number])
+            )
             recovered.replay(older, read)
-            recovered.sealed[number] = older.end
+            recovered.sealed_segment_sizes[number] = older.end_offset
             await trio.lowlevel.checkpoint()
     recovered.replay(reader, parts)
-    recovered.sealed[reader.number] = reader.end
+    recovered.sealed_segment_sizes[reader.segment_number] = reader.end_offset
     if recovered.is_incomplete:
         await mark_incomplete(disk)
-    recovered.is_incomplete = _is_marked(disk)
+    recovered.is_incomplete = _is_marked_incomplete(disk)
     for group in recovered.groups.values():
-        group.finish(reader.name, reader.end, is_incomplete=recovered.is_incomplete)
-    await _cut_tail(disk, reader)
+        group.finish_replay(
+            reader.file_name, reader.end_offset, is_incomplete=recovered.is_incomplete
+        )
+    await _truncate_torn_tail(disk, reader)
     return recovered
 
 
 async def mark_incomplete(disk: Disk) -> None:
-    """Note durably that the journal may lack votes or entries that this node has promised."""
-    if not _is_marked(disk):
-        await write_in_need(disk, _INCOMPLETE, [b"\n"])
+    """Record durably that the journal may lack votes or acknowledged entries."""
+    if not _is_marked_incomplete(disk):
+        await write_using_reserve(disk, _INCOMPLETE_FILE, [b"\n"])
 
 
 async def mark_complete(disk: Disk) -> None:
-    """Undo `mark_incomplete` durably."""
-    await disk.write_aside(_INCOMPLETE, [])  # a removed file may come back
-    disk.remove(_INCOMPLETE)
+    """Durably delete the marker which says that the journal may be incomplete."""
+    # Empty the file first, because a removed file may come back after a power loss.
+    await disk.write_atomically(_INCOMPLETE_FILE, [])
+    disk.remove(_INCOMPLETE_FILE)
 
 
-def _is_marked(disk: Disk) -> bool:
+def _is_marked_incomplete(disk: Disk) -> bool:
     try:
-        with closing(disk.read_file(_INCOMPLETE)) as file:
+        with closing(disk.open_for_read(_INCOMPLETE_FILE)) as file:
             return bool(file.read(0, 1))
     except FileNotFoundError:
         return False
 
 
-def _find_newest(
+def _read_newest_segment(
     disk: Disk, numbers: list[int]
-) -> tuple[SegmentReader, list[list[Parsed] | Damaged | Gap]] | None:
-    """Read the newest segment that was ever durable; remove one that died while it was begun."""
-    known = read_end(disk)
+) -> tuple[SegmentReader, list[list[ParsedRecord] | DamagedRecord | UnreadableRange]] | None:
+    """Read the newest segment that has durable data, and delete any empty newer one."""
+    known = read_end_marker(disk)
     last = max([known.segment, *numbers])
     for number in sorted({known.segment, *numbers} - {0}, reverse=True):
         reader = SegmentReader(disk, number)
-        end = known if number == known.segment else End()
-        # A segment is begun only when the one before has been written and synced.
-        parts = list(reader.read_newest(end._replace(durable=max(end.durable, number != last))))
+        end = known if number == known.segment else JournalEnd()
+        # A segment is created only after the previous one is synced.
+        parts = list(
+            reader.read_newest(end._replace(durable_bytes=max(end.durable_bytes, number != last)))
+        )
         if parts:
             return reader, parts
-        disk.remove(reader.name)
+        disk.remove(reader.file_name)
     return None
 
 
-def _older_segments(
-    newest: SegmentReader, parts: list[list[Parsed] | Damaged | Gap]
+def _older_segment_sizes(
+    newest: SegmentReader, parts: list[list[ParsedRecord] | DamagedRecord | UnreadableRange]
 ) -> dict[int, int] | None:
-    """Return the segments before the newest one and their sizes; None if no checkpoint is whole."""
+    """Return the older segments' sizes from the last intact checkpoint, or None."""
     expected: dict[int, int] | None = None
     for part in parts:
         for record in part if isinstance(part, list) else ():
-            if record.kind == Kind.HEAD:
-                expected = read_head(newest.view, record)
-            elif record.kind == Kind.DROP and expected is not None:
+            if record.kind == RecordKind.CHECKPOINT:
+                expected = read_segment_list(newest.view, record)
+            elif record.kind == RecordKind.DROP and expected is not None:
                 expected.pop(record.number, None)
     return expected
 
 
-async def _cut_tail(disk: Disk, reader: SegmentReader) -> None:
-    """Cut off what is torn, and sync: what an ended process had written may not be durable yet.
+async def _truncate_torn_tail(disk: Disk, reader: SegmentReader) -> None:
+    """Remove a torn write from the end of the segment, and sync the rest.
 
-    Without the sync a power loss now could take back what this process is about to promise. And
-    if a failed sync was what ended that process, the system may show data that is not on the disk
-    and count it as clean: so what no mark vouches for is written again, over itself.
+    The previous process may not have synced its last writes. If it died of a failed sync, the
+    kernel may even treat unwritten pages as clean. So everything after the recorded durable offset
+    is rewritten first.
     """
     size = len(reader.data)
     if not size:
         return
-    file = disk.append_file(reader.name)
+    file = disk.open_for_append(reader.file_name)
     try:
-        file.truncate(min(reader.end, size))
-        file.write_again(reader.durable, bytes(reader.data[reader.durable : reader.end]))
+        file.truncate(min(reader.end_offset, size))
+        file.overwrite(
+            reader.durable_offset, bytes(reader.data[reader.durable_offset : reader.end_offset])
+        )
         await file.sync()
     finally:
         file.close()
-    if reader.data[reader.end :].strip(b"\0"):
+    if reader.data[reader.end_offset :].strip(b"\0"):
         log.warning(
             "removed an incomplete record from the end of the journal. The node was writing this "
             "record when it last stopped; no confirmed message is lost",
-            extra={"file": reader.name, "offset": reader.end, "cut_bytes": size - reader.end},
+            extra={
+                "file": reader.file_name,
+                "offset": reader.end_offset,
+                "cut_bytes": size - reader.end_offset,
+            },
         )

@@ -1,15 +1,10 @@
-"""Room on the disk that is held for the time when there is none: a preallocated file.
+"""Preallocated files that set aside disk space for when the disk is full.
 
-A full disk must still take what is settled, or nothing could ever be given back. So the journal
-and the snapshots hold a file each. The journal's is renamed to be its next segment, so that its
-blocks are in nobody else's reach for a moment; a snapshot's is removed before the snapshot is
-written again.
+A full disk must still store acknowledgements and snapshots, or space could never be freed. So there
+are two reserves. `segments/reserve` is renamed to become the next segment, so no other process can
+take its blocks. `snapshots/reserve` is deleted to make room for a snapshot.
 
-    segments/reserve      the journal's
-    snapshots/reserve     the snapshots'
-
-Neither is read or synced, and nothing depends on it after a crash: whoever opens the folder
-removes what an earlier process left and takes it anew.
+The files are never read or synced, and are recreated at every start.
 """
 
 from __future__ import annotations
@@ -22,83 +17,79 @@ from typing import Final
 from leveret.storage.disk import AppendFile, Disk
 
 RESERVE_FILE: Final = "reserve"
-"""Its name in the folder of those it is held for."""
+"""The file name of a reserve, inside the folder that it serves."""
 
-_FULL: Final = (errno.ENOSPC, errno.EDQUOT)
-
-
-def is_full(error: OSError) -> bool:
-    """Whether an error says that the disk, or the quota, has no room."""
-    return error.errno in _FULL
+_DISK_FULL_ERRNOS: Final = (errno.ENOSPC, errno.EDQUOT)
 
 
-async def write_in_need(disk: Disk, name: str, buffers: Sequence[bytes]) -> None:
-    """Replace a small file as `Disk.write_aside` does, and on a full disk too.
+def is_disk_full(error: OSError) -> bool:
+    """Return whether `error` means that the disk or the quota is full."""
+    return error.errno in _DISK_FULL_ERRNOS
 
-    It gets the room of a reserve that an earlier process left. So this is for a start, before
-    journal and snapshots are opened, which take their reserves anew.
 
-    Raises:
-        OSError, SyncFailed: as `Disk.write_aside`.
+async def write_using_reserve(disk: Disk, name: str, buffers: Sequence[bytes]) -> None:
+    """Replace a small file atomically, deleting old reserves if the disk is full.
+
+    Use this only at startup, before the journal and the snapshots recreate their reserves. It
+    raises the same errors as `Disk.write_atomically`.
     """
-    left = [folder for folder in ("snapshots", "segments") if RESERVE_FILE in disk.list(folder)]
+    reserve_folders = [
+        folder for folder in ("snapshots", "segments") if RESERVE_FILE in disk.list(folder)
+    ]
     while True:
         try:
-            await disk.write_aside(name, buffers)
+            await disk.write_atomically(name, buffers)
         except OSError as error:
-            if not (left and is_full(error)):
+            if not (reserve_folders and is_disk_full(error)):
                 raise
-            disk.remove(f"{left.pop(0)}/{RESERVE_FILE}")
+            disk.remove(f"{reserve_folders.pop(0)}/{RESERVE_FILE}")
         else:
             return
 
 
-class Reserve:
-    """The file that holds the room, if there was any to hold.
-
-    size_bytes: as much as is held, and always all of it; 0 to hold nothing.
-    """
+class DiskReserve:
+    """A preallocated file that sets aside `size_bytes` of disk space; 0 for no reserve."""
 
     def __init__(self, disk: Disk, folder: str, size_bytes: int) -> None:
-        """Take the reserve, if there is room; what an earlier process left is used for it."""
+        """Allocate the reserve if there is room, replacing the file of an earlier process."""
         self.size_bytes = size_bytes
         self._disk = disk
         self._name = f"{folder}/{RESERVE_FILE}"
         self._file: AppendFile | None = None
         if RESERVE_FILE in disk.list(folder):
             disk.remove(self._name)
-        self.take()
+        self.allocate()
 
     @property
-    def is_whole(self) -> bool:
-        """Whether all is held that is to be held."""
+    def is_allocated(self) -> bool:
+        """Whether the reserve is allocated, or none is configured."""
         return self._file is not None or not self.size_bytes
 
-    def take(self, *, spare_bytes: int = 0) -> bool:
-        """Hold the room from now on, if it is not held yet; return whether it is.
+    def allocate(self, *, spare_bytes: int = 0) -> bool:
+        """Try to allocate the reserve, and return whether it is allocated.
 
-        spare_bytes: leave this much for others, or take nothing.
+        spare_bytes: allocate it only if this much space would remain free.
         """
-        if self.is_whole:
+        if self.is_allocated:
             return True
         if self._disk.free_bytes() < self.size_bytes + spare_bytes:
             return False
-        # Full all the same, or no descriptor is left: what is only held must not end a node.
+        # A full disk or a lack of descriptors must not stop the node just for a reserve.
         with contextlib.suppress(OSError):
-            self._file = self._disk.append_file(
-                self._name, preallocate_bytes=self.size_bytes, must_hold=True
+            self._file = self._disk.open_for_append(
+                self._name, preallocate_bytes=self.size_bytes, force_allocation=True
             )
-        return self.is_whole
+        return self.is_allocated
 
-    def turn_into(self, name: str) -> AppendFile:
-        """Rename the file, in its folder, and return it: empty, with all the room."""
+    def convert_to(self, name: str) -> AppendFile:
+        """Rename the reserve to `name`, and return it as an empty, preallocated file."""
         assert self._file is not None
         self._disk.rename(self._name, name)
         file, self._file = self._file, None
         return file
 
-    def give_up(self) -> bool:
-        """Make the room free; return whether any was held."""
+    def release(self) -> bool:
+        """Delete the reserve to free its space. Return whether it was allocated."""
         if self._file is None:
             return False
         self.close()
@@ -106,7 +97,7 @@ class Reserve:
         return True
 
     def close(self) -> None:
-        """Close the file; the room stays held."""
+        """Close the file. Its disk space stays allocated."""
         if self._file is not None:
             self._file.close()
             self._file = None

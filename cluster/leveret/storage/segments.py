@@ -1,14 +1,10 @@
-"""One segment: an append-only file of flushes.
+"""Segments, the append-only files of the journal.
 
-    segments/0000000000000007.log
-        flush     mark (records.mark), then the flush's records; the first one begins with HEAD
-        flush     …
-        zeros     preallocated, not yet written
+A segment such as `segments/0000000000000007.log` is a series of flushes, followed by preallocated
+zeros. Each flush is a header and its records, and the first one starts with a checkpoint.
 
-A flush is written by one write and followed by one sync, and the next flush is written only after
-that sync. So of a flush that was not synced any sectors may be missing (the disk may reorder
-them), but everything before it is durable, and its own mark says so. That is how `reader` tells a
-torn write from damage.
+An unsynced flush may lack any of its sectors, because the disk can reorder writes. Each flush
+header records how far the segment was durable, which lets `reader` tell torn writes from damage.
 """
 
 from __future__ import annotations
@@ -16,81 +12,91 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from leveret.storage.disk import AppendFile, Disk
-from leveret.storage.records import HEADER_BYTES, MARK_BYTES, Record, encode_header, mark
+from leveret.storage.records import (
+    FLUSH_HEADER_BYTES,
+    HEADER_BYTES,
+    JournalRecord,
+    encode_flush_header,
+    encode_header,
+)
 
-FOLDER = "segments"
-_AHEAD_BYTES = 64 << 10  # of zeros; a larger flush needs none
-SEGMENT_BYTES_MAX = 1 << 30  # read in one piece at boot, and an offset has 32 bits
+SEGMENTS_FOLDER = "segments"
+# This many zeros are written ahead of small writes, to make their syncs faster.
+_PREFILL_BYTES = 64 << 10
+# A segment is read in one piece at startup, and its offsets have 32 bits.
+SEGMENT_BYTES_MAX = 1 << 30
 
 
 def segment_name(number: int) -> str:
     """Return the file name of segment `number`."""
-    return f"{FOLDER}/{number:016d}.log"
+    return f"{SEGMENTS_FOLDER}/{number:016d}.log"
 
 
 def list_segments(disk: Disk) -> list[int]:
     """Return the numbers of the segments on `disk`, ascending."""
-    names = (name.removesuffix(".log") for name in disk.list(FOLDER) if name.endswith(".log"))
+    names = (
+        name.removesuffix(".log") for name in disk.list(SEGMENTS_FOLDER) if name.endswith(".log")
+    )
     return sorted(int(name) for name in names if name.isdigit())
 
 
-class Tail:
+class ActiveSegment:
     """The segment that is being written."""
 
     def __init__(self, number: int, file: AppendFile, capacity: int) -> None:
         self.number = number
-        self.checkpoint_at = 0  # offset after the last checkpoint
-        self.durable = 0  # offset; everything before it survives a power loss
+        self.checkpoint_offset = 0  # offset after the last checkpoint
+        self.durable_bytes = 0  # everything before this offset survives a power loss
         self._file = file
         self._capacity = capacity
-        self._vouched = 0  # the durable offset of the last mark
-        self._syncing = 0  # what will be durable when the sync ends that was begun
-        self._touched = 0  # blocks before this offset were written before, perhaps with zeros
+        self._recorded_durable_bytes = 0  # This is the value in the last flush header.
+        self._syncing_bytes = 0  # the durable size once the current sync ends
+        self._prefilled_bytes = 0  # the file is written up to here, possibly with zeros
 
     @classmethod
-    def create(cls, disk: Disk, number: int, capacity: int) -> Tail:
+    def create(cls, disk: Disk, number: int, capacity: int) -> ActiveSegment:
         """Create segment `number` with room for `capacity` bytes.
 
         Raises:
-            OSError: ENOSPC or EDQUOT when the disk is full; only here where files can be
-                preallocated.
+            OSError: ENOSPC or EDQUOT when the disk is full; writes can raise it too if files can't
+                be preallocated.
         """
-        file = disk.append_file(segment_name(number), preallocate_bytes=capacity)
+        file = disk.open_for_append(segment_name(number), preallocate_bytes=capacity)
         return cls(number, file, capacity)
 
     @property
-    def room(self) -> int:
-        """Bytes of records that one more flush can hold."""
-        return self._capacity - self._file.size - MARK_BYTES
+    def free_bytes(self) -> int:
+        """The number of bytes of records that still fit into the segment."""
+        return self._capacity - self._file.size - FLUSH_HEADER_BYTES
 
     @property
     def size(self) -> int:
-        """Bytes that were written."""
+        """The number of bytes written so far."""
         return self._file.size
 
     @property
     def capacity(self) -> int:
-        """Bytes that it can hold."""
+        """The segment's maximum size in bytes."""
         return self._capacity
 
     @property
     def unsynced_bytes(self) -> int:
         """Bytes that were written, but wouldn't survive a power loss yet."""
-        return self._file.size - self.durable
+        return self._file.size - self.durable_bytes
 
-    def end_here(self) -> None:
-        """Take nothing more: the disk has no room for what was to come."""
+    def mark_full(self) -> None:
+        """Accept no more writes, so that the journal starts a new segment."""
         self._capacity = self._file.size
 
     @property
-    def is_vouched(self) -> bool:
-        """Whether a mark covers all that is durable."""
-        return self._vouched == self.durable
+    def is_durable_offset_recorded(self) -> bool:
+        """Whether the last flush header records the current durable offset."""
+        return self._recorded_durable_bytes == self.durable_bytes
 
-    def write(self, records: Sequence[Record]) -> list[int]:
-        """Write one flush (not synced) and return the offset of each record.
+    def write(self, records: Sequence[JournalRecord]) -> list[int]:
+        """Write a batch of records without syncing, and return the offset of each record.
 
-        No records: a mark alone, which vouches for the last flush.
+        Without records, write only a header that records the durable offset.
 
         Raises:
             OSError: nothing was written; the same flush may be tried again.
@@ -98,59 +104,61 @@ class Tail:
         number = self.number
         buffers = [b""]
         offsets = []
-        start = offset = self._file.size + MARK_BYTES
+        start = offset = self._file.size + FLUSH_HEADER_BYTES
         for record in records:
             offsets.append(offset)
             offset += HEADER_BYTES + len(record.payload)
             buffers.append(encode_header(record, number))
             if record.payload:
                 buffers.append(record.payload)
-        buffers[0] = mark(number, durable=self.durable, length=offset - start)
+        buffers[0] = encode_flush_header(
+            number, durable_offset=self.durable_bytes, length=offset - start
+        )
         self._file.write(buffers)
-        self._vouched = self.durable
-        if self._file.size > self._touched:
-            self._touch_ahead(offset - start)
+        self._recorded_durable_bytes = self.durable_bytes
+        if self._file.size > self._prefilled_bytes:
+            self._prefill(offset - start)
         return offsets
 
-    def _touch_ahead(self, flush_bytes: int) -> None:
+    def _prefill(self, flush_bytes: int) -> None:
         """Write zeros where the next small flushes go, so that their syncs are faster.
 
         The first write to a preallocated block changes the file system's metadata. The sync then
-        waits for its journal, which all files share.
+        waits for the file system's own journal, which all files share.
         """
-        end = self._touched = self._file.size
-        if flush_bytes < _AHEAD_BYTES:
-            self._touched = min(end + _AHEAD_BYTES, self._capacity)
-            self._file.write_zeros(self._touched - end)
+        end = self._prefilled_bytes = self._file.size
+        if flush_bytes < _PREFILL_BYTES:
+            self._prefilled_bytes = min(end + _PREFILL_BYTES, self._capacity)
+            self._file.prefill_zeros(self._prefilled_bytes - end)
 
     async def sync(self) -> None:
-        """Make all that was written durable. Raises SyncFailed."""
+        """Sync everything written so far to disk. Raises `SyncFailed`."""
         size = self._file.size
         await self._file.sync()
-        self.durable = size
+        self.durable_bytes = size
 
-    def begin_sync(self) -> bool:
-        """Begin to do as `sync`, for `synced` to end; False if that cannot be."""
-        self._syncing = self._file.size
-        return self._file.begin_sync()
+    def start_sync(self) -> bool:
+        """Start a sync without waiting. Return False if the caller must use `sync` instead."""
+        self._syncing_bytes = self._file.size
+        return self._file.start_sync()
 
-    async def synced(self) -> None:
-        """Wait for the end of what `begin_sync` began or is yet to begin. Raises SyncFailed."""
-        await self._file.synced()
-        self.durable = self._syncing
+    async def wait_synced(self) -> None:
+        """Wait for a sync from `start_sync` to finish. Raises `SyncFailed`."""
+        await self._file.wait_synced()
+        self.durable_bytes = self._syncing_bytes
 
-    def has_synced(self) -> bool:
-        """Say whether what `begin_sync` began is known to have ended; then `synced` does not."""
-        if not self._file.has_synced():
+    def poll_synced(self) -> bool:
+        """Return True if a started sync has succeeded; `wait_synced` then won't report it."""
+        if not self._file.poll_synced():
             return False
-        self.durable = self._syncing
+        self.durable_bytes = self._syncing_bytes
         return True
 
     def seal(self) -> None:
-        """Give back what was not used, and close."""
-        self._file.truncate(self.durable)
+        """Truncate the file to its durable size, and close it."""
+        self._file.truncate(self.durable_bytes)
         self._file.close()
 
     def close(self) -> None:
-        """Close the file as it is."""
+        """Close the file without truncating it."""
         self._file.close()

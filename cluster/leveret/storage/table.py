@@ -1,8 +1,8 @@
-"""Where each entry of one log lies, in 24 bytes an entry.
+"""The in-memory index of a log's entries, at 24 bytes per entry.
 
-The rows are sorted by index. The newest ones have no gaps (the log itself); before them there may
-be older ones with gaps (entries below the trim that are still live). Parallel arrays instead of
-objects: a row as a tuple of ints would take about 200 bytes.
+Rows are sorted by index. The last rows are the log itself and have no gaps; before them come
+trimmed entries that are still live. The columns are parallel arrays, because a tuple per row would
+take about 200 bytes.
 """
 
 from __future__ import annotations
@@ -14,13 +14,14 @@ from contextlib import suppress
 from itertools import compress
 from typing import NamedTuple
 
-UNWRITTEN = 0  # segment numbers begin at 1
+# This marks an entry that isn't in a segment yet. Real segment numbers start at 1.
+UNWRITTEN_SEGMENT = 0
 
 
-class Row(NamedTuple):
-    """Entry number `entry`: where its record begins, and how long its command is."""
+class EntryLocation(NamedTuple):
+    """An entry's index and term, its record's position on disk, and its command's length."""
 
-    entry: int
+    entry_index: int
     term: int
     segment: int
     offset: int
@@ -28,7 +29,7 @@ class Row(NamedTuple):
 
 
 class EntryTable:
-    """The rows of one group's entries, ascending by index."""
+    """The locations of one group's entries, sorted by index."""
 
     __slots__ = ("indexes", "lengths", "offsets", "segments", "terms")
 
@@ -42,9 +43,9 @@ class EntryTable:
     def __len__(self) -> int:
         return len(self.indexes)
 
-    def row(self, position: int) -> Row:
+    def row(self, position: int) -> EntryLocation:
         """Return the row at `position`."""
-        return Row(
+        return EntryLocation(
             self.indexes[position],
             self.terms[position],
             self.segments[position],
@@ -52,13 +53,13 @@ class EntryTable:
             self.lengths[position],
         )
 
-    def find(self, index: int) -> int:
+    def find_position(self, index: int) -> int:
         """Return the position of the row of entry `index`, or -1."""
         indexes = self.indexes
         count = len(indexes)
         if not count:
             return -1
-        # The log itself has no gaps, so that its rows are found by counting from the end.
+        # The log itself has no gaps, so its rows can be found by counting from the end.
         position = count - 1 - (indexes[-1] - index)
         if 0 <= position < count and indexes[position] == index:
             return position
@@ -67,8 +68,8 @@ class EntryTable:
             return position
         return -1
 
-    def entries_in(self, segment: int) -> list[int]:
-        """Return the indexes of the entries that lie in a segment; quick for a million rows."""
+    def indexes_in_segment(self, segment: int) -> list[int]:
+        """Return the indexes of the entries in `segment`. This is fast even for a million rows."""
         found, at = [], -1
         with suppress(ValueError):
             while True:
@@ -76,48 +77,48 @@ class EntryTable:
                 found.append(self.indexes[at])
         return found
 
-    def append(self, entry: int, term: int, segment: int, offset: int, length: int) -> None:
-        """Add a row behind all others; its fields as in `Row`, which need not be made for it."""
-        assert not self.indexes or self.indexes[-1] < entry
-        self.indexes.append(entry)
+    def append(self, entry_index: int, term: int, segment: int, offset: int, length: int) -> None:
+        """Add a row at the end. The arguments are the fields of `EntryLocation`."""
+        assert not self.indexes or self.indexes[-1] < entry_index
+        self.indexes.append(entry_index)
         self.terms.append(term)
         self.segments.append(segment)
         self.offsets.append(offset)
         self.lengths.append(length)
 
-    def place(self, position: int, segment: int, offset: int) -> None:
-        """Say where the entry at `position` is now."""
+    def set_location(self, position: int, segment: int, offset: int) -> None:
+        """Update the segment and offset of the row at `position`."""
         self.segments[position] = segment
         self.offsets[position] = offset
 
-    def cut_from(self, index: int) -> None:
-        """Forget all rows of entries from `index` on."""
+    def truncate_from(self, index: int) -> None:
+        """Remove the rows of the entries from `index` on."""
         position = bisect_left(self.indexes, index)
         for column in self._columns():
             del column[position:]
 
-    def select(self, chosen: Sequence[bool]) -> None:
-        """Keep the first `len(chosen)` rows only where `chosen` is true, and all others."""
-        count = len(chosen)
+    def filter_rows(self, keep: Sequence[bool]) -> None:
+        """Of the first `len(keep)` rows, remove those for which `keep` is false."""
+        count = len(keep)
         for column in self._columns():
-            column[:count] = array(column.typecode, compress(column[:count], chosen))
+            column[:count] = array(column.typecode, compress(column[:count], keep))
 
-    def merge(self, rows: Iterable[Row]) -> None:
-        """Add `rows` where they belong; a row of the same index is replaced."""
-        added = {row.entry: row for row in rows}
+    def merge(self, rows: Iterable[EntryLocation]) -> None:
+        """Insert `rows` in sorted order, replacing any row with the same index."""
+        added = {row.entry_index: row for row in rows}
         for index in list(added):
-            position = self.find(index)
+            position = self.find_position(index)
             if position >= 0:
                 row = added.pop(index)
                 self.terms[position] = row.term
                 self.lengths[position] = row.length
-                self.place(position, row.segment, row.offset)
+                self.set_location(position, row.segment, row.offset)
         if not added:
             return
-        whole = sorted([*added.values(), *(self.row(at) for at in range(len(self)))])
+        merged = sorted([*added.values(), *(self.row(at) for at in range(len(self)))])
         for column in self._columns():
             del column[:]
-        for row in whole:
+        for row in merged:
             self.append(*row)
 
     def _columns(self) -> tuple[array[int], ...]:

@@ -1,36 +1,42 @@
-"""Transport: authenticated links between nodes, which carry MessagePack.
+"""Authenticated links between nodes, which carry MessagePack messages.
 
-`Peers` is the whole of it for the packages above; the rest makes what `Peers` takes.
+Other packages use the links only through `Peers`.
 """
 
 from .config import TransportConfig
-from .errors import EnvelopeError, Refused, TransportError
+from .errors import FrameError, HandshakeRefused, TransportError
 from .identity import Address, Identity, NodeId
-from .join_frames import Admission, JoinRequest
-from .joining import Joined, NotReached, join
+from .join_client import JoinResult, JoinUnreachable, join_cluster
+from .join_frames import JoinAdmission, JoinRequest
 from .peers import Peers
-from .security import CertificateAuthority, ClusterCredentials, TlsFiles, found_cluster, new_token
-from .sockets import Sockets, receive, send_now
+from .security import (
+    CertificateAuthority,
+    ClusterCredentials,
+    TlsFiles,
+    create_cluster_credentials,
+    new_token,
+)
+from .sockets import SocketFactory, receive, send_now
 
 __all__ = [
     "Address",
-    "Admission",
     "CertificateAuthority",
     "ClusterCredentials",
-    "EnvelopeError",
+    "FrameError",
+    "HandshakeRefused",
     "Identity",
+    "JoinAdmission",
     "JoinRequest",
-    "Joined",
+    "JoinResult",
+    "JoinUnreachable",
     "NodeId",
-    "NotReached",
     "Peers",
-    "Refused",
-    "Sockets",
+    "SocketFactory",
     "TlsFiles",
     "TransportConfig",
     "TransportError",
-    "found_cluster",
-    "join",
+    "create_cluster_credentials",
+    "join_cluster",
     "new_token",
     "receive",
     "send_now",

@@ -1,10 +1,10 @@
-"""Decides when to dial the other nodes, and whether directly or through a relay.
+"""Decides when to connect to the other nodes, and whether directly or through a relay.
 
-Of two nodes the one with the higher id dials, so that there is one connection a pair. The other
-dials only to hear why nobody does: it may have been removed.
+The node with the higher ID dials, so that each pair has one connection. The other node dials only
+to find out whether it has been removed.
 
-If a link stalls or can't be made, it is dialled through a third node (`relay`). A relayed link is
-dialled directly again and again, and moves back when that works.
+If a link stalls or can't be made, it is dialled through a third node (see `relay`). It moves back
+as soon as a direct connection works again.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from .wire import connect, describe
+from .wire import connect, describe_error
 
 if TYPE_CHECKING:
     import random
@@ -25,9 +25,9 @@ if TYPE_CHECKING:
     from .config import TransportConfig
     from .identity import Address, NodeId
     from .link import Link
-    from .notices import Notices
-    from .relay import Relays, Tunnel
-    from .sockets import Sockets
+    from .log_filter import RepeatedLogFilter
+    from .relay import Tunnel, TunnelManager
+    from .sockets import SocketFactory
 
     Connection = trio.socket.SocketType | Tunnel
 
@@ -35,151 +35,158 @@ __all__ = ["Dialler"]
 
 log = logging.getLogger("leveret.transport")
 
-ASK_SILENT_S: Final = 10.0
-"""How often those are asked who should have dialled this node."""
+REMOVAL_CHECK_INTERVAL_S: Final = 10.0
+"""The interval at which this node dials peers that should have connected to it but haven't. That is
+how it finds out whether it was removed from the cluster."""
 
 RELAY_AFTER_TICKS: Final = 2
-"""How long a node without a link is only dialled directly, although a relay reaches it. A node
-that has just started is reached by some nodes a moment earlier than by others."""
+"""How many ticks to try only direct connections before using a relay. A node that has just started
+becomes reachable for some nodes slightly earlier than for others."""
 
-RELAYED_S: Final = (1.0, 60.0)
-"""How long a link stays relayed at least. The time doubles while the direct path keeps failing."""
+RELAY_HOLD_RANGE_S: Final = (1.0, 60.0)
+"""The range of the time for which a relayed link must stay on its relay. The time doubles while the
+direct path keeps failing."""
 
 
 class Dialler:
-    """The outgoing connections of one node.
+    """Makes a node's outgoing connections.
 
-    members, links: the other members and the links that are up; the caller keeps both current.
-    shake_hands: gets a node, a new connection to it, and the route's name for the log.
+    members, links: the other members and the current links; the caller keeps both up to date.
+    handshake: called with a node, a new connection to it, and the route's name for the log.
     """
 
     def __init__(
         self,
-        me: NodeId,
+        local_node: NodeId,
         *,
         members: Mapping[NodeId, Address],
         links: Mapping[NodeId, Link],
-        relays: Relays,
-        shake_hands: Callable[[NodeId, Connection, str], Awaitable[None]],
-        notices: Notices,
+        relays: TunnelManager,
+        handshake: Callable[[NodeId, Connection, str], Awaitable[None]],
+        log_filter: RepeatedLogFilter,
         config: TransportConfig,
         rng: random.Random,
-        sockets: Sockets,
+        sockets: SocketFactory,
     ) -> None:
-        self._me = me
+        self._local_node = local_node
         self._members = members
         self._links = links
         self._relays = relays
-        self._shake_hands = shake_hands
-        self._notices = notices
+        self._handshake = handshake
+        self._log_filter = log_filter
         self._config = config
         self._rng = rng
         self._sockets = sockets
-        self._dials: dict[NodeId, trio.CancelScope] = {}  # a node is here while it has a dial task
-        self._idle = trio.lowlevel.ParkingLot()
+        # There is one cancel scope for each node that has a dial task.
+        self._dial_scopes: dict[NodeId, trio.CancelScope] = {}
+        self._idle_tasks = trio.lowlevel.ParkingLot()
         self._tunnel_numbers = count(1)
-        self._tunnelling: set[NodeId] = set()
-        self._unreached_ticks: dict[NodeId, int] = {}
-        self._relayed: dict[NodeId, tuple[float, float]] = {}
-        """When the link to a node was last moved to a relay, and for how long at least."""
+        self._nodes_dialled_via_relay: set[NodeId] = set()
+        self._ticks_unreachable: dict[NodeId, int] = {}
+        self._relay_hold_periods: dict[NodeId, tuple[float, float]] = {}
+        """When each node's link last moved to a relay, and how long it must stay there."""
 
     def start(self, node: NodeId, nursery: trio.Nursery) -> None:
-        """Keep dialling `node` while it is a member, if that is this node's job."""
-        if node < self._me and node not in self._dials:
-            self._dials[node] = trio.CancelScope()
+        """Keep dialling `node` while it is a member, if this node has the higher ID."""
+        if node < self._local_node and node not in self._dial_scopes:
+            self._dial_scopes[node] = trio.CancelScope()
             nursery.start_soon(self._dial_forever, node)
 
     def restart(self, node: NodeId) -> None:
-        """End the dialling or waiting under way; what comes next sees the node as it is then."""
-        self._notices.forget(f"dial {node}")
-        if (scope := self._dials.get(node)) is not None:
+        """Abort the current attempt or backoff for `node`, and restart with its current address."""
+        self._log_filter.reset(f"dial {node}")
+        if (scope := self._dial_scopes.get(node)) is not None:
             scope.cancel()
 
-    def link_down(self) -> None:
+    def on_link_down(self) -> None:
         """Start dialling the node whose link has gone down."""
-        self._idle.unpark_all()
+        self._idle_tasks.unpark_all()
 
     def tick(self, nursery: trio.Nursery) -> None:
         """Start dialling the nodes whose links have stalled or are relayed."""
-        for node in sorted(self._dials):
+        for node in sorted(self._dial_scopes):
             self._tunnel_if_needed(node, nursery)
-        if any(map(self._needs_direct, self._dials)):
-            self._idle.unpark_all()
+        if any(map(self._needs_direct_connection, self._dial_scopes)):
+            self._idle_tasks.unpark_all()
 
-    async def ask_silent(self) -> None:
-        """Dial those who should dial this node and do not, to hear whether they have removed it."""
+    async def run_removal_checks(self) -> None:
+        """Periodically dial the nodes that should dial this one, to learn if it was removed."""
         while True:
-            await trio.sleep(ASK_SILENT_S)
+            await trio.sleep(REMOVAL_CHECK_INTERVAL_S)
             for node in sorted(self._members.keys() - self._links.keys()):
-                # Members refuse this, too: see `Peers._check_newer`.
-                if node > self._me and node in self._members:
+                # The peer refuses this connection in any case, but its reason shows whether this
+                # node was removed.
+                if node > self._local_node and node in self._members:
                     await self._dial(node)
 
     async def _dial_forever(self, node: NodeId) -> None:
         config, failures = self._config, 0
         try:
             while node in self._members:
-                with trio.CancelScope() as self._dials[node]:
-                    if self._needs_direct(node):
+                with trio.CancelScope() as self._dial_scopes[node]:
+                    if self._needs_direct_connection(node):
                         await self._dial(node)
                 since = trio.current_time()
-                while not self._needs_direct(node):
-                    await self._idle.park()
+                while not self._needs_direct_connection(node):
+                    await self._idle_tasks.park()
                 if trio.current_time() - since > config.retry_max_s:
                     failures = 0
                 delay = min(config.retry_max_s, config.retry_min_s * 2 ** min(failures, 16))
                 failures += 1
-                with trio.CancelScope() as self._dials[node]:
+                with trio.CancelScope() as self._dial_scopes[node]:
                     await trio.sleep(self._rng.uniform(max(config.retry_min_s, delay / 2), delay))
         finally:
-            self._dials.pop(node, None)
+            self._dial_scopes.pop(node, None)
 
-    def _needs_direct(self, node: NodeId) -> bool:
+    def _needs_direct_connection(self, node: NodeId) -> bool:
         link = self._links.get(node)
         if link is None:
             return True
         if link.is_stalled:
-            # A relay first: a path that lets a handshake through may still drop large packets.
-            return link.session > 0 and not self._relays.to(node)
-        return link.via is not None and trio.current_time() >= sum(self._relayed[node])
+            # Prefer a relay, because a path that passes the handshake may still drop large packets.
+            return link.session_id > 0 and not self._relays.relays_to(node)
+        return link.via is not None and trio.current_time() >= sum(self._relay_hold_periods[node])
 
     async def _dial(self, node: NodeId) -> None:
         address = self._members[node]
         try:
             socket = await connect(address, self._sockets, timeout_s=self._config.connect_timeout_s)
         except OSError as error:
-            reason = describe(error)
-            if self._notices.is_news(f"dial {node}", reason):
+            reason = describe_error(error)
+            if self._log_filter.should_log(f"dial {node}", reason):
                 log.info(
                     "cannot reach another node; trying again",
                     extra={"peer": node, "address": str(address), "reason": reason},
                 )
             return
-        await self._shake_hands(node, socket, str(address))
+        await self._handshake(node, socket, str(address))
 
     def _tunnel_if_needed(self, node: NodeId, nursery: trio.Nursery) -> None:
         link = self._links.get(node)
-        relays = self._relays.to(node) if link is None or link.is_stalled else []
-        ticks = self._unreached_ticks.pop(node, 0) + 1
-        if not relays or node in self._tunnelling:
+        relays = self._relays.relays_to(node) if link is None or link.is_stalled else []
+        ticks = self._ticks_unreachable.pop(node, 0) + 1
+        if not relays or node in self._nodes_dialled_via_relay:
             return
-        self._unreached_ticks[node] = ticks
+        self._ticks_unreachable[node] = ticks
         if link is not None or ticks >= RELAY_AFTER_TICKS:
-            self._tunnelling.add(node)
-            self._hold_relayed(node)
+            self._nodes_dialled_via_relay.add(node)
+            self._start_relay_hold(node)
             tunnel = self._relays.open(self._rng.choice(relays), node, next(self._tunnel_numbers))
             nursery.start_soon(self._dial_tunnel, tunnel)
 
-    def _hold_relayed(self, node: NodeId) -> None:
-        now_s, (least_s, most_s) = trio.current_time(), RELAYED_S
-        since_s, for_s = self._relayed.get(node, (-math.inf, 0.0))
-        is_relapse = now_s < since_s + for_s + most_s
-        self._relayed[node] = now_s, min(2 * for_s, most_s) if is_relapse else least_s
+    def _start_relay_hold(self, node: NodeId) -> None:
+        now_s, (minimum_s, maximum_s) = trio.current_time(), RELAY_HOLD_RANGE_S
+        since_s, duration_s = self._relay_hold_periods.get(node, (-math.inf, 0.0))
+        is_relapse = now_s < since_s + duration_s + maximum_s
+        self._relay_hold_periods[node] = (
+            now_s,
+            min(2 * duration_s, maximum_s) if is_relapse else minimum_s,
+        )
 
     async def _dial_tunnel(self, tunnel: Tunnel) -> None:
         try:
             # Give up early: the link is about to go down, and there may be another relay.
             with trio.move_on_after(self._config.connect_timeout_s):
-                await self._shake_hands(tunnel.node, tunnel, tunnel.route)
+                await self._handshake(tunnel.node, tunnel, tunnel.route_description)
         finally:
-            self._tunnelling.discard(tunnel.node)
+            self._nodes_dialled_via_relay.discard(tunnel.node)

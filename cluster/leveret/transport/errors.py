@@ -1,22 +1,22 @@
-"""What can go wrong between nodes, by what one can do about it."""
+"""The exceptions of the transport package."""
 
 from __future__ import annotations
 
-__all__ = ["EnvelopeError", "Refused", "TransportError"]
+__all__ = ["FrameError", "HandshakeRefused", "TransportError"]
 
 
 class TransportError(Exception):
-    """Base of this package; itself: a set-up that an operator must change, as the text says."""
+    """Base class for transport errors. Raised directly for a setup that an operator must fix."""
 
 
-class EnvelopeError(TransportError):
-    """Bytes that are no frame, or a payload that cannot be one: drop the link or fix the sender."""
+class FrameError(TransportError):
+    """A received frame is malformed, or a payload can't be encoded as a frame."""
 
 
-class Refused(TransportError):
-    """One node does not accept the other; the link cannot come up until one of them is changed.
+class HandshakeRefused(TransportError):
+    """One node refused the other's connection, for the reason in the message.
 
-    `by_peer` tells who refused; the text is the reason as the refuser gave it.
+    `by_peer` is True if the other node refused, and False if this node did.
     """
 
     def __init__(self, reason: str, *, by_peer: bool = False) -> None:

@@ -1,18 +1,16 @@
-"""The first words on a connection: who is there, and does it hold the cluster's token.
+"""The handshake in which two members identify themselves and prove that they know the token.
 
-The dialler (D) and the acceptor (A) exchange four frames on reserved channels:
+The dialler and then the acceptor each send `#hello`, with their identity and a nonce. The dialler
+then sends `#proof`, and the acceptor `#welcome`. Each is an HMAC, keyed by the token, of the
+sender's role and both hellos.
 
-    D  #hello    who I am, nonce
-    A  #hello    who I am, nonce
-    D  #proof    HMAC(token, "dialler" + both hellos as sent)
-    A  #welcome  HMAC(token, "acceptor" + both hellos as sent)
+The token never crosses the wire. The proofs cover both hellos, so they can't be altered or
+replayed, and the role prevents reflection. The dialler proves itself first, so an unauthenticated
+client learns nothing derived from the token. With TLS, the hello's node must also match the
+certificate. Either side may send `#refused` instead of any frame.
 
-The token never crosses the wire. The proofs cover both hellos whole, so nobody in between can
-alter or reuse them, and the two labels keep a proof from being reflected. The dialler proves
-first: a stranger learns nothing made with the token. Under TLS the same is done and the hello's
-node must be the certificate's. Either side may say `#refused` with its reason in place of a frame.
-
-Frames are read to the byte, so that what follows `#welcome` is left to the link.
+No more than one frame's bytes are read at a time, so the bytes after `#welcome` are left for the
+link.
 """
 
 from __future__ import annotations
@@ -22,38 +20,50 @@ import hmac
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from .errors import Refused
+from .errors import HandshakeRefused
+from .handshake_frames import (
+    NONCE_BYTES,
+    OLDEST_PROTOCOL_VERSION,
+    PROTOCOL_MAGIC,
+    PROTOCOL_VERSION,
+    FieldReader,
+    HandshakeFrame,
+    read_frame,
+    send_frame,
+)
 from .identity import Identity, NodeId
-from .opening import MAGIC, NONCE_BYTES, OLDEST, VERSION, Fields, Opening, read_opening, say
 from .security import ClusterCredentials
 from .wire import Wire
 
-__all__ = ["HELLO", "PROOF", "WELCOME", "Hello", "Party"]
+__all__ = ["HELLO_CHANNEL", "PROOF_CHANNEL", "WELCOME_CHANNEL", "Handshaker", "Hello"]
 
-HELLO, PROOF, WELCOME = "#hello", "#proof", "#welcome"
+HELLO_CHANNEL, PROOF_CHANNEL, WELCOME_CHANNEL = "#hello", "#proof", "#welcome"
 
 
 @dataclass(frozen=True)
 class Hello:
-    """What the other side said of itself, checked for types and bounds only."""
+    """The first frame of a handshake, with which a node identifies itself.
+
+    Parsing checks only the fields' types and ranges.
+    """
 
     identity: Identity
-    dial: int
-    """Counts the connections that this process has dialled; the newer of two has the higher."""
+    dial_number: int
+    """Counts the connections that the sender has dialled, so a newer one has a higher number."""
     version: int
-    oldest: int
+    oldest_version: int
     nonce: bytes
-    resume: int = 0
-    """The session of the link that is to move to this connection. The acceptor repeats the
-    dialler's number if it has that link; otherwise a new link begins."""
+    resume_session: int = 0
+    """The session ID of an existing link that should continue on this connection, or 0. The
+    acceptor echoes the ID if it has that link; otherwise a new link starts."""
 
     def payload(self) -> dict[str, object]:
-        """Return it as it goes over the wire."""
+        """Return the frame's payload."""
         me = self.identity
         return {
-            "magic": MAGIC,
+            "magic": PROTOCOL_MAGIC,
             "version": self.version,
-            "oldest": self.oldest,
+            "oldest": self.oldest_version,
             "cluster": me.cluster,
             "node": int(me.node),
             "name": me.name,
@@ -61,23 +71,19 @@ class Hello:
             "boot": me.boot,
             "software": me.software,
             "format": me.newest_format,
-            "restored": me.restored,
+            "restored": me.restored_at_ms,
             "recovering": int(me.is_recovering),
-            "instance": me.instance,
-            "dial": self.dial,
+            "instance": me.instance_id,
+            "dial": self.dial_number,
             "nonce": self.nonce,
-            "resume": self.resume,
+            "resume": self.resume_session,
         }
 
     @classmethod
     def parse(cls, payload: object) -> Hello:
-        """Return the hello in `payload`; members that are not known are for later versions.
-
-        Raises:
-            Refused: it is not a hello of this protocol or a member is missing or out of bounds.
-        """
-        fields = Fields(payload, "hello")
-        version, oldest = fields.versions()
+        """Parse a hello, ignoring unknown fields. Raise `HandshakeRefused` if it is invalid."""
+        fields = FieldReader(payload, "hello")
+        version, oldest = fields.protocol_versions()
         identity = Identity(
             cluster=fields.text("cluster"),
             node=NodeId(fields.integer("node", low=1, below=65536)),
@@ -85,18 +91,18 @@ class Hello:
             incarnation=fields.integer("incarnation"),
             boot=fields.integer("boot"),
             software=fields.text("software"),
-            newest_format=fields.format(),
-            restored=fields.optional("restored"),
-            is_recovering=bool(fields.optional("recovering")),
-            instance=fields.octets("instance", low=1, high=64),
+            newest_format=fields.format_version(),
+            restored_at_ms=fields.optional_integer("restored"),
+            is_recovering=bool(fields.optional_integer("recovering")),
+            instance_id=fields.byte_string("instance", low=1, high=64),
         )
-        dial, resume = fields.integer("dial"), fields.optional("resume")
+        dial, resume = fields.integer("dial"), fields.optional_integer("resume")
         return cls(identity, dial, version, oldest, fields.nonce(), resume)
 
 
 @dataclass(frozen=True)
-class Party:
-    """One node at all its handshakes."""
+class Handshaker:
+    """Runs either side of the handshake with this node's identity and credentials."""
 
     identity: Identity
     credentials: ClusterCredentials
@@ -107,93 +113,107 @@ class Party:
         self,
         wire: Wire,
         *,
-        expected: NodeId,
-        number: int,
-        check: Callable[[Hello], None],
-        resume: int = 0,
+        expected_node: NodeId,
+        dial_number: int,
+        check_peer: Callable[[Hello], None],
+        resume_session: int = 0,
     ) -> Hello:
-        """Speak as the dialler; return the acceptor's hello when it has proved and accepted.
+        """Run the dialler's side of the handshake, and return the acceptor's hello.
 
-        `check(hello)` raises Refused for what this node does not accept; it is asked before the
-        acceptor takes the link for made, so that the acceptor does not report one in vain.
+        `check_peer(hello)` raises `HandshakeRefused` to reject the peer. It runs before the proof
+        is sent, so the acceptor never reports a link that this node rejects.
 
-        Raises:
-            Refused: one side does not accept the other.
-            OSError: the connection broke.
+        Raises `HandshakeRefused` if either side rejects the other, and `OSError` if the connection
+        breaks.
         """
-        my_body = await self._say_hello(wire, number, resume)
-        first = await self._read(wire, HELLO)
-        theirs, their_body = self._hello(wire, first), first.body
-        if theirs.identity.node != expected:
-            raise Refused(
-                f"the wrong node answered: expected node {expected}, but reached node "
-                f"{theirs.identity.node}. Check the addresses in the settings `node.cluster` and "
-                "`peers.listen`"
+        my_body = await self._send_hello(wire, dial_number, resume_session)
+        hello_frame = await self._read_frame(wire, HELLO_CHANNEL)
+        peer_hello, their_body = self._parse_hello(wire, hello_frame), hello_frame.body
+        if peer_hello.identity.node != expected_node:
+            raise HandshakeRefused(
+                f"the wrong node answered: expected node {expected_node}, but reached node "
+                f"{peer_hello.identity.node}. Check the addresses in the settings `node.cluster` "
+                "and `peers.listen`"
             )
-        check(theirs)
-        await say(wire, PROOF, self._proof("dialler", my_body, their_body))
-        answer = await self._read(wire, WELCOME)
-        self._check_proof(answer.payload, self._proof("acceptor", my_body, their_body))
-        return theirs
+        check_peer(peer_hello)
+        await send_frame(wire, PROOF_CHANNEL, self._compute_proof("dialler", my_body, their_body))
+        answer = await self._read_frame(wire, WELCOME_CHANNEL)
+        self._check_proof(answer.payload, self._compute_proof("acceptor", my_body, their_body))
+        return peer_hello
 
     async def accept(
-        self, wire: Wire, first: Opening, can_resume: Callable[[Hello], bool]
+        self, wire: Wire, hello_frame: HandshakeFrame, can_resume: Callable[[Hello], bool]
     ) -> tuple[Hello, bytes]:
-        """Speak as the acceptor from the dialler's `#hello` on, which is `first`, to its proof.
+        """Run the acceptor's side of the handshake, until the dialler is authenticated.
 
-        Returns its hello and the welcome due. Raises: as `dial`.
+        Return the dialler's hello, and this node's proof of the cluster token, which the caller
+        sends in `#welcome`.
+
+        Raises `HandshakeRefused` if either side rejects the other, and `OSError` if the connection
+        breaks.
         """
-        theirs, their_body = self._hello(wire, first), first.body
-        my_body = await self._say_hello(wire, 0, theirs.resume if can_resume(theirs) else 0)
-        answer = await self._read(wire, PROOF)
-        self._check_proof(answer.payload, self._proof("dialler", their_body, my_body))
-        return theirs, self._proof("acceptor", their_body, my_body)
+        peer_hello, their_body = self._parse_hello(wire, hello_frame), hello_frame.body
+        my_body = await self._send_hello(
+            wire, 0, peer_hello.resume_session if can_resume(peer_hello) else 0
+        )
+        answer = await self._read_frame(wire, PROOF_CHANNEL)
+        self._check_proof(answer.payload, self._compute_proof("dialler", their_body, my_body))
+        return peer_hello, self._compute_proof("acceptor", their_body, my_body)
 
-    async def _say_hello(self, wire: Wire, dial: int, resume: int) -> bytes:
-        hello = Hello(self.identity, dial, VERSION, OLDEST, self.make_nonce(NONCE_BYTES), resume)
-        return await say(wire, HELLO, hello.payload())
+    async def _send_hello(self, wire: Wire, dial_number: int, resume_session: int) -> bytes:
+        hello = Hello(
+            self.identity,
+            dial_number,
+            PROTOCOL_VERSION,
+            OLDEST_PROTOCOL_VERSION,
+            self.make_nonce(NONCE_BYTES),
+            resume_session,
+        )
+        return await send_frame(wire, HELLO_CHANNEL, hello.payload())
 
-    def _hello(self, wire: Wire, first: Opening) -> Hello:
-        hello = Hello.parse(first.payload)
-        they, me = hello.identity, self.identity
-        if they.cluster != me.cluster:
-            raise Refused(
-                f"node {they.node} belongs to the cluster {they.cluster!r}, not to {me.cluster!r}"
+    def _parse_hello(self, wire: Wire, hello_frame: HandshakeFrame) -> Hello:
+        hello = Hello.parse(hello_frame.payload)
+        peer, me = hello.identity, self.identity
+        if peer.cluster != me.cluster:
+            raise HandshakeRefused(
+                f"node {peer.node} belongs to the cluster {peer.cluster!r}, not to {me.cluster!r}"
             )
-        if they.restored != me.restored:
-            raise Refused(
-                f"nodes {they.node} and {me.node} are no longer in the same cluster, because one "
+        if peer.restored_at_ms != me.restored_at_ms:
+            raise HandshakeRefused(
+                f"nodes {peer.node} and {me.node} are no longer in the same cluster, because one "
                 "of them was restored from a back-up"
             )
-        if wire.is_tls and wire.certified is None:
-            raise Refused(
-                f"node {they.node} did not present a certificate, so it cannot connect as a "
+        if wire.is_tls and wire.certified_peer is None:
+            raise HandshakeRefused(
+                f"node {peer.node} did not present a certificate, so it cannot connect as a "
                 "member of the cluster"
             )
-        if wire.is_tls and wire.certified != (they.cluster, they.node):
-            raise Refused(
-                f"node {they.node} presented the wrong certificate. Each node needs its own "
+        if wire.is_tls and wire.certified_peer != (peer.cluster, peer.node):
+            raise HandshakeRefused(
+                f"node {peer.node} presented the wrong certificate. Each node needs its own "
                 "certificate, issued for this cluster"
             )
-        if they.node == me.node:
-            raise Refused(f"two nodes have the id {me.node}; give each node its own node.id")
-        if they.name == me.name:
-            raise Refused(
-                f"two nodes (ids {they.node} and {me.node}) are both called {me.name!r}; give "
+        if peer.node == me.node:
+            raise HandshakeRefused(
+                f"two nodes have the id {me.node}; give each node its own node.id"
+            )
+        if peer.name == me.name:
+            raise HandshakeRefused(
+                f"two nodes (ids {peer.node} and {me.node}) are both called {me.name!r}; give "
                 "each node its own node.name"
             )
         return hello
 
-    async def _read(self, wire: Wire, channel: str) -> Opening:
-        return await read_opening(wire, (channel,), max_bytes=self.hello_max_bytes)
+    async def _read_frame(self, wire: Wire, channel: str) -> HandshakeFrame:
+        return await read_frame(wire, (channel,), max_bytes=self.hello_max_bytes)
 
-    def _proof(self, role: str, dialler: bytes, acceptor: bytes) -> bytes:
+    def _compute_proof(self, role: str, dialler: bytes, acceptor: bytes) -> bytes:
         text = b"leveret peer proof 1 " + role.encode() + b"\0" + dialler + acceptor
         return hmac.digest(self.credentials.token, text, hashlib.sha256)
 
     def _check_proof(self, answer: object, expected: bytes) -> None:
         if not (isinstance(answer, bytes) and hmac.compare_digest(answer, expected)):
-            raise Refused(
+            raise HandshakeRefused(
                 "the two nodes have different cluster tokens; copy the token of one node to "
                 "the other"
             )

@@ -1,4 +1,4 @@
-"""Who a node is and where it listens."""
+"""A node's ID, identity and network address."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from typing import NamedTuple, NewType
 __all__ = ["Address", "Identity", "NodeId"]
 
 NodeId = NewType("NodeId", int)
-"""A node's number in its cluster, from 1. A node never changes it, nor is it given out again."""
+"""A node's number in its cluster, starting at 1. It never changes and is never reused."""
 
 
 class Address(NamedTuple):
-    """Where a node takes links of other nodes: a host name or numeric address, and a TCP port."""
+    """A host name or IP address, and a TCP port."""
 
     host: str
     port: int
@@ -23,27 +23,29 @@ class Address(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class Identity:
-    """What a node says of itself; all of it but `instance` comes from its data folder."""
+    """How a node identifies itself to its peers."""
 
     cluster: str
     node: NodeId
     name: str
     incarnation: int
-    """The life of the data folder: its making in ms since 1970, greater than of any earlier folder
-    of this node. A node that lost its disk comes back with a higher one."""
+    """Identifies the data folder by its creation time in Unix milliseconds. A node that lost its
+    disk returns with a higher incarnation."""
     boot: int
-    """Counts the starts of this node; the newer of two processes has the higher."""
+    """The node's boot number, which increases with each start."""
     software: str
-    """Name and version of the program, for the log of the other side."""
+    """The software's name and version, for the peer's log."""
     newest_format: int = 1
-    """The newest format of what nodes share that the program knows; see `catalog.formats`."""
-    restored: int = 0
-    """When the cluster began anew from a back-up, in ms since 1970; 0 if it never did. It and the
-    one that was copied have the same name and secrets, and nothing to say to each other."""
+    """The newest version of the cluster's data and message format that the node supports."""
+    restored_at_ms: int = 0
+    """When the cluster was restored from a backup, in Unix milliseconds, or 0. This distinguishes
+    it from the original cluster, which has the same name and secrets."""
     is_recovering: bool = False
-    """The node only repairs its data folder. Others answer it, but don't count it as up."""
-    instance: bytes
-    """Random, made at each start: tells two processes with the same data folder apart."""
+    """Whether the node is running only to repair its data folder. Peers answer such a node, but
+    don't count it as up."""
+    instance_id: bytes
+    """Random bytes that are chosen at each start. They distinguish two processes that use copies of
+    the same data folder."""
 
     def __post_init__(self) -> None:
         assert 1 <= self.node < 65536

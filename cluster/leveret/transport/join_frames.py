@@ -1,21 +1,15 @@
-"""What a newcomer and a member say to each other when the newcomer joins. Pure; no I/O.
+"""The frames with which a new node joins a cluster through one member.
 
-The newcomer (N) has the address of one member (M) and the cluster's token, and no number yet:
+1. The new node sends `#join`: its name, address, incarnation, public key and a nonce.
+2. The member sends `#join`: the cluster, its own identity and a nonce.
+3. The new node sends `#proof`: an HMAC of the channel binding and both frames.
+4. The member dials the new node's address (`#reach`, `#reached`), to check that it works.
+5. The member sends `#admitted`: the node's ID, the members and the certificates.
+6. The member sends `#proof`, which also covers `#admitted`.
 
-    N  #join      name, address, incarnation, public key, nonce
-    M  #join      cluster, who I am, nonce
-    N  #proof     HMAC(token, "newcomer" + binding + both #join as sent)
-    M  #admitted  cluster, number, members, certificates
-    M  #proof     HMAC(token, "member" + binding + both #join and #admitted as sent)
-
-The newcomer proves first, as in `handshake.py`, so a stranger learns nothing made with the token.
-Before it admits, the member dials the address that the newcomer gave (`#reach`, `#reached`; each
-with a proof of its own label): a node that others cannot reach would be a member in vain.
-
-Under TLS the newcomer has no certificate and cannot check the member's, so both proofs cover the
-hash of the certificate that the member's end shows: a man in the middle has to show another one,
-and without the token he can neither pass a proof on nor make one. What is secret, the authority's
-key, is sent only after the newcomer's proof. See decision 0009.
+The new node proves itself first, so an attacker learns nothing derived from the token, and never
+gets the authority's key. With TLS, the new node can't verify the member's certificate yet. So both
+proofs cover that certificate's hash, which defeats a man in the middle. See decision 0009.
 """
 
 from __future__ import annotations
@@ -25,27 +19,27 @@ import hmac
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from .errors import Refused
+from .errors import HandshakeRefused
+from .handshake_frames import OLDEST_PROTOCOL_VERSION, PROTOCOL_MAGIC, PROTOCOL_VERSION, FieldReader
 from .identity import Address, Identity, NodeId
-from .opening import MAGIC, OLDEST, VERSION, Fields
 
 __all__ = [
-    "ADMITTED",
-    "JOIN",
-    "PROOF",
-    "REACH",
-    "REACHED",
-    "Admission",
-    "Admitted",
-    "Certified",
-    "JoinAnswer",
+    "ADMITTED_CHANNEL",
+    "JOIN_CHANNEL",
+    "PROBE_CHANNEL",
+    "PROBE_RESPONSE_CHANNEL",
+    "PROOF_CHANNEL",
+    "AdmittedFrame",
+    "IssuedCertificates",
+    "JoinAdmission",
+    "JoinProofs",
     "JoinRequest",
-    "Proofs",
-    "proves",
+    "JoinResponse",
+    "is_valid_proof",
 ]
 
-JOIN, PROOF, ADMITTED = "#join", "#proof", "#admitted"
-REACH, REACHED = "#reach", "#reached"
+JOIN_CHANNEL, PROOF_CHANNEL, ADMITTED_CHANNEL = "#join", "#proof", "#admitted"
+PROBE_CHANNEL, PROBE_RESPONSE_CHANNEL = "#reach", "#reached"
 
 MEMBERS_MAX = 1024
 PEM_MAX_BYTES = 8 * 1024
@@ -54,27 +48,27 @@ PUBLIC_KEY_MAX_BYTES = 1024
 
 @dataclass(frozen=True, kw_only=True)
 class JoinRequest:
-    """What a newcomer says of itself."""
+    """A new node's request to join the cluster."""
 
     name: str
-    """Empty: the cluster names it after its number."""
+    """The node's name. If it is empty, the cluster derives one from the node's ID."""
     address: Address
-    """Where the other nodes reach it."""
+    """The address at which other nodes can reach the new node."""
     incarnation: int
     software: str
     cluster: str
-    """The cluster that it means to join; empty: whichever holds the token."""
+    """The expected cluster's name. If it is empty, any cluster with the token will do."""
     public_key: bytes
-    """To be certified (DER); empty without TLS."""
+    """The public key to certify, as DER; empty without TLS."""
     newest_format: int = 1
-    """As in `Identity`."""
+    """The newest format version that the node supports."""
 
     def payload(self, nonce: bytes) -> dict[str, object]:
-        """Return it as it goes over the wire."""
+        """Return the frame's payload."""
         return {
-            "magic": MAGIC,
-            "version": VERSION,
-            "oldest": OLDEST,
+            "magic": PROTOCOL_MAGIC,
+            "version": PROTOCOL_VERSION,
+            "oldest": OLDEST_PROTOCOL_VERSION,
             "name": self.name,
             "host": self.address.host,
             "port": self.address.port,
@@ -88,28 +82,24 @@ class JoinRequest:
 
     @classmethod
     def parse(cls, payload: object) -> JoinRequest:
-        """Return the request in `payload`.
-
-        Raises:
-            Refused: it is none of this protocol, or a member is missing or out of bounds.
-        """
-        fields = Fields(payload, "join")
-        fields.versions()
+        """Parse a join request, or raise `HandshakeRefused` if it is invalid."""
+        fields = FieldReader(payload, "join")
+        fields.protocol_versions()
         fields.nonce()
         return cls(
             name=fields.text("name", may_be_empty=True),
             address=fields.address(),
             incarnation=fields.integer("incarnation", low=1),
             software=fields.text("software"),
-            newest_format=fields.format(),
+            newest_format=fields.format_version(),
             cluster=fields.text("cluster", may_be_empty=True),
-            public_key=fields.octets("public_key", low=0, high=PUBLIC_KEY_MAX_BYTES),
+            public_key=fields.byte_string("public_key", low=0, high=PUBLIC_KEY_MAX_BYTES),
         )
 
 
 @dataclass(frozen=True, kw_only=True)
-class JoinAnswer:
-    """What the member says of itself."""
+class JoinResponse:
+    """The member's identity, sent in response to a `JoinRequest`."""
 
     cluster: str
     node: NodeId
@@ -117,16 +107,20 @@ class JoinAnswer:
     software: str
 
     @classmethod
-    def of(cls, me: Identity) -> JoinAnswer:
-        """Return the answer of a member."""
-        return cls(cluster=me.cluster, node=me.node, name=me.name, software=me.software)
+    def from_identity(cls, identity: Identity) -> JoinResponse:
+        return cls(
+            cluster=identity.cluster,
+            node=identity.node,
+            name=identity.name,
+            software=identity.software,
+        )
 
     def payload(self, nonce: bytes) -> dict[str, object]:
-        """Return it as it goes over the wire."""
+        """Return the frame's payload."""
         return {
-            "magic": MAGIC,
-            "version": VERSION,
-            "oldest": OLDEST,
+            "magic": PROTOCOL_MAGIC,
+            "version": PROTOCOL_VERSION,
+            "oldest": OLDEST_PROTOCOL_VERSION,
             "cluster": self.cluster,
             "node": int(self.node),
             "name": self.name,
@@ -135,10 +129,10 @@ class JoinAnswer:
         }
 
     @classmethod
-    def parse(cls, payload: object) -> JoinAnswer:
-        """Return the answer in `payload`; raises as `JoinRequest.parse`."""
-        fields = Fields(payload, "join")
-        fields.versions()
+    def parse(cls, payload: object) -> JoinResponse:
+        """Parse a join response, or raise `HandshakeRefused` if it is invalid."""
+        fields = FieldReader(payload, "join")
+        fields.protocol_versions()
         fields.nonce()
         return cls(
             cluster=fields.text("cluster"),
@@ -149,18 +143,18 @@ class JoinAnswer:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Admission:
-    """What the cluster decided: the newcomer is a member."""
+class JoinAdmission:
+    """The ID, name and member list that the cluster gives to an admitted node."""
 
     node: NodeId
     name: str
     members: Mapping[NodeId, Address]
-    """All members and where they are reached, the newcomer too."""
+    """The addresses of all members, including the new node."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Certified:
-    """The files of a newcomer under TLS, as PEM."""
+class IssuedCertificates:
+    """The PEM files that a new node needs for TLS."""
 
     authority: bytes
     authority_key: bytes
@@ -171,18 +165,18 @@ class Certified:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Admitted:
-    """What the member tells the newcomer at last."""
+class AdmittedFrame:
+    """The `#admitted` frame, with which the member accepts a new node."""
 
     cluster: str
-    admission: Admission
-    certified: Certified | None
-    restored: int = 0
-    """As in `Identity`."""
+    admission: JoinAdmission
+    certificates: IssuedCertificates | None
+    restored_at_ms: int = 0
+    """When the cluster was restored from a backup, or 0."""
 
     def payload(self) -> dict[str, object]:
-        """Return it as it goes over the wire."""
-        admission, certified = self.admission, self.certified
+        """Return the frame's payload."""
+        admission, certified = self.admission, self.certificates
         return {
             "cluster": self.cluster,
             "node": int(admission.node),
@@ -194,76 +188,80 @@ class Admitted:
             "authority": certified.authority if certified else b"",
             "authority_key": certified.authority_key if certified else b"",
             "certificate": certified.certificate if certified else b"",
-            "restored": self.restored,
+            "restored": self.restored_at_ms,
         }
 
     @classmethod
-    def parse(cls, payload: object, *, needs_certificate: bool) -> Admitted:
-        """Return what `payload` says; raises as `JoinRequest.parse`."""
-        fields = Fields(payload, "admission")
-        admission = Admission(
+    def parse(cls, payload: object, *, needs_certificate: bool) -> AdmittedFrame:
+        """Parse the frame, or raise `HandshakeRefused` if it is invalid."""
+        fields = FieldReader(payload, "admission")
+        admission = JoinAdmission(
             node=NodeId(fields.integer("node", low=1, below=65536)),
             name=fields.text("name"),
             members={
                 NodeId(entry.integer("node", low=1, below=65536)): entry.address()
-                for entry in fields.maps("members", high=MEMBERS_MAX)
+                for entry in fields.nested_readers("members", high=MEMBERS_MAX)
             },
         )
         if admission.node not in admission.members:
-            raise Refused(
+            raise HandshakeRefused(
                 "the cluster admitted this node, but the node is missing from the cluster's "
                 "member list"
             )
         certified = None
         if needs_certificate:
-            certified = Certified(
-                authority=fields.octets("authority", low=1, high=PEM_MAX_BYTES),
-                authority_key=fields.octets("authority_key", low=1, high=PEM_MAX_BYTES),
-                certificate=fields.octets("certificate", low=1, high=PEM_MAX_BYTES),
+            certified = IssuedCertificates(
+                authority=fields.byte_string("authority", low=1, high=PEM_MAX_BYTES),
+                authority_key=fields.byte_string("authority_key", low=1, high=PEM_MAX_BYTES),
+                certificate=fields.byte_string("certificate", low=1, high=PEM_MAX_BYTES),
             )
         return cls(
             cluster=fields.text("cluster"),
             admission=admission,
-            certified=certified,
-            restored=fields.optional("restored"),
+            certificates=certified,
+            restored_at_ms=fields.optional_integer("restored"),
         )
 
 
 @dataclass(frozen=True, kw_only=True)
-class Proofs:
-    """The proofs of one join, made by who holds the token; each covers all that was said before."""
+class JoinProofs:
+    """Computes the HMACs with which both sides of a join prove that they have the token."""
 
     token: bytes
-    binding: bytes
-    """`security.binding` of the certificate that the member's end shows."""
-    request: bytes
-    """Body of the newcomer's `#join`."""
-    answer: bytes
-    """Body of the member's `#join`."""
+    channel_binding: bytes
+    """The hash of the member's TLS certificate. It ties the HMACs to this connection, which defeats
+    a man in the middle."""
+    request_body: bytes
+    """The body of the new node's `#join` frame."""
+    response_body: bytes
+    """The body of the member's `#join` frame."""
 
-    def newcomer(self) -> bytes:
-        """Return the newcomer's proof."""
+    def new_node_proof(self) -> bytes:
         return self._digest("newcomer")
 
-    def member(self, admitted: bytes) -> bytes:
-        """Return the member's proof, which covers the body of `#admitted` too."""
-        return self._digest("member", admitted)
+    def member_proof(self, admitted_body: bytes) -> bytes:
+        """Return the HMAC with which the member proves that it knows the cluster token.
 
-    def reach(self) -> bytes:
-        """Return what the member says where the newcomer should be."""
+        The HMAC also authenticates the body of the `#admitted` frame.
+        """
+        return self._digest("member", admitted_body)
+
+    def probe_proof(self) -> bytes:
+        """Return the HMAC that the member sends when it checks that the new node is reachable."""
         return self._digest("reach")
 
-    def reached(self) -> bytes:
-        """Return what the newcomer answers there."""
+    def probe_response_proof(self) -> bytes:
+        """Return the HMAC with which the new node answers the member's reachability check."""
         return self._digest("reached")
 
-    def _digest(self, label: str, admitted: bytes = b"") -> bytes:
-        # Binding and label have their lengths, and each body ends itself (`opening.Opening.body`).
-        head = b"leveret join proof 1 " + label.encode() + b"\0" + self.binding
-        text = head + self.request + self.answer + admitted
+    def _digest(self, label: str, admitted_body: bytes = b"") -> bytes:
+        # The concatenation is unambiguous: the binding has a fixed size, and bodies are
+        # self-delimiting.
+        head = b"leveret join proof 1 " + label.encode() + b"\0" + self.channel_binding
+        text = head + self.request_body + self.response_body + admitted_body
         return hmac.digest(self.token, text, hashlib.sha256)
 
 
-def proves(given: object, expected: bytes) -> bool:
-    """Tell whether `given`, from the other side, is the proof expected; in constant time."""
+def is_valid_proof(given: object, expected: bytes) -> bool:
+    """Return whether the peer's proof is the expected one, comparing in constant time."""
     return isinstance(given, bytes) and hmac.compare_digest(given, expected)

@@ -1,4 +1,4 @@
-"""Opens the port for other nodes, and takes what connects to it."""
+"""Listens on the port for other nodes, and accepts their connections."""
 
 from __future__ import annotations
 
@@ -11,19 +11,19 @@ import trio
 
 from .errors import TransportError
 from .identity import Address
-from .sockets import Sockets
+from .sockets import SocketFactory
 
 __all__ = ["accept_forever", "is_loopback", "is_wildcard", "listen"]
 
 log = logging.getLogger("leveret.transport")
 
-BACKLOG = 128
-BREATH_S = 0.1
-"""Pause after a failed accept: out of descriptors or memory, it would fail again at once."""
+LISTEN_BACKLOG = 128
+ACCEPT_RETRY_DELAY_S = 0.1
+"""The pause after a failed accept, which usually means a lack of descriptors or memory."""
 
 
 def is_loopback(host: str) -> bool:
-    """Tell whether the numeric address `host` never leaves this machine."""
+    """Return whether the IP address `host` is a loopback address."""
     address = ipaddress.ip_address(host.partition("%")[0])
     if isinstance(address, ipaddress.IPv6Address) and address.ipv4_mapped is not None:
         return address.ipv4_mapped.is_loopback
@@ -31,7 +31,7 @@ def is_loopback(host: str) -> bool:
 
 
 def is_wildcard(host: str) -> bool:
-    """Tell whether `host` stands for all addresses of a machine, and so leads to none of them."""
+    """Return whether `host` is a wildcard address such as 0.0.0.0."""
     try:
         return ipaddress.ip_address(host).is_unspecified
     except ValueError:
@@ -39,20 +39,22 @@ def is_wildcard(host: str) -> bool:
 
 
 async def listen(
-    address: Address, *, has_tls: bool, sockets: Sockets = trio.socket
+    address: Address, *, has_tls: bool, sockets: SocketFactory = trio.socket
 ) -> tuple[trio.socket.SocketType, Address]:
-    """Return a listening socket on the first address of the host, and what it is bound to.
+    """Return a listening socket on the first address of the host, and its bound address.
 
     Port 0 lets the system choose.
 
     Raises:
-        TransportError: off loopback without TLS, or the address cannot be had.
+        TransportError: the address needs TLS, or can't be bound.
     """
     try:
-        found = await sockets.getaddrinfo(address.host, address.port, type=trio.socket.SOCK_STREAM)
+        address_infos = await sockets.getaddrinfo(
+            address.host, address.port, type=trio.socket.SOCK_STREAM
+        )
     except OSError as error:
         raise TransportError(f"cannot listen on {address}: {error.strerror}") from error
-    family, kind, protocol, _, target = found[0]
+    family, kind, protocol, _, target = address_infos[0]
     if not has_tls and not is_loopback(str(target[0])):
         raise TransportError(
             f"the address {address} needs TLS, because other machines can reach it. Give this "
@@ -62,7 +64,7 @@ async def listen(
     try:
         socket.setsockopt(trio.socket.SOL_SOCKET, trio.socket.SO_REUSEADDR, 1)
         await socket.bind(target)
-        socket.listen(BACKLOG)
+        socket.listen(LISTEN_BACKLOG)
     except OSError as error:
         socket.close()
         raise TransportError(
@@ -77,18 +79,18 @@ async def listen(
 
 
 async def accept_forever(
-    listener: trio.socket.SocketType, take: Callable[[trio.socket.SocketType], None]
+    listener: trio.socket.SocketType, on_connection: Callable[[trio.socket.SocketType], None]
 ) -> NoReturn:
-    """Hand each new connection to `take`, which owns it from then on and must not wait."""
+    """Pass each new connection to `on_connection`, which owns it and must not block."""
     while True:
         try:
             socket, _ = await listener.accept()
         except OSError as error:
-            reason = error.strerror  # its stack would say no more
+            reason = error.strerror  # a stack trace would add nothing
             log.error(  # noqa: TRY400
                 "could not accept a connection from another node; trying again",
                 extra={"reason": reason},
             )
-            await trio.sleep(BREATH_S)
+            await trio.sleep(ACCEPT_RETRY_DELAY_S)
         else:
-            take(socket)
+            on_connection(socket)

@@ -1,12 +1,11 @@
-"""All links of one node: which there should be, which there are, and who hears of it.
+"""Manages all links of a node, and notifies listeners when they go up or down.
 
-After a half-open failure the acceptor may still hold the old one when the new one comes; the new
-one replaces it. Listeners hear of a node's down before its next up, and after a down nothing of the
-old connection is handed on. Listeners and handlers run on the loop and must only tell or queue;
-what they raise is a bug and ends `run`.
+A new connection from a node replaces its old link, which may be half-open. Listeners always see the
+down before the next up, and get no message from the old link after the down. Listeners and handlers
+must not block or raise; an exception ends `run`.
 
-A link can move to another connection, for example to a tunnel through a third node (see `dialler`).
-Listeners don't notice these moves.
+A link can move to another connection, such as a tunnel through a third node, without the listeners
+noticing.
 """
 
 from __future__ import annotations
@@ -18,18 +17,18 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from .admitting import Admitter
 from .config import TransportConfig
 from .dialler import Dialler
-from .errors import Refused, TransportError
-from .handshake import HELLO, WELCOME, Hello, Party
-from .join_frames import JOIN
-from .link import RESUME_FORMAT, Link, tick_s
+from .errors import HandshakeRefused, TransportError
+from .handshake import HELLO_CHANNEL, WELCOME_CHANNEL, Handshaker, Hello
+from .handshake_frames import check_format_supported, encode_frame, read_frame, send_refusal
+from .join_frames import JOIN_CHANNEL
+from .join_server import JoinServer
+from .link import LINK_RESUME_FIRST_FORMAT, Link, tick_interval_s
 from .listener import accept_forever, is_loopback, listen
-from .notices import Notices
-from .opening import check_format, frame, read_opening, say_refused
-from .relay import RELAY, Relays, Tunnel
-from .wire import WIRE_ERRORS, connect, describe, plain, secure
+from .log_filter import RepeatedLogFilter
+from .relay import RELAY_CHANNEL, Tunnel, TunnelManager
+from .wire import WIRE_ERRORS, connect, describe_error, plain_wire, tls_wire
 
 if TYPE_CHECKING:
     import random
@@ -37,12 +36,12 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
     from datetime import datetime
 
-    from .admitting import JoinHandler
     from .dialler import Connection
+    from .handshake_frames import HandshakeFrame
     from .identity import Address, Identity, NodeId
-    from .opening import Opening
+    from .join_server import JoinHandler
     from .security import ClusterCredentials
-    from .sockets import Sockets
+    from .sockets import SocketFactory
     from .wire import Wire
 
 __all__ = ["Peers"]
@@ -50,8 +49,9 @@ __all__ = ["Peers"]
 log = logging.getLogger("leveret.transport")
 
 
-OVERDUE_TICKS = 3
-"""For how many ticks a node must be unresponsive to be overdue. A relay takes over sooner."""
+TICKS_UNTIL_OVERDUE = 3
+"""The number of ticks without a response after which a node counts as overdue. If the node can be
+reached through a relay, the relay takes over before that."""
 
 
 class Peers:
@@ -67,36 +67,37 @@ class Peers:
         rng: random.Random,
         config: TransportConfig | None = None,
         make_nonce: Callable[[int], bytes] = secrets.token_bytes,
-        sockets: Sockets = trio.socket,
+        sockets: SocketFactory = trio.socket,
     ) -> None:
-        """Take what a node is and whom it should know; nothing is opened before `run`.
+        """Set up the links. Nothing is opened before `run`.
 
-        `members` may contain this node itself. `make_nonce(n)` returns n bytes that nobody can
-        foretell; only a simulation gives another one. `sockets` is where they come from.
+        `members` may include this node. `make_nonce(n)` must return n unpredictable bytes.
+        Simulations replace `make_nonce` and `sockets`.
 
-        Raises:
-            TransportError: the certificate files cannot be used, or the cluster ids differ.
+        Raises `TransportError` if the certificate files are unusable or belong to another cluster.
         """
         if identity.cluster != credentials.cluster:
             raise TransportError(
                 f"the credentials in the data folder are for the cluster {credentials.cluster!r}, "
                 f"but this node belongs to the cluster {identity.cluster!r}"
             )
-        self.up: frozenset[NodeId] = frozenset()
-        """The nodes reported up and not yet down."""
-        self.overdue: frozenset[NodeId] = frozenset()
-        """The nodes that have been silent for about 2 s, while a majority responds. Their links may
-        still be up. Nodes that don't know `RESUME_FORMAT` are never overdue."""
+        self.up_nodes: frozenset[NodeId] = frozenset()
+        """The nodes whose link is up."""
+        self.overdue_nodes: frozenset[NodeId] = frozenset()
+        """The nodes that have been silent for about 2 s, although a majority responds. Their links
+        may still be up. Nodes too old to resume links are never included."""
         self._unresponsive_ticks: dict[NodeId, int] = {}
         self._overdue_listeners: list[Callable[[NodeId], None]] = []
-        self._me = identity
+        self._identity = identity
         self._config = config or TransportConfig()
-        self._party = Party(identity, credentials, make_nonce, self._config.hello_max_bytes)
+        self._handshaker = Handshaker(
+            identity, credentials, make_nonce, self._config.hello_max_bytes
+        )
         tls = credentials.tls
-        self._server_tls = tls.context(server_side=True) if tls else None
-        self._client_tls = tls.context(server_side=False) if tls else None
-        self._admitter = Admitter(self._party, self._config, hosts=self._hosts)
-        self._listen = listen
+        self._server_tls = tls.create_ssl_context(server_side=True) if tls else None
+        self._client_tls = tls.create_ssl_context(server_side=False) if tls else None
+        self._join_server = JoinServer(self._handshaker, self._config, hosts=self._member_hosts)
+        self._listen_address = listen
         self._members = {node: at for node, at in members.items() if node != identity.node}
         self._sockets = sockets
 
@@ -104,26 +105,27 @@ class Peers:
         self._up_listeners: list[Callable[[NodeId], None]] = []
         self._down_listeners: list[Callable[[NodeId], None]] = []
         self._links: dict[NodeId, Link] = {}
-        self._relays = Relays(self._links, self._take_tunnel)
-        self._handlers[RELAY] = self._relays.receive
-        self._incarnations: dict[NodeId, int] = {}  # the newest known of each member
+        self._relays = TunnelManager(self._links, self._on_tunnel)
+        self._handlers[RELAY_CHANNEL] = self._relays.receive
+        # The newest known incarnation of each member.
+        self._incarnations: dict[NodeId, int] = {}
         self._dial_count = 0
-        self._strangers: dict[trio.CancelScope, bool] = {}
-        """Those who connected and have not said who they are, each by the time that it has for
-        that; whether it has said anything."""
-        self._takes_unknown: Callable[[], bool] = lambda: False
-        self._removed: set[NodeId] = set()
-        self._was_removed: Callable[[], None] = lambda: None
-        self._get_ready: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
+        self._unauthenticated_connections: dict[trio.CancelScope, bool] = {}
+        """The deadline scope of each unauthenticated connection, and whether it has sent any
+        data."""
+        self._accepts_unknown: Callable[[], bool] = lambda: False
+        self._removed_nodes: set[NodeId] = set()
+        self._removed_handler: Callable[[], None] = lambda: None
+        self._before_link_hook: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
         self._agreed_format: Callable[[], int] = lambda: 1
-        self._notices = Notices()
+        self._log_filter = RepeatedLogFilter()
         self._dialler = Dialler(
             identity.node,
             members=self._members,
             links=self._links,
             relays=self._relays,
-            shake_hands=self._shake_hands,
-            notices=self._notices,
+            handshake=self._handshake_as_dialler,
+            log_filter=self._log_filter,
             config=self._config,
             rng=rng,
             sockets=sockets,
@@ -131,94 +133,91 @@ class Peers:
         self._nursery: trio.Nursery | None = None
 
     def on_message(self, channel: str, handler: Callable[[NodeId, object], None]) -> None:
-        """Let `handler(node, payload)` take each message on `channel`; one handler a channel."""
+        """Call `handler(node, payload)` for each message on `channel`. One handler per channel."""
         assert not channel.startswith("#"), "such channels are the link's own"
         assert channel not in self._handlers, f"{channel!r} has a handler"
         self._handlers[channel] = handler
 
     def on_up(self, handler: Callable[[NodeId], None]) -> None:
-        """Call `handler(node)` whenever a link is there; it may send at once."""
+        """Call `handler(node)` whenever a link comes up. The handler may send at once."""
         self._up_listeners.append(handler)
 
     def on_down(self, handler: Callable[[NodeId], None]) -> None:
-        """Call `handler(node)` whenever a link is gone (not when this node itself stops)."""
+        """Call `handler(node)` whenever a link goes down, except when this node stops."""
         self._down_listeners.append(handler)
 
     def on_overdue(self, handler: Callable[[NodeId], None]) -> None:
-        """Call `handler(node)` whenever a node has been added to `overdue`."""
+        """Call `handler(node)` whenever a node has been silent long enough to count as overdue."""
         self._overdue_listeners.append(handler)
 
     def on_join(self, handler: JoinHandler, *, now: Callable[[], datetime]) -> None:
-        """Let `await handler(request)` decide whether a newcomer becomes a member.
+        """Let `await handler(request)` decide whether a new node may join.
 
-        It is asked when the newcomer has proved to hold the token and was reached at its address,
-        for several at once, and cancelled after `join_timeout_s`. It raises Refused with a reason
-        for people, and no other error. `now` (with a time zone) dates the certificate.
+        The handler runs once the node has proved that it knows the cluster token and was reached at
+        its address. Several calls may run at once, and each is cancelled after `join_timeout_s`. It
+        may raise only `HandshakeRefused`. `now` returns an aware datetime for the certificate.
         """
-        self._admitter.handle_with(handler, now)
+        self._join_server.set_handler(handler, now)
 
-    def take_unknown(self, while_: Callable[[], bool]) -> None:
-        """Accept nodes that are no members as far as is known here, as long as `while_()`.
+    def accept_unknown_nodes(self, condition: Callable[[], bool]) -> None:
+        """Accept authenticated nodes that aren't known members, while `condition()` is true.
 
-        They have proved to hold the cluster's token. For a node that lost its disk, or was away:
-        those whom its configuration names may have been replaced since.
+        A node that lost its disk or was away needs this, because the members may have changed.
         """
-        self._takes_unknown = while_
+        self._accepts_unknown = condition
 
-    def require_format(self, agreed: Callable[[], int]) -> None:
-        """Refuse nodes whose program does not know the format `agreed()`, and say why."""
-        self._agreed_format = agreed
+    def require_format(self, agreed_format: Callable[[], int]) -> None:
+        """Refuse nodes that don't support the format version that `agreed_format` returns."""
+        self._agreed_format = agreed_format
 
-    def before_link(self, get_ready: Callable[[], Awaitable[None]]) -> None:
-        """Await `get_ready()` before each link comes up."""
-        self._get_ready = get_ready
+    def set_before_link_hook(self, hook: Callable[[], Awaitable[None]]) -> None:
+        """Await `hook()` before each link comes up."""
+        self._before_link_hook = hook
 
     def on_removed(self, handler: Callable[[], None]) -> None:
-        """Call `handler()` when another node says that this one was removed from the cluster."""
-        self._was_removed = handler
+        """Call `handler()` when a peer reports that this node was removed from the cluster."""
+        self._removed_handler = handler
 
     def send(self, node: NodeId, channel: str, payload: object, *, is_urgent: bool = True) -> bool:
-        """Queue a message, encoded now; it goes out with all others queued by the next turn.
+        """Encode a message and queue it for `node`. Return False if there is no usable link.
 
-        is_urgent: False if it may wait for another one to this node, or for the next ping: then it
-            costs neither side a turn.
+        Messages within a channel stay in order, but are lost if the link breaks. A link whose queue
+        overflows is dropped.
 
-        Returns False if there is no link or its queue is full (it is then dropped and made
-        anew). True promises only order within the channel: a large payload goes in parts, and
-        other channels' pass it; what a link loses when it breaks is lost.
+        is_urgent: if False, the message waits for another message or the next ping, which saves
+            both nodes a wake-up.
 
-        Raises:
-            EnvelopeError: the payload is not made of MessagePack's types or is too large.
+        Raises `FrameError` if the payload can't be encoded or is too large.
         """
         link = self._links.get(node)
-        return link is not None and link.queue(channel, payload, is_urgent=is_urgent)
+        return link is not None and link.enqueue(channel, payload, is_urgent=is_urgent)
 
     @property
-    def linked(self) -> frozenset[NodeId]:
-        """The nodes that are up, and those that only repair their data folders."""
+    def linked_nodes(self) -> frozenset[NodeId]:
+        """All connected nodes, including those that are only repairing their data folders."""
         return frozenset(self._links)
 
-    def congested(self, node: NodeId) -> bool:
-        """Tell whether so much is queued for `node` that producers should hold back."""
+    def is_congested(self, node: NodeId) -> bool:
+        """Return whether so much is queued for `node` that producers should wait."""
         link = self._links.get(node)
         return link is not None and link.queued_bytes > self._config.queue_congested_bytes
 
     def incarnation(self, node: NodeId) -> int:
-        """Return the incarnation of `node` at the other end of the link that is up; 0 if none is.
+        """Return the incarnation of the connected `node`, or 0 if it has no link.
 
-        It is that of the link whose `on_up` was called last, from before that call on.
+        The value is already set when the `on_up` handlers run.
         """
         link = self._links.get(node)
-        return 0 if link is None else link.hello.identity.incarnation
+        return 0 if link is None else link.peer_hello.identity.incarnation
 
     def identity(self, node: NodeId) -> Identity | None:
-        """Return who is at the other end of the link to `node`; None if it is down."""
+        """Return the identity of the connected `node`, or None if it has no link."""
         link = self._links.get(node)
-        return None if link is None else link.hello.identity
+        return None if link is None else link.peer_hello.identity
 
     @property
-    def relayed(self) -> dict[NodeId, NodeId]:
-        """The nodes that are reached through a third node, each with that node."""
+    def relay_by_node(self) -> dict[NodeId, NodeId]:
+        """Maps each node that is reached through a relay to that relay."""
         return {node: link.via for node, link in self._links.items() if link.via is not None}
 
     def _is_responsive(self, node: NodeId) -> bool:
@@ -226,10 +225,10 @@ class Peers:
         link = self._links.get(node)
         return link is not None and not link.is_stalled
 
-    async def has_ended(self, node: NodeId) -> bool:
-        """Tell whether the machine of `node` says that no process listens on its address."""
-        # A firewall refuses connections, too.
-        if (address := self._members.get(node)) is None or self._relays.to(node):
+    async def is_process_down(self, node: NodeId) -> bool:
+        """Return whether the host of `node` refuses connections, so its process must be down."""
+        # If a relay still reaches the node, a refusal would come from a firewall.
+        if (address := self._members.get(node)) is None or self._relays.relays_to(node):
             return False
         try:
             socket = await connect(address, self._sockets, timeout_s=self._config.connect_timeout_s)
@@ -239,368 +238,426 @@ class Peers:
         return False
 
     def add_peer(self, node: NodeId, address: Address, *, incarnation: int = 0) -> None:
-        """Let `node` be a member from now on, or give a member another address.
+        """Add `node` as a member, or update its address.
 
-        A link that is up stays until it breaks; the new address is dialled then. Links of an
-        older incarnation than the given are refused from now on, and one that is up is broken.
+        An existing link stays until it breaks. Links from an incarnation older than `incarnation`
+        are closed and refused.
         """
-        if node == self._me.node:
+        if node == self._identity.node:
             return
         if self._members.get(node, address) != address:
             self._dialler.restart(node)
         self._members[node] = address
-        self._removed.discard(node)
+        self._removed_nodes.discard(node)
         if incarnation > self._incarnations.get(node, 0):
             self._incarnations[node] = incarnation
             link = self._links.get(node)
-            if link is not None and link.hello.identity.incarnation < incarnation:
+            if link is not None and link.peer_hello.identity.incarnation < incarnation:
                 link.fail("the other node has restarted with a new data folder")
         if self._nursery is not None:
             self._dialler.start(node, self._nursery)
 
     def remove_peer(self, node: NodeId) -> None:
-        """Let `node` be no member any more; its link goes down and no new one is accepted.
+        """Remove `node` as a member: close its link and refuse new ones.
 
-        All that was known of it is forgotten, so that it may be added again like a new one.
+        The node can later be added again like a new one.
         """
         self._members.pop(node, None)
-        self._removed.add(node)
+        self._removed_nodes.add(node)
         self._incarnations.pop(node, None)
         self._unresponsive_ticks.pop(node, None)
         if (link := self._links.get(node)) is not None:
             link.fail("the other node is no longer a member of the cluster")
         self._dialler.restart(node)
 
-    def _hosts(self) -> list[str]:
-        return [self._listen.host, *(address.host for address in self._members.values())]
+    def _member_hosts(self) -> list[str]:
+        return [self._listen_address.host, *(address.host for address in self._members.values())]
 
     async def run(
         self, *, task_status: trio.TaskStatus[Address] = trio.TASK_STATUS_IGNORED
     ) -> None:
-        """Listen, dial and keep links until cancelled. Starts with the address listened on.
+        """Listen, dial and run the links until cancelled.
+
+        `nursery.start` returns the bound address.
 
         Raises:
             TransportError: this node may not or cannot listen on its address.
         """
         listener, bound = await listen(
-            self._listen, has_tls=self._server_tls is not None, sockets=self._sockets
+            self._listen_address, has_tls=self._server_tls is not None, sockets=self._sockets
         )
         try:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
                 nursery.start_soon(self._tick_forever, nursery)
-                nursery.start_soon(self._dialler.ask_silent)
+                nursery.start_soon(self._dialler.run_removal_checks)
                 for node, address in list(self._members.items()):
                     self.add_peer(node, address)
                 task_status.started(bound)
-                await accept_forever(listener, self._take)
+                await accept_forever(listener, self._on_connection)
         finally:
             listener.close()
             self._nursery = None
             self._links.clear()
-            self.up = frozenset()
+            self.up_nodes = frozenset()
 
     async def _tick_forever(self, nursery: trio.Nursery) -> None:
         while True:
-            await trio.sleep(tick_s(self._config))
+            await trio.sleep(tick_interval_s(self._config))
             for link in list(self._links.values()):
                 link.tick()
-            self._relays.announce()
+            self._relays.announce_links()
             self._dialler.tick(nursery)
-            self._find_overdue()
+            self._update_overdue()
 
-    def _find_overdue(self) -> None:
+    def _update_overdue(self) -> None:
         ticks = self._unresponsive_ticks
         for node in ticks:
-            ticks[node] = 0 if node in self.up and self._is_responsive(node) else ticks[node] + 1
-        overdue = frozenset(node for node in ticks if ticks[node] >= OVERDUE_TICKS)
+            ticks[node] = (
+                0 if node in self.up_nodes and self._is_responsive(node) else ticks[node] + 1
+            )
+        overdue = frozenset(node for node in ticks if ticks[node] >= TICKS_UNTIL_OVERDUE)
         if overdue and 2 * (1 + sum(map(self._is_responsive, self._members))) <= 1 + len(
             self._members
         ):
             overdue = frozenset()
-        before, self.overdue = self.overdue, overdue
+        before, self.overdue_nodes = self.overdue_nodes, overdue
         for node in sorted(overdue - before):
             for listener in self._overdue_listeners:
                 listener(node)
 
     # The dialler's side
 
-    async def _shake_hands(self, node: NodeId, connection: Connection, about: str) -> None:
+    async def _handshake_as_dialler(
+        self, node: NodeId, connection: Connection, peer_address: str
+    ) -> None:
         """Make a link to `node` on a new connection, or move its link there."""
         self._dial_count += 1
-        number, old = self._dial_count, self._links.get(node)
+        dial_number, old = self._dial_count, self._links.get(node)
 
-        def check(hello: Hello) -> None:
-            self._check(hello)
+        def check_peer(peer_hello: Hello) -> None:
+            self._check_peer(peer_hello)
             if isinstance(connection, Tunnel) and self._is_responsive(node):
                 raise ConnectionAbortedError("the link works again")
 
-        async def speak(wire: Wire) -> bool:
-            resume = 0 if old is None else old.session
-            hello = await self._party.dial(
-                wire, expected=node, number=number, check=check, resume=resume
+        async def exchange_frames(wire: Wire) -> bool:
+            resume_session = 0 if old is None else old.session_id
+            peer_hello = await self._handshaker.dial(
+                wire,
+                expected_node=node,
+                dial_number=dial_number,
+                check_peer=check_peer,
+                resume_session=resume_session,
             )
-            await self._get_ready()
-            self._check(hello)  # what is known may have changed during the proofs
+            await self._before_link_hook()
+            # The membership may have changed during the handshake, so check again.
+            self._check_peer(peer_hello)
             link = self._links.get(node)
-            if link is not None and link.dial > number:
-                return False  # the acceptor keeps the newer connection, too
-            if not hello.resume:
-                self._register(wire, hello, dial=number)
-            elif link is not None and link is old and link.failure is None:
-                self._resume(link, wire, dial=number)
+            if link is not None and link.dial_number > dial_number:
+                return False  # The acceptor also keeps the newer connection.
+            if not peer_hello.resume_session:
+                self._register_link(wire, peer_hello, dial_number=dial_number)
+            elif link is not None and link is old and link.failure_reason is None:
+                self._resume_link(link, wire, dial_number=dial_number)
             else:
                 return False
             return True
 
-        until = self._hello_scope()
-        await self._meet(
-            connection, self._client_tls, speak, until, notice=f"dial {node}", about=about
+        deadline_scope = self._handshake_scope()
+        await self._run_handshake(
+            connection,
+            self._client_tls,
+            exchange_frames,
+            deadline_scope,
+            log_subject=f"dial {node}",
+            peer_address=peer_address,
         )
 
-    def _hello_scope(self) -> trio.CancelScope:
+    def _handshake_scope(self) -> trio.CancelScope:
         return trio.CancelScope(deadline=trio.current_time() + self._config.handshake_timeout_s)
 
     # The acceptor's side
 
-    def _take(self, socket: trio.socket.SocketType) -> None:
+    def _on_connection(self, socket: trio.socket.SocketType) -> None:
         assert self._nursery is not None, "it takes connections while it runs"
-        if len(self._strangers) >= self._config.handshakes_max:
-            self._drop_stranger()
-        until = self._hello_scope()
-        self._strangers[until] = False
-        self._nursery.start_soon(self._accept, socket, until)
+        if len(self._unauthenticated_connections) >= self._config.handshakes_max:
+            self._drop_unauthenticated()
+        deadline_scope = self._handshake_scope()
+        self._unauthenticated_connections[deadline_scope] = False
+        self._nursery.start_soon(self._accept, socket, deadline_scope)
 
-    def _drop_stranger(self) -> None:
-        """Close the oldest connection that has said nothing, or else the oldest without a hello.
+    def _drop_unauthenticated(self) -> None:
+        """Close the oldest unauthenticated connection, preferring those that sent nothing.
 
-        A member speaks at once, so it finds a place however many others connect.
+        A real member sends its hello at once, so a flood of idle connections can't lock it out.
         """
-        if self._notices.is_news("strangers", "too many"):
-            count = len(self._strangers)
+        if self._log_filter.should_log("strangers", "too many"):
+            count = len(self._unauthenticated_connections)
             log.warning(
                 "too many connections are waiting to log in on the cluster port. To make room, "
                 "this node closes the oldest one",
                 extra={"count": count},
             )
-        until = min(self._strangers, key=lambda one: (self._strangers[one], one.deadline))
-        del self._strangers[until]
-        until.cancel()
+        deadline_scope = min(
+            self._unauthenticated_connections,
+            key=lambda one: (self._unauthenticated_connections[one], one.deadline),
+        )
+        del self._unauthenticated_connections[deadline_scope]
+        deadline_scope.cancel()
 
-    async def _accept(self, socket: trio.socket.SocketType, until: trio.CancelScope) -> None:
-        async def speak(wire: Wire) -> bool:
-            first = await read_opening(wire, (HELLO, JOIN), max_bytes=self._config.hello_max_bytes)
-            if first.channel == JOIN:
-                await self._admitter.admit(wire, first, until_proof=until)
+    async def _accept(
+        self, socket: trio.socket.SocketType, deadline_scope: trio.CancelScope
+    ) -> None:
+        async def exchange_frames(wire: Wire) -> bool:
+            first_frame = await read_frame(
+                wire, (HELLO_CHANNEL, JOIN_CHANNEL), max_bytes=self._config.hello_max_bytes
+            )
+            if first_frame.channel == JOIN_CHANNEL:
+                await self._join_server.admit(wire, first_frame, deadline_scope=deadline_scope)
                 return False
-            await self._welcome(wire, first)
+            await self._handshake_as_acceptor(wire, first_frame)
             return True
 
         try:
             host = str(socket.getpeername()[0])
-            await self._meet(
-                socket, self._server_tls, speak, until, notice=f"accept {host}", about=host
+            await self._run_handshake(
+                socket,
+                self._server_tls,
+                exchange_frames,
+                deadline_scope,
+                log_subject=f"accept {host}",
+                peer_address=host,
             )
-        except OSError:  # it was gone before it was looked at
+        except OSError:  # the peer has already disconnected
             socket.close()
         finally:
-            self._strangers.pop(until, None)
-            if not self._strangers:
-                self._notices.forget("strangers")
+            self._unauthenticated_connections.pop(deadline_scope, None)
+            if not self._unauthenticated_connections:
+                self._log_filter.reset("strangers")
 
-    def _take_tunnel(self, tunnel: Tunnel) -> None:
-        async def speak(wire: Wire) -> bool:
-            first = await read_opening(wire, (HELLO,), max_bytes=self._config.hello_max_bytes)
-            await self._welcome(wire, first)
+    def _on_tunnel(self, tunnel: Tunnel) -> None:
+        async def exchange_frames(wire: Wire) -> bool:
+            first_frame = await read_frame(
+                wire, (HELLO_CHANNEL,), max_bytes=self._config.hello_max_bytes
+            )
+            await self._handshake_as_acceptor(wire, first_frame)
             return True
 
         assert self._nursery is not None, "it has links while it runs"
-        until = self._hello_scope()
-        meet = partial(self._meet, notice=f"dial {tunnel.node}", about=tunnel.route)
-        self._nursery.start_soon(meet, tunnel, None, speak, until)
+        deadline_scope = self._handshake_scope()
+        run_handshake = partial(
+            self._run_handshake,
+            log_subject=f"dial {tunnel.node}",
+            peer_address=tunnel.route_description,
+        )
+        self._nursery.start_soon(run_handshake, tunnel, None, exchange_frames, deadline_scope)
 
-    async def _welcome(self, wire: Wire, first: Opening) -> None:
-        """Answer a hello, and make a link on its connection or move one there."""
+    async def _handshake_as_acceptor(self, wire: Wire, first_frame: HandshakeFrame) -> None:
+        """Answer a hello, then create a link on its connection or resume an existing link."""
         resumed: Link | None = None
 
-        def can_resume(hello: Hello) -> bool:
+        def can_resume(peer_hello: Hello) -> bool:
             nonlocal resumed
-            link = self._links.get(hello.identity.node)
-            if link and link.hello.identity == hello.identity and 0 < link.session == hello.resume:
+            link = self._links.get(peer_hello.identity.node)
+            if (
+                link
+                and link.peer_hello.identity == peer_hello.identity
+                and 0 < link.session_id == peer_hello.resume_session
+            ):
                 resumed = link
             return resumed is not None
 
-        hello, proof = await self._party.accept(wire, first, can_resume)
-        await self._get_ready()
-        self._check(hello)
-        self._check_newer(hello)
-        welcome = frame(WELCOME, proof)
+        peer_hello, proof = await self._handshaker.accept(wire, first_frame, can_resume)
+        await self._before_link_hook()
+        self._check_peer(peer_hello)
+        self._check_may_replace_link(peer_hello)
+        welcome_frame = encode_frame(WELCOME_CHANNEL, proof)
         if resumed is None:
-            self._register(wire, hello, dial=hello.dial, welcome=welcome)
-        elif resumed.failure is None:
-            self._resume(resumed, wire, dial=hello.dial, welcome=welcome)
+            self._register_link(
+                wire, peer_hello, dial_number=peer_hello.dial_number, welcome_frame=welcome_frame
+            )
+        elif resumed.failure_reason is None:
+            self._resume_link(
+                resumed, wire, dial_number=peer_hello.dial_number, welcome_frame=welcome_frame
+            )
         else:
             raise ConnectionAbortedError("the link broke while it moved to a new connection")
 
-    def _check_newer(self, hello: Hello) -> None:
-        """Raise Refused unless `hello` may replace the link that its node has, if any."""
-        they, old = hello.identity, self._links.get(hello.identity.node)
-        if they.node < self._me.node:
-            raise Refused(
-                f"refused a connection from node {they.node}, because it was opened from the "
+    def _check_may_replace_link(self, peer_hello: Hello) -> None:
+        """Raise `HandshakeRefused` unless this connection may replace the peer's current link."""
+        peer, old = peer_hello.identity, self._links.get(peer_hello.identity.node)
+        if peer.node < self._identity.node:
+            raise HandshakeRefused(
+                f"refused a connection from node {peer.node}, because it was opened from the "
                 "wrong side"
             )
-        if old is None or old.failure is not None:
+        if old is None or old.failure_reason is not None:
             return
-        known = old.hello.identity
-        if they.incarnation > known.incarnation:
+        known = old.peer_hello.identity
+        if peer.incarnation > known.incarnation:
             return
-        if they.boot < known.boot or (they.boot == known.boot and they.instance != known.instance):
-            raise Refused(
-                f"another process is already connected as node {they.node}; give each node its "
+        if peer.boot < known.boot or (
+            peer.boot == known.boot and peer.instance_id != known.instance_id
+        ):
+            raise HandshakeRefused(
+                f"another process is already connected as node {peer.node}; give each node its "
                 "own node.id and data folder"
             )
-        if they.boot == known.boot and hello.dial <= old.dial:
-            raise Refused("dropped a duplicate connection between two nodes")
+        if peer.boot == known.boot and peer_hello.dial_number <= old.dial_number:
+            raise HandshakeRefused("dropped a duplicate connection between two nodes")
 
     # Both sides
 
-    async def _meet(
+    async def _run_handshake(
         self,
         connection: Connection,
         tls: ssl.SSLContext | None,
-        speak: Callable[[Wire], Awaitable[bool]],
-        until: trio.CancelScope,
+        exchange_frames: Callable[[Wire], Awaitable[bool]],
+        deadline_scope: trio.CancelScope,
         *,
-        notice: str,
-        about: str,
+        log_subject: str,
+        peer_address: str,
     ) -> None:
-        """Run a handshake. Unless `speak` returns True, close the connection and log why.
+        """Run a handshake. Unless `exchange_frames` returns True, close the connection.
 
-        `speak` may put off the deadline of `until`.
+        Failures are logged. `exchange_frames` may extend the deadline of `deadline_scope`.
         """
         is_linked, failure = False, None
         wire: Wire | None = None
         try:
-            with until:
+            with deadline_scope:
                 try:
-                    wire = await self._wrap(connection, tls, until)
-                    is_linked = await speak(wire)
-                except Refused as refused:
+                    wire = await self._make_wire(connection, tls, deadline_scope)
+                    is_linked = await exchange_frames(wire)
+                except HandshakeRefused as refused:
                     if refused.by_peer:
-                        self._warn(
-                            notice, about, f"the other node refused the connection: {refused}"
+                        self._warn_connection_failed(
+                            log_subject,
+                            peer_address,
+                            f"the other node refused the connection: {refused}",
                         )
-                        if str(refused) == _removal(self._me.node):
-                            self._was_removed()
+                        if str(refused) == _removal_reason(self._identity.node):
+                            self._removed_handler()
                     else:
-                        self._warn(notice, about, f"this node refused the connection: {refused}")
+                        self._warn_connection_failed(
+                            log_subject,
+                            peer_address,
+                            f"this node refused the connection: {refused}",
+                        )
                         assert wire is not None
-                        await say_refused(wire, str(refused))
-            if until.cancelled_caught and trio.current_time() >= until.deadline:
+                        await send_refusal(wire, str(refused))
+            if deadline_scope.cancelled_caught and trio.current_time() >= deadline_scope.deadline:
                 failure = "the other side did not identify itself in time"
         except TransportError as error:
             failure = str(error)
         except WIRE_ERRORS as error:
-            failure = describe(error)
+            failure = describe_error(error)
         finally:
             if not is_linked:
                 connection.close()
-        # A tunnel is also tried to a node that has merely paused, and is dropped if that wakes up.
+        # A failed tunnel isn't logged, because tunnels are also tried to nodes that have only
+        # paused.
         if failure is not None and not isinstance(connection, Tunnel):
-            self._warn(notice, about, failure)
+            self._warn_connection_failed(log_subject, peer_address, failure)
 
-    async def _wrap(
-        self, socket: Connection, tls: ssl.SSLContext | None, until: trio.CancelScope
+    async def _make_wire(
+        self, socket: Connection, tls: ssl.SSLContext | None, deadline_scope: trio.CancelScope
     ) -> Wire:
         if isinstance(socket, Tunnel):
             return socket
-        if until in self._strangers:
+        if deadline_scope in self._unauthenticated_connections:
             await socket.recv(1, trio.socket.MSG_PEEK)
-            self._strangers[until] = True
+            self._unauthenticated_connections[deadline_scope] = True
         if tls is not None:
-            return await secure(socket, tls, server_side=tls is self._server_tls)
-        wire = plain(socket)
-        if not is_loopback(wire.remote.host):
+            return await tls_wire(socket, tls, server_side=tls is self._server_tls)
+        wire = plain_wire(socket)
+        if not is_loopback(wire.remote_address.host):
             raise TransportError(
-                f"this node cannot talk to {wire.remote.host}, because connections between "
+                f"this node cannot talk to {wire.remote_address.host}, because connections between "
                 "machines need TLS. To use TLS, give this node its certificate files: ca.pem, "
                 "node.pem and node.key"
             )
         return wire
 
-    def _check(self, hello: Hello) -> None:
-        """Raise Refused if the node is no member, was replaced, or has the name of another one."""
-        they = hello.identity
-        if they.node in self._removed:
-            raise Refused(_removal(they.node))
-        if they.node not in self._members and not self._takes_unknown():
-            raise Refused(
-                f"node {they.node} is not a member of this cluster. If it is a new node, start it "
+    def _check_peer(self, peer_hello: Hello) -> None:
+        """Raise `HandshakeRefused` for a non-member, an outdated peer or a duplicate name."""
+        peer = peer_hello.identity
+        if peer.node in self._removed_nodes:
+            raise HandshakeRefused(_removal_reason(peer.node))
+        if peer.node not in self._members and not self._accepts_unknown():
+            raise HandshakeRefused(
+                f"node {peer.node} is not a member of this cluster. If it is a new node, start it "
                 "with --join"
             )
-        if they.incarnation < self._incarnations.get(they.node, 0):
-            raise Refused(
-                f"the data folder of node {they.node} is out of date; perhaps it was copied from "
+        if peer.incarnation < self._incarnations.get(peer.node, 0):
+            raise HandshakeRefused(
+                f"the data folder of node {peer.node} is out of date; perhaps it was copied from "
                 "a back-up. Replace it with that node's latest data folder, or with an empty one"
             )
-        check_format(they.software, they.newest_format, self._agreed_format())
+        check_format_supported(peer.software, peer.newest_format, self._agreed_format())
         for node, link in self._links.items():
-            if node != they.node and link.hello.identity.name == they.name:
-                raise Refused(
-                    f"two nodes (ids {they.node} and {node}) are both called {they.name!r}; give "
+            if node != peer.node and link.peer_hello.identity.name == peer.name:
+                raise HandshakeRefused(
+                    f"two nodes (ids {peer.node} and {node}) are both called {peer.name!r}; give "
                     "each node its own node.name"
                 )
 
-    def _register(self, wire: Wire, hello: Hello, *, dial: int, welcome: bytes = b"") -> None:
+    def _register_link(
+        self, wire: Wire, peer_hello: Hello, *, dial_number: int, welcome_frame: bytes = b""
+    ) -> None:
         assert self._nursery is not None, "it makes links while it runs"
-        node, they = hello.identity.node, hello.identity
-        can_resume = min(they.newest_format, self._me.newest_format) >= RESUME_FORMAT
+        node, peer = peer_hello.identity.node, peer_hello.identity
+        can_resume = (
+            min(peer.newest_format, self._identity.newest_format) >= LINK_RESUME_FIRST_FORMAT
+        )
         link = Link(
             wire,
-            hello,
+            peer_hello,
             self._handlers,
             self._config,
-            dial=dial,
+            dial_number=dial_number,
             can_resume=can_resume,
-            welcome=welcome,
+            welcome_frame=welcome_frame,
         )
-        self._nursery.start_soon(self._keep, link)
+        self._nursery.start_soon(self._run_link, link)
         if (old := self._links.get(node)) is not None:
             old.fail("a newer connection to the same node replaces this one")
             self._report_down(old)
         self._links[node] = link
-        self._incarnations[node] = they.incarnation  # `_check` has seen that it is not older
-        if they.is_recovering:
+        # `_check_peer` has ensured that this incarnation isn't older than the known one.
+        self._incarnations[node] = peer.incarnation
+        if peer.is_recovering:
             return
-        self.up |= {node}
-        self.overdue -= {node}
+        self.up_nodes |= {node}
+        self.overdue_nodes -= {node}
         self._unresponsive_ticks.pop(node, None)
         if can_resume:
             self._unresponsive_ticks[node] = 0
-        self._notices.forget(f"dial {node}")
-        self._notices.forget(f"accept {link.remote.host}")
+        self._log_filter.reset(f"dial {node}")
+        self._log_filter.reset(f"accept {link.remote_address.host}")
         log.info(
             "connected to another node",
             extra={
                 "peer": node,
-                "peer_name": they.name,
-                "incarnation": they.incarnation,
-                "boot": they.boot,
-                "with": they.software,
+                "peer_name": peer.name,
+                "incarnation": peer.incarnation,
+                "boot": peer.boot,
+                "with": peer.software,
             },
         )
-        self._note_route(link, None)
+        self._on_route_change(link, None)
         for listener in self._up_listeners:
             listener(node)
 
-    def _resume(self, link: Link, wire: Wire, *, dial: int, welcome: bytes = b"") -> None:
+    def _resume_link(
+        self, link: Link, wire: Wire, *, dial_number: int, welcome_frame: bytes = b""
+    ) -> None:
         via = link.via
-        link.resume(wire, dial=dial, welcome=welcome)
-        self._note_route(link, via)
+        link.resume(wire, dial_number=dial_number, welcome_frame=welcome_frame)
+        self._on_route_change(link, via)
 
-    def _note_route(self, link: Link, old_via: NodeId | None) -> None:
-        self._relays.announce()
+    def _on_route_change(self, link: Link, old_via: NodeId | None) -> None:
+        self._relays.announce_links()
         if link.via is not None:
             log.warning(
                 "the direct connection to another node doesn't work, so a third node relays it. "
@@ -608,42 +665,46 @@ class Peers:
                 extra={"peer": link.node, "via": link.via},
             )
         elif old_via is not None:
-            self._notices.forget(f"dial {link.node}")
+            self._log_filter.reset(f"dial {link.node}")
             log.info("the direct connection to another node works again", extra={"peer": link.node})
 
-    async def _keep(self, link: Link) -> None:
+    async def _run_link(self, link: Link) -> None:
         try:
             await link.run()
             self._report_down(link)
-            await link.say_last_words()
+            await link.report_protocol_error()
         finally:
             link.close()
 
     def _report_down(self, link: Link) -> None:
-        """Report, unless this was done when a newer link replaced this one."""
+        """Remove a failed link and notify the listeners, unless a newer link has replaced it."""
         node = link.node
         if self._links.get(node) is not link:
             return
         del self._links[node]
-        was_up, self.up = node in self.up, self.up - {node}
-        self._relays.link_down(node)
-        self._dialler.link_down()
+        was_up, self.up_nodes = node in self.up_nodes, self.up_nodes - {node}
+        self._relays.on_link_down(node)
+        self._dialler.on_link_down()
         if not was_up:
             return
         log.warning(
             "lost the connection to another node; trying to connect again",
-            extra={"peer": node, "reason": link.failure},
+            extra={"peer": node, "reason": link.failure_reason},
         )
         for listener in self._down_listeners:
             listener(node)
 
-    def _warn(self, notice: str, about: str, reason: str) -> None:
-        if self._notices.is_news(notice, reason):
+    def _warn_connection_failed(self, log_subject: str, peer_address: str, reason: str) -> None:
+        if self._log_filter.should_log(log_subject, reason):
             log.warning(
-                "could not connect to another node", extra={"address": about, "reason": reason}
+                "could not connect to another node",
+                extra={"address": peer_address, "reason": reason},
             )
 
 
-def _removal(node: NodeId) -> str:
-    """Return the reason of a refusal that is for ever; the node knows it by these words."""
+def _removal_reason(node: NodeId) -> str:
+    """Return the reason that is sent to a node that was removed from the cluster.
+
+    The removed node recognizes this exact text, so it must not change.
+    """
     return f"node {node} was removed from the cluster"

@@ -1,12 +1,11 @@
-"""A cluster's secrets: token, certificate authority, node certificates. Files and no network.
+"""A cluster's secrets: its token, certificate authority and node certificates.
 
-The token is 32 random bytes that all nodes hold; nothing is derived from passwords. The
-authority's key is needed only to admit nodes: those that joined have it, so that every one of
-them can admit (decision 0009); where an operator hands out the files, it may lie elsewhere. A
-node's certificate names cluster and number in one URI, `leveret://CLUSTER/node/NUMBER`, which the
-other side compares with the hello: a stolen certificate cannot speak for another node.
+The token is 32 random bytes that all nodes share. The authority's key is needed only to admit
+nodes. Every node that joined has it (decision 0009), unless an operator hands out the certificates.
+A node's certificate contains the URI `leveret://CLUSTER/node/NUMBER`, which peers compare with its
+hello, so a stolen certificate can't impersonate another node.
 
-These files are read at a start and written when a node founds or joins, hence not through `Disk`.
+These files are used only at startup and when joining, so they bypass `Disk`.
 """
 
 from __future__ import annotations
@@ -39,21 +38,21 @@ __all__ = [
     "NodeKey",
     "TlsFiles",
     "certified_node",
-    "found_cluster",
+    "create_cluster_credentials",
     "new_token",
-    "newcomer_context",
     "others_may_read",
+    "unverified_context",
 ]
 
 TOKEN_BYTES = 32
-AUTHORITY_KEY = "ca.key"
-AUTHORITY_DAYS = 3650
-NODE_DAYS = 825
+AUTHORITY_KEY_FILE = "ca.key"
+AUTHORITY_VALIDITY_DAYS = 3650
+NODE_VALIDITY_DAYS = 825
 CLOCK_SKEW = timedelta(days=1)
-"""Certificates are valid from a day before their making: nodes' clocks differ."""
+"""Certificates are backdated by this much, because the nodes' clocks may differ."""
 
-CURVE = ec.SECP256R1()
-"""P-256, as every TLS library has it."""
+KEY_CURVE = ec.SECP256R1()
+"""The elliptic curve for all keys. It is P-256, which every TLS library supports."""
 
 _CLUSTER_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")
 
@@ -73,18 +72,16 @@ class TlsFiles:
 
     @property
     def authority_key(self) -> Path:
-        """Where the authority's key is, if this node holds it: `ca.key` beside its certificate."""
-        return self.authority.with_name(AUTHORITY_KEY)
+        """The path of the authority's key, next to its certificate. The file may not exist."""
+        return self.authority.with_name(AUTHORITY_KEY_FILE)
 
-    def context(self, *, server_side: bool) -> ssl.SSLContext:
-        """Return a context for TLS 1.3 that trusts this cluster's authority only.
+    def create_ssl_context(self, *, server_side: bool) -> ssl.SSLContext:
+        """Return a TLS 1.3 context that trusts only this cluster's certificate authority.
 
-        The server's takes a client without a certificate, who can do no more than ask to join
-        (`handshake`, `joining`). Host names are not compared: the node's number in the certificate
-        is (`certified_node`).
+        A server accepts clients without a certificate, but they can only ask to join. The node ID
+        in the certificate is checked later, instead of the host name.
 
-        Raises:
-            TransportError: a file is missing, unreadable or does not fit the others.
+        Raises `TransportError` if a file is missing or unreadable, or doesn't match the others.
         """
         purpose = ssl.PROTOCOL_TLS_SERVER if server_side else ssl.PROTOCOL_TLS_CLIENT
         context = ssl.SSLContext(purpose)
@@ -94,39 +91,34 @@ class TlsFiles:
         try:
             context.load_verify_locations(cafile=self.authority)
             context.load_cert_chain(self.certificate, self.key)
-        except OSError as error:  # ssl.SSLError is one
+        except OSError as error:  # This includes `ssl.SSLError`.
             raise TransportError(
                 f"TLS cannot be set up with the certificate {self.certificate}, the key "
                 f"{self.key} and the CA certificate {self.authority}: {error}"
             ) from error
         return context
 
-    def leaf(self) -> bytes:
-        """Return this node's certificate (DER) as it is shown to others.
+    def certificate_der(self) -> bytes:
+        """Return this node's certificate as DER, or raise `TransportError` if it is unusable."""
+        return self._load_certificate().public_bytes(serialization.Encoding.DER)
 
-        Raises:
-            TransportError: as `context`.
-        """
-        return self._leaf().public_bytes(serialization.Encoding.DER)
+    def expires_at(self) -> datetime:
+        """Return when this node's certificate expires."""
+        return self._load_certificate().not_valid_after_utc
 
-    def ends(self) -> datetime:
-        """Return when this node's certificate ends; raises as `leaf`."""
-        return self._leaf().not_valid_after_utc
-
-    def _leaf(self) -> x509.Certificate:
+    def _load_certificate(self) -> x509.Certificate:
         try:
-            return x509.load_pem_x509_certificates(_read(self.certificate))[0]
+            return x509.load_pem_x509_certificates(_read_file(self.certificate))[0]
         except ValueError as error:
             raise TransportError(
                 f"the file {self.certificate} is not a certificate: {error}"
             ) from error
 
 
-def newcomer_context() -> ssl.SSLContext:
-    """Return a context for one who has no certificate yet and cannot check the other side's.
+def unverified_context() -> ssl.SSLContext:
+    """Return a TLS context for a joining node, which can't verify certificates yet.
 
-    Whoever uses it must have the other side prove itself by other means, bound to the certificate
-    that it showed: `binding`.
+    The caller must authenticate the server another way, using `channel_binding`.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
@@ -135,18 +127,18 @@ def newcomer_context() -> ssl.SSLContext:
     return context
 
 
-def binding(certificate: bytes | None) -> bytes:
-    """Return what ties a proof to the TLS connection whose server shows `certificate` (DER).
+def channel_binding(certificate: bytes | None) -> bytes:
+    """Return a hash that ties the join's authentication to the server's TLS certificate.
 
-    A man in the middle must show another one, for which he has the key; and then proofs differ.
-    Without TLS it is 32 zeros.
+    Without TLS, it is all zeros. A man in the middle has to present a different certificate, so the
+    two sides' HMACs won't match.
     """
     return bytes(32) if certificate is None else hashlib.sha256(certificate).digest()
 
 
 @dataclass(frozen=True)
 class ClusterCredentials:
-    """What lets one node into one cluster. Without `tls` only loopback addresses are allowed."""
+    """A node's credentials for one cluster. Without `tls`, only loopback is allowed."""
 
     cluster: str
     token: bytes = field(repr=False)
@@ -161,36 +153,36 @@ class ClusterCredentials:
             )
 
     def save(self, folder: Path) -> None:
-        """Write cluster id and token into `folder`; the files of `tls` are where they are."""
-        _make_private(folder)
+        """Write the cluster's ID and token to `folder`. The TLS files aren't touched."""
+        _make_private_folder(folder)
         write_private(folder / "token", self.token.hex().encode() + b"\n")
         write_private(folder / "cluster", self.cluster.encode() + b"\n")
 
     @classmethod
     def load(cls, folder: Path) -> ClusterCredentials:
-        """Read `cluster`, `token` and, where there, `ca.pem`, `node.pem` and `node.key`.
+        """Read `cluster`, `token` and, if present, `ca.pem`, `node.pem` and `node.key`.
 
         Raises:
-            TransportError: a file is missing, malformed, or others than its owner may read a
+            TransportError: a file is missing, malformed, or other users can read a
                 secret.
         """
-        cluster = _read(folder / "cluster").decode(errors="replace").strip()
+        cluster = _read_file(folder / "cluster").decode(errors="replace").strip()
         try:
-            token = bytes.fromhex(_read_private(folder / "token").decode("ascii"))
+            token = bytes.fromhex(_read_private_file(folder / "token").decode("ascii"))
         except ValueError as error:
             raise TransportError(
                 f"the cluster's token in {folder / 'token'} must consist of hexadecimal digits only"
             ) from error
         files = TlsFiles(folder / "ca.pem", folder / "node.pem", folder / "node.key")
-        there = [p for p in (files.authority, files.certificate, files.key) if p.exists()]
-        if there and len(there) < 3:
+        present = [p for p in (files.authority, files.certificate, files.key) if p.exists()]
+        if present and len(present) < 3:
             raise TransportError(
                 "TLS needs the three files ca.pem, node.pem and node.key, but the folder "
                 f"{folder} contains only some of them"
             )
-        if there:
-            _read_private(files.key)
-        return cls(cluster, token, files if there else None)
+        if present:
+            _read_private_file(files.key)
+        return cls(cluster, token, files if present else None)
 
 
 @dataclass(frozen=True)
@@ -203,70 +195,72 @@ class CertificateAuthority:
 
     @classmethod
     def create(cls, cluster: str, *, now: datetime) -> CertificateAuthority:
-        """Make a new authority, valid for ten years from `now` (with a time zone)."""
+        """Create a new authority, valid for ten years from the aware datetime `now`."""
         _check_cluster_id(cluster)
-        key = ec.generate_private_key(CURVE)
+        key = ec.generate_private_key(KEY_CURVE)
         name = f"Leveret cluster {cluster}"[:64]
-        certificate = _signed(name, key.public_key(), by=key, now=now, days=AUTHORITY_DAYS)
+        certificate = _build_certificate(
+            name, key.public_key(), signing_key=key, now=now, days=AUTHORITY_VALIDITY_DAYS
+        )
         return cls(cluster, certificate, key)
 
     def issue(self, node: NodeId, folder: Path, *, now: datetime) -> TlsFiles:
-        """Write `ca.pem`, `node.pem` and `node.key` for one node into `folder`; return the paths.
-
-        The certificate is that of `certify`.
-        """
+        """Write a new key and certificate for `node` to `folder`, and return the paths."""
         key = NodeKey.create()
         return key.save(
             folder,
-            certificate=self.certify(key.public, node, now=now),
-            authority=_pem(self.certificate),
+            certificate=self.sign_certificate(key.public_der, node, now=now),
+            authority=_certificate_pem(self.certificate),
         )
 
-    def certify(self, public_key: bytes, node: NodeId, *, now: datetime) -> bytes:
+    def sign_certificate(self, public_key: bytes, node: NodeId, *, now: datetime) -> bytes:
         """Return a certificate (PEM) for a node with this public key (DER).
 
         It is valid for 825 days from `now` and serves both ends of a link.
 
         Raises:
-            TransportError: as `load_public_key`.
+            TransportError: the public key is malformed or uses the wrong curve.
         """
-        uri = x509.UniformResourceIdentifier(_uri(self.cluster, node))
-        ends = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
-        certificate = _signed(
+        uri = x509.UniformResourceIdentifier(_node_uri(self.cluster, node))
+        usages = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
+        certificate = _build_certificate(
             f"Leveret node {node}",
             load_public_key(public_key),
-            by=self.key,
+            signing_key=self.key,
             now=now,
-            days=NODE_DAYS,
+            days=NODE_VALIDITY_DAYS,
             issuer=self.certificate.subject,
-            extensions=(x509.ExtendedKeyUsage(ends), x509.SubjectAlternativeName([uri])),
+            extensions=(x509.ExtendedKeyUsage(usages), x509.SubjectAlternativeName([uri])),
         )
-        return _pem(certificate)
+        return _certificate_pem(certificate)
 
-    def pem(self) -> tuple[bytes, bytes]:
-        """Return the authority's certificate and key as `ca.pem` and `ca.key` hold them."""
-        return _pem(self.certificate), _key_pem(self.key)
+    def to_pem(self) -> tuple[bytes, bytes]:
+        """Return the authority's certificate and key as PEM."""
+        return _certificate_pem(self.certificate), _key_pem(self.key)
 
     def save(self, folder: Path) -> None:
         """Write `ca.pem` and `ca.key` into `folder`."""
-        _make_private(folder)
-        write_private(folder / "ca.pem", _pem(self.certificate))
-        write_private(folder / AUTHORITY_KEY, _key_pem(self.key))
+        _make_private_folder(folder)
+        write_private(folder / "ca.pem", _certificate_pem(self.certificate))
+        write_private(folder / AUTHORITY_KEY_FILE, _key_pem(self.key))
 
     @classmethod
     def load(cls, cluster: str, folder: Path) -> CertificateAuthority:
-        """Read what `save` wrote.
+        """Load the authority from `ca.pem` and `ca.key` in `folder`.
 
         Raises:
             TransportError: a file is missing or malformed, or others may read the key.
         """
-        return cls.of_files(cluster, folder / "ca.pem", folder / AUTHORITY_KEY)
+        return cls.from_files(cluster, folder / "ca.pem", folder / AUTHORITY_KEY_FILE)
 
     @classmethod
-    def of_files(cls, cluster: str, certificate: Path, key: Path) -> CertificateAuthority:
-        """Read certificate and key from two files; raises as `load`."""
+    def from_files(cls, cluster: str, certificate: Path, key: Path) -> CertificateAuthority:
+        """Load the authority from its certificate and key files.
+
+        Raises `TransportError` if a file is missing or malformed, or if others may read the key.
+        """
         try:
-            return cls.parse(cluster, _read(certificate), _read_private(key))
+            return cls.parse(cluster, _read_file(certificate), _read_private_file(key))
         except ValueError as error:
             raise TransportError(
                 f"the certificate authority's files {certificate} and {key} cannot be used: {error}"
@@ -274,10 +268,10 @@ class CertificateAuthority:
 
     @classmethod
     def parse(cls, cluster: str, certificate_pem: bytes, key_pem: bytes) -> CertificateAuthority:
-        """Return what `pem` gave.
+        """Load the authority from its PEM certificate and key.
 
         Raises:
-            ValueError: one is malformed, or they do not belong together.
+            ValueError: either is malformed, or they do not belong together.
         """
         try:
             certificate = x509.load_pem_x509_certificate(certificate_pem)
@@ -293,28 +287,26 @@ class CertificateAuthority:
 
 @dataclass(frozen=True)
 class NodeKey:
-    """A node's own key, which never leaves it."""
+    """A node's private key, which never leaves the node."""
 
     key: ec.EllipticCurvePrivateKey = field(repr=False)
 
     @classmethod
     def create(cls) -> NodeKey:
-        """Make a new one."""
-        return cls(ec.generate_private_key(CURVE))
+        """Generate a new key."""
+        return cls(ec.generate_private_key(KEY_CURVE))
 
     @property
-    def public(self) -> bytes:
-        """The public half (DER), to be certified."""
+    def public_der(self) -> bytes:
+        """The public key as DER."""
         return self.key.public_key().public_bytes(
             serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo
         )
 
-    def check(self, certificate: bytes, *, authority: bytes, cluster: str, node: NodeId) -> None:
-        """Check that a certificate (PEM) is this key's, for that node, by that authority (PEM).
-
-        Raises:
-            ValueError: it is not, or one of both is malformed.
-        """
+    def check_certificate(
+        self, certificate: bytes, *, authority: bytes, cluster: str, node: NodeId
+    ) -> None:
+        """Raise `ValueError` unless `authority` issued `certificate` for this key and node."""
         ours = x509.load_pem_x509_certificate(certificate)
         issuer = x509.load_pem_x509_certificate(authority)
         if ours.public_key() != self.key.public_key():
@@ -325,12 +317,12 @@ class NodeKey:
         except (TypeError, InvalidSignature, x509.ExtensionNotFound) as error:
             raise ValueError("the certificate was not issued by the cluster's authority") from error
         uris = names.get_values_for_type(x509.UniformResourceIdentifier)
-        if uris != [_uri(cluster, node)]:
+        if uris != [_node_uri(cluster, node)]:
             raise ValueError("the certificate belongs to another node")
 
     def save(self, folder: Path, *, certificate: bytes, authority: bytes) -> TlsFiles:
         """Write `ca.pem`, `node.pem` and `node.key` into `folder`; return the paths."""
-        _make_private(folder)
+        _make_private_folder(folder)
         files = TlsFiles(folder / "ca.pem", folder / "node.pem", folder / "node.key")
         write_private(files.authority, authority)
         write_private(files.certificate, certificate)
@@ -338,14 +330,13 @@ class NodeKey:
         return files
 
 
-def found_cluster(
+def create_cluster_credentials(
     cluster: str, node: NodeId, folder: Path, *, needs_tls: bool, token: bytes, now: datetime
 ) -> ClusterCredentials:
-    """Make the credentials of a cluster's first node in `folder`, where `load` reads them later.
+    """Create and save the credentials of a cluster's first node.
 
-    With `needs_tls` these are an authority, valid for ten years from `now` (with a time zone), and
-    the node's certificate. The file `cluster` comes last: without it the folder counts as empty,
-    and a start that was cut short begins again.
+    With `needs_tls`, they include a new certificate authority and the node's certificate. The file
+    `cluster` is written last, so an interrupted start is repeated from scratch.
     """
     tls = None
     if needs_tls:
@@ -358,7 +349,7 @@ def found_cluster(
 
 
 def certified_node(certificate: Mapping[str, object]) -> tuple[str, NodeId] | None:
-    """Return cluster and node that a verified certificate (`getpeercert()`) names, or None."""
+    """Return the cluster and node ID in a certificate from `getpeercert()`, or None."""
     names = certificate.get("subjectAltName", ())
     assert isinstance(names, tuple)
     for kind, value in names:
@@ -371,33 +362,33 @@ def certified_node(certificate: Mapping[str, object]) -> tuple[str, NodeId] | No
 
 
 def write_private(path: Path, data: bytes) -> None:
-    """Put `data` into `path`, readable by its owner only, whole or not at all; it survives a crash.
+    """Write `data` to `path` atomically and durably, readable only by its owner.
 
     Raises:
         OSError: the folder is missing or full; the former file, if any, is still there.
     """
-    aside = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
-    descriptor = os.open(aside, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+    temporary = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
+    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     try:
         with os.fdopen(descriptor, "wb") as file:
             file.write(data)
             file.flush()
             os.fsync(descriptor)
-        aside.replace(path)
+        temporary.replace(path)
         sync_folder(path.parent)
     except OSError:
-        with contextlib.suppress(OSError):  # the first error is the one to tell
-            aside.unlink()
+        with contextlib.suppress(OSError):  # report the original error instead
+            temporary.unlink()
         raise
 
 
-def _make_private(folder: Path) -> None:
+def _make_private_folder(folder: Path) -> None:
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     sync_folder(folder.parent)
 
 
 def sync_folder(folder: Path) -> None:
-    """Let the names in `folder` survive a crash of the machine."""
+    """Sync a folder, so that its file names survive a power loss."""
     descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(descriptor)
@@ -409,18 +400,18 @@ def load_public_key(der: bytes) -> ec.EllipticCurvePublicKey:
     """Return a node's public key.
 
     Raises:
-        TransportError: that is no public key, or not of the kind used here.
+        TransportError: the key is malformed or uses the wrong curve.
     """
     try:
         key = serialization.load_der_public_key(der)
     except (ValueError, TypeError, UnsupportedAlgorithm) as error:
         raise TransportError("the new node's public key is malformed") from error
-    if not (isinstance(key, ec.EllipticCurvePublicKey) and key.curve.name == CURVE.name):
-        raise TransportError(f"the new node's public key does not use the curve {CURVE.name}")
+    if not (isinstance(key, ec.EllipticCurvePublicKey) and key.curve.name == KEY_CURVE.name):
+        raise TransportError(f"the new node's public key does not use the curve {KEY_CURVE.name}")
     return key
 
 
-def _read(path: Path) -> bytes:
+def _read_file(path: Path) -> bytes:
     try:
         return path.read_bytes()
     except OSError as error:
@@ -428,16 +419,16 @@ def _read(path: Path) -> bytes:
 
 
 def others_may_read(status: os.stat_result) -> bool:
-    """Tell whether a secret's file is open to more users than this one.
+    """Return whether other users can access a secret's file.
 
-    A file of root's may be readable by its group: so Kubernetes gives secrets to other users.
+    A file owned by root may be group-readable, because Kubernetes mounts secrets that way.
     """
-    is_given = status.st_uid == 0 != os.geteuid()
-    return bool(stat.S_IMODE(status.st_mode) & (0o037 if is_given else 0o077))
+    is_owned_by_root = status.st_uid == 0 != os.geteuid()
+    return bool(stat.S_IMODE(status.st_mode) & (0o037 if is_owned_by_root else 0o077))
 
 
-def _read_private(path: Path) -> bytes:
-    data = _read(path)
+def _read_private_file(path: Path) -> bytes:
+    data = _read_file(path)
     if others_may_read(path.stat()):
         raise TransportError(
             f"other users of this machine can read the secret in {path}; run: chmod 600 {path}"
@@ -446,7 +437,7 @@ def _read_private(path: Path) -> bytes:
 
 
 def is_cluster_id(text: str) -> bool:
-    """Tell whether `text` can name a cluster: files, certificates and logs have it as it is."""
+    """Return whether `text` is a valid cluster name, safe for files, certificates and logs."""
     return _CLUSTER_ID.fullmatch(text) is not None
 
 
@@ -458,21 +449,21 @@ def _check_cluster_id(cluster: str) -> None:
         )
 
 
-def _uri(cluster: str, node: NodeId) -> str:
+def _node_uri(cluster: str, node: NodeId) -> str:
     return f"leveret://{cluster}/node/{node}"
 
 
-def _signed(
+def _build_certificate(
     common_name: str,
     key: ec.EllipticCurvePublicKey,
     *,
-    by: ec.EllipticCurvePrivateKey,
+    signing_key: ec.EllipticCurvePrivateKey,
     now: datetime,
     days: int,
     issuer: x509.Name | None = None,
     extensions: Sequence[x509.ExtensionType] = (),
 ) -> x509.Certificate:
-    """Return a certificate; without an issuer it is that of an authority."""
+    """Return a signed certificate. Without `issuer`, it is a self-signed CA certificate."""
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name)])
     is_authority = issuer is None
     usage = x509.KeyUsage(
@@ -496,13 +487,15 @@ def _signed(
     )
     identifiers: list[x509.ExtensionType] = [x509.SubjectKeyIdentifier.from_public_key(key)]
     if not is_authority:
-        identifiers.append(x509.AuthorityKeyIdentifier.from_issuer_public_key(by.public_key()))
+        identifiers.append(
+            x509.AuthorityKeyIdentifier.from_issuer_public_key(signing_key.public_key())
+        )
     for extension in (*extensions, *identifiers):
         builder = builder.add_extension(extension, critical=False)
-    return builder.sign(by, hashes.SHA256())
+    return builder.sign(signing_key, hashes.SHA256())
 
 
-def _pem(certificate: x509.Certificate) -> bytes:
+def _certificate_pem(certificate: x509.Certificate) -> bytes:
     return certificate.public_bytes(serialization.Encoding.PEM)
 
 

@@ -1,7 +1,7 @@
-"""The seam to the network: where a node's sockets come from.
+"""The interface through which a node creates sockets.
 
-`trio.socket` itself is one such source. Another one keeps the nodes of a test in memory without
-taking over the sockets of everything else in its process.
+`trio.socket` implements it. Tests use an in-memory implementation, which doesn't affect other
+sockets in the process.
 """
 
 from __future__ import annotations
@@ -12,21 +12,19 @@ from typing import Protocol, cast
 
 import trio
 
-__all__ = ["Sockets", "receive", "send_now"]
+__all__ = ["SocketFactory", "receive", "send_now"]
 
-Found = tuple[int, int, int, str, tuple[object, ...]]
-"""Family, kind and protocol for a socket, a name, and the address for it to bind or connect."""
+AddressInfo = tuple[int, int, int, str, tuple[object, ...]]
+"""One result of `getaddrinfo`: family, type, protocol, canonical name and address."""
 
 
 def send_now(socket: trio.socket.SocketType, data: bytes | bytearray | memoryview) -> int:
-    """Send what the system takes at once, and return how many bytes; no checkpoint.
+    """Send as much as possible without blocking, and return the number of bytes sent.
 
-    Trio's own `send` yields after it has sent: a turn of the loop, and half of what a small
-    message costs. Not for a task that does nothing else. A socket in memory has a method for it; a
-    closed one takes nothing here: its own `send` is to be awaited, and says so.
+    Unlike trio's `send`, this isn't a checkpoint, which halves the cost of a small message. The
+    caller must yield elsewhere. A closed socket returns 0, and its `send` then raises the error.
 
-    Raises:
-        OSError: the connection is gone.
+    Raises `OSError` if the connection is broken.
     """
     try:
         descriptor = socket.fileno()
@@ -34,14 +32,14 @@ def send_now(socket: trio.socket.SocketType, data: bytes | bytearray | memoryvie
     except BlockingIOError:
         return 0
     except NotImplementedError:
-        return cast("SendsNow", socket).send_now(data) if hasattr(socket, "send_now") else 0
+        return cast("SupportsSendNow", socket).send_now(data) if hasattr(socket, "send_now") else 0
 
 
 async def receive(socket: trio.socket.SocketType, size_max: int) -> bytes:
-    """Wait for bytes, and return some; none at the end. A checkpoint.
+    """Wait for data and return it, or empty bytes at the end of the stream.
 
-    Trio's own `recv` tries first and waits then: an exception and a system call that a reader who
-    has just read all there was need not pay.
+    Trio's `recv` tries to read before it waits. That wastes a system call if the reader
+    has just drained the socket.
 
     Raises:
         OSError, trio.ClosedResourceError: the connection is gone.
@@ -54,19 +52,19 @@ async def receive(socket: trio.socket.SocketType, size_max: int) -> bytes:
             except BlockingIOError:
                 pass
     except NotImplementedError:
-        pass  # it is in memory
+        pass  # an in-memory socket
     return await socket.recv(size_max)
 
 
-class SendsNow(Protocol):
-    """A socket in memory, which has no descriptor to write to."""
+class SupportsSendNow(Protocol):
+    """An in-memory socket, which has no file descriptor to write to."""
 
     def send_now(self, data: bytes | bytearray | memoryview) -> int:
-        """Do as the function does."""
+        """Send as much as possible without blocking, and return the number of bytes sent."""
 
 
-class Sockets(Protocol):
-    """As much of `trio.socket` as a node uses."""
+class SocketFactory(Protocol):
+    """The part of `trio.socket` that a node uses."""
 
     def socket(self, family: int, type: int, proto: int) -> trio.socket.SocketType:  # noqa: A002
         """Return a new socket."""
@@ -79,9 +77,5 @@ class Sockets(Protocol):
         type: int = 0,  # noqa: A002
         proto: int = 0,
         flags: int = 0,
-    ) -> Sequence[Found]:
-        """Return what the name `host` stands for.
-
-        Raises:
-            OSError: for nothing.
-        """
+    ) -> Sequence[AddressInfo]:
+        """Resolve `host`, or raise `OSError` if it has no address."""

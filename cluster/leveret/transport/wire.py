@@ -1,8 +1,8 @@
-"""One TCP connection as bytes in, bytes out; plain or under TLS. Knows no frames.
+"""A TCP connection as a byte stream, with or without TLS.
 
-Both use the trio socket itself: `SocketStream` costs 8 µs more a round trip (19 against 11,
-measured 2026). TLS is OpenSSL between memory buffers and that socket; `trio.SSLStream` would not
-send the alert of a failed handshake, and the refused side could not log why.
+Both variants use the trio socket directly, because `SocketStream` adds 8 µs per round trip. TLS
+uses OpenSSL's memory buffers, because `trio.SSLStream` doesn't send the alert of a failed
+handshake, which the peer needs for its log.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import trio
 from .errors import TransportError
 from .identity import Address, NodeId
 from .security import certified_node
-from .sockets import Sockets, receive, send_now
+from .sockets import SocketFactory, receive, send_now
 
 __all__ = [
     "WIRE_ERRORS",
@@ -26,30 +26,31 @@ __all__ = [
     "TlsWire",
     "Wire",
     "connect",
-    "describe",
-    "plain",
-    "secure",
+    "describe_error",
+    "plain_wire",
+    "tls_wire",
 ]
 
 WIRE_ERRORS = (OSError, trio.ClosedResourceError)
-"""What the methods of a wire raise when the connection is of no more use."""
+"""The exceptions that a `Wire` raises when its connection is broken or closed."""
 
-SPEAKS_TLS = 0x16
-"""The first octet of a TLS client."""
-SPEAK_TLS = b"\x15\x03\x03\x00\x02\x02\x46"
-"""The alert `protocol_version` in a record of its own: what OpenSSL says to one who begins in
-another version, but not to one who does not begin as TLS does; he should hear it too."""
+TLS_FIRST_BYTE = 0x16
+"""The first byte that a TLS client sends."""
+TLS_REQUIRED_ALERT = b"\x15\x03\x03\x00\x02\x02\x46"
+"""The TLS `protocol_version` alert that is sent to clients that don't use TLS. OpenSSL itself would
+send them nothing."""
 
 TLS_SLICE_BYTES = 256 * 1024
-"""Bytes given to OpenSSL at once: it encrypts all of them before any goes out."""
+"""The maximum number of bytes passed to OpenSSL at once. It is limited because OpenSSL encrypts all
+of them before any are sent."""
 
 
 class Wire(Protocol):
-    """One connection. One task receives, one sends; `close` may come from any."""
+    """A byte stream to a peer. One task may receive while another one sends."""
 
-    remote: Address
-    certified: tuple[str, NodeId] | None
-    """Cluster and node of the other side's verified certificate; None without one."""
+    remote_address: Address
+    certified_peer: tuple[str, NodeId] | None
+    """The cluster and node ID in the peer's verified certificate, or None."""
     peer_certificate: bytes | None
     """The other side's certificate (DER), verified or not; None without one."""
     is_tls: bool
@@ -57,38 +58,44 @@ class Wire(Protocol):
     """The node that relays the connection; None if it is direct."""
 
     async def receive(self, max_bytes: int, /) -> bytes:
-        """Return some bytes, at most `max_bytes`; empty at the end. A checkpoint."""
+        """Wait for data and return up to `max_bytes`, or empty bytes at the end of the stream.
+
+        This is a trio checkpoint.
+        """
         ...
 
     def send_now(self, data: bytes | bytearray, /) -> int:
-        """Send what can go without waiting, and return how much."""
+        """Send as much as possible without blocking, and return the number of bytes sent."""
         ...
 
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
-        """Send all of `data`; a checkpoint only if it waits. On Cancelled a part may be out."""
+        """Send all of `data`. If this is cancelled, a part may have been sent.
+
+        This is a trio checkpoint only if it waits.
+        """
         ...
 
-    async def finish(self) -> None:
-        """Tell the other side that no more will come."""
+    async def send_eof(self) -> None:
+        """Close the sending side of the connection."""
         ...
 
     def close(self) -> None:
-        """Give the socket up at once; harmless when repeated."""
+        """Close the connection immediately. Repeated calls are harmless."""
         ...
 
 
 class PlainWire:
-    """The socket as it is."""
+    """A `Wire` over a socket without TLS."""
 
     is_tls = False
     via: NodeId | None = None
-    certified: tuple[str, NodeId] | None = None
+    certified_peer: tuple[str, NodeId] | None = None
     peer_certificate: bytes | None = None
 
     def __init__(self, socket: trio.socket.SocketType, remote: Address) -> None:
-        self.remote = remote
+        self.remote_address = remote
         self._socket = socket
-        # Without a step between: this is done for each message.
+        # Bind these directly, to save a function call for each message.
         self.receive: Callable[[int], Coroutine[Any, Any, bytes]] = partial(receive, socket)
         self.send_now: Callable[[bytes | bytearray], int] = partial(send_now, socket)
 
@@ -100,7 +107,7 @@ class PlainWire:
             while sent < len(data):
                 sent += await self._socket.send(view[sent:])
 
-    async def finish(self) -> None:
+    async def send_eof(self) -> None:
         await trio.lowlevel.checkpoint_if_cancelled()
         self._socket.shutdown(trio.socket.SHUT_WR)
 
@@ -109,7 +116,7 @@ class PlainWire:
 
 
 class TlsWire:
-    """A socket under TLS; `handshake` comes first."""
+    """A `Wire` over a socket with TLS. Call `handshake` first."""
 
     is_tls = True
     via: NodeId | None = None
@@ -122,39 +129,44 @@ class TlsWire:
         *,
         server_side: bool,
     ) -> None:
-        self.remote = remote
-        self.certified: tuple[str, NodeId] | None = None
+        self.remote_address = remote
+        self.certified_peer: tuple[str, NodeId] | None = None
         self.peer_certificate: bytes | None = None
-        self._raw = PlainWire(socket, remote)
-        self._received, self._unsent = ssl.MemoryBIO(), ssl.MemoryBIO()
-        self._tls = context.wrap_bio(self._received, self._unsent, server_side=server_side)
+        self._plain_wire = PlainWire(socket, remote)
+        self._incoming_bio, self._outgoing_bio = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._tls = context.wrap_bio(
+            self._incoming_bio, self._outgoing_bio, server_side=server_side
+        )
         self._is_server = server_side
-        # The reader too has bytes to send: answers to key updates, alerts.
+        # The reading task sends too: alerts, and responses to key updates.
         self._send_lock = trio.Lock()
 
     async def handshake(self) -> None:
-        """Agree on keys and learn whose certificate the other side has.
+        """Run the TLS handshake, and record the peer's certificate.
 
         Raises:
-            TransportError: TLS failed, on this side or by the other's alert; said why.
+            TransportError: the TLS handshake failed.
             OSError: the connection broke.
         """
         if self._is_server:
-            await self._take_first()
+            await self._receive_first_chunk()
         while True:
             try:
                 self._tls.do_handshake()
             except ssl.SSLWantReadError:
                 await self._flush()
-                await self._fill()
+                await self._receive_from_socket()
             except ssl.SSLError as error:
                 with contextlib.suppress(OSError):
-                    await self._flush()  # the alert, so that the other side can log its reason
-                raise TransportError(f"the TLS handshake failed: {describe(error)}") from error
+                    # Send the alert, so that the other side can log the reason.
+                    await self._flush()
+                raise TransportError(
+                    f"the TLS handshake failed: {describe_error(error)}"
+                ) from error
             else:
                 break
         await self._flush()
-        self.certified = certified_node(self._tls.getpeercert() or {})
+        self.certified_peer = certified_node(self._tls.getpeercert() or {})
         self.peer_certificate = self._tls.getpeercert(binary_form=True)
 
     async def receive(self, max_bytes: int) -> bytes:
@@ -169,7 +181,7 @@ class TlsWire:
                     if parts:
                         break
                     await self._flush()
-                    await self._fill()
+                    await self._receive_from_socket()
                     has_waited = True
                 else:
                     if not part:
@@ -177,13 +189,13 @@ class TlsWire:
                     parts.append(part)
                     size += len(part)
         except (ssl.SSLZeroReturnError, ssl.SSLEOFError):
-            pass  # the end, after what was read before it
+            pass  # end of stream; return what was read so far
         if not has_waited:
             await trio.lowlevel.checkpoint()
         return b"".join(parts)
 
     def send_now(self, data: bytes | bytearray) -> int:
-        """Take nothing: what TLS makes of it may have to wait."""
+        """Send nothing and return 0, because sending TLS records may block."""
         del data
         return 0
 
@@ -193,50 +205,53 @@ class TlsWire:
                 self._tls.write(view[start : start + TLS_SLICE_BYTES])
                 await self._flush()
 
-    async def finish(self) -> None:
-        await self._raw.finish()
+    async def send_eof(self) -> None:
+        await self._plain_wire.send_eof()
 
     def close(self) -> None:
-        self._raw.close()
+        self._plain_wire.close()
 
-    async def _take_first(self) -> None:
-        """Read the client's first words; answer them so that he understands if they are not TLS."""
-        first = await self._raw.receive(TLS_SLICE_BYTES)
-        if first and first[0] != SPEAKS_TLS:
+    async def _receive_first_chunk(self) -> None:
+        """Read the client's first bytes, and send an alert if they aren't TLS."""
+        first = await self._plain_wire.receive(TLS_SLICE_BYTES)
+        if first and first[0] != TLS_FIRST_BYTE:
             with contextlib.suppress(OSError):
-                await self._raw.send_all(SPEAK_TLS)
+                await self._plain_wire.send_all(TLS_REQUIRED_ALERT)
             raise TransportError("the other side does not use TLS, but this node requires it")
-        self._take(first)
+        self._feed_tls(first)
 
-    async def _fill(self) -> None:
-        self._take(await self._raw.receive(TLS_SLICE_BYTES))
+    async def _receive_from_socket(self) -> None:
+        self._feed_tls(await self._plain_wire.receive(TLS_SLICE_BYTES))
 
-    def _take(self, chunk: bytes) -> None:
+    def _feed_tls(self, chunk: bytes) -> None:
         if chunk:
-            self._received.write(chunk)
+            self._incoming_bio.write(chunk)
         else:
-            self._received.write_eof()
+            self._incoming_bio.write_eof()
 
     async def _flush(self) -> None:
         async with self._send_lock:
-            # Taken out under the lock: the records must go out in the order they were made.
-            if data := self._unsent.read():
-                await self._raw.send_all(data)
+            # Read under the lock, so that the records are sent in order.
+            if data := self._outgoing_bio.read():
+                await self._plain_wire.send_all(data)
 
 
 async def connect(
-    address: Address, sockets: Sockets = trio.socket, *, timeout_s: float
+    address: Address, sockets: SocketFactory = trio.socket, *, timeout_s: float
 ) -> trio.socket.SocketType:
     """Return a connected socket to the first of the host's addresses that answers.
 
-    timeout_s: for each address. Looking up the name may take as long as the resolver allows.
+    timeout_s: the timeout for each address. Looking up the name may take as long as the resolver
+        allows.
 
     Raises:
-        OSError: none did, or the name is unknown; the last address's error.
+        OSError: the name is unknown, or no address accepted the connection.
     """
-    found = await sockets.getaddrinfo(address.host, address.port, type=trio.socket.SOCK_STREAM)
+    address_infos = await sockets.getaddrinfo(
+        address.host, address.port, type=trio.socket.SOCK_STREAM
+    )
     failure: OSError = ConnectionError(f"the host name {address.host} has no address")
-    for family, kind, protocol, _, target in found:
+    for family, kind, protocol, _, target in address_infos:
         socket = sockets.socket(family, kind, protocol)
         try:
             with trio.fail_after(timeout_s):
@@ -255,29 +270,32 @@ async def connect(
     raise failure
 
 
-def plain(socket: trio.socket.SocketType) -> PlainWire:
+def plain_wire(socket: trio.socket.SocketType) -> PlainWire:
     """Return the connected `socket` as a wire.
 
     Raises:
-        OSError: the other side has gone already.
+        OSError: the peer has already disconnected.
     """
-    return PlainWire(socket, _ready(socket))
+    return PlainWire(socket, _prepare_socket(socket))
 
 
-async def secure(
+async def tls_wire(
     socket: trio.socket.SocketType, context: ssl.SSLContext, *, server_side: bool
 ) -> TlsWire:
-    """Return the connected `socket` as a wire under TLS, after the handshake.
+    """Run the TLS handshake on the connected `socket`, and return it as a `Wire`.
 
-    Raises: as `TlsWire.handshake`.
+    Raises `TransportError` if the handshake fails, and `OSError` if the connection breaks.
     """
-    wire = TlsWire(socket, _ready(socket), context, server_side=server_side)
+    wire = TlsWire(socket, _prepare_socket(socket), context, server_side=server_side)
     await wire.handshake()
     return wire
 
 
-def describe(error: BaseException) -> str:
-    """Return one line about why a wire failed, the same for the same cause."""
+def describe_error(error: BaseException) -> str:
+    """Return a one-line description of a connection error.
+
+    The same cause always gives the same text, so that repeated log messages can be suppressed.
+    """
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"the other side's certificate is not accepted: {error.verify_message}"
     if isinstance(error, ssl.SSLError):
@@ -287,8 +305,8 @@ def describe(error: BaseException) -> str:
     return "the connection was lost"
 
 
-def _ready(socket: trio.socket.SocketType) -> Address:
-    # Batches are made by the writer; the kernel must not hold back the last part of one.
+def _prepare_socket(socket: trio.socket.SocketType) -> Address:
+    # The link batches its own writes, so Nagle's algorithm would only add latency.
     socket.setsockopt(trio.socket.IPPROTO_TCP, trio.socket.TCP_NODELAY, 1)
     name = socket.getpeername()
     return Address(name[0], name[1])

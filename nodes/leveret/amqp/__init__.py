@@ -1,18 +1,19 @@
 """AMQP 0-9-1: frames and methods, without any I/O.
 
-`ServerConnection` and `ClientConnection` turn received octets into events and methods into octets;
-whoever owns the socket moves the octets:
+`ServerConnection` and `ClientConnection` turn received bytes into events, and methods into bytes.
+The caller does the socket I/O:
 
-    events = connection.receive_data(socket_gave)      # never raises
-    socket_takes = connection.send_method(channel, spec.QueueDeclareOk(…))
+    events = connection.receive_data(received_bytes)      # never raises
+    bytes_to_send = connection.send_method(channel, spec.QueueDeclareOk(…))
 
-- `spec` has a class for every method; `definitions` tables of frames, reply codes and properties.
+- `spec` has a class for every method; `definitions` has tables of frames, reply codes and
+  properties.
 - `fields` and `properties` read and write field tables and the 14 message properties.
-- `delivery` frames stored messages for consumers.
+- `delivery` builds the frames that deliver stored messages to consumers.
 - `errors` has the reply codes, their scopes and RabbitMQ's texts.
 
 The hot path's event is `Publish`: it carries the route (exchange and routing-key shortstrs), the
-content header and the body as they came; nothing of them is decoded until asked for.
+content header and the body as raw bytes, which are decoded only on demand.
 """
 
 from leveret.amqp.delivery import (

@@ -1,7 +1,7 @@
-"""The reasons of connection.blocked, as texts that both sides know. Pure.
+"""The reason texts of connection.blocked, shared by the broker and the client.
 
-RabbitMQ has `low on memory`, `low on disk`, and `low on memory & disk` for both. A node of ours
-that is cut off adds a reason of its own, so several are joined by the same ` & `.
+RabbitMQ uses `low on memory`, `low on disk`, and `low on memory & disk`. A Leveret node that is cut
+off from its cluster adds its own reason, joined with the same ` & `.
 """
 
 from __future__ import annotations
@@ -12,14 +12,14 @@ from typing import Final
 LOW_ON_MEMORY: Final = "low on memory"
 LOW_ON_DISK: Final = "low on disk"
 NO_MAJORITY: Final = "no majority of the cluster's nodes"
-"""The node is cut off: other nodes may serve publishers."""
+"""The reason that a node gives when it is cut off from its cluster. Other nodes may still work."""
 
-_AND: Final = " & "
-_LOW_ON: Final = "low on "
+_SEPARATOR: Final = " & "
+_LOW_ON_PREFIX: Final = "low on "
 
 
 def text_of(reasons: Iterable[str]) -> str | None:
-    """The text for reasons that hold at once, in their order; None if there is none.
+    """Join the reasons into one text. Return None if there are no reasons.
 
     Example:
         >>> text_of([LOW_ON_MEMORY, LOW_ON_DISK])
@@ -29,13 +29,15 @@ def text_of(reasons: Iterable[str]) -> str | None:
     """
     words: list[str] = []
     for reason in reasons:
-        follows = words and words[-1].startswith(_LOW_ON) and reason.startswith(_LOW_ON)
-        words.append(reason.removeprefix(_LOW_ON) if follows else reason)
-    return _AND.join(words) or None
+        repeats_prefix = (
+            words and words[-1].startswith(_LOW_ON_PREFIX) and reason.startswith(_LOW_ON_PREFIX)
+        )
+        words.append(reason.removeprefix(_LOW_ON_PREFIX) if repeats_prefix else reason)
+    return _SEPARATOR.join(words) or None
 
 
 def is_cut_off(text: str | None) -> bool:
-    """Whether a broker's text says that it is cut off from the rest of its cluster.
+    """Return whether a `connection.blocked` reason says that the node has lost its cluster.
 
     Example:
         >>> is_cut_off("low on disk & no majority of the cluster's nodes")
@@ -43,4 +45,4 @@ def is_cut_off(text: str | None) -> bool:
         >>> is_cut_off("low on memory & disk")
         False
     """
-    return text is not None and NO_MAJORITY in text.split(_AND)
+    return text is not None and NO_MAJORITY in text.split(_SEPARATOR)

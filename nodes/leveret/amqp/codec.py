@@ -1,4 +1,4 @@
-"""The functions that run for every message: compiled if this installation has them so."""
+"""Imports the hot-path message functions from the C extension, or else from pure Python."""
 
 from __future__ import annotations
 

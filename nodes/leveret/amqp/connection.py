@@ -1,16 +1,14 @@
-"""The sans-IO connection that both roles share: octets in, events out.
+"""The sans-IO connection that client and server share: bytes in, events out.
 
-It owns the receive buffer, and cuts frames out of what the socket gave; what a frame means is said
-in `conversation`. It knows no socket, no clock and no queue. What it must not do is lose anything:
-an error is an event behind the events that were parsed before it, so `receive_data` never raises.
+It owns the receive buffer and splits it into frames, which `state_machine` interprets. So that no
+parsed event is lost, `receive_data` never raises: an error becomes an event, after the events that
+were parsed before it.
 
-Rules of the loop:
-- While it is our turn in the handshake nothing further is parsed: a peer that sends ahead
-  (start-ok, tune-ok and open in one packet) is served once we have answered. Whoever answers then
-  calls `receive_data(b"")` for what has been waiting.
-- `codec.take_messages` cuts out whole messages and acknowledgements; everything else goes frame by
-  frame. Bodies are copied once out of the chunk.
-- The octets kept between calls are at most one frame, and before login at most 64 KiB.
+- During the handshake, parsing pauses while it is our turn to reply. A peer may send ahead
+  (start-ok, tune-ok and open in one packet), so call `receive_data(b"")` after each reply.
+- `codec.take_messages` extracts complete messages and acknowledgements. Everything else is parsed
+  frame by frame. Bodies are copied only once.
+- Between calls, the buffer holds at most one frame, and before login at most 64 KiB.
 """
 
 from __future__ import annotations
@@ -20,126 +18,131 @@ from typing import Final
 
 from leveret.amqp import errors, frames, spec
 from leveret.amqp.codec import take_messages
-from leveret.amqp.conversation import MESSAGE_SIZE_MAX, Conversation
 from leveret.amqp.errors import AmqpError, ProtocolHeaderError
 from leveret.amqp.events import ChannelFailed, ConnectionFailed, Delivery, Event, Publish
-from leveret.amqp.states import ENDING, SPEAKER, ConnectionState, Role
+from leveret.amqp.state_machine import MESSAGE_SIZE_MAX, ProtocolStateMachine
+from leveret.amqp.states import CLOSING_STATES, NEXT_SENDER, ConnectionState, Role
 
 BUFFER_BEFORE_LOGIN_MAX: Final = 64 * 1024
-"""Octets kept of a peer that is not logged in and sends ahead; more is error 506."""
+"""Maximum number of bytes to buffer before the peer has logged in. More causes error 506."""
 
-_HEADERS: Final = frozenset((spec.PROTOCOL_HEADER, b"AMQP\x01\x01\x00\x09"))
-"""What a client may begin with: the second is the header of 0-9, by which clients that are older
-than 0-9-1's own (py-amqp before 2.4) ask for 0-9-1."""
+_ACCEPTED_PROTOCOL_HEADERS: Final = frozenset((spec.PROTOCOL_HEADER, b"AMQP\x01\x01\x00\x09"))
+"""The accepted protocol headers: 0-9-1, and the 0-9 header that py-amqp before 2.4 sends for it."""
 
-_HEAD: Final = Struct(">BHI")
+_FRAME_HEAD: Final = Struct(">BHI")
 
 
-class Connection(Conversation):
+class Connection(ProtocolStateMachine):
     """One end of an AMQP connection, without the network. Use one of its two subclasses."""
 
     def __init__(self, *, message_size_max: int = MESSAGE_SIZE_MAX) -> None:
         super().__init__(message_size_max=message_size_max)
-        self._kept: list[bytes] = []
-        self._kept_size = 0
-        self._needed = 0
-        self._content_type: type[Publish | Delivery] | None = None
-        """The class of the events for the peer's messages; None: `_content_received` makes them."""
+        self._buffer: list[bytes] = []
+        self._buffered_bytes = 0
+        self._needed_bytes = 0
+        self._message_event_type: type[Publish | Delivery] | None = None
+        """The event class that the fast parser creates for messages.
+
+        If it is None, messages take the slow path, through `_content_received`."""
 
     def receive_data(self, data: bytes) -> list[Event]:
-        """The events that `data` completes, in order; never raises.
+        """Parse `data`, and return the completed events in order. This never raises.
 
-        data: what the socket gave, of any size; b"" to go on after an answer in the handshake.
+        data: bytes from the socket, of any size. Pass b"" to continue after a handshake reply.
         """
         events: list[Event] = []
-        if self._is_deaf:
+        if self._ignores_input:
             return events
-        if self._kept:
-            self._keep(data)
-            if self._kept_size < self._needed:
+        if self._buffer:
+            self._append_to_buffer(data)
+            if self._buffered_bytes < self._needed_bytes:
                 return events
             if self.is_waiting_for_us:
-                self._limit_kept(events)
+                self._check_buffer_limit(events)
                 return events
-            data = b"".join(self._kept)
-            self._kept = []
-            self._kept_size = 0
-        used = self._receive(data, events)
-        if used < len(data) and not self._is_deaf:
-            self._keep(data[used:] if used else data)
-            self._limit_kept(events)
+            data = b"".join(self._buffer)
+            self._buffer = []
+            self._buffered_bytes = 0
+        used = self._parse_input(data, events)
+        if used < len(data) and not self._ignores_input:
+            self._append_to_buffer(data[used:] if used else data)
+            self._check_buffer_limit(events)
         return events
 
-    def _limit_kept(self, events: list[Event]) -> None:
-        """Refuse a peer that sends too much ahead of its turn in the handshake."""
-        if self.state in SPEAKER and self._kept_size > BUFFER_BEFORE_LOGIN_MAX:
-            self._is_deaf = True
+    def _check_buffer_limit(self, events: list[Event]) -> None:
+        """Fail the connection if the peer has sent too much data before logging in."""
+        if self.state in NEXT_SENDER and self._buffered_bytes > BUFFER_BEFORE_LOGIN_MAX:
+            self._ignores_input = True
             error = errors.resource_error(
                 f"more than {BUFFER_BEFORE_LOGIN_MAX} octets sent before login"
             )
-            events.append(self._connection_failed(error))
+            events.append(self._connection_failure_event(error))
 
-    def _keep(self, data: bytes) -> None:
-        """Keep octets of an unfinished frame, small pieces merged."""
+    def _append_to_buffer(self, data: bytes) -> None:
+        """Buffer the bytes of an incomplete frame, merging small pieces."""
         if not data:
             return
-        kept = self._kept
-        if kept and len(kept[-1]) + len(data) < 4096:
-            kept[-1] += data
+        buffer = self._buffer
+        if buffer and len(buffer[-1]) + len(data) < 4096:
+            buffer[-1] += data
         else:
-            kept.append(data)
-        self._kept_size += len(data)
+            buffer.append(data)
+        self._buffered_bytes += len(data)
 
-    def _receive(self, data: bytes, events: list[Event]) -> int:
-        """Parse `data` up to its last whole frame, or to our turn; the octets used."""
+    def _parse_input(self, data: bytes, events: list[Event]) -> int:
+        """Parse complete frames until it is our turn to reply. Return the number of bytes used."""
         used = 0
         if self.state is ConnectionState.NEW and self.role is Role.SERVER:
             if len(data) < 8:
-                self._needed = 8
+                self._needed_bytes = 8
                 return 0
             used = 8
-            if data[:8] not in _HEADERS:
-                return self._refuse_header(data, events)
-            self._enter(ConnectionState.GREETED)
+            if data[:8] not in _ACCEPTED_PROTOCOL_HEADERS:
+                return self._reject_protocol_header(data, events)
+            self._set_state(ConnectionState.GREETED)
         while self.state is ConnectionState.RUNNING or not self.is_waiting_for_us:
             try:
                 return self._receive_frames(data, used, events)
-            except _Interrupted as stop:
+            except _StopParsing as stop:
                 used = stop.used
                 if stop.error is not None:
-                    if self.state in ENDING:
-                        # One error is reported; who then sends rubbish is heard no more.
-                        self._is_deaf = True
+                    if self.state in CLOSING_STATES:
+                        # Report only one error. If the peer sends more garbage, ignore all its
+                        # input.
+                        self._ignores_input = True
                     else:
-                        events.append(self._failed(stop.error, stop.channel))
-                if self._is_deaf:
+                        events.append(self._failure_event(stop.error, stop.channel))
+                if self._ignores_input:
                     return len(data)
-        self._needed = 0
+        self._needed_bytes = 0
         return used
 
     def _receive_frames(self, data: bytes, used: int, events: list[Event]) -> int:
-        """The loop over whole frames; interrupted by an error, or after a frame of channel 0."""
+        """Parse complete frames.
+
+        Raise `_StopParsing` on an error, or after a frame on channel 0.
+        """
         end = len(data)
         while True:
             used = take_messages(
                 data,
                 used,
                 events,
-                self._idle,
-                self._content_type,
+                self._idle_channels,
+                self._message_event_type,
                 self._payload_max,
                 self._message_size_max,
             )
             if end - used < 7:
-                self._needed = 7
+                self._needed_bytes = 7
                 return used
-            kind, channel, size = _HEAD.unpack_from(data, used)
+            kind, channel, size = _FRAME_HEAD.unpack_from(data, used)
             start = used + 7
             stop = start + size
             if size > self._payload_max:
-                raise self._unframed(frames.frame_too_large(kind, size, self.frame_max), end)
+                raise self._framing_error(frames.frame_too_large(kind, size, self.frame_max), end)
             if stop >= end:
-                self._needed = stop + 1 - used
+                self._needed_bytes = stop + 1 - used
                 return used
             self._receive_frame(kind, channel, data, start, stop, events)
             used = stop + 1
@@ -147,49 +150,50 @@ class Connection(Conversation):
     def _receive_frame(
         self, kind: int, channel: int, data: bytes, start: int, stop: int, events: list[Event]
     ) -> None:
-        """Take one frame, whose payload is `data[start:stop]`, by the states' rules."""
+        """Handle one frame, whose payload is `data[start:stop]`."""
         if data[stop] != 0xCE:
-            error = frames.wrong_end(kind, data[start:stop], data[stop])
-            raise self._unframed(error, len(data))
+            error = frames.invalid_frame_end(kind, data[start:stop], data[stop])
+            raise self._framing_error(error, len(data))
         try:
-            event = self._frame(kind, channel, data[start:stop])
+            event = self._handle_frame(kind, channel, data[start:stop])
         except AmqpError as error:
-            raise _Interrupted(stop + 1, error, channel) from None
+            raise _StopParsing(stop + 1, error, channel) from None
         if event is not None:
             events.append(event)
         if channel == 0:
-            # The frame may have changed the limits, or made it our turn.
-            raise _Interrupted(stop + 1, None, 0)
+            # The frame may have changed the size limits, or may need our reply before parsing
+            # continues.
+            raise _StopParsing(stop + 1, None, 0)
 
-    def _unframed(self, error: AmqpError, end: int) -> _Interrupted:
-        """The end of all reading: where the next frame begins is no longer known."""
-        interrupt = _Interrupted(end, error, 0)
-        if self.state in ENDING:
+    def _framing_error(self, error: AmqpError, end: int) -> _StopParsing:
+        """Return the exception that stops all parsing, because the frame boundaries are lost."""
+        interrupt = _StopParsing(end, error, 0)
+        if self.state in CLOSING_STATES:
             return interrupt
-        self._is_deaf = True
+        self._ignores_input = True
         return interrupt
 
-    # Failing
+    # Errors
 
-    def _refuse_header(self, data: bytes, events: list[Event]) -> int:
+    def _reject_protocol_header(self, data: bytes, events: list[Event]) -> int:
         error = ProtocolHeaderError(data[:8])
-        self._enter(ConnectionState.CLOSED)
+        self._set_state(ConnectionState.CLOSED)
         events.append(ConnectionFailed(error, error.answer))
         return len(data)
 
-    def _failed(self, error: AmqpError, number: int) -> Event:
-        if number and error.scope == "channel":
-            return ChannelFailed(number, error, self.fail(error, number))
-        return self._connection_failed(error)
+    def _failure_event(self, error: AmqpError, channel: int) -> Event:
+        if channel and error.scope == "channel":
+            return ChannelFailed(channel, error, self.fail(error, channel))
+        return self._connection_failure_event(error)
 
-    def _connection_failed(self, error: AmqpError) -> Event:
-        self._kept = []
-        self._kept_size = 0
+    def _connection_failure_event(self, error: AmqpError) -> Event:
+        self._buffer = []
+        self._buffered_bytes = 0
         return ConnectionFailed(error, self.fail(error))
 
 
-class _Interrupted(Exception):
-    """The loop must stop at `used`: an error on `channel`, or a change of state."""
+class _StopParsing(Exception):
+    """Stops the frame loop at offset `used`, after an error on `channel` or a state change."""
 
     def __init__(self, used: int, error: AmqpError | None, channel: int) -> None:
         super().__init__(used)

@@ -1,8 +1,7 @@
-"""Assembly of one message on one channel out of its header and body frames.
+"""Assembles a message from its header and body frames.
 
-Memory is bounded by what has arrived, never by what was announced: an announced size allocates
-nothing, and fragments are merged while they are small, so that a peer which sends a body octet by
-octet costs no more than one which does not.
+Memory use depends only on the data that has arrived, never on the announced size. Small fragments
+are merged, so a peer that sends a body byte by byte uses no extra memory.
 """
 
 from __future__ import annotations
@@ -14,54 +13,57 @@ from leveret.amqp.frames import unknown_frame
 from leveret.amqp.method import Method
 from leveret.amqp.properties import is_well_formed, malformed_header
 
-# Neighbouring fragments below this are joined on arrival: an object of its own costs 33 octets and
-# a place in the list, which a fragment of 4 KiB makes negligible.
-_FRAGMENT_MIN: Final = 4096
-BEGUN_BYTES: Final = 512
-"""What a message counts besides its octets while it is not whole, from its method frame on."""
+# Adjacent body fragments are merged while they total less than this. Each fragment costs 33 bytes
+# and a list slot, which is negligible at 4 KiB.
+_FRAGMENT_BYTES_MIN: Final = 4096
+ASSEMBLY_OVERHEAD_BYTES: Final = 512
+"""The fixed overhead that is counted for each incomplete message, in addition to its data."""
 _HEADER_FRAME: Final = 2
 _BODY_FRAME: Final = 3
 
 
-class Assembly:
-    """The content that follows one method, until it is whole.
+class ContentAssembler:
+    """Collects the content that follows one method, until it is complete.
 
-    `header` is b"" until the header frame came; `missing` counts the body octets still to come.
+    `header` is b"" until the header frame arrives. `missing_bytes` counts the outstanding body
+    bytes.
     """
 
-    __slots__ = ("_fragments", "class_id", "header", "method", "method_id", "missing")
+    __slots__ = ("_fragments", "class_id", "header", "method", "method_id", "missing_bytes")
 
     def __init__(self, method: Method | bytes, class_id: int, method_id: int) -> None:
-        # A publish stays the octets of its method frame, every other method is decoded.
+        # A publish stays as its raw method payload. Other methods are decoded.
         self.method = method
         self.class_id = class_id
         self.method_id = method_id
         self.header = b""
-        self.missing = 0
+        self.missing_bytes = 0
         self._fragments: list[bytes] = []
 
-    def add(self, kind: int, payload: bytes, *, message_size_max: int) -> bool:
-        """Take the next frame of this channel; true when the content is whole.
+    def add_frame(self, kind: int, payload: bytes, *, message_size_max: int) -> bool:
+        """Add the channel's next frame, and return whether the content is complete.
 
         Raises:
-            AmqpError: 505, it is not the frame that must come next; 501 or 502, the header is
+            AmqpError: 505, the frame has the wrong type; 501 or 502, the header is
                 malformed; 406 (a channel error), the announced body exceeds `message_size_max`.
         """
         if self.header:
             if kind != _BODY_FRAME:
-                raise self._unexpected("expected content body, got non content body frame instead")
+                raise self._unexpected_frame_error(
+                    "expected content body, got non content body frame instead"
+                )
             return self._add_fragment(payload)
         if kind == _HEADER_FRAME and len(payload) < 12:
             raise unknown_frame(kind, payload)
         if kind != _HEADER_FRAME or payload[2:4] != b"\x00\x00":
-            # RabbitMQ takes a header with a weight for no header at all.
-            raise self._unexpected(
+            # RabbitMQ doesn't recognize a header with a nonzero weight.
+            raise self._unexpected_frame_error(
                 f"expected content header for class {self.class_id}, "
                 "got non content header frame instead"
             )
         class_id = int.from_bytes(payload[:2], "big")
         if class_id != self.class_id:
-            raise self._unexpected(
+            raise self._unexpected_frame_error(
                 f"expected content header for class {self.class_id}, "
                 f"got one for class {class_id} instead"
             )
@@ -75,29 +77,29 @@ class Assembly:
                 self.method_id,
             )
         self.header = payload
-        self.missing = size
+        self.missing_bytes = size
         return size == 0
 
     @property
-    def kept_bytes(self) -> int:
-        """What it counts so far."""
-        return BEGUN_BYTES + len(self.header) + sum(map(len, self._fragments))
+    def buffered_bytes(self) -> int:
+        """The memory that this incomplete message counts as using, in bytes."""
+        return ASSEMBLY_OVERHEAD_BYTES + len(self.header) + sum(map(len, self._fragments))
 
     def body(self) -> bytes:
-        """The whole body."""
+        """Return the complete body."""
         fragments = self._fragments
         return fragments[0] if len(fragments) == 1 else b"".join(fragments)
 
     def _add_fragment(self, payload: bytes) -> bool:
-        self.missing -= len(payload)
-        if self.missing < 0:
-            raise self._unexpected("content body is longer than its header announced")
+        self.missing_bytes -= len(payload)
+        if self.missing_bytes < 0:
+            raise self._unexpected_frame_error("content body is longer than its header announced")
         fragments = self._fragments
-        if fragments and len(fragments[-1]) + len(payload) < _FRAGMENT_MIN:
+        if fragments and len(fragments[-1]) + len(payload) < _FRAGMENT_BYTES_MIN:
             fragments[-1] += payload
         elif payload:
             fragments.append(payload)
-        return self.missing == 0
+        return self.missing_bytes == 0
 
-    def _unexpected(self, detail: str) -> Exception:
+    def _unexpected_frame_error(self, detail: str) -> Exception:
         return unexpected_frame(detail, self.class_id, self.method_id)

@@ -1,4 +1,4 @@
-"""Tables of AMQP 0-9-1 that more than the methods need: frames, reply codes, properties."""
+"""Constant tables of AMQP 0-9-1: frame types, reply codes and properties."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ FRAME_END: Final = 0xCE
 FRAME_MIN_SIZE: Final = 4096
 PROTOCOL_HEADER: Final = b"AMQP\x00\x00\x09\x01"
 
-# Reply code -> name and scope. The scope is fixed by the code alone, as in RabbitMQ: an error
-# with scope "channel" closes the channel (on channel 0: the connection), the rest the connection.
+# Maps each reply code to its name and scope. As in RabbitMQ, errors with the scope "channel" close
+# the channel, unless they occur on channel 0. All other errors close the connection.
 REPLY_CODES: Final[dict[int, tuple[str, str]]] = {
     200: ("REPLY_SUCCESS", "connection"),
     311: ("CONTENT_TOO_LARGE", "channel"),
@@ -33,7 +33,7 @@ REPLY_CODES: Final[dict[int, tuple[str, str]]] = {
     541: ("INTERNAL_ERROR", "connection"),
 }
 
-# The basic class's properties in wire order; the first owns bit 15 of the flags word.
+# The message properties, in wire order. The first one corresponds to bit 15 of the property flags.
 PROPERTIES: Final[tuple[tuple[str, str], ...]] = (
     ("content_type", "shortstr"),
     ("content_encoding", "shortstr"),

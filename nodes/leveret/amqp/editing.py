@@ -1,8 +1,8 @@
-"""Changes to the headers of a message that leave all else as it came, octet for octet.
+"""Edits a message's headers, and leaves all other bytes exactly as they were.
 
-The broker tells its part in the headers of what clients sent.  Values that it leaves alone it does
-not read for that, so that they may be whatever a client can send: nested as deep as it likes, or
-of types that do not come back from Python as they went there.
+The broker adds its own headers to clients' messages. It doesn't decode the values that it leaves
+alone, so they may be nested to any depth, or have types that wouldn't survive a round trip through
+Python.
 """
 
 from __future__ import annotations
@@ -19,56 +19,57 @@ from leveret.amqp.fields import (
     join_table,
     split_table,
 )
-from leveret.amqp.properties import HEADER_MIN, flags, malformed_header
+from leveret.amqp.properties import HEADER_BYTES_MIN, flags, malformed_header
 
 HEADER_BYTES_MAX: Final = 131_072 - 8
-"""A content header goes in one frame, and this is what is in one of the size that brokers and
-clients agree on.  What the broker has to tell must fit behind what the client sent."""
+"""Maximum size of a content header, which must fit into one frame of the usual `frame_max`.
 
-CONVERSION_ERROR: Final = "x-conversion-error"
-"""The header that says why a message has lost properties on its way to another protocol."""
+The limit includes any headers that the broker adds."""
+
+CONVERSION_ERROR_HEADER: Final = "x-conversion-error"
+"""The header that explains why properties were dropped in a conversion to another protocol."""
 
 _FLAGS: Final = struct.Struct(">H")
 _LENGTH: Final = struct.Struct(">I")
-_FLAG: Final = {name: 1 << (15 - index) for index, (name, _) in enumerate(PROPERTIES)}
-_OCTETS: Final = {"octet": 1, "longlong": 8}
+_FLAG_BY_PROPERTY: Final = {name: 1 << (15 - index) for index, (name, _) in enumerate(PROPERTIES)}
+_FIXED_SIZES: Final = {"octet": 1, "longlong": 8}
 
 
-class EditedHeader:
-    """A content header payload that is changed, by the names of headers.
+class HeaderEditor:
+    """Gets, sets and removes headers in a content header payload.
 
     Example:
         >>> from leveret.amqp.properties import Properties
-        >>> edited = EditedHeader(Properties(headers={"hare": 1}, app_id="a").encode(0))
+        >>> edited = HeaderEditor(Properties(headers={"hare": 1}, app_id="a").encode(0))
         >>> edited["leveret"] = 2
         >>> Properties.decode(edited.encode())
         Properties(headers={'hare': 1, 'leveret': 2}, app_id='a')
     """
 
-    __slots__ = ("_fields", "_start", "_table")
+    __slots__ = ("_encoded_headers", "_encoded_properties", "_prefix")
 
     def __init__(self, header: bytes) -> None:
-        """Take apart the content header payload `header`.
+        """Split the content header payload `header`.
 
         Raises:
-            AmqpError: 502, it is malformed. The inside of values is not looked at.
+            AmqpError: 502, the header is malformed. The values themselves aren't checked.
         """
-        present, at = flags(header), HEADER_MIN
-        self._start = header[: HEADER_MIN - 2]
-        self._fields: dict[str, bytes] = {}
-        """The octets of each property that is there, the headers apart."""
-        self._table: dict[str, bytes] | None = None
-        """Those of each header's value."""
+        present, at = flags(header), HEADER_BYTES_MIN
+        self._prefix = header[: HEADER_BYTES_MIN - 2]
+        self._encoded_properties: dict[str, bytes] = {}
+        """The encoded value of each property that is present, except the headers."""
+        self._encoded_headers: dict[str, bytes] | None = None
+        """The encoded value of each header."""
         try:
             for name, kind in PROPERTIES:
-                if not present & _FLAG[name]:
+                if not present & _FLAG_BY_PROPERTY[name]:
                     continue
                 if kind == "table":
                     end = at + 4 + _LENGTH.unpack_from(header, at)[0]
-                    self._table = split_table(header[at:end])
+                    self._encoded_headers = split_table(header[at:end])
                 else:
-                    end = at + (_OCTETS.get(kind) or 1 + header[at])
-                    self._fields[name] = header[at:end]
+                    end = at + (_FIXED_SIZES.get(kind) or 1 + header[at])
+                    self._encoded_properties[name] = header[at:end]
                 at = end
         except (IndexError, struct.error):
             raise malformed_header() from None
@@ -77,46 +78,46 @@ class EditedHeader:
 
     @property
     def names(self) -> tuple[str, ...]:
-        """The names of the headers that are there."""
-        return tuple(self._table or ())
+        """The names of the message's headers."""
+        return tuple(self._encoded_headers or ())
 
     def __contains__(self, name: str) -> bool:
-        return self._table is not None and name in self._table
+        return self._encoded_headers is not None and name in self._encoded_headers
 
     def get(self, name: str) -> Value:
-        """Return the value of a header; None if there is none, or one that cannot be read."""
-        octets = None if self._table is None else self._table.get(name)
-        if octets is None:
+        """Return a header's value, or None if it is missing or malformed."""
+        encoded = None if self._encoded_headers is None else self._encoded_headers.get(name)
+        if encoded is None:
             return None
         try:
-            return decode_value(octets)
+            return decode_value(encoded)
         except AmqpError:
             return None
 
     def __setitem__(self, name: str, value: Value) -> None:
-        if self._table is None:
-            self._table = {}
-        self._table[name] = encode_value(value)
+        if self._encoded_headers is None:
+            self._encoded_headers = {}
+        self._encoded_headers[name] = encode_value(value)
 
     def discard(self, name: str) -> None:
-        """Take a header away, if it is there."""
-        if self._table is not None:
-            self._table.pop(name, None)
+        """Remove a header, if it is present."""
+        if self._encoded_headers is not None:
+            self._encoded_headers.pop(name, None)
 
-    def take_expiration(self) -> str | None:
-        """Take away, and return, the expiration; None if there is none."""
-        octets = self._fields.pop("expiration", None)
-        return None if octets is None else octets[1:].decode("utf-8", "surrogateescape")
+    def pop_expiration(self) -> str | None:
+        """Remove and return the expiration property, or None if there is none."""
+        encoded = self._encoded_properties.pop("expiration", None)
+        return None if encoded is None else encoded[1:].decode("utf-8", "surrogateescape")
 
     def encode(self) -> bytes:
         """Return the content header payload."""
-        present = sum(_FLAG[name] for name in self._fields)
-        parts = [self._start, b""]
+        present = sum(_FLAG_BY_PROPERTY[name] for name in self._encoded_properties)
+        parts = [self._prefix, b""]
         for name, kind in PROPERTIES:
-            if kind == "table" and self._table is not None:
-                present |= _FLAG[name]
-                parts.append(join_table(self._table))
-            elif name in self._fields:
-                parts.append(self._fields[name])
+            if kind == "table" and self._encoded_headers is not None:
+                present |= _FLAG_BY_PROPERTY[name]
+                parts.append(join_table(self._encoded_headers))
+            elif name in self._encoded_properties:
+                parts.append(self._encoded_properties[name])
         parts[1] = _FLAGS.pack(present)
         return b"".join(parts)

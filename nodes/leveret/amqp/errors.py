@@ -1,7 +1,7 @@
-"""The protocol's errors: a reply code decides the scope, the text is `NAME - detail`.
+"""AMQP protocol errors, each with a reply code and a text of the form `NAME - detail`.
 
-Client libraries and their test suites match on code and text, so both are RabbitMQ's.
-Everything here is raised or reported as a value; nothing is written to a socket.
+The code determines whether the channel or the connection is closed. Client libraries and their test
+suites match on code and text, so both are the same as RabbitMQ's. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -9,25 +9,25 @@ from __future__ import annotations
 from typing import Final, Literal
 
 from leveret.amqp.definitions import PROTOCOL_HEADER, REPLY_CODES
-from leveret.amqp.octets import escaped
+from leveret.amqp.escaping import escape_invalid_utf8
 
 Scope = Literal["channel", "connection"]
 
-# A reply text travels as a shortstr; RabbitMQ cuts longer ones to 252 octets and three dots.
-_TEXT_MAX: Final = 255
-# The most octets of an offending payload that a reply text quotes: more would only be cut.
-_QUOTED_MAX: Final = 64
+# A reply text is a shortstr. RabbitMQ truncates longer texts to 252 bytes and three dots.
+_REPLY_TEXT_BYTES_MAX: Final = 255
+# Maximum number of bytes of an invalid payload to quote in a reply text.
+_QUOTED_BYTES_MAX: Final = 64
 _ESCAPES: Final = {7: "\\a", 8: "\\b", 9: "\\t", 10: "\\n", 11: "\\v", 12: "\\f", 13: "\\r"}
 
 
 class ProtocolError(Exception):
-    """Base of what the peer can do wrong."""
+    """The base class of protocol violations by the peer."""
 
 
 class ProtocolHeaderError(ProtocolError):
-    """The first eight octets are not the protocol header; `answer` says which one is spoken.
+    """The first eight bytes aren't a supported protocol header.
 
-    Do this about it: write `answer`, close the socket.
+    To handle it, write `answer`, which is the supported header, and close the socket.
     """
 
     def __init__(self, received: bytes) -> None:
@@ -39,10 +39,10 @@ class ProtocolHeaderError(ProtocolError):
         self.answer = PROTOCOL_HEADER
 
 
-_DECLARES: Final = {(40, 10), (50, 10)}
-"""exchange.declare and queue.declare."""
-IN_USE: Final = "in exclusive use"
-"""How the refusal ends of a consumer that is not the first."""
+_DECLARE_METHOD_IDS: Final = {(40, 10), (50, 10)}
+"""The class and method IDs of exchange.declare and queue.declare."""
+IN_EXCLUSIVE_USE: Final = "in exclusive use"
+"""The end of the reply text when a consumer is refused because of exclusive access."""
 
 
 class AmqpError(ProtocolError):
@@ -54,7 +54,7 @@ class AmqpError(ProtocolError):
     def __init__(
         self, reply_code: int, reply_text: str, class_id: int = 0, method_id: int = 0
     ) -> None:
-        reply_text = _fitted(reply_text)
+        reply_text = _fit_shortstr(reply_text)
         super().__init__(reply_code, reply_text, class_id, method_id)
         self.reply_code = reply_code
         self.reply_text = reply_text
@@ -63,7 +63,10 @@ class AmqpError(ProtocolError):
 
     @property
     def scope(self) -> Scope:
-        """Which of the two this error closes, by RabbitMQ's fixed table; unknown codes: all."""
+        """Whether this error closes the channel or the connection, as in RabbitMQ.
+
+        Unknown codes close the connection.
+        """
         return (
             "channel"
             if REPLY_CODES.get(self.reply_code, ("", ""))[1] == "channel"
@@ -72,13 +75,14 @@ class AmqpError(ProtocolError):
 
     @property
     def is_answer(self) -> bool:
-        """Whether it says what programs also ask for: what there is, and who is the first."""
+        """Whether clients provoke this error on purpose, to see if a queue exists or is in use."""
         return self.scope == "channel" and (
-            (self.class_id, self.method_id) in _DECLARES or self.reply_text.endswith(IN_USE)
+            (self.class_id, self.method_id) in _DECLARE_METHOD_IDS
+            or self.reply_text.endswith(IN_EXCLUSIVE_USE)
         )
 
     def caused_by(self, class_id: int, method_id: int) -> AmqpError:
-        """The same error, naming the method that caused it."""
+        """Return a copy of this error with the IDs of the method that caused it."""
         return AmqpError(self.reply_code, self.reply_text, class_id, method_id)
 
     def __str__(self) -> str:
@@ -86,119 +90,122 @@ class AmqpError(ProtocolError):
 
 
 def amqp_error(reply_code: int, detail: str, class_id: int = 0, method_id: int = 0) -> AmqpError:
-    """The error with `reply_code` from the table and the text `NAME - detail`."""
+    """Return the error for `reply_code`, with the text `NAME - detail`."""
     return AmqpError(reply_code, f"{REPLY_CODES[reply_code][0]} - {detail}", class_id, method_id)
 
 
 def content_too_large(detail: str, class_id: int = 0, method_id: int = 0) -> AmqpError:
-    """311, channel."""
+    """Return the channel error 311 CONTENT_TOO_LARGE."""
     return amqp_error(311, detail, class_id, method_id)
 
 
 def no_route(detail: str, class_id: int = 0, method_id: int = 0) -> AmqpError:
-    """312, channel."""
+    """Return the channel error 312 NO_ROUTE."""
     return amqp_error(312, detail, class_id, method_id)
 
 
 def no_consumers(detail: str, class_id: int = 0, method_id: int = 0) -> AmqpError:
-    """313, channel."""
+    """Return the channel error 313 NO_CONSUMERS."""
     return amqp_error(313, detail, class_id, method_id)
 
 
 def connection_forced(detail: str, class_id: int = 0, method_id: int = 0) -> AmqpError:
-    """320, connection: an operator or the broker itself ends it."""
+    """Return connection error 320: an operator or the broker is closing the connection."""
     return amqp_error(320, detail, class_id, method_id)
 
 
 def access_refused(detail: str, class_id: int = 0, method_id: int = 0) -> AmqpError:
-    """403, channel."""
+    """Return the channel error 403 ACCESS_REFUSED."""
     return amqp_error(403, detail, class_id, method_id)
 
 
 def not_found(detail: str, class_id: int = 0, method_id: int = 0) -> AmqpError:
-    """404, channel."""
+    """Return the channel error 404 NOT_FOUND."""
     return amqp_error(404, detail, class_id, method_id)
 
 
 def resource_locked(detail: str, class_id: int = 0, method_id: int = 0) -> AmqpError:
-    """405, channel."""
+    """Return the channel error 405 RESOURCE_LOCKED."""
     return amqp_error(405, detail, class_id, method_id)
 
 
 def precondition_failed(detail: str, class_id: int = 0, method_id: int = 0) -> AmqpError:
-    """406, channel."""
+    """Return the channel error 406 PRECONDITION_FAILED."""
     return amqp_error(406, detail, class_id, method_id)
 
 
 def frame_error(detail: str, class_id: int = 0, method_id: int = 0) -> AmqpError:
-    """501, connection: a frame or its arguments cannot be decoded."""
+    """Return connection error 501: a frame or its arguments can't be decoded."""
     return amqp_error(501, detail, class_id, method_id)
 
 
 def syntax_error(detail: str, class_id: int = 0, method_id: int = 0) -> AmqpError:
-    """502, connection: a table or property list is malformed or beyond a limit."""
+    """Return connection error 502: a table or property list is malformed or too large."""
     return amqp_error(502, detail, class_id, method_id)
 
 
 def command_invalid(detail: str, class_id: int = 0, method_id: int = 0) -> AmqpError:
-    """503, connection."""
+    """Return the connection error 503 COMMAND_INVALID."""
     return amqp_error(503, detail, class_id, method_id)
 
 
 def channel_error(detail: str, class_id: int = 0, method_id: int = 0) -> AmqpError:
-    """504, connection: a method where its channel's state does not allow it."""
+    """Return connection error 504: a method isn't allowed in its channel's state."""
     return amqp_error(504, detail, class_id, method_id)
 
 
 def unexpected_frame(detail: str, class_id: int = 0, method_id: int = 0) -> AmqpError:
-    """505, connection: a frame of the wrong kind, most often in the middle of a message."""
+    """Return connection error 505: a frame has the wrong type, usually within a message."""
     return amqp_error(505, detail, class_id, method_id)
 
 
 def resource_error(detail: str, class_id: int = 0, method_id: int = 0) -> AmqpError:
-    """506, connection: a limit of the broker is reached."""
+    """Return connection error 506: a limit of the broker has been reached."""
     return amqp_error(506, detail, class_id, method_id)
 
 
 def not_allowed(detail: str, class_id: int = 0, method_id: int = 0) -> AmqpError:
-    """530, connection."""
+    """Return the connection error 530 NOT_ALLOWED."""
     return amqp_error(530, detail, class_id, method_id)
 
 
 def not_implemented(detail: str, class_id: int = 0, method_id: int = 0) -> AmqpError:
-    """540, connection."""
+    """Return the connection error 540 NOT_IMPLEMENTED."""
     return amqp_error(540, detail, class_id, method_id)
 
 
 def internal_error(class_id: int = 0, method_id: int = 0) -> AmqpError:
-    """541, connection. RabbitMQ gives it no detail, so that no inner state leaks."""
+    """Return connection error 541, without details, so that no internal state leaks."""
     return AmqpError(541, REPLY_CODES[541][0], class_id, method_id)
 
 
 def malformed_arguments(arguments: bytes, class_id: int, method_id: int) -> AmqpError:
-    """501 as RabbitMQ words it for arguments that do not fit their method."""
-    return frame_error(f"cannot decode {quoted(arguments)}", class_id, method_id)
+    """Return error 501 for a method's malformed arguments, with RabbitMQ's text."""
+    return frame_error(f"cannot decode {format_erlang_binary(arguments)}", class_id, method_id)
 
 
-def quoted(octets: bytes) -> str:
-    """`octets` as Erlang prints a binary: `<<"abc">>` if all are printable, else `<<1,2>>`.
+def format_erlang_binary(data: bytes) -> str:
+    """Format bytes as Erlang prints a binary: `<<"abc">>` if printable, otherwise `<<1,2>>`.
 
-    RabbitMQ quotes offending payloads so; only the first 64 octets are shown.
+    RabbitMQ quotes invalid payloads in this way. Only the first 64 bytes are shown.
     """
-    octets = octets[:_QUOTED_MAX]
-    if octets and all(32 <= o <= 126 or o >= 160 or o in _ESCAPES or o == 27 for o in octets):
+    data = data[:_QUOTED_BYTES_MAX]
+    if data and all(32 <= o <= 126 or o >= 160 or o in _ESCAPES or o == 27 for o in data):
         shown = "".join(
             _ESCAPES.get(o) or ("\\e" if o == 27 else "\\" + chr(o) if o in b'"\\' else chr(o))
-            for o in octets
+            for o in data
         )
         return f'<<"{shown}">>'
-    return f"<<{','.join(map(str, octets))}>>"
+    return f"<<{','.join(map(str, data))}>>"
 
 
-def _fitted(text: str) -> str:
-    """`text` cut so that its UTF-8 fits a shortstr: some clients fail at other octets in it."""
-    text = escaped(text)
-    octets = text.encode()
-    if len(octets) <= _TEXT_MAX:
+def _fit_shortstr(text: str) -> str:
+    """Escape and truncate `text` so that it is valid UTF-8 and fits into a short string.
+
+    Some clients fail on invalid UTF-8.
+    """
+    text = escape_invalid_utf8(text)
+    data = text.encode()
+    if len(data) <= _REPLY_TEXT_BYTES_MAX:
         return text
-    return octets[: _TEXT_MAX - 3].decode("utf-8", "ignore") + "..."
+    return data[: _REPLY_TEXT_BYTES_MAX - 3].decode("utf-8", "ignore") + "..."

@@ -1,6 +1,6 @@
-"""What a connection reports: the values that `receive_data` returns, in the order of arrival.
+"""The events that `receive_data` returns, in order of arrival.
 
-One small object an event. Nothing in them is decoded that the receiver might not need.
+Each event is one small object. Fields that the receiver may not need stay undecoded.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from leveret.amqp.method import Method
 
 @lru_cache(maxsize=4096)
 def split_route(route: bytes) -> tuple[str, str]:
-    """The exchange and the routing key in `route`, two shortstrs as on the wire."""
+    """Decode `route`, which is two shortstrs, into the exchange and the routing key."""
     end = 1 + route[0]
     return (
         route[1:end].decode("utf-8", "surrogateescape"),
@@ -22,11 +22,11 @@ def split_route(route: bytes) -> tuple[str, str]:
 
 
 class Publish:
-    """A whole basic.publish.
+    """A complete basic.publish with its content.
 
-    route: exchange and routing key, two shortstrs verbatim; equal routes are mostly one object,
-        so that a look-up by route costs no second hash.
-    header: the content header payload verbatim, well-formed but for the inside of its table.
+    route: the exchange and routing key, as two raw shortstrs. Equal routes usually share one
+        object, so lookups reuse its hash.
+    header: the raw content header payload. It has been validated, except for its headers table.
     """
 
     __slots__ = ("body", "channel", "header", "immediate", "mandatory", "route")
@@ -64,13 +64,13 @@ class Publish:
         )
 
     def __eq__(self, other: object) -> bool:
-        return _equal(self, other)
+        return _slots_equal(self, other)
 
     __hash__ = None  # type: ignore[assignment]
 
 
 class Ack:
-    """A basic.ack: of deliveries at the server, of publishes (confirms) at the client."""
+    """A basic.ack: a consumer's ack at the server, or a publisher confirm at the client."""
 
     __slots__ = ("channel", "delivery_tag", "multiple")
 
@@ -86,13 +86,16 @@ class Ack:
         )
 
     def __eq__(self, other: object) -> bool:
-        return _equal(self, other)
+        return _slots_equal(self, other)
 
     __hash__ = None  # type: ignore[assignment]
 
 
 class MethodReceived:
-    """Any other method without content, on `channel` (0: about the connection)."""
+    """A received method that has no content and no event class of its own.
+
+    `channel` is 0 for the methods of the connection itself.
+    """
 
     __slots__ = ("channel", "method")
 
@@ -104,13 +107,13 @@ class MethodReceived:
         return f"MethodReceived(channel={self.channel}, {self.method!r})"
 
     def __eq__(self, other: object) -> bool:
-        return _equal(self, other)
+        return _slots_equal(self, other)
 
     __hash__ = None  # type: ignore[assignment]
 
 
 class ContentReceived:
-    """A whole basic.deliver, basic.get-ok or basic.return, at the client.
+    """A complete basic.deliver, basic.get-ok or basic.return, at the client.
 
     header: the content header payload verbatim, for `Properties.decode`.
     """
@@ -130,17 +133,19 @@ class ContentReceived:
         )
 
     def __eq__(self, other: object) -> bool:
-        return _equal(self, other)
+        return _slots_equal(self, other)
 
     __hash__ = None  # type: ignore[assignment]
 
 
 class Delivery:
-    """A whole basic.deliver, at a client that asked for deliveries in this form.
+    """A complete basic.deliver, for a client that has set `delivery_type`.
 
-    consumer_tag: the octets of the tag; route: exchange and routing key, two shortstrs verbatim;
-    header: the content header payload verbatim, for `Properties.decode`.
-    A client gives a subclass of its own, so that one object a message is made and no second one.
+    consumer_tag: the encoded tag.
+    route: the exchange and routing key, as two raw shortstrs.
+    header: the raw content header payload, for `Properties.decode`.
+
+    A client passes its own subclass, so that only one object is created per message.
     """
 
     __slots__ = (
@@ -178,7 +183,7 @@ class Delivery:
 
     @property
     def routing_key(self) -> str:
-        """The routing key that it was published with."""
+        """The routing key that the message was published with."""
         return split_route(self.route)[1]
 
     def __repr__(self) -> str:
@@ -190,10 +195,10 @@ class Delivery:
 
 
 class ChannelFailed:
-    """The peer broke a rule on `channel` alone; the connection goes on.
+    """The peer caused an error on `channel`. The connection stays open.
 
-    Do this about it: write `reply` (a channel.close), forget the channel's state. What the peer
-    sends on the channel is dropped until its close-ok, which comes as MethodReceived.
+    To handle it, write `reply` (a channel.close), and drop the channel's state. Further frames on
+    the channel are dropped until the peer's close-ok, which arrives as `MethodReceived`.
     """
 
     __slots__ = ("channel", "error", "reply")
@@ -208,10 +213,10 @@ class ChannelFailed:
 
 
 class ConnectionFailed:
-    """The peer broke a rule of the connection; nothing but close and close-ok comes any more.
+    """The peer caused a connection error. Only close and close-ok are reported afterwards.
 
-    Do this about it: write `reply` (a connection.close, the protocol header, or nothing). Then
-    close the socket: at once if the connection's state is CLOSED, else when it becomes so.
+    To handle it, write `reply`: a connection.close, the protocol header, or nothing. Close the
+    socket as soon as the connection's state is CLOSED.
     """
 
     __slots__ = ("error", "reply")
@@ -229,8 +234,8 @@ Event = (
 )
 
 
-def _equal(one: object, other: object) -> bool:
-    if type(one) is not type(other):
+def _slots_equal(first: object, second: object) -> bool:
+    if type(first) is not type(second):
         return False
-    names: tuple[str, ...] = type(one).__slots__  # type: ignore[attr-defined]
-    return all(getattr(one, name) == getattr(other, name) for name in names)
+    names: tuple[str, ...] = type(first).__slots__  # type: ignore[attr-defined]
+    return all(getattr(first, name) == getattr(second, name) for name in names)

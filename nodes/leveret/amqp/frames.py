@@ -1,7 +1,8 @@
-"""Frames: their layout, and how methods and content are cut into them.
+"""Frames: their layout, and how methods and content are split into them.
 
-A frame is type (8 bits), channel (16), payload size (32), payload, end octet 0xCE. The negotiated
-frame_max counts all of it, so a payload has at most frame_max - 8 octets; 0 means no limit.
+A frame consists of its type (8 bits), channel (16 bits), payload size (32 bits), payload, and the
+end octet 0xCE. The negotiated frame_max includes all these parts, so a payload has at most
+frame_max - 8 bytes; 0 means no limit.
 
 Spec: AMQP 0-9-1, 2.3.5, 4.2.3.
 """
@@ -11,27 +12,28 @@ from __future__ import annotations
 from struct import Struct
 from typing import Final
 
-from leveret.amqp.errors import AmqpError, frame_error, quoted, unexpected_frame
+from leveret.amqp.errors import AmqpError, format_erlang_binary, frame_error, unexpected_frame
 
-OVERHEAD: Final = 8
-"""Octets of a frame around its payload."""
+FRAME_OVERHEAD: Final = 8
+"""The number of bytes that a frame adds to its payload."""
 
 HEARTBEAT: Final = b"\x08\x00\x00\x00\x00\x00\x00\xce"
-"""The heartbeat frame. Any frame counts as a sign of life, so it is sent only when idle."""
+"""The heartbeat frame. It is sent only on an idle connection, because any frame is a sign of
+life."""
 
-_HEAD: Final = Struct(">BHI")
-_QUOTED: Final = 16
+_FRAME_HEAD: Final = Struct(">BHI")
+_QUOTED_BYTES_MAX: Final = 16
 
 
 def encode_method(channel: int, payload: bytes) -> bytes:
-    """A method frame around `payload`, a method's `encode()`."""
-    return b"%b%b\xce" % (_HEAD.pack(1, channel, len(payload)), payload)
+    """Return a method frame for `payload`, the output of a method's `encode()`."""
+    return b"%b%b\xce" % (_FRAME_HEAD.pack(1, channel, len(payload)), payload)
 
 
 def encode_content(
     channel: int, method: bytes, header: bytes, body: bytes | memoryview, frame_max: int
 ) -> bytes:
-    """The frames of `append_content`, joined."""
+    """Return the method, header and body frames of a message as one `bytes` object."""
     parts: list[bytes | memoryview] = []
     append_content(parts, channel, method, header, body, frame_max)
     return b"".join(parts)
@@ -45,16 +47,16 @@ def append_content(
     body: bytes | memoryview,
     frame_max: int,
 ) -> None:
-    """Append a method that carries content, its header frame and as many body frames as are needed.
+    """Append the frames of a method with content: method, header and body frames.
 
-    method: the method's payload; header: the content header's; frame_max: octets, 0 = no limit.
-    A body of no octets has no body frame.
+    `method` and `header` are the payloads of the first two frames. `frame_max` is in bytes, and 0
+    means unlimited. An empty body has no body frame.
     """
     parts += (
-        _HEAD.pack(1, channel, len(method)),
+        _FRAME_HEAD.pack(1, channel, len(method)),
         method,
         b"\xce",
-        _HEAD.pack(2, channel, len(header)),
+        _FRAME_HEAD.pack(2, channel, len(header)),
         header,
         b"\xce",
     )
@@ -66,34 +68,39 @@ def append_body(
 ) -> None:
     """Append the body frames of `body` to `parts`, none longer than `frame_max`."""
     size = len(body)
-    step = frame_max - OVERHEAD if frame_max else size
+    step = frame_max - FRAME_OVERHEAD if frame_max else size
     for start in range(0, size, step or 1):
         piece = bytes(body[start : start + step])
-        parts += (_HEAD.pack(3, channel, len(piece)), piece, b"\xce")
+        parts += (_FRAME_HEAD.pack(3, channel, len(piece)), piece, b"\xce")
 
 
-def frame_too_large(kind: int, size: int, frame_max: int) -> AmqpError:
-    """501, in RabbitMQ's words; the payload has not been read, so there is nothing to quote."""
+def frame_too_large(frame_type: int, size: int, frame_max: int) -> AmqpError:
+    """Return error 501 for an oversized frame, with the text that RabbitMQ uses."""
     return frame_error(
-        f"type {kind}, all octets = <<>>: {{frame_too_large,{size},{frame_max - OVERHEAD}}}"
+        f"type {frame_type}, all octets = <<>>: "
+        f"{{frame_too_large,{size},{frame_max - FRAME_OVERHEAD}}}"
     )
 
 
-def wrong_end(kind: int, payload: bytes, end: int) -> AmqpError:
-    """501: the octet behind the payload is not 0xCE."""
-    return frame_error(f"{_snippet(kind, payload)}: {{invalid_frame_end_marker,{end}}}")
+def invalid_frame_end(frame_type: int, payload: bytes, end_octet: int) -> AmqpError:
+    """Return error 501 for a frame that doesn't end with 0xCE."""
+    return frame_error(
+        f"{_describe_frame(frame_type, payload)}: {{invalid_frame_end_marker,{end_octet}}}"
+    )
 
 
-def unknown_frame(kind: int, payload: bytes) -> AmqpError:
-    """501: no such frame type, or a payload too short for its type."""
-    return frame_error(f"{_snippet(kind, payload)}: unknown_frame")
+def unknown_frame(frame_type: int, payload: bytes) -> AmqpError:
+    """Return error 501 for an unknown frame type, or a payload that is too short."""
+    return frame_error(f"{_describe_frame(frame_type, payload)}: unknown_frame")
 
 
-def misplaced_frame(kind: int, payload: bytes) -> AmqpError:
-    """505: a frame on a channel where its type has no place."""
-    return unexpected_frame(_snippet(kind, payload))
+def misplaced_frame(frame_type: int, payload: bytes) -> AmqpError:
+    """Return error 505 for a frame whose type isn't allowed on its channel."""
+    return unexpected_frame(_describe_frame(frame_type, payload))
 
 
-def _snippet(kind: int, payload: bytes) -> str:
-    which = "all" if len(payload) <= _QUOTED else "first 16"
-    return f"type {kind}, {which} octets = {quoted(payload[:_QUOTED])}"
+def _describe_frame(frame_type: int, payload: bytes) -> str:
+    which = "all" if len(payload) <= _QUOTED_BYTES_MAX else "first 16"
+    return (
+        f"type {frame_type}, {which} octets = {format_erlang_binary(payload[:_QUOTED_BYTES_MAX])}"
+    )

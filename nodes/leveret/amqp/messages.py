@@ -1,10 +1,10 @@
-"""The two functions that run for every message: cut it out of octets, and frame its delivery.
+"""The fast paths that parse incoming messages and build the frames of deliveries.
 
-`messages.c` is the same in C. `codec` takes that where it is compiled, and this otherwise, so both
-must give the same events and the same octets: change them together.
+`messages.c` is the same code in C, and `codec` prefers it if it is compiled. Both must produce the
+same events and bytes, so change them together.
 
-Both leave alone what is unusual, such as a body in several frames, and everything that is wrong.
-`connection` and `delivery` have the code for that.
+Both skip unusual cases, such as a body in several frames, and all errors. `connection` and
+`delivery` handle those.
 """
 
 from __future__ import annotations
@@ -17,27 +17,30 @@ from typing import Final
 from leveret.amqp.events import Ack, Delivery, Event, Publish
 from leveret.amqp.properties import is_well_formed
 
-# Publishes, headers and routes that are remembered: the commonest come each time.
-_REMEMBERED: Final = 4_096
-_SHORT_HEADER_MAX: Final = 96
-_METHOD_MAX: Final = 800
-"""No basic.publish or basic.deliver is larger, so larger methods stay out of the caches."""
+# Maximum number of entries in each parser cache. Publish methods, headers and routes usually
+# repeat.
+_CACHE_SIZE: Final = 4_096
+_CACHED_HEADER_BYTES_MAX: Final = 96
+_METHOD_BYTES_MAX: Final = 800
+"""An upper bound for the size of a basic.publish or basic.deliver. Larger payloads aren't
+cached."""
 
-_HEAD: Final = Struct(">BHI")
-_TAG: Final = Struct(">QB")
-_unpack_head: Final = _HEAD.unpack_from
-_unpack_tag: Final = _TAG.unpack_from
-# An end octet and the next frame's type in one word, so that one comparison proves both.
-_unpack_to_header: Final = Struct(">HHIIQ").unpack_from
-_TO_BODY: Final = Struct(">HHI")
-_unpack_to_body: Final = _TO_BODY.unpack_from
+_FRAME_HEAD: Final = Struct(">BHI")
+_DELIVERY_TAG: Final = Struct(">QB")
+_unpack_head: Final = _FRAME_HEAD.unpack_from
+_unpack_tag: Final = _DELIVERY_TAG.unpack_from
+# These formats read a frame's end octet and the next frame's type as one 16-bit word, so that one
+# comparison checks both.
+_unpack_header_frame_start: Final = Struct(">HHIIQ").unpack_from
+_FRAME_BOUNDARY: Final = Struct(">HHI")
+_unpack_body_frame_start: Final = _FRAME_BOUNDARY.unpack_from
 _END_THEN_HEADER: Final = 0xCE02
 _END_THEN_BODY: Final = 0xCE03
-_BASIC_WEIGHTLESS: Final = 60 << 16
+_BASIC_CLASS_AND_WEIGHT: Final = 60 << 16
 _HEADER_SIZE: Final = Struct("<I")
-_PUBLISH: Final = b"\0\x3c\0\x28"
-_DELIVER: Final = b"\0\x3c\0\x3c"
-_ACK: Final = b"\0\x3c\0\x50"
+_PUBLISH_ID: Final = b"\0\x3c\0\x28"
+_DELIVER_ID: Final = b"\0\x3c\0\x3c"
+_ACK_ID: Final = b"\0\x3c\0\x50"
 
 
 def take_messages(
@@ -49,17 +52,17 @@ def take_messages(
     payload_max: int,
     body_max: int,
 ) -> int:
-    """Append the messages and acknowledgements that begin at `at` to `events`; where they end.
+    """Parse messages and acks from offset `at` into `events`, and return the offset reached.
 
-    It stops at the first frame that is not whole, or that needs a closer look.
+    Parsing stops at the first frame that is incomplete, or that needs the slow path.
 
-    idle: channels on which a method may come. content: `Publish`, or the class for deliveries;
-    None: messages need a closer look. payload_max: octets of a frame's
-    payload. body_max: octets of a message's body.
+    idle: the open channels that aren't in the middle of a message.
+    content: `Publish`, or the class for deliveries. With None, messages take the slow path.
+    payload_max, body_max: the size limits of a frame's payload and of a body, in bytes.
     """
     end = len(data)
     append = events.append
-    make: Callable[..., Event] | None = content
+    event_type: Callable[..., Event] | None = content
     while end - at >= 8:
         kind, channel, size = _unpack_head(data, at)
         start = at + 7
@@ -67,63 +70,65 @@ def take_messages(
         if kind != 1 or not 9 <= size <= payload_max or stop >= end or channel not in idle:
             break
         payload = data[start:stop]
-        if size == 13 and payload[:4] == _ACK and data[stop] == 0xCE:
+        if size == 13 and payload[:4] == _ACK_ID and data[stop] == 0xCE:
             tag, bits = _unpack_tag(payload, 4)
             append(Ack(channel, tag, bits & 1 != 0))
             at = stop + 1
             continue
-        if make is None or stop + 20 > end:
+        if event_type is None or stop + 20 > end:
             break
-        if make is Publish:
+        if event_type is Publish:
             publish = parse_publish(payload)
-            found = _content_at(data, stop, channel, payload_max, body_max) if publish else None
-            if publish is None or found is None:
+            parsed = _parse_content(data, stop, channel, payload_max, body_max) if publish else None
+            if publish is None or parsed is None:
                 break
             route, mandatory, immediate = publish
-            header, body, at = found
+            header, body, at = parsed
             append(Publish(channel, route, mandatory, immediate, header, body))
         else:
-            tag_end = 5 + payload[4] if payload[:4] == _DELIVER else size
-            route = _known_route(payload[tag_end + 9 :]) if size <= _METHOD_MAX else b""
-            found = _content_at(data, stop, channel, payload_max, body_max) if route else None
-            if found is None:
+            tag_end = 5 + payload[4] if payload[:4] == _DELIVER_ID else size
+            route = _intern_route(payload[tag_end + 9 :]) if size <= _METHOD_BYTES_MAX else b""
+            parsed = _parse_content(data, stop, channel, payload_max, body_max) if route else None
+            if parsed is None:
                 break
             tag, bits = _unpack_tag(payload, tag_end)
-            header, body, at = found
-            append(make(channel, payload[5:tag_end], tag, bits & 1 != 0, route, header, body))
+            header, body, at = parsed
+            append(event_type(channel, payload[5:tag_end], tag, bits & 1 != 0, route, header, body))
     return at
 
 
-def _content_at(
+def _parse_content(
     data: bytes, stop: int, channel: int, payload_max: int, body_max: int
 ) -> tuple[bytes, bytes, int] | None:
-    """Header and body of the content whose two frames lie whole behind a method, and their end.
+    """Return (header, body, end offset) for the two complete frames that follow a method.
 
-    stop: where the method's end octet is. None if anything about it is unusual.
+    `stop` is the offset of the method's frame-end byte. Return None for any unusual case.
     """
-    mark, same, size, basic, body_size = _unpack_to_header(data, stop)
-    tail = stop + 8 + size
+    boundary, frame_channel, size, class_and_weight, body_size = _unpack_header_frame_start(
+        data, stop
+    )
+    header_end = stop + 8 + size
     end = len(data)
     if (
-        mark != _END_THEN_HEADER
-        or same != channel
-        or basic != _BASIC_WEIGHTLESS
-        or tail + 8 > end
+        boundary != _END_THEN_HEADER
+        or frame_channel != channel
+        or class_and_weight != _BASIC_CLASS_AND_WEIGHT
+        or header_end + 8 > end
         or size > payload_max
         or not 0 < body_size <= body_max
     ):
         return None
-    header = data[stop + 8 : tail]
-    if size <= _SHORT_HEADER_MAX:
-        header = _known_header(header)
+    header = data[stop + 8 : header_end]
+    if size <= _CACHED_HEADER_BYTES_MAX:
+        header = _intern_header(header)
     elif not is_well_formed(header):
         return None
-    mark, same, size = _unpack_to_body(data, tail)
-    start = tail + 8
+    boundary, frame_channel, size = _unpack_body_frame_start(data, header_end)
+    start = header_end + 8
     after = start + size
     if (
-        mark == _END_THEN_BODY
-        and same == channel
+        boundary == _END_THEN_BODY
+        and frame_channel == channel
         and size == body_size
         and size <= payload_max
         and after < end
@@ -135,37 +140,40 @@ def _content_at(
 
 
 def parse_publish(payload: bytes) -> tuple[bytes, bool, bool] | None:
-    """Route, mandatory and immediate of a publish's method frame; None if it is something else."""
-    return _parse_publish(payload) if len(payload) <= _METHOD_MAX else None
+    """Parse a basic.publish into (route, mandatory, immediate).
+
+    Return None for any other payload.
+    """
+    return _parse_publish(payload) if len(payload) <= _METHOD_BYTES_MAX else None
 
 
-@lru_cache(_REMEMBERED)
+@lru_cache(_CACHE_SIZE)
 def _parse_publish(payload: bytes) -> tuple[bytes, bool, bool] | None:
-    # Class, method and ticket have 6 octets; at the end there is one octet of bits.
-    if payload[:4] != _PUBLISH or not _is_route(payload[6:-1]):
+    # Class, method and ticket take 6 bytes. The last byte holds the flags.
+    if payload[:4] != _PUBLISH_ID or not _is_route(payload[6:-1]):
         return None
     return payload[6:-1], payload[-1] & 1 != 0, payload[-1] & 2 != 0
 
 
-@lru_cache(_REMEMBERED)
-def _known_route(route: bytes) -> bytes:
-    """`route`, always the same object, if it is a route; else b""."""
+@lru_cache(_CACHE_SIZE)
+def _intern_route(route: bytes) -> bytes:
+    """Return the cached object that equals `route`, or b"" if the route is malformed."""
     return route if _is_route(route) else b""
 
 
-@lru_cache(_REMEMBERED)
-def _known_header(header: bytes) -> bytes:
-    """`header`, always the same object, if it is well-formed; else b""."""
+@lru_cache(_CACHE_SIZE)
+def _intern_header(header: bytes) -> bytes:
+    """Return the cached object that equals `header`, or b"" if the header is malformed."""
     return header if is_well_formed(header) else b""
 
 
-def _is_route(octets: bytes) -> bool:
-    """Whether they are two shortstrs, exchange and routing key, and nothing else."""
-    size = len(octets)
+def _is_route(data: bytes) -> bool:
+    """Return whether `data` is exactly two shortstrs: an exchange and a routing key."""
+    size = len(data)
     if size < 2:
         return False
-    key_at = 1 + octets[0]
-    return key_at < size and key_at + 1 + octets[key_at] == size
+    key_at = 1 + data[0]
+    return key_at < size and key_at + 1 + data[key_at] == size
 
 
 def frame_delivery(
@@ -177,9 +185,11 @@ def frame_delivery(
     record: bytes | memoryview,
     frame_max: int,
 ) -> bool:
-    """Append the frames that deliver a stored message to `out`, unless that is unusual (False).
+    """Append the frames that deliver a stored message to `out`.
 
-    consumer: the method's payload up to the consumer tag. frame_max: octets.
+    Return False, and append nothing, if the body is empty or doesn't fit into one frame.
+
+    consumer: the start of the method's payload, including the consumer tag.
     """
     if type(record) is not bytes:
         record = bytes(record)
@@ -191,13 +201,13 @@ def frame_delivery(
     if not 0 < size <= frame_max - 8:
         return False
     out += (
-        _HEAD.pack(1, channel, len(consumer) + 7 + route_end),
+        _FRAME_HEAD.pack(1, channel, len(consumer) + 7 + route_end),
         consumer,
-        _TAG.pack(delivery_tag, redelivered),
+        _DELIVERY_TAG.pack(delivery_tag, redelivered),
         record[2:route_end],
-        _TO_BODY.pack(_END_THEN_HEADER, channel, header_size),
+        _FRAME_BOUNDARY.pack(_END_THEN_HEADER, channel, header_size),
         record[header_at:body_at],
-        _TO_BODY.pack(_END_THEN_BODY, channel, size),
+        _FRAME_BOUNDARY.pack(_END_THEN_BODY, channel, size),
         record[body_at:],
         b"\xce",
     )

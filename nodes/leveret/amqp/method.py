@@ -1,11 +1,11 @@
-"""What the classes of AMQP's methods in `spec` share: their arguments, on the wire and as a value.
+"""The base class of the methods in `spec`, which encodes and decodes their arguments.
 
 A class lists its arguments in wire order, each with its wire type and, if it may be left out, its
-default. Bits that stand side by side share an octet.
+default. Adjacent bits share an octet.
 
-A shortstr that names something (a queue, an exchange, a binding's key) must be UTF-8, as RabbitMQ
-demands: so no half-decoded name gets into the catalog or a JSON answer. The routing strings of
-methods with content may be any octets and travel by `surrogateescape`.
+A shortstr that names something (a queue, an exchange, a binding's key) must be UTF-8, as in
+RabbitMQ. This keeps invalid text out of the catalog and out of JSON replies. The routing strings of
+methods with content may contain any bytes, and are decoded with `surrogateescape`.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
     from leveret.amqp.fields import Table
 
-    Read = Callable[[bytes, int], tuple[Any, int]]
+    FieldReader = Callable[[bytes, int], tuple[Any, int]]
 
 Octet = int
 Short = int
@@ -34,30 +34,33 @@ Bit = bool
 ShortStr = str
 LongStr = bytes
 
-_SECRETS: Final = frozenset({"response", "new_secret"})
-"""Arguments that hold a password: they are not shown."""
-_INTEGERS: Final = {"Octet": ">B", "Short": ">H", "Long": ">I", "LongLong": ">Q"}
+_SECRET_ARGUMENTS: Final = frozenset({"response", "new_secret"})
+"""Arguments that hold a password, and are hidden in `repr`."""
+_INTEGER_FORMATS: Final = {"Octet": ">B", "Short": ">H", "Long": ">I", "LongLong": ">Q"}
 
 
-def left_out(*, factory: type[dict[str, Any]]) -> Table:  # noqa: ARG001 - type checkers look for it
-    """Return the default of a table that may be left out; `Method` makes a new one each time."""
+def optional_table(*, factory: type[dict[str, Any]]) -> Table:  # noqa: ARG001 - type checkers look for it
+    """Mark a table argument as optional. `Method` creates a new empty table for each instance."""
     return None  # type: ignore[return-value]
 
 
-@dataclass_transform(kw_only_default=True, field_specifiers=(left_out,))
+@dataclass_transform(kw_only_default=True, field_specifiers=(optional_table,))
 class Method:
     """One AMQP method and its arguments.
 
-    ids: of its class and of itself. synchronous: the sender expects an answer (unless the method
-    says `nowait`). has_content: a header and a body follow.
+    Subclasses pass these keywords:
+
+    ids: the class ID and the method ID.
+    synchronous: the sender expects a reply, unless it sets `nowait`.
+    has_content: a header and a body follow.
     """
 
     CLASS_ID: ClassVar[int]
     METHOD_ID: ClassVar[int]
     ID: ClassVar[int]
-    """The class id in the high and the method id in the low 16 bits, as the payload begins."""
+    """The first four bytes of the method's payload as an integer: `CLASS_ID << 16 | METHOD_ID`."""
     NAME: ClassVar[str]
-    """As the specification writes it: `queue.declare-ok`."""
+    """The name in the specification, such as `queue.declare-ok`."""
     HAS_CONTENT: ClassVar[bool]
     SYNCHRONOUS: ClassVar[bool]
     FROM_CLIENT: ClassVar[bool]
@@ -65,10 +68,11 @@ class Method:
     FIELDS: ClassVar[tuple[str, ...]]
     """The names of the arguments, in wire order."""
     _DEFAULTS: ClassVar[Mapping[str, object]]
-    _TABLES: ClassVar[tuple[str, ...]]
-    """Those that may be left out."""
-    _WIRE: ClassVar[list[tuple[Callable[[Any], Any], Callable[[Any], bytes], Read, Any]]]
-    """How to get, write and read what stands side by side, with its names."""
+    _OPTIONAL_TABLES: ClassVar[tuple[str, ...]]
+    """The names of the table arguments that may be omitted."""
+    _CODECS: ClassVar[list[tuple[Callable[[Any], Any], Callable[[Any], bytes], FieldReader, Any]]]
+    """One tuple (getter, encoder, decoder, names) per argument. Adjacent bit arguments share a
+    tuple."""
 
     def __init_subclass__(
         cls,
@@ -87,12 +91,16 @@ class Method:
         wire: dict[str, str] = cls.__annotations__
         cls.FIELDS = tuple(wire)
         cls._DEFAULTS = {name: vars(cls)[name] for name in wire if name in vars(cls)}
-        cls._TABLES = tuple(name for name, value in cls._DEFAULTS.items() if value is None)
-        cls._WIRE = []
-        for is_bits, together in groupby(wire, lambda name: wire[name] == "Bit"):
-            for names in [list(together)] if is_bits else [[name] for name in together]:
-                write, read = _codec(wire[names[0]], len(names), is_strict=not has_content)
-                cls._WIRE.append((attrgetter(*names), write, read, names if is_bits else names[0]))
+        cls._OPTIONAL_TABLES = tuple(name for name, value in cls._DEFAULTS.items() if value is None)
+        cls._CODECS = []
+        for is_bits, same_kind in groupby(wire, lambda name: wire[name] == "Bit"):
+            for names in [list(same_kind)] if is_bits else [[name] for name in same_kind]:
+                write, read = _field_codec(
+                    wire[names[0]], len(names), requires_utf8=not has_content
+                )
+                cls._CODECS.append(
+                    (attrgetter(*names), write, read, names if is_bits else names[0])
+                )
 
     def __init__(self, **arguments: object) -> None:
         values = {**self._DEFAULTS, **arguments}
@@ -102,40 +110,40 @@ class Method:
                 f"the method {self.NAME} was given the wrong arguments; check these: "
                 f"{', '.join(sorted(wrong))}"
             )
-        for name in self._TABLES:
+        for name in self._OPTIONAL_TABLES:
             if values[name] is None:
                 values[name] = {}
         self.__dict__ = values
 
     def encode(self) -> bytes:
-        """The payload of the method frame: class id, method id, arguments.
+        """Return the payload of the method frame: class id, method id, arguments.
 
         Raises:
             ValueError: an argument does not fit its wire type.
         """
         try:
             return self.ID.to_bytes(4, "big") + b"".join(
-                [write(get(self)) for get, write, _, _ in self._WIRE]
+                [write(get(self)) for get, write, _, _ in self._CODECS]
             )
         except struct.error as error:
             raise ValueError(f"{self.NAME}: {error}") from None
 
     @classmethod
     def decode(cls, payload: bytes, offset: int = 4) -> Self:
-        """The method whose arguments are `payload` from `offset` to its end.
+        """Decode the method from its arguments, which fill `payload` from `offset` on.
 
         Raises:
-            AmqpError: 501, they are not this method's arguments; 502, a table is malformed.
+            AmqpError: 501, the arguments don't match this method; 502, a table is malformed.
         """
         at, values = offset, {}
         try:
-            for _, _, read, names in cls._WIRE:
+            for _, _, read, names in cls._CODECS:
                 value, at = read(payload, at)
                 if names.__class__ is str:
                     values[names] = value
                 else:
-                    for place, name in enumerate(names):
-                        values[name] = value >> place & 1 == 1
+                    for bit, name in enumerate(names):
+                        values[name] = value >> bit & 1 == 1
         except (IndexError, struct.error, UnicodeDecodeError):
             at = -1
         if at != len(payload):
@@ -153,24 +161,26 @@ class Method:
 
     def __repr__(self) -> str:
         fields = ", ".join(
-            f"{name}={'…' if name in _SECRETS else repr(value)}"
+            f"{name}={'…' if name in _SECRET_ARGUMENTS else repr(value)}"
             for name, value in self.__dict__.items()
         )
         return f"{type(self).__name__}({fields})"
 
 
-def _codec(kind: str, bits: int, *, is_strict: bool) -> tuple[Callable[[Any], bytes], Read]:
-    """Return what writes and reads an argument of this wire type, or so many bits."""
-    match kind:
+def _field_codec(
+    wire_type: str, bit_count: int, *, requires_utf8: bool
+) -> tuple[Callable[[Any], bytes], FieldReader]:
+    """Return the encoder and decoder for a wire type, or for `bit_count` adjacent bits."""
+    match wire_type:
         case "Bit":
-            return _write_bit if bits == 1 else _write_bits, _read_octet
+            return _write_bit if bit_count == 1 else _write_bits, _read_octet
         case "ShortStr":
-            return encode_shortstr, _read_name if is_strict else _read_route
+            return encode_shortstr, _read_utf8_shortstr if requires_utf8 else _read_lenient_shortstr
         case "LongStr":
             return encode_longstr, _read_longstr
         case "Table":
             return encode_table, decode_table
-    wire = struct.Struct(_INTEGERS[kind])
+    wire = struct.Struct(_INTEGER_FORMATS[wire_type])
 
     def read(payload: bytes, at: int) -> tuple[int, int]:
         return wire.unpack_from(payload, at)[0], at + wire.size
@@ -183,19 +193,19 @@ def _write_bit(value: object) -> bytes:
 
 
 def _write_bits(values: tuple[object, ...]) -> bytes:
-    return bytes([sum(1 << place for place, value in enumerate(values) if value)])
+    return bytes([sum(1 << bit for bit, value in enumerate(values) if value)])
 
 
 def _read_octet(payload: bytes, at: int) -> tuple[int, int]:
     return payload[at], at + 1
 
 
-def _read_name(payload: bytes, at: int) -> tuple[str, int]:
+def _read_utf8_shortstr(payload: bytes, at: int) -> tuple[str, int]:
     end = at + 1 + payload[at]
     return payload[at + 1 : end].decode(), end
 
 
-def _read_route(payload: bytes, at: int) -> tuple[str, int]:
+def _read_lenient_shortstr(payload: bytes, at: int) -> tuple[str, int]:
     end = at + 1 + payload[at]
     return payload[at + 1 : end].decode("utf-8", "surrogateescape"), end
 

@@ -1,9 +1,9 @@
-"""The basic class's 14 properties, as a view over the content header's octets.
+"""The 14 AMQP message properties, decoded lazily from a content header.
 
 A content header payload is: class id (16 bits), weight (16), body size (64), then a word of flags
-and the properties whose flag is set. The broker keeps that payload verbatim and asks `flags` what
-is there; `Properties` decodes when an attribute is first read. A property that is absent is None;
-one that is present and empty is empty, and both survive encoding.
+and the properties whose flag is set. The broker keeps that payload verbatim and uses `flags` to see
+which properties it has; `Properties` decodes when an attribute is first read. An absent property is
+None, which is distinct from an empty value, also after encoding.
 
 Spec: AMQP 0-9-1, 4.2.6.1.
 """
@@ -42,51 +42,51 @@ USER_ID: Final = 1 << 4
 APP_ID: Final = 1 << 3
 CLUSTER_ID: Final = 1 << 2
 
-HEADER_MIN: Final = 14
-"""Octets of a content header without any property."""
+HEADER_BYTES_MIN: Final = 14
+"""The size of a content header without properties."""
 
-# Bits 1 and 0: the specification would let bit 0 announce a second word of flags, which no client
-# sends and RabbitMQ cannot read.
-_UNKNOWN: Final = 0b11
-_BEFORE_REPLY_TO: Final = ~(2 * REPLY_TO - 1)
+# Bits 1 and 0 of the property flags are refused. In the specification, bit 0 announces a second
+# word of flags, but no client sends it and RabbitMQ can't read it.
+_UNSUPPORTED_FLAGS: Final = 0b11
+_FLAGS_BEFORE_REPLY_TO: Final = ~(2 * REPLY_TO - 1)
 _CLASS_BASIC: Final = 60
 _HEAD: Final = Struct(">HHQH")
 _BODY_SIZE: Final = Struct(">Q")
 _FLAGS: Final = Struct(">H")
 _LENGTH: Final = Struct(">I")
 _LONGLONG: Final = Struct(">Q")
-_FLAG: Final = {name: 1 << (15 - index) for index, (name, _) in enumerate(PROPERTIES)}
-_values_of: Final = attrgetter(*(name for name, _ in PROPERTIES))
+_FLAG_BY_PROPERTY: Final = {name: 1 << (15 - index) for index, (name, _) in enumerate(PROPERTIES)}
+_property_values: Final = attrgetter(*(name for name, _ in PROPERTIES))
 _SHORTSTR: Final = 0
 _TABLE: Final = -1
-_STEP: Final = {"octet": 1, "longlong": 8, "shortstr": _SHORTSTR, "table": _TABLE}
+_SIZE_BY_TYPE: Final = {"octet": 1, "longlong": 8, "shortstr": _SHORTSTR, "table": _TABLE}
 
 
 def flags(header: bytes | memoryview) -> int:
-    """The flags word of the content header payload `header`: which properties are present."""
+    """Return the flags of a content header payload, which say which properties are present."""
     return header[12] << 8 | header[13]
 
 
 def body_size(header: bytes | memoryview) -> int:
-    """The body size that the content header payload `header` announces."""
+    """Return the body size that a content header payload announces."""
     size: int = _BODY_SIZE.unpack_from(header, 4)[0]
     return size
 
 
 def is_well_formed(header: bytes) -> bool:
-    """The properties that the flags announce fill `header` exactly.
+    """Return whether the properties that the flags announce fill `header` exactly.
 
-    The inside of the headers table is not looked at.
+    The content of the headers table isn't checked.
     """
     size = len(header)
-    if size < HEADER_MIN:
+    if size < HEADER_BYTES_MIN:
         return False
-    present = header[12] << 8 | header[13]
-    if present & _UNKNOWN:
+    property_flags = header[12] << 8 | header[13]
+    if property_flags & _UNSUPPORTED_FLAGS:
         return False
-    at = HEADER_MIN
+    at = HEADER_BYTES_MIN
     try:
-        for step in _steps(present):
+        for step in _property_sizes(property_flags):
             if step > 0:
                 at += step
             elif step == _SHORTSTR:
@@ -99,13 +99,13 @@ def is_well_formed(header: bytes) -> bool:
 
 
 def with_reply_to(header: bytes, reply_to: str) -> bytes:
-    """The content header payload `header`, which has a reply_to, with another; else verbatim.
+    """Return a content header payload with its existing `reply_to` property replaced.
 
     Raises:
-        ValueError: it is longer than 255 octets.
+        ValueError: `reply_to` is longer than 255 bytes.
     """
-    at = HEADER_MIN
-    for step in _steps(flags(header) & _BEFORE_REPLY_TO):
+    at = HEADER_BYTES_MIN
+    for step in _property_sizes(flags(header) & _FLAGS_BEFORE_REPLY_TO):
         if step > 0:
             at += step
         elif step == _SHORTSTR:
@@ -116,17 +116,19 @@ def with_reply_to(header: bytes, reply_to: str) -> bytes:
 
 
 def with_table_entry(header: bytes, entry: bytes) -> bytes:
-    """The content header payload `header` with one more entry at the end of its headers table.
+    """Return a content header payload with `entry` appended to its headers table.
 
     entry: an encoded name and value; the table must not have that name yet.
     """
-    present = flags(header)
-    at = HEADER_MIN
-    for _ in range((present & CONTENT_TYPE > 0) + (present & CONTENT_ENCODING > 0)):
+    property_flags = flags(header)
+    at = HEADER_BYTES_MIN
+    for _ in range((property_flags & CONTENT_TYPE > 0) + (property_flags & CONTENT_ENCODING > 0)):
         at += 1 + header[at]
-    if not present & HEADERS:
-        head = header[: HEADER_MIN - 2] + _FLAGS.pack(present | HEADERS)
-        return b"".join((head, header[HEADER_MIN:at], _LENGTH.pack(len(entry)), entry, header[at:]))
+    if not property_flags & HEADERS:
+        head = header[: HEADER_BYTES_MIN - 2] + _FLAGS.pack(property_flags | HEADERS)
+        return b"".join(
+            (head, header[HEADER_BYTES_MIN:at], _LENGTH.pack(len(entry)), entry, header[at:])
+        )
     (size,) = _LENGTH.unpack_from(header, at)
     end = at + 4 + size
     return b"".join(
@@ -135,18 +137,23 @@ def with_table_entry(header: bytes, entry: bytes) -> bytes:
 
 
 def with_body_size(header: bytes, size_bytes: int) -> bytes:
-    """The content header payload `header` for a body of another size."""
-    return b"".join((header[:4], _BODY_SIZE.pack(size_bytes), header[HEADER_MIN - 2 :]))
+    """Return a content header payload with its body size replaced."""
+    return b"".join((header[:4], _BODY_SIZE.pack(size_bytes), header[HEADER_BYTES_MIN - 2 :]))
 
 
 @lru_cache(maxsize=256)
-def _steps(present: int) -> tuple[int, ...]:
-    """How to walk over the properties of a flags word: octets to skip, _SHORTSTR or _TABLE."""
-    return tuple(_STEP[kind] for name, kind in PROPERTIES if present & _FLAG[name])
+def _property_sizes(property_flags: int) -> tuple[int, ...]:
+    """Return the size in bytes of each property in `property_flags`.
+
+    For properties of variable size, the item is the marker `_SHORTSTR` or `_TABLE`.
+    """
+    return tuple(
+        _SIZE_BY_TYPE[kind] for name, kind in PROPERTIES if property_flags & _FLAG_BY_PROPERTY[name]
+    )
 
 
 class Properties:
-    """The properties of one message: made from keywords, or a lazy view over a header payload.
+    """A message's properties, built from keyword arguments or decoded lazily from a header.
 
     `timestamp` is in seconds since 1970, `expiration` a decimal string in milliseconds.
     Reading an attribute of a view may raise AmqpError 502 if the header is malformed.
@@ -156,7 +163,7 @@ class Properties:
         {'hare': 1}
     """
 
-    __slots__ = (*(name for name, _ in PROPERTIES), "_header", "_table")
+    __slots__ = (*(name for name, _ in PROPERTIES), "_header", "_table_offset")
 
     content_type: str | None
     content_encoding: str | None
@@ -173,7 +180,7 @@ class Properties:
     app_id: str | None
     cluster_id: str | None
     _header: bytes
-    _table: int
+    _table_offset: int
 
     def __init__(
         self,
@@ -210,9 +217,9 @@ class Properties:
 
     @classmethod
     def decode(cls, header: bytes) -> Properties:
-        """A view over the content header payload `header`; decodes nothing yet.
+        """Return a lazy view over the content header payload `header`.
 
-        It is for reading: to change something, take a `copy`.
+        The view is read-only. To change a property, make a `copy`.
         """
         self = cls.__new__(cls)
         self._header = header
@@ -220,29 +227,30 @@ class Properties:
 
     @classmethod
     def read(cls, header: bytes) -> Properties:
-        """Do as `decode`, but decode everything now. That is faster if the headers are needed."""
+        """Decode a content header at once. This is faster than `decode` if you need the headers."""
         self = cls.decode(header)
         try:
-            self._unfold_headers()
+            self._decode_headers()
         except AmqpError:
-            return cls.decode(header)  # reading the malformed part raises it again
+            # The error is raised again when the malformed property is read.
+            return cls.decode(header)
         return self
 
     def encode(self, body_size: int) -> bytes:
-        """The content header payload for a body of `body_size` octets.
+        """Return the content header payload for a body of `body_size` bytes.
 
         Raises:
             TypeError, ValueError: a property does not fit its wire type.
         """
-        values = _values_of(self)
+        values = _property_values(self)
         if compiled and (header := compiled.write_properties(values, body_size)):
             return header
-        present = 0
+        property_flags = 0
         parts = [b""]
         for value, (name, kind) in zip(values, PROPERTIES, strict=True):
             if value is None:
                 continue
-            present |= _FLAG[name]
+            property_flags |= _FLAG_BY_PROPERTY[name]
             if kind == "shortstr":
                 parts.append(encode_shortstr(value))
             elif kind == "octet":
@@ -254,11 +262,11 @@ class Properties:
                     parts.append(_LONGLONG.pack(value))
                 except struct.error as error:
                     raise ValueError(f"{name}: {error}") from None
-        parts[0] = _HEAD.pack(_CLASS_BASIC, 0, body_size, present)
+        parts[0] = _HEAD.pack(_CLASS_BASIC, 0, body_size, property_flags)
         return b"".join(parts)
 
     def copy(self) -> Properties:
-        """The same properties, to be changed.
+        """Return a copy that can be modified.
 
         Examples:
             >>> copy = Properties.decode(Properties(type="t").encode(0)).copy()
@@ -269,22 +277,22 @@ class Properties:
         return Properties(**{name: getattr(self, name) for name, _ in PROPERTIES})
 
     def __getattr__(self, name: str) -> object:
-        # Called only for a slot that is still unset, that is in a view not yet decoded.
-        if name not in _FLAG:
+        # Python calls this only for an unset slot, which means that the property isn't decoded yet.
+        if name not in _FLAG_BY_PROPERTY:
             raise AttributeError(name)
         if name == "headers":
-            self._unfold_headers()
+            self._decode_headers()
         else:
-            self._unfold()
+            self._decode_properties()
         return object.__getattribute__(self, name)
 
-    def _unfold(self) -> None:
-        """Decode everything but the headers table, whose offset is kept in `_table`."""
+    def _decode_properties(self) -> None:
+        """Decode everything except the headers table, whose offset is kept in `_table_offset`."""
         header = self._header
         (
             self.content_type,
             self.content_encoding,
-            self._table,
+            self._table_offset,
             self.delivery_mode,
             self.priority,
             self.correlation_id,
@@ -296,14 +304,14 @@ class Properties:
             self.user_id,
             self.app_id,
             self.cluster_id,
-        ) = (compiled and compiled.read_properties(header)) or _read(header)
+        ) = (compiled and compiled.read_properties(header)) or _read_properties(header)
 
-    def _unfold_headers(self) -> None:
+    def _decode_headers(self) -> None:
         if not flags(self._header) & HEADERS:
             self.headers = None
             return
-        self._unfold()
-        self.headers = decode_table(self._header, self._table, MESSAGE_DEPTH_MAX)[0]
+        self._decode_properties()
+        self.headers = decode_table(self._header, self._table_offset, MESSAGE_DEPTH_MAX)[0]
 
     def __eq__(self, other: object) -> bool:
         if type(other) is not Properties:
@@ -317,14 +325,17 @@ class Properties:
         return f"Properties({', '.join(f'{n}={v!r}' for n, v in shown if v is not None)})"
 
 
-def _read(header: bytes) -> tuple[Any, ...]:
-    """Return the 14 properties in their order. In place of the headers, return their offset."""
+def _read_properties(header: bytes) -> tuple[Any, ...]:
+    """Decode the 14 properties, in wire order.
+
+    For the headers table, return its offset instead of its value.
+    """
     if not is_well_formed(header):
         raise malformed_header()
-    present, at = flags(header), HEADER_MIN
+    property_flags, at = flags(header), HEADER_BYTES_MIN
     values: list[object] = []
     for name, kind in PROPERTIES:
-        if not present & _FLAG[name]:
+        if not property_flags & _FLAG_BY_PROPERTY[name]:
             values.append(None)
         elif kind == "shortstr":
             end = at + 1 + header[at]
@@ -334,11 +345,11 @@ def _read(header: bytes) -> tuple[Any, ...]:
             values.append(at)
             at += 4 + _LENGTH.unpack_from(header, at)[0]
         else:
-            values.append(int.from_bytes(header[at : at + _STEP[kind]]))
-            at += _STEP[kind]
+            values.append(int.from_bytes(header[at : at + _SIZE_BY_TYPE[kind]]))
+            at += _SIZE_BY_TYPE[kind]
     return tuple(values)
 
 
 def malformed_header() -> AmqpError:
-    """502. RabbitMQ answers 541 without a word; this names the cause, with the same scope."""
+    """Return error 502 for a malformed content header. RabbitMQ sends a bare 541 instead."""
     return syntax_error("malformed content header")

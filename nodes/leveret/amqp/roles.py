@@ -1,7 +1,4 @@
-"""The two roles of a connection: what each checks, begins with, and reads most of.
-
-The rest is `connection`.
-"""
+"""The server's and the client's end of a connection. `connection` has the shared code."""
 
 from __future__ import annotations
 
@@ -9,50 +6,48 @@ from typing import Final
 
 from leveret.amqp import spec
 from leveret.amqp.connection import Connection
-from leveret.amqp.conversation import MESSAGE_SIZE_MAX
 from leveret.amqp.errors import not_allowed
 from leveret.amqp.events import ContentReceived, Delivery, Publish
 from leveret.amqp.fields import encode_shortstr
 from leveret.amqp.method import Method
+from leveret.amqp.state_machine import MESSAGE_SIZE_MAX
 from leveret.amqp.states import ConnectionState, Role
 
-CHANNEL_MAX_MIN: Final = 1
+LOWEST_CHANNEL_MAX: Final = 1
 
 
 class ServerConnection(Connection):
-    """The broker's end.
+    """The broker's end of a connection.
 
-    Answers what needs an answer in the handshake: `MethodReceived(0, …)` comes, `send_method`
-    follows, then `receive_data(b"")`. The first answer, connection.start, is owed when the state
-    is GREETED.
+    During the handshake, reply to each `MethodReceived(0, …)` with `send_method`, and then call
+    `receive_data(b"")`. Send connection.start when the state is GREETED.
     """
 
     role = Role.SERVER
 
     def __init__(self, *, message_size_max: int = MESSAGE_SIZE_MAX) -> None:
         super().__init__(message_size_max=message_size_max)
-        self._content_type = Publish
-        self._offered = spec.ConnectionTune()
+        self._message_event_type = Publish
+        self._offered_tuning = spec.ConnectionTune()
 
-    def _settle(self, method: Method) -> None:
+    def _apply_tuning(self, method: Method) -> None:
         if isinstance(method, spec.ConnectionTune):
-            self._offered = method
-        super()._settle(method)
+            self._offered_tuning = method
+        super()._apply_tuning(method)
 
-    def _check(self, method: Method) -> None:
-        """A client may lower what was offered, not raise it. Spec: 1.4.2.6, tune-ok."""
+    def _check_handshake_method(self, method: Method) -> None:
+        """Check that the client's tune-ok doesn't exceed the offered limits. Spec: 1.4.2.6."""
         if isinstance(method, spec.ConnectionTuneOk):
-            offered = self._offered
+            offered = self._offered_tuning
             _check_limit("frame_max", spec.FRAME_MIN_SIZE, offered.frame_max, method.frame_max)
-            _check_limit("channel_max", CHANNEL_MAX_MIN, offered.channel_max, method.channel_max)
+            _check_limit("channel_max", LOWEST_CHANNEL_MAX, offered.channel_max, method.channel_max)
 
 
 class ClientConnection(Connection):
-    """The client's end. Write `begin()` first; every method of the broker comes as an event.
+    """The client's end of a connection. Start by writing the bytes from `begin()`.
 
-    delivery_type: deliveries come as objects of this class, `Delivery` or a subclass that has
-        no `__init__` of its own; without it they come as `ContentReceived` like all other content,
-        which costs several times as much.
+    delivery_type: the class for deliveries: `Delivery`, or a subclass without its own `__init__`.
+        By default they arrive as `ContentReceived`, which is several times slower.
     """
 
     role = Role.CLIENT
@@ -64,22 +59,22 @@ class ClientConnection(Connection):
         delivery_type: type[Delivery] | None = None,
     ) -> None:
         super().__init__(message_size_max=message_size_max)
-        self._content_type = self._delivery_type = delivery_type
+        self._message_event_type = self._delivery_type = delivery_type
 
     def begin(self) -> bytes:
-        """The protocol header, which opens the conversation."""
+        """Return the protocol header, which the client sends first."""
         assert self.state is ConnectionState.NEW
         self.state = ConnectionState.GREETED
         return spec.PROTOCOL_HEADER
 
     def _content_received(
-        self, number: int, method: Method, header: bytes, body: bytes
+        self, channel_number: int, method: Method, header: bytes, body: bytes
     ) -> ContentReceived | Delivery:
         make = self._delivery_type
         if make is None or not isinstance(method, spec.BasicDeliver):
-            return super()._content_received(number, method, header, body)
+            return super()._content_received(channel_number, method, header, body)
         return make(
-            number,
+            channel_number,
             method.consumer_tag.encode("utf-8", "surrogateescape"),
             method.delivery_tag,
             method.redelivered,
@@ -89,17 +84,20 @@ class ClientConnection(Connection):
         )
 
 
-def _check_limit(name: str, least: int, offered: int, wanted: int) -> None:
-    """Refuse a limit below `least` or above what was offered, in RabbitMQ's words; 0 = no limit."""
-    if wanted and wanted < least:
-        relation, bound, value = "lower", "minimum", least
-    elif offered and (not wanted or wanted > offered):
+def _check_limit(name: str, minimum: int, offered: int, requested: int) -> None:
+    """Raise RabbitMQ's error if the `requested` limit is below `minimum` or above `offered`.
+
+    A limit of 0 means unlimited.
+    """
+    if requested and requested < minimum:
+        relation, bound, value = "lower", "minimum", minimum
+    elif offered and (not requested or requested > offered):
         relation, bound, value = "higher", "maximum", offered
     else:
         return
-    detail = " (no limit)" if name == "channel_max" and not wanted else ""
+    detail = " (no limit)" if name == "channel_max" and not requested else ""
     raise not_allowed(
-        f"negotiated {name} = {wanted}{detail} is {relation} than the {bound} allowed value "
+        f"negotiated {name} = {requested}{detail} is {relation} than the {bound} allowed value "
         f"({value})",
         spec.ConnectionTune.CLASS_ID,
         spec.ConnectionTune.METHOD_ID,

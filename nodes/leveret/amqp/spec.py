@@ -22,7 +22,7 @@ from leveret.amqp.method import (
     Octet,
     Short,
     ShortStr,
-    left_out,
+    optional_table,
 )
 
 FRAME_METHOD: Final = 1
@@ -167,7 +167,8 @@ class ChannelFlow(Method, ids=(20, 20), sender="both", synchronous=True):
     active: Bit = True
 
 
-# RabbitMQ never sends flow, so a flow-ok from a client answers nothing and is refused.
+# RabbitMQ never sends channel.flow, so a flow-ok from a client is always unexpected, and is
+# refused.
 class ChannelFlowOk(Method, ids=(20, 21), sender="server"):
     """The method channel.flow-ok."""
 
@@ -187,7 +188,7 @@ class ChannelCloseOk(Method, ids=(20, 41), sender="both"):
     """The method channel.close-ok."""
 
 
-# Class access left the specification in 0-9-1; RabbitMQ still answers it with ticket 1.
+# AMQP 0-9-1 removed the class `access`, but RabbitMQ still answers access.request, with ticket 1.
 class AccessRequest(Method, ids=(30, 10), sender="client", synchronous=True):
     """The method access.request."""
 
@@ -216,7 +217,7 @@ class ExchangeDeclare(Method, ids=(40, 10), sender="client", synchronous=True):
     auto_delete: Bit = False
     internal: Bit = False
     nowait: Bit = False
-    arguments: Table = left_out(factory=dict)
+    arguments: Table = optional_table(factory=dict)
 
 
 class ExchangeDeclareOk(Method, ids=(40, 11), sender="server"):
@@ -244,7 +245,7 @@ class ExchangeBind(Method, ids=(40, 30), sender="client", synchronous=True):
     source: ShortStr
     routing_key: ShortStr = ""
     nowait: Bit = False
-    arguments: Table = left_out(factory=dict)
+    arguments: Table = optional_table(factory=dict)
 
 
 class ExchangeBindOk(Method, ids=(40, 31), sender="server"):
@@ -259,7 +260,7 @@ class ExchangeUnbind(Method, ids=(40, 40), sender="client", synchronous=True):
     source: ShortStr
     routing_key: ShortStr = ""
     nowait: Bit = False
-    arguments: Table = left_out(factory=dict)
+    arguments: Table = optional_table(factory=dict)
 
 
 class ExchangeUnbindOk(Method, ids=(40, 51), sender="server"):
@@ -276,7 +277,7 @@ class QueueDeclare(Method, ids=(50, 10), sender="client", synchronous=True):
     exclusive: Bit = False
     auto_delete: Bit = False
     nowait: Bit = False
-    arguments: Table = left_out(factory=dict)
+    arguments: Table = optional_table(factory=dict)
 
 
 class QueueDeclareOk(Method, ids=(50, 11), sender="server"):
@@ -295,7 +296,7 @@ class QueueBind(Method, ids=(50, 20), sender="client", synchronous=True):
     exchange: ShortStr
     routing_key: ShortStr = ""
     nowait: Bit = False
-    arguments: Table = left_out(factory=dict)
+    arguments: Table = optional_table(factory=dict)
 
 
 class QueueBindOk(Method, ids=(50, 21), sender="server"):
@@ -339,7 +340,7 @@ class QueueUnbind(Method, ids=(50, 50), sender="client", synchronous=True):
     queue: ShortStr = ""
     exchange: ShortStr
     routing_key: ShortStr = ""
-    arguments: Table = left_out(factory=dict)
+    arguments: Table = optional_table(factory=dict)
 
 
 class QueueUnbindOk(Method, ids=(50, 51), sender="server"):
@@ -368,7 +369,7 @@ class BasicConsume(Method, ids=(60, 20), sender="client", synchronous=True):
     no_ack: Bit = False
     exclusive: Bit = False
     nowait: Bit = False
-    arguments: Table = left_out(factory=dict)
+    arguments: Table = optional_table(factory=dict)
 
 
 class BasicConsumeOk(Method, ids=(60, 21), sender="server"):
@@ -516,11 +517,11 @@ class TxRollbackOk(Method, ids=(90, 31), sender="server"):
 
 
 METHODS: Final = {method.ID: method for method in Method.__subclasses__()}
-"""Class id << 16 | method id -> class."""
+"""Maps each method's ID (`class_id << 16 | method_id`) to its class."""
 
 
 def decode_method(payload: bytes) -> Method:
-    """The method in the payload of a method frame, of at least four octets.
+    """Decode the payload of a method frame, which has at least four bytes.
 
     Raises:
         AmqpError: 540, there is no such method (RabbitMQ resets the connection); 501 or 502,
@@ -536,6 +537,6 @@ def decode_method(payload: bytes) -> Method:
     return cls.decode(payload, 4)
 
 
-def unimplemented(method: Method) -> Exception:
-    """RabbitMQ's answer to a method that this side does not receive: 503."""
+def unimplemented_method_error(method: Method) -> Exception:
+    """Return RabbitMQ's error 503 for a method that this side must not receive."""
     return command_invalid("unimplemented method", method.CLASS_ID, method.METHOD_ID)

@@ -1,12 +1,11 @@
-"""The states of a connection and of a channel, and everything that changes them.
+"""The states of a connection and of a channel, and all their transitions.
 
-Rule 1: every transition is an entry of a table in this file. Rule 2: the tables do not know which
-role we play. Both parties see the same conversation, so a transition is (state, who sent, what):
-a server uses an entry when it receives what a client uses it for when sending. That is what keeps
-the two roles from being given different rules.
+Every transition is an entry in a table in this file. The tables don't depend on our own role: a
+transition is keyed by (state, sender, method). So a server and a client use the same entry for the
+same method, and their rules can't diverge.
 
-Spec: AMQP 0-9-1, 2.2.4 (connection), 2.2.5 (channel); collisions of close as RabbitMQ meets them:
-each side answers the other's close and waits for its own close-ok.
+Spec: AMQP 0-9-1, 2.2.4 (connection), 2.2.5 (channel). Simultaneous closes work as in RabbitMQ: each
+side answers the other's close, and waits for its own close-ok.
 """
 
 from __future__ import annotations
@@ -18,37 +17,37 @@ from leveret.amqp import spec
 
 
 class Role(Enum):
-    """Who sent something."""
+    """The two sides of a connection."""
 
     CLIENT = auto()
     SERVER = auto()
 
     @property
     def peer(self) -> Role:
-        """The other one."""
+        """The opposite role."""
         return Role.SERVER if self is Role.CLIENT else Role.CLIENT
 
 
 class ConnectionState(Enum):
-    """Where the conversation on channel 0 stands; the comment says who is to speak."""
+    """The state of a connection. Each member's comment says who must send what next."""
 
-    NEW = auto()  # client: the protocol header
-    GREETED = auto()  # server: start
-    STARTING = auto()  # client: start-ok
-    SECURING = auto()  # server: secure, or tune, or an end
-    CHALLENGED = auto()  # client: secure-ok
-    TUNING = auto()  # client: tune-ok
-    OPENING = auto()  # client: open
-    ADMITTING = auto()  # server: open-ok, or an end
+    NEW = auto()  # The client sends the protocol header next.
+    GREETED = auto()  # The server sends connection.start next.
+    STARTING = auto()  # The client sends start-ok next.
+    SECURING = auto()  # The server sends secure, tune or a refusal next.
+    CHALLENGED = auto()  # The client sends secure-ok next.
+    TUNING = auto()  # The client sends tune-ok next.
+    OPENING = auto()  # The client sends connection.open next.
+    ADMITTING = auto()  # The server sends open-ok or a refusal next.
     RUNNING = auto()
-    CLIENT_CLOSING = auto()  # server: close-ok
-    SERVER_CLOSING = auto()  # client: close-ok
-    BOTH_CLOSING = auto()  # both: close-ok
+    CLIENT_CLOSING = auto()  # The server sends close-ok next.
+    SERVER_CLOSING = auto()  # The client sends close-ok next.
+    BOTH_CLOSING = auto()  # Both sides send close-ok next.
     CLOSED = auto()
 
 
 class ChannelState(Enum):
-    """Where a channel's conversation stands. A channel that is not known is closed."""
+    """The state of a channel. An unknown channel counts as closed."""
 
     OPEN = auto()
     CLIENT_CLOSING = auto()
@@ -57,94 +56,98 @@ class ChannelState(Enum):
     CLOSED = auto()
 
 
-_C = ConnectionState
+_Conn = ConnectionState
 _CLIENT = Role.CLIENT
 _SERVER = Role.SERVER
 
-# Once begun, a connection may be closed from any state by either party.
-_CLOSABLE: Final = (
-    _C.STARTING,
-    _C.SECURING,
-    _C.CHALLENGED,
-    _C.TUNING,
-    _C.OPENING,
-    _C.ADMITTING,
-    _C.RUNNING,
+# After connection.start, either side may close the connection at any time.
+_CLOSABLE_STATES: Final = (
+    _Conn.STARTING,
+    _Conn.SECURING,
+    _Conn.CHALLENGED,
+    _Conn.TUNING,
+    _Conn.OPENING,
+    _Conn.ADMITTING,
+    _Conn.RUNNING,
 )
 
-CONNECTION: Final[dict[tuple[ConnectionState, Role, int], ConnectionState]] = {
-    (_C.GREETED, _SERVER, spec.ConnectionStart.ID): _C.STARTING,
-    (_C.STARTING, _CLIENT, spec.ConnectionStartOk.ID): _C.SECURING,
-    (_C.SECURING, _SERVER, spec.ConnectionSecure.ID): _C.CHALLENGED,
-    (_C.CHALLENGED, _CLIENT, spec.ConnectionSecureOk.ID): _C.SECURING,
-    (_C.SECURING, _SERVER, spec.ConnectionTune.ID): _C.TUNING,
-    (_C.TUNING, _CLIENT, spec.ConnectionTuneOk.ID): _C.OPENING,
-    (_C.OPENING, _CLIENT, spec.ConnectionOpen.ID): _C.ADMITTING,
-    (_C.ADMITTING, _SERVER, spec.ConnectionOpenOk.ID): _C.RUNNING,
-    # No change of state, but only while running.
-    (_C.RUNNING, _SERVER, spec.ConnectionBlocked.ID): _C.RUNNING,
-    (_C.RUNNING, _SERVER, spec.ConnectionUnblocked.ID): _C.RUNNING,
-    (_C.RUNNING, _CLIENT, spec.ConnectionUpdateSecret.ID): _C.RUNNING,
-    (_C.RUNNING, _SERVER, spec.ConnectionUpdateSecretOk.ID): _C.RUNNING,
-    **{(s, _CLIENT, spec.ConnectionClose.ID): _C.CLIENT_CLOSING for s in _CLOSABLE},
-    **{(s, _SERVER, spec.ConnectionClose.ID): _C.SERVER_CLOSING for s in _CLOSABLE},
-    (_C.CLIENT_CLOSING, _SERVER, spec.ConnectionClose.ID): _C.BOTH_CLOSING,
-    (_C.SERVER_CLOSING, _CLIENT, spec.ConnectionClose.ID): _C.BOTH_CLOSING,
-    (_C.CLIENT_CLOSING, _SERVER, spec.ConnectionCloseOk.ID): _C.CLOSED,
-    (_C.SERVER_CLOSING, _CLIENT, spec.ConnectionCloseOk.ID): _C.CLOSED,
-    (_C.BOTH_CLOSING, _SERVER, spec.ConnectionCloseOk.ID): _C.SERVER_CLOSING,
-    (_C.BOTH_CLOSING, _CLIENT, spec.ConnectionCloseOk.ID): _C.CLIENT_CLOSING,
+CONNECTION_TRANSITIONS: Final[dict[tuple[ConnectionState, Role, int], ConnectionState]] = {
+    (_Conn.GREETED, _SERVER, spec.ConnectionStart.ID): _Conn.STARTING,
+    (_Conn.STARTING, _CLIENT, spec.ConnectionStartOk.ID): _Conn.SECURING,
+    (_Conn.SECURING, _SERVER, spec.ConnectionSecure.ID): _Conn.CHALLENGED,
+    (_Conn.CHALLENGED, _CLIENT, spec.ConnectionSecureOk.ID): _Conn.SECURING,
+    (_Conn.SECURING, _SERVER, spec.ConnectionTune.ID): _Conn.TUNING,
+    (_Conn.TUNING, _CLIENT, spec.ConnectionTuneOk.ID): _Conn.OPENING,
+    (_Conn.OPENING, _CLIENT, spec.ConnectionOpen.ID): _Conn.ADMITTING,
+    (_Conn.ADMITTING, _SERVER, spec.ConnectionOpenOk.ID): _Conn.RUNNING,
+    # These methods don't change the state, but are allowed only after the handshake.
+    (_Conn.RUNNING, _SERVER, spec.ConnectionBlocked.ID): _Conn.RUNNING,
+    (_Conn.RUNNING, _SERVER, spec.ConnectionUnblocked.ID): _Conn.RUNNING,
+    (_Conn.RUNNING, _CLIENT, spec.ConnectionUpdateSecret.ID): _Conn.RUNNING,
+    (_Conn.RUNNING, _SERVER, spec.ConnectionUpdateSecretOk.ID): _Conn.RUNNING,
+    **{(s, _CLIENT, spec.ConnectionClose.ID): _Conn.CLIENT_CLOSING for s in _CLOSABLE_STATES},
+    **{(s, _SERVER, spec.ConnectionClose.ID): _Conn.SERVER_CLOSING for s in _CLOSABLE_STATES},
+    (_Conn.CLIENT_CLOSING, _SERVER, spec.ConnectionClose.ID): _Conn.BOTH_CLOSING,
+    (_Conn.SERVER_CLOSING, _CLIENT, spec.ConnectionClose.ID): _Conn.BOTH_CLOSING,
+    (_Conn.CLIENT_CLOSING, _SERVER, spec.ConnectionCloseOk.ID): _Conn.CLOSED,
+    (_Conn.SERVER_CLOSING, _CLIENT, spec.ConnectionCloseOk.ID): _Conn.CLOSED,
+    (_Conn.BOTH_CLOSING, _SERVER, spec.ConnectionCloseOk.ID): _Conn.SERVER_CLOSING,
+    (_Conn.BOTH_CLOSING, _CLIENT, spec.ConnectionCloseOk.ID): _Conn.CLIENT_CLOSING,
 }
 
-_H = ChannelState
+_Chan = ChannelState
 
-CHANNEL: Final[dict[tuple[ChannelState, Role, int], ChannelState]] = {
-    (_H.CLOSED, _CLIENT, spec.ChannelOpen.ID): _H.OPEN,
-    (_H.OPEN, _CLIENT, spec.ChannelClose.ID): _H.CLIENT_CLOSING,
-    (_H.OPEN, _SERVER, spec.ChannelClose.ID): _H.SERVER_CLOSING,
-    (_H.CLIENT_CLOSING, _SERVER, spec.ChannelClose.ID): _H.BOTH_CLOSING,
-    (_H.SERVER_CLOSING, _CLIENT, spec.ChannelClose.ID): _H.BOTH_CLOSING,
-    (_H.CLIENT_CLOSING, _SERVER, spec.ChannelCloseOk.ID): _H.CLOSED,
-    (_H.SERVER_CLOSING, _CLIENT, spec.ChannelCloseOk.ID): _H.CLOSED,
-    (_H.BOTH_CLOSING, _SERVER, spec.ChannelCloseOk.ID): _H.SERVER_CLOSING,
-    (_H.BOTH_CLOSING, _CLIENT, spec.ChannelCloseOk.ID): _H.CLIENT_CLOSING,
+CHANNEL_TRANSITIONS: Final[dict[tuple[ChannelState, Role, int], ChannelState]] = {
+    (_Chan.CLOSED, _CLIENT, spec.ChannelOpen.ID): _Chan.OPEN,
+    (_Chan.OPEN, _CLIENT, spec.ChannelClose.ID): _Chan.CLIENT_CLOSING,
+    (_Chan.OPEN, _SERVER, spec.ChannelClose.ID): _Chan.SERVER_CLOSING,
+    (_Chan.CLIENT_CLOSING, _SERVER, spec.ChannelClose.ID): _Chan.BOTH_CLOSING,
+    (_Chan.SERVER_CLOSING, _CLIENT, spec.ChannelClose.ID): _Chan.BOTH_CLOSING,
+    (_Chan.CLIENT_CLOSING, _SERVER, spec.ChannelCloseOk.ID): _Chan.CLOSED,
+    (_Chan.SERVER_CLOSING, _CLIENT, spec.ChannelCloseOk.ID): _Chan.CLOSED,
+    (_Chan.BOTH_CLOSING, _SERVER, spec.ChannelCloseOk.ID): _Chan.SERVER_CLOSING,
+    (_Chan.BOTH_CLOSING, _CLIENT, spec.ChannelCloseOk.ID): _Chan.CLIENT_CLOSING,
 }
 
-SPEAKER: Final[dict[ConnectionState, Role]] = {
-    _C.NEW: _CLIENT,
-    _C.GREETED: _SERVER,
-    _C.STARTING: _CLIENT,
-    _C.SECURING: _SERVER,
-    _C.CHALLENGED: _CLIENT,
-    _C.TUNING: _CLIENT,
-    _C.OPENING: _CLIENT,
-    _C.ADMITTING: _SERVER,
+NEXT_SENDER: Final[dict[ConnectionState, Role]] = {
+    _Conn.NEW: _CLIENT,
+    _Conn.GREETED: _SERVER,
+    _Conn.STARTING: _CLIENT,
+    _Conn.SECURING: _SERVER,
+    _Conn.CHALLENGED: _CLIENT,
+    _Conn.TUNING: _CLIENT,
+    _Conn.OPENING: _CLIENT,
+    _Conn.ADMITTING: _SERVER,
 }
-"""Who is to speak next during the handshake; the other one reads nothing further until then."""
+"""The side that must send next in each handshake state. That side parses no input until it has
+sent."""
 
-ENDING: Final = frozenset((_C.CLIENT_CLOSING, _C.SERVER_CLOSING, _C.BOTH_CLOSING, _C.CLOSED))
+CLOSING_STATES: Final = frozenset(
+    (_Conn.CLIENT_CLOSING, _Conn.SERVER_CLOSING, _Conn.BOTH_CLOSING, _Conn.CLOSED)
+)
 """States in which everything but close and close-ok is dropped."""
 
-ANSWERABLE: Final = frozenset((_C.TUNING, _C.OPENING, _C.ADMITTING, _C.RUNNING))
-"""States in which an error of the peer is answered with connection.close.
+STATES_WITH_ERROR_REPLY: Final = frozenset(
+    (_Conn.TUNING, _Conn.OPENING, _Conn.ADMITTING, _Conn.RUNNING)
+)
+"""The states in which a peer's error is answered with connection.close.
 
-Before, the specification has the socket closed without a word, lest unauthenticated peers learn
-anything; a refused login is the one exception, and the broker's own decision.
-"""
+In earlier states, the specification requires closing the socket silently, so that
+unauthenticated peers learn nothing. The broker makes one exception, for a refused login."""
 
-# RabbitMQ's words for the states, as its error texts show them.
-WORDS: Final[dict[ConnectionState, str]] = {
-    _C.NEW: "pre_init",
-    _C.GREETED: "starting",
-    _C.STARTING: "starting",
-    _C.SECURING: "securing",
-    _C.CHALLENGED: "securing",
-    _C.TUNING: "tuning",
-    _C.OPENING: "opening",
-    _C.ADMITTING: "opening",
-    _C.RUNNING: "running",
-    _C.CLIENT_CLOSING: "closing",
-    _C.SERVER_CLOSING: "closing",
-    _C.BOTH_CLOSING: "closing",
-    _C.CLOSED: "closed",
+# RabbitMQ's names for the connection states, which appear in its error texts.
+RABBITMQ_STATE_NAMES: Final[dict[ConnectionState, str]] = {
+    _Conn.NEW: "pre_init",
+    _Conn.GREETED: "starting",
+    _Conn.STARTING: "starting",
+    _Conn.SECURING: "securing",
+    _Conn.CHALLENGED: "securing",
+    _Conn.TUNING: "tuning",
+    _Conn.OPENING: "opening",
+    _Conn.ADMITTING: "opening",
+    _Conn.RUNNING: "running",
+    _Conn.CLIENT_CLOSING: "closing",
+    _Conn.SERVER_CLOSING: "closing",
+    _Conn.BOTH_CLOSING: "closing",
+    _Conn.CLOSED: "closed",
 }

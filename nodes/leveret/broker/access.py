@@ -1,8 +1,8 @@
-"""Who may log in, and who may do what with which resource.
+"""Authentication of users, and authorization of their access to resources.
 
-Everything is checked against the catalog's applied model, so a change counts as soon as this node
-has applied it; what is remembered only saves the work of hashing and compiling.
-Error texts are RabbitMQ's, because client suites match on them.
+Every check uses the catalog's applied model, so a change takes effect as soon as this node has
+applied it. The caches only save hashing and compiling. The error texts are RabbitMQ's, because
+clients' test suites match on them.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ import trio
 
 from leveret.broker.passwords import (
     SALT_BYTES,
-    Hasher,
+    PasswordHasher,
     hash_password,
-    hash_slowly,
+    hash_without_quick_digest,
     hasher_for,
     needs_rehash,
     verify_password,
@@ -27,189 +27,216 @@ from leveret.broker.passwords import (
 from leveret.broker.patterns import Pattern
 from leveret.catalog import Catalog, CatalogTimeout, ChangeRefused
 from leveret.catalog.commands import RehashPassword
-from leveret.catalog.model import Model, PasswordHash, Permission, TopicPermission, User
+from leveret.catalog.model import CatalogModel, PasswordHash, Permission, TopicPermission, User
 
-from .password_checks import HASHING_MAX, PasswordChecks
+from .password_checks import CONCURRENT_HASHES_MAX, PasswordChecker
 
 K = TypeVar("K")
 P = TypeVar("P")
 T = TypeVar("T")
 
-Right = Literal["configure", "write", "read"]
-TopicRight = Literal["write", "read"]
+AccessRight = Literal["configure", "write", "read"]
+TopicAccessRight = Literal["write", "read"]
 ResourceKind = Literal["queue", "exchange"]
 
-PERMISSIONS_MAX: Final = 1024
-"""Compiled permissions of each kind; at the limit the oldest is compiled again."""
-NAMES_MAX: Final = 4096
-"""Answers remembered for each compiled permission; at the limit it forgets all of them."""
+CACHED_PERMISSIONS_MAX: Final = 1024
+"""The maximum number of entries in each cache of compiled permissions.
+
+The oldest entry is evicted first."""
+CACHED_NAMES_MAX: Final = 4096
+"""The maximum number of match results that one compiled permission caches.
+
+The cache is cleared when it is full."""
 
 
-REHASH_WITHIN_S: Final = 1.0
-REHASH_EVERY_S: Final = 60.0
-"""How long a login waits for its new hash to be stored, and how often that is tried."""
+REHASH_TIMEOUT_S: Final = 1.0
+REHASH_INTERVAL_S: Final = 60.0
+"""The minimum time between two attempts to replace one user's password hash."""
 REHASH_WAITING_MAX: Final = 20
-"""Logins that wait for a new hash; each takes some 50 ms."""
+"""The maximum number of logins that may wait for a password rehash (about 50 ms each)."""
 
-CLIENT_ID: Final = "{client_id}"
-"""Stands for the client identifier of an MQTT client in the patterns of topic permissions."""
+CLIENT_ID_PLACEHOLDER: Final = "{client_id}"
+"""The placeholder for the MQTT client's ID in the pattern of a topic permission."""
 
 
-class InThread(Protocol):
-    """Runs work that takes long and needs no GIL away from the loop.
+class ThreadRunner(Protocol):
+    """A callable that runs a slow, GIL-releasing function in a worker thread.
 
-    Cancelled, it leaves the thread to end by itself, and the limiter's place with it.
+    If the caller is cancelled, the thread is abandoned. The thread keeps its slot in the limiter
+    until it finishes.
     """
 
     async def __call__(
         self, work: Callable[[], T], /, *, limiter: trio.CapacityLimiter | None = None
     ) -> T:
-        """Return what `work` returns; a checkpoint."""
+        """Run `work` in a thread and return its result. This is a checkpoint."""
         ...
 
 
 class AccessError(Exception):
-    """Base of the refusals. The text goes to the client but for `LoginRefused`."""
+    """Base class of access errors.
+
+    The error message is sent to the client, except for `LoginRefused`.
+    """
 
     reply_code: ClassVar[int]
 
 
 class LoginRefused(AccessError):
-    """The credentials do not open the broker; the text is for the log, never for the client."""
+    """The credentials are invalid. The text is only logged, never sent to the client."""
 
     reply_code = 403
 
 
 class VirtualHostRefused(AccessError):
-    """The user may not open the virtual host, or it is missing: closes the connection."""
+    """The virtual host doesn't exist, or the user may not use it.
+
+    This error closes the connection.
+    """
 
     reply_code = 530
 
 
 class ResourceRefused(AccessError):
-    """The user may not do that with the resource: closes the channel."""
+    """The user lacks the permission for a queue, exchange or topic. Closes the channel."""
 
     reply_code = 403
 
 
-def check_pattern(pattern: str) -> None:
-    """Accept or refuse the regular expression of a permission.
+def validate_permission_pattern(pattern: str) -> None:
+    """Validate the regular expression of a permission.
 
     Raises:
-        ValueError: it is none; the text says why.
+        ValueError: the pattern is invalid.
     """
-    _compile(pattern)
+    _compile_pattern(pattern)
 
 
-class Access:
-    """Decides for one node; lives on the loop."""
+class AccessControl:
+    """Checks logins and permissions on one node. Use it only from the event loop."""
 
     def __init__(
         self,
-        model: Model,
+        model: CatalogModel,
         *,
         cache_key: bytes,
-        in_thread: InThread,
-        hash_password: Hasher = hash_password,
+        in_thread: ThreadRunner,
+        hash_password: PasswordHasher = hash_password,
         catalog: Catalog | None = None,
         loopback_only_users: bool = True,
     ) -> None:
-        """Decide by `model`.
+        """Check access against the users and permissions in `model`.
 
-        cache_key: 32 random bytes, new at each start; see `PasswordChecks`.
-        in_thread: where passwords are hashed.
-        hash_password: makes the records of new passwords.
-        catalog: stores passwords that are hashed again at a login; None: none are.
-        loopback_only_users: False lets users marked loopback-only in from anywhere.
+        cache_key: 32 random bytes, new at each start; see `PasswordChecker`.
+        in_thread: runs the password hashing.
+        hash_password: hashes new passwords.
+        catalog: stores passwords that are rehashed at login. None disables rehashing.
+        loopback_only_users: if False, loopback-only users may connect from anywhere.
         """
         self._model = model
         self._in_thread = in_thread
         self.hash_password = hash_password
         self._catalog = catalog
-        self._rehashed_s: dict[str, float] = {}
-        """When the node last tried to replace a user's hash."""
-        self._keeps_loopback = loopback_only_users
-        self._checks = PasswordChecks(model, secret=cache_key, verify=self._verify)
-        self._limiter = trio.CapacityLimiter(HASHING_MAX)
-        self._new_passwords = trio.CapacityLimiter(1)  # 16 times slower: no log-in waits for them
-        self._rules: dict[tuple[str, str], _Rules] = {}
-        self._topic_rules: dict[tuple[str, str, str, str | None], _Rules] = {}
+        self._last_rehash_s: dict[str, float] = {}
+        """For each user, when this node last tried to replace the password hash."""
+        self._enforces_loopback_only = loopback_only_users
+        self._password_checker = PasswordChecker(
+            model, secret=cache_key, verify=self._verify_password
+        )
+        self._login_hash_limiter = trio.CapacityLimiter(CONCURRENT_HASHES_MAX)
+        # Hashing a new password is 16 times slower than checking a login, so it has its own
+        # limiter.
+        self._new_password_limiter = trio.CapacityLimiter(1)
+        self._permission_cache: dict[tuple[str, str], _CompiledPermission] = {}
+        self._topic_permission_cache: dict[
+            tuple[str, str, str, str | None], _CompiledPermission
+        ] = {}
 
-    async def new_password(
+    async def hash_new_password(
         self, password: bytes, salt: bytes, tags: Iterable[str] = ()
     ) -> PasswordHash:
-        """Return the record of a password, hashed in a thread; a checkpoint.
+        """Hash a new password in a thread. This is a checkpoint.
 
-        salt: 16 random bytes, fresh for each password. tags: those of its user.
+        salt: 16 random bytes, fresh for each password.
+        tags: the user's tags.
         """
         return await self._in_thread(
             partial(hasher_for(tags, self.hash_password), password, salt),
-            limiter=self._new_passwords,
+            limiter=self._new_password_limiter,
         )
 
     async def authenticate(
         self, name: str, password: bytes, *, is_loopback: bool, address: str = ""
     ) -> User:
-        """Return the user who has this name and password; a checkpoint if it must hash.
+        """Check a name and password and return the user.
 
-        is_loopback: whether the client's address is one of the node's own machine.
-        address: the client's, by which guesses are counted.
-        Cancelled, it leaves the hashing thread to end by itself.
+        This is a checkpoint only if the password has to be hashed.
+
+        is_loopback: whether the client connects from the node's own machine.
+        address: the client's address, which is used to count failed logins.
 
         Raises:
-            LoginRefused: the text says why, for the log.
+            LoginRefused: the text gives the reason, for the log.
         """
         while True:
-            record = self._record(name)
-            is_right = await self._checks.is_right(record, password, name=name, address=address)
-            if not is_right or record is None:
+            record = self._password_hash_of(name)
+            is_correct = await self._password_checker.is_correct(
+                record, password, name=name, address=address
+            )
+            if not is_correct or record is None:
                 raise LoginRefused(f"user '{name}' - invalid credentials")
-            if self._record(name) == record:  # otherwise it has changed while it was compared
-                user = self.identify(name, is_loopback=is_loopback)
-                if not await self._rehash(user, record, password):
+            # If the hashes differ, the password changed during the check, so check again.
+            if self._password_hash_of(name) == record:
+                user = self.authenticate_without_password(name, is_loopback=is_loopback)
+                if not await self._rehash_if_needed(user, record, password):
                     return user
 
-    def _record(self, name: str) -> PasswordHash | None:
+    def _password_hash_of(self, name: str) -> PasswordHash | None:
         user = self._model.user(name)
         return None if user is None else user.password
 
-    async def _rehash(self, user: User, record: PasswordHash, password: bytes) -> bool:
-        """Remove a quick digest that the user must not have; return whether that was tried."""
+    async def _rehash_if_needed(self, user: User, record: PasswordHash, password: bytes) -> bool:
+        """Rehash the password if its hash has a quick digest that this user must not have.
+
+        Return whether a rehash was attempted.
+        """
         if self._catalog is None or not needs_rehash(record, user.tags, self.hash_password):
             return False
-        if RehashPassword(user.name, record, record).needs > self._model.format:
+        if RehashPassword(user.name, record, record).required_format > self._model.format:
             return False
         now_s = trio.current_time()
-        self._rehashed_s = {
-            name: at_s for name, at_s in self._rehashed_s.items() if at_s > now_s - REHASH_EVERY_S
+        self._last_rehash_s = {
+            name: at_s
+            for name, at_s in self._last_rehash_s.items()
+            if at_s > now_s - REHASH_INTERVAL_S
         }
         # If very many users log in at once, some keep their hashes until their next login.
-        is_busy = self._new_passwords.statistics().tasks_waiting >= REHASH_WAITING_MAX
-        if is_busy or user.name in self._rehashed_s:
+        is_busy = self._new_password_limiter.statistics().tasks_waiting >= REHASH_WAITING_MAX
+        if is_busy or user.name in self._last_rehash_s:
             return False
-        self._rehashed_s[user.name] = now_s
-        # With the same salt, nodes that do this at the same time get the same record.
-        work = partial(hash_slowly, password, record.salt[:SALT_BYTES])
-        slow = await self._in_thread(work, limiter=self._new_passwords)
+        self._last_rehash_s[user.name] = now_s
+        # Reuse the salt, so that nodes that rehash at the same time compute the same hash.
+        work = partial(hash_without_quick_digest, password, record.salt[:SALT_BYTES])
+        slow = await self._in_thread(work, limiter=self._new_password_limiter)
         with suppress(CatalogTimeout, ChangeRefused):
-            await self._catalog.change(RehashPassword(user.name, record, slow), REHASH_WITHIN_S)
+            await self._catalog.change(RehashPassword(user.name, record, slow), REHASH_TIMEOUT_S)
         return True
 
-    def identify(self, name: str, *, is_loopback: bool) -> User:
-        """Return the user of a client that has proved by other means to have this name.
+    def authenticate_without_password(self, name: str, *, is_loopback: bool) -> User:
+        """Return the user for a client that was authenticated without a password.
 
         Raises:
-            LoginRefused: the text says why, for the log.
+            LoginRefused: the text gives the reason, for the log.
         """
         user = self._model.user(name)
         if user is None:
             raise LoginRefused(f"user '{name}' - invalid credentials")
-        if user.loopback_only and self._keeps_loopback and not is_loopback:
+        if user.loopback_only and self._enforces_loopback_only and not is_loopback:
             raise LoginRefused(f"user '{name}' can only connect via localhost")
         return user
 
     def check_vhost(self, user: str, vhost: str) -> None:
-        """Let `user` open `vhost`.
+        """Check that `user` may open `vhost`.
 
         Raises:
             VirtualHostRefused: it is missing, or the user has no permission in it.
@@ -219,8 +246,10 @@ class Access:
         if self._model.permission(user, vhost) is None:
             raise VirtualHostRefused(f"access to vhost '{vhost}' refused for user '{user}'")
 
-    def check(self, user: str, vhost: str, kind: ResourceKind, name: str, right: Right) -> None:
-        """Let `user` use the queue or exchange `name` in the way of `right`.
+    def check_resource(
+        self, user: str, vhost: str, kind: ResourceKind, name: str, right: AccessRight
+    ) -> None:
+        """Check that `user` has the permission `right` on the queue or exchange `name`.
 
         Raises:
             ResourceRefused: the user's permission does not match the name.
@@ -228,7 +257,7 @@ class Access:
         if kind == "exchange" and name == "":
             name = "amq.default"
         permission = self._model.permission(user, vhost)
-        if permission is None or not self._compiled(permission).allow(right, name):
+        if permission is None or not self._compiled_permission(permission).allows(right, name):
             raise ResourceRefused(
                 f"access to {kind} '{name}' in vhost '{vhost}' refused for user '{user}'"
             )
@@ -239,62 +268,63 @@ class Access:
         vhost: str,
         exchange: str,
         routing_key: str,
-        right: TopicRight,
+        right: TopicAccessRight,
         *,
         client_id: str | None = None,
     ) -> None:
-        """Let `user` use a routing key with a topic exchange; for others there is no such rule.
+        """Check that `user` may use a routing key with a topic exchange.
 
-        client_id: that of an MQTT client.
+        client_id: the client's ID, if it is an MQTT client.
 
         Raises:
-            ResourceRefused: the user's topic permission for the exchange does not match the key.
+            ResourceRefused: the user's topic permission for the exchange doesn't match the key.
         """
         permission = self._model.topic_permission(user, vhost, exchange)
         if permission is None:
             return
-        if CLIENT_ID not in permission.write + permission.read:
-            client_id = None  # so that all clients share the rules
+        if CLIENT_ID_PLACEHOLDER not in permission.write + permission.read:
+            # The patterns don't use the client ID, so all clients can share one cache entry.
+            client_id = None
         key = user, vhost, exchange, client_id
-        compiled = partial(_rules_of_topics, client_id=client_id)
-        rules = _remembered(self._topic_rules, key, permission, compiled)
-        if not rules.allow(right, routing_key):
+        compiled = partial(_compile_topic_permission, client_id=client_id)
+        rules = _get_or_compile(self._topic_permission_cache, key, permission, compiled)
+        if not rules.allows(right, routing_key):
             raise ResourceRefused(
                 f"{right} access to topic '{routing_key}' in exchange '{exchange}' "
                 f"in vhost '{vhost}' refused for user '{user}'"
             )
 
-    async def _verify(self, record: PasswordHash, password: bytes) -> bool:
+    async def _verify_password(self, record: PasswordHash, password: bytes) -> bool:
         return await self._in_thread(
-            partial(verify_password, record, password), limiter=self._limiter
+            partial(verify_password, record, password), limiter=self._login_hash_limiter
         )
 
-    def _compiled(self, permission: Permission) -> _Rules:
+    def _compiled_permission(self, permission: Permission) -> _CompiledPermission:
         key = (permission.user, permission.vhost)
-        return _remembered(self._rules, key, permission, _rules_of_names)
+        return _get_or_compile(self._permission_cache, key, permission, _compile_permission)
 
 
-class _Rules:
-    """A permission with its expressions compiled and its answers remembered."""
+class _CompiledPermission:
+    """A permission's compiled patterns, with a cache of match results."""
 
-    def __init__(self, permission: object, patterns: Mapping[Right, str]) -> None:
+    def __init__(self, permission: object, patterns: Mapping[AccessRight, str]) -> None:
         self.permission = permission
-        self._patterns = {right: _compile_or_none(text) for right, text in patterns.items()}
-        self._answers: dict[tuple[Right, str], bool] = {}
+        self._patterns = {right: _compile_pattern_or_none(text) for right, text in patterns.items()}
+        self._results: dict[tuple[AccessRight, str], bool] = {}
 
-    def allow(self, right: Right, name: str) -> bool:
-        answer = self._answers.get((right, name))
+    def allows(self, right: AccessRight, name: str) -> bool:
+        answer = self._results.get((right, name))
         if answer is None:
-            if len(self._answers) >= NAMES_MAX:
-                self._answers.clear()
+            if len(self._results) >= CACHED_NAMES_MAX:
+                self._results.clear()
             pattern = self._patterns[right]
-            answer = pattern is not None and pattern.is_in(name)
-            self._answers[right, name] = answer
+            answer = pattern is not None and pattern.matches(name)
+            self._results[right, name] = answer
         return answer
 
 
-def _rules_of_names(permission: Permission) -> _Rules:
-    return _Rules(
+def _compile_permission(permission: Permission) -> _CompiledPermission:
+    return _CompiledPermission(
         permission,
         {
             "configure": permission.configure,
@@ -304,36 +334,41 @@ def _rules_of_names(permission: Permission) -> _Rules:
     )
 
 
-def _rules_of_topics(permission: TopicPermission, *, client_id: str | None) -> _Rules:
+def _compile_topic_permission(
+    permission: TopicPermission, *, client_id: str | None
+) -> _CompiledPermission:
     def expanded(pattern: str) -> str:
-        # RabbitMQ puts the names in as they are; escaped, a user cannot choose a name that is an
-        # expression for the keys of others.
+        # Unlike RabbitMQ, escape the names. Otherwise a user could choose a name that is a regular
+        # expression matching other users' routing keys.
         if client_id is not None:
-            pattern = pattern.replace(CLIENT_ID, re.escape(client_id))
+            pattern = pattern.replace(CLIENT_ID_PLACEHOLDER, re.escape(client_id))
         pattern = pattern.replace("{username}", re.escape(permission.user))
         return pattern.replace("{vhost}", re.escape(permission.vhost))
 
-    return _Rules(
+    return _CompiledPermission(
         permission, {"write": expanded(permission.write), "read": expanded(permission.read)}
     )
 
 
-def _remembered(
-    table: dict[K, _Rules], key: K, permission: P, compiled: Callable[[P], _Rules]
-) -> _Rules:
-    """Return the rules of `permission`, compiled anew if it is not the one of which they are."""
+def _get_or_compile(
+    table: dict[K, _CompiledPermission],
+    key: K,
+    permission: P,
+    compile_permission: Callable[[P], _CompiledPermission],
+) -> _CompiledPermission:
+    """Return the compiled form of `permission`, recompiling if the cached one is stale."""
     rules = table.get(key)
     if rules is None or rules.permission is not permission:
         table.pop(key, None)
-        if len(table) >= PERMISSIONS_MAX:
+        if len(table) >= CACHED_PERMISSIONS_MAX:
             del table[next(iter(table))]
-        rules = table[key] = compiled(permission)
+        rules = table[key] = compile_permission(permission)
     return rules
 
 
-def _compile(pattern: str) -> Pattern:
+def _compile_pattern(pattern: str) -> Pattern:
     try:
-        # RabbitMQ: the empty expression matches the empty name only, not everything.
+        # As in RabbitMQ, an empty pattern matches only the empty name.
         return Pattern(pattern or "^$")
     except ValueError as error:
         reason, position = error.args
@@ -342,9 +377,9 @@ def _compile(pattern: str) -> Pattern:
         ) from None
 
 
-def _compile_or_none(pattern: str) -> Pattern | None:
-    """Return the expression, or None, which allows nothing, if it is none."""
+def _compile_pattern_or_none(pattern: str) -> Pattern | None:
+    """Compile `pattern`. If it is invalid, return None, which allows nothing."""
     try:
-        return _compile(pattern)
+        return _compile_pattern(pattern)
     except ValueError:
         return None

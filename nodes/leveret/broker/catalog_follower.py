@@ -1,4 +1,4 @@
-"""What the actors of a node do at the catalog's news, and at a new leader of their shard."""
+"""Updates a node's actors when the catalog changes or a shard elects a new leader."""
 
 from __future__ import annotations
 
@@ -8,117 +8,119 @@ from leveret.actors import tell
 from leveret.catalog.commands import Changed, Created, Deleted, Restored
 from leveret.catalog.model import Binding, Exchange, Permission, Policy, Queue, TopicPermission
 
-from .queues.later_expiry import is_expiry_binding
-from .queues.messages import RoleChanged, Wake
+from .queues.expiry_override import is_expiry_binding
+from .queues.messages import LeaderTimerFired, RoleChanged
 
 if TYPE_CHECKING:
     from leveret.catalog.commands import Event
 
-    from .directory import Directory
+    from .directory import ActorDirectory
     from .queues.features import QueueFeatures
     from .queues.logs.shard import Shard
     from .queues.replicated.state import QueueState
 
 
 class CatalogFollower:
-    """What is deleted ends, and what has something to do though nobody asks is woken."""
+    """Stops the actors of deleted resources, and wakes queues that have background work."""
 
-    def __init__(self, directory: Directory) -> None:
-        """Follow from now on."""
+    def __init__(self, directory: ActorDirectory) -> None:
+        """Subscribe to changes of the catalog and of shard leadership."""
         self._directory = directory
         self._catalog = directory.catalog
         self._policies = directory.policies
-        self._policies_seen = directory.catalog.model.policy_changes
+        self._applied_policy_version = directory.catalog.model.policy_version
         self._logs = directory.logs
-        directory.catalog.on_change(self._catalog_changed, hears_bindings=True)
-        directory.logs.on_role(self._role_changed)
+        directory.catalog.on_change(self._on_catalog_changed, include_bindings=True)
+        directory.logs.on_role_change(self._on_role_changed)
 
-    def _role_changed(self, number: int, shard: Shard) -> None:
-        """Tell the queues of shard `number` who leads."""
-        for queue in self._catalog.model.queues_in_shard(number):
-            ref = self._directory.awake.get(queue.uid)
-            if ref is None and self._needs_its_lead(queue):
+    def _on_role_changed(self, shard_number: int, shard: Shard) -> None:
+        """Notify the queues in a shard that the shard's leader has changed."""
+        for queue in self._catalog.model.queues_in_shard(shard_number):
+            ref = self._directory.queue_actors.get(queue.uid)
+            if ref is None and self._has_background_work(queue):
                 ref = self._directory.queue(queue.uid)
             if ref is not None:
                 tell(ref, RoleChanged())
-        shard.sweep(self._catalog.model)
+        shard.drop_deleted_queues(self._catalog.model)
 
-    def _catalog_changed(self, event: Event) -> None:
+    def _on_catalog_changed(self, event: Event) -> None:
         match event:
             case Created(Binding() as binding) | Deleted(Binding() as binding) if is_expiry_binding(
                 binding
             ):
                 session = self._catalog.model.queue(binding.vhost, binding.destination)
                 if session is not None:
-                    self._directory.expires_otherwise(session)
+                    self._directory.on_expiry_changed(session)
             case Deleted(Exchange() as exchange):
-                self._directory.version += 1
-                self._directory.end_exchange(exchange.vhost, exchange.name)
+                self._directory.publish_cache_version += 1
+                self._directory.remove_exchange(exchange.vhost, exchange.name)
             case Deleted(Queue() as queue):
-                self._directory.end_queue(queue.uid)
+                self._directory.remove_queue(queue.uid)
                 if queue.shard:
-                    self._logs.shards[queue.shard].drop(queue.uid)
+                    self._logs.shards[queue.shard].drop_queue(queue.uid)
             case Created(Queue() as queue):
-                if self._needs_its_lead(queue):
-                    self._wake(queue)
+                if self._has_background_work(queue):
+                    self._wake_queue(queue)
             case (
                 Created(Permission() | TopicPermission())
                 | Changed(Permission() | TopicPermission())
                 | Deleted(Permission() | TopicPermission())
             ):
-                self._directory.version += 1
+                self._directory.publish_cache_version += 1
             case Created(Policy()) | Changed(Policy()) | Deleted(Policy()):
-                self._follow_policies()
+                self._apply_policy_changes()
             case Restored():
-                self._directory.version += 1
-                self._follow_policies()
-                self._directory.end_deleted()
+                self._directory.publish_cache_version += 1
+                self._apply_policy_changes()
+                self._directory.remove_deleted_actors()
                 for number, shard in self._logs.shards.items():
-                    # Of what is new to this node, a shard may have a lead here already.
-                    self._role_changed(number, shard)
+                    # This node may have become a shard's leader before it learned about the shard's
+                    # queues.
+                    self._on_role_changed(number, shard)
 
-    def _follow_policies(self) -> None:
-        """Tell the queues for which policies say something else than before what they do now."""
+    def _apply_policy_changes(self) -> None:
+        """Update the queues whose effective policy has changed."""
         model = self._catalog.model
-        if self._policies_seen == model.policy_changes:
-            return  # the news of another policy that changed with this one did it
-        self._policies_seen = model.policy_changes
+        if self._applied_policy_version == model.policy_version:
+            # One change can affect several policies, and the first event has handled them all.
+            return
+        self._applied_policy_version = model.policy_version
         for vhost in model.vhosts():
             for queue in model.queues(vhost.name):
-                definition = self._policies.definition(queue)
-                if queue.uid in self._directory.awake:
-                    self._directory.define(queue, definition)
-                elif definition and self._needs_its_lead(queue):
-                    self._wake(queue)
+                definition = self._policies.queue_definition(queue)
+                if queue.uid in self._directory.queue_actors:
+                    self._directory.update_policy(queue, definition)
+                elif definition and self._has_background_work(queue):
+                    self._wake_queue(queue)
 
-    def _wake(self, queue: Queue) -> None:
-        """Have the queue's lead look at what it has to do."""
+    def _wake_queue(self, queue: Queue) -> None:
+        """Wake the queue's actor, so that its leader checks for pending work."""
         ref = self._directory.queue(queue.uid)
         if ref is not None:
-            tell(ref, Wake())
+            tell(ref, LeaderTimerFired())
 
-    def _needs_its_lead(self, queue: Queue) -> bool:
-        """Say whether the queue has something to do here though nobody asks.
+    def _has_background_work(self, queue: Queue) -> bool:
+        """Return whether this node leads the queue and must run it even without clients.
 
-        It may have to expire, or to let go what has expired or is too much.
+        That is the case if the queue can expire, or may have to drop expired or excess messages.
         """
-        if not self._logs.leads(queue):
+        if not self._logs.is_leader_of(queue):
             return False
         state = self._logs.state(queue) if queue.shard else None
-        if state is not None and (state.has_traits or state.hold):
+        if state is not None and (state.has_attributes or state.fencing_token):
             return True
-        features = self._directory.features(queue)
-        return features.ends_alone or (state is not None and _is_too_full(features, state))
+        features = self._directory.queue_features(queue)
+        return features.has_idle_expiry or (state is not None and _is_over_limit(features, state))
 
 
-def _is_too_full(features: QueueFeatures, state: QueueState) -> bool:
-    """Say whether a queue may have to drop its oldest messages."""
+def _is_over_limit(features: QueueFeatures, state: QueueState) -> bool:
+    """Return whether a queue may have to drop its oldest messages."""
     if features.stream is not None:
         bytes_max = features.stream.max_bytes
         return bytes_max is not None and state.size_bytes > bytes_max
     count_max, bytes_max = features.max_length, features.max_length_bytes
     return features.drops_head and (
-        (count_max is not None and state.live > count_max)
-        # The sizes of bodies may not be known: as stored, messages are larger than these.
+        (count_max is not None and state.live_count > count_max)
+        # Body sizes may be unknown. The stored size is an upper bound for them.
         or (bytes_max is not None and state.size_bytes > bytes_max)
     )

@@ -1,6 +1,6 @@
-"""The actors of this node by name: exchanges and queues come to be when somebody needs them.
+"""A node's registry of exchange and queue actors, which are started on demand.
 
-It also is what queues' actors ask of their node.
+It also implements `QueueContext`, the services that queue actors need from their node.
 """
 
 from __future__ import annotations
@@ -12,61 +12,70 @@ from typing import TYPE_CHECKING, Final, TypeVar
 from leveret.actors import ActorStopped, Ref, tell
 from leveret.catalog.commands import DeleteQueue
 from leveret.catalog.model import Queue
-from leveret.histories.records import is_history
+from leveret.histories.records import is_history_queue
 from leveret.transport import NodeId, Peers
 
-from .announcements.announcer import Announcer
+from .announcements.event_exchange import EventExchange
 from .announcements.firehose import Firehose
-from .announcements.news import News
+from .announcements.system_publisher import SystemPublisher
 from .arguments import decode_arguments
-from .exchange import ExchangeActor, Hand, headers_of
-from .queues.features import features_of
-from .queues.later_expiry import present_arguments
-from .queues.links import CHANNEL, QueueLinks
-from .queues.logs.last_messages import LastMessages
+from .connection_counts import ConnectionCounts
+from .direct_reply_to import ReplyRouter
+from .exchange import ExchangeActor, RoutingState, headers_of
+from .queues.expiry_override import effective_arguments
+from .queues.features import resolve_features
+from .queues.idle_reaper import IdleQueueReaper
+from .queues.interfaces import MoveDestination, QueueActorState
+from .queues.logs.last_messages import LastMessageReader
 from .queues.logs.queue_logs import QueueLogs
-from .queues.messages import Applied, Deleted, Detach, Farewell, FeaturesChanged, QueueFailed, Wake
-from .queues.parking import Parking
-from .queues.put_aside import PutAside
+from .queues.messages import (
+    CommandsApplied,
+    Detach,
+    FeaturesChanged,
+    LeaderTimerFired,
+    QueueDeleted,
+    QueueFailed,
+    ReleaseMemory,
+)
+from .queues.parking import DeadLetterParking
+from .queues.peer_dispatch import PEER_CHANNEL, QueuePeerDispatcher
+from .queues.quarantine import QuarantinedQueue
 from .queues.queue import QueueActor
-from .queues.retiring import Retiring
-from .queues.seams import Desk, Destination
-from .replies import ReplyDesk
-from .routing.explaining import explain, reasons
-from .tallies import Tallies
-from .tracing.recorder import Recorder
+from .routing.explain import describe_routes, explain_routing
+from .tracing.recorder import TraceRecorder
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping
 
-    from leveret.actors import Actor, Supervisor, Timer, Timers
+    from leveret.actors import Actor, Supervisor, Timer, TimerWheel
     from leveret.catalog import Catalog
 
-    from .policies.in_force import Policies
-    from .publishing.run import ConnectionMessage, PublishRun
-    from .queues.dead_letters import DeadLetter, Reason
+    from .policies.resolver import PolicyResolver
+    from .publishing.batch import ConnectionMessage, PublishBatch
+    from .queues.dead_letters import DeadLetter, DeadLetterReason
     from .queues.features import QueueFeatures
+    from .queues.idle_reaper import WatchedQueue
+    from .queues.interfaces import Selector
     from .queues.messages import LocalConsumer
-    from .queues.protocol import OnLink
+    from .queues.protocol import LinkMessage
     from .queues.queue import QueueMessage
-    from .queues.replicated.chunks import Sender
+    from .queues.replicated.chunks import AllowedUserId
     from .queues.replicated.machine import Effect
     from .queues.replicated.state import QueueState
-    from .queues.retiring import Watched
-    from .queues.seams import Selector
-    from .routing.router import Routers
-    from .tracing.spans import Spans
+    from .routing.router import RouterRegistry
+    from .tracing.spans import SpanCollector
 
 
 MAILBOX_MAX: Final = 1 << 22
-"""Messages in an actor's mailbox, at which senders would crash: far above what the windows of
-publishers (see `flow`) and consumers let come together."""
+"""The maximum size of an actor's mailbox. Sending to a full mailbox crashes the sender.
+
+Flow control and prefetch limits keep mailboxes far smaller than this."""
 
 M = TypeVar("M")
 
 
-class Directory:
-    """Finds and makes the actors; see the module."""
+class ActorDirectory:
+    """Looks up the actors of exchanges and queues, and starts them on first use."""
 
     def __init__(
         self,
@@ -74,22 +83,24 @@ class Directory:
         node: int,
         boot: int,
         catalog: Catalog,
-        routers: Routers,
-        policies: Policies,
+        routers: RouterRegistry,
+        policies: PolicyResolver,
         links: Peers,
         supervisor: Supervisor,
-        timers: Timers,
+        timers: TimerWheel,
         wall_clock_ms: Callable[[], int],
         compile_selector: Callable[[bytes, Callable[[], int]], Selector],
-        record_of: Callable[[str, bytes, str | None, Sender], bytes],
+        record_of: Callable[[str, bytes, str | None, AllowedUserId], bytes],
         parks_dead_letters: bool = False,
         durability: str = "synced",
         trace_bytes: int = 0,
-        spans: Spans | None = None,
+        spans: SpanCollector | None = None,
     ) -> None:
-        """durability: of queues for which nothing else says it.
+        """Create the node's broker services.
 
-        trace_bytes, spans: see `Recorder`.
+        durability: the durability mode of queues for which no argument or policy sets one.
+        trace_bytes: the memory limit for recorded message traces.
+        spans: collects tracing spans, if given.
         """
         self._record_of = record_of
         self._timers = timers
@@ -100,182 +111,202 @@ class Directory:
         self.boot = boot
         self.catalog = catalog
         self._routers = routers
-        catalog.on_change(routers.apply, hears_bindings=True)
+        catalog.on_change(routers.on_catalog_event, include_bindings=True)
         self.policies = policies
-        self._definitions: dict[int, Mapping[str, object]] = {}
-        """What policies say for the queues that have an actor here, as those know it."""
-        self.replies = ReplyDesk(node=node, links=links)
-        self.announcer = Announcer(catalog, self.exchange)
-        self.firehose = Firehose(catalog, self.announcer, node=node)
-        self.recorder = Recorder(
+        self._effective_policies: dict[int, Mapping[str, object]] = {}
+        """For each queue uid, the policy definition that was last sent to the queue's actor."""
+        self.reply_router = ReplyRouter(node=node, links=links)
+        self.system_publisher = SystemPublisher(catalog, self.exchange)
+        self.firehose = Firehose(catalog, self.system_publisher, node=node)
+        self.recorder = TraceRecorder(
             catalog,
             policies,
             links,
             node=node,
-            reasons=self._reasons,
+            explain_routing=self._routing_reasons,
             now_ms=wall_clock_ms,
             memory_bytes=trace_bytes,
             spans=spans,
         )
-        self.tallies = Tallies(catalog, links)
-        self.parking = Parking(
+        self.connection_counts = ConnectionCounts(catalog, links)
+        self.parking = DeadLetterParking(
             catalog,
             self.queue,
             node=node,
             boot=boot,
-            is_on=parks_dead_letters,
+            is_enabled=parks_dead_letters,
             now_ms=wall_clock_ms,
         )
         self._links = links
         self._supervisor = supervisor
-        self.awake: dict[int, Ref[QueueMessage]] = {}
-        """The actors of queues that somebody had to do with, by uid."""
+        self.queue_actors: dict[int, Ref[QueueMessage]] = {}
+        """The running queue actors, by uid."""
         self.logs = QueueLogs(
             node=node,
             boot=boot,
             links=links,
-            send=self.send,
-            applied=self._applied,
+            send=self.send_to_peer,
+            on_applied=self._on_applied,
             now_ms=wall_clock_ms,
         )
-        routers.is_led_here = self.logs.leads
-        self.last_messages = LastMessages(links, self.logs.shards)
-        self._exchanges: dict[tuple[str, str], Ref[PublishRun]] = {}
-        self.hands: dict[tuple[str, str], Hand] = {}
-        """Of the exchanges that have an actor here, with what they counted."""
-        self.deaths: Counter[Reason] = Counter()
-        """Messages that died in queues led here, and whose dead letters have arrived."""
-        self._desks: dict[int, Desk] = {}
-        self._failures: dict[int, QueueFailed] = {}
-        """Why queues are put aside here, by uid."""
-        self._consumer_number = 0
+        routers.is_local_leader = self.logs.is_leader_of
+        self.last_messages = LastMessageReader(links, self.logs.shards)
+        self._exchanges: dict[tuple[str, str], Ref[PublishBatch]] = {}
+        self.routing_states: dict[tuple[str, str], RoutingState] = {}
+        """The routing state and counters of each running exchange actor."""
+        self.dead_letter_counts: Counter[DeadLetterReason] = Counter()
+        """The number of messages dead-lettered by queues that this node leads, by reason.
+
+        A message is counted once it has reached its destination."""
+        self._actor_states: dict[int, QueueActorState] = {}
+        self._quarantine_errors: dict[int, QueueFailed] = {}
+        """The errors of the queues that are quarantined on this node, by uid."""
+        self._last_consumer_number = 0
         self.is_draining = False
-        """The node is about to stop; see `draining`."""
-        self.takes_confirmed_acks = True
-        self.confirmed_acks = 0
-        """Requests to confirm acknowledgements that wait for the log."""
-        self.version = 0
-        """Grows when an exchange went or a permission changed: what was checked for publishes
-        must be checked again."""
-        QueueLinks(links, self.logs, catalog=catalog, queue=self.queue, awake=self.awake)
-        # Behind the routers, which must know of a binding that is the first news it is to get.
-        self.news = News(catalog, self.announcer, node=node, now_ms=wall_clock_ms)
+        """Whether the node is about to stop and therefore delivers no more messages."""
+        self.accepts_confirmed_acks = True
+        self.pending_confirmed_acks = 0
+        """The number of consumer acknowledgements that will be confirmed once they are
+        committed."""
+        self.publish_cache_version = 0
+        """A counter that invalidates the channels' cached publish checks.
+
+        It is incremented when an exchange is deleted or a permission changes."""
+        QueuePeerDispatcher(
+            links, self.logs, catalog=catalog, find_queue=self.queue, queue_actors=self.queue_actors
+        )
+        # The event exchange subscribes to the catalog after the routers do, so that a new binding
+        # already routes the event that announces it.
+        self.events = EventExchange(catalog, self.system_publisher, node=node, now_ms=wall_clock_ms)
 
     def next_consumer_number(self) -> int:
-        """Return a number for a consumer of this node that no other has."""
-        self._consumer_number += 1
-        return self._consumer_number
+        """Return a new consumer number that is unique on this node."""
+        self._last_consumer_number += 1
+        return self._last_consumer_number
 
-    def exchange(self, vhost: str, name: str) -> Ref[PublishRun] | None:
+    def exchange(self, vhost: str, name: str) -> Ref[PublishBatch] | None:
         """Return the actor of an exchange, or None if there is no such exchange."""
         ref = self._exchanges.get((vhost, name))
         if ref is None and self.catalog.model.exchange(vhost, name) is not None:
-            reply = None if name else partial(self.replies.publish, vhost)
-            hand = self.hands[vhost, name] = Hand()
+            reply = None if name else partial(self.reply_router.publish, vhost)
+            state = self.routing_states[vhost, name] = RoutingState()
 
-            def make(_: Exception | None = None) -> ExchangeActor:
+            def create_actor(_: Exception | None = None) -> ExchangeActor:
                 return ExchangeActor(
                     partial(self._routers.router, vhost, name),
                     self.queue,
-                    hand=hand,
-                    reply=reply,
-                    trace=self.firehose.published,
+                    state=state,
+                    publish_reply=reply,
+                    trace=self.firehose.trace_publish,
                 )
 
-            # It has no state that could be wrong: it is made anew however often it crashes.
-            ref = self._spawn(make, f"exchange {name!r} in {vhost!r}", heir=make)
+            # An exchange has no state that a crash could damage, so always restart it.
+            ref = self._spawn(
+                create_actor, f"exchange {name!r} in {vhost!r}", fallback=create_actor
+            )
             self._exchanges[vhost, name] = ref
         return ref
 
-    def skip_exchange(self, vhost: str, run: PublishRun) -> bool:
-        """Hand `run` to its queue, as its exchange's actor would; False if that has to decide.
+    def route_directly(self, vhost: str, batch: PublishBatch) -> bool:
+        """Send `batch` straight to its queue. Return False if the exchange must route it.
 
-        Most runs go to one queue that the key alone names.  The exchange must have had all that
-        the channel published before.
+        This is a fast path for routing keys that match exactly one queue. To preserve order, the
+        exchange must already have handled all earlier publishes of the channel.
         """
-        router = self._routers.router(vhost, run.exchange)
-        if router is None or run.copies or run.origin is not None:
+        router = self._routers.router(vhost, batch.exchange)
+        if router is None or batch.cc_keys or batch.firehose_origin is not None:
             return False
-        queue = router.only_queue(run.routing_key)
+        queue = router.cached_single_queue(batch.routing_key)
         ref = None if queue is None else self.queue(queue.uid)
         if ref is None:
             return False
-        hand, count = self.hands[vhost, run.exchange], len(run.records)
-        hand.came += count
-        hand.went += count
-        run.waiting = run.queues = 1
-        run.is_told = run.is_routed = True
-        if not tell(ref, run):
-            run.answer(taken=0)
+        state, count = self.routing_states[vhost, batch.exchange], len(batch.records)
+        state.publish_in += count
+        state.publish_out += count
+        batch.pending_queue_count = batch.queue_count = 1
+        batch.is_sent = batch.is_routed = True
+        if not tell(ref, batch):
+            batch.on_queue_done(accepted=0)
         return True
 
-    def _reasons(self, vhost: str, run: PublishRun) -> Mapping[str, str]:
-        """Return which bindings lead a run to each of its queues."""
-        router = self._routers.router(vhost, run.exchange)
+    def _routing_reasons(self, vhost: str, batch: PublishBatch) -> Mapping[str, str]:
+        """Return, for each destination queue of `batch`, the bindings that route it there."""
+        router = self._routers.router(vhost, batch.exchange)
         if router is None:
             return {}
-        headers = headers_of(run.records[0]) if router.routes_one_by_one else {}
-        alternate = self.policies.alternate
-        ways = explain(self._routers, router, run.routing_key, headers, alternate=alternate)
-        return reasons(ways, decode_arguments)
+        headers = headers_of(batch.records[0]) if router.routes_per_message else {}
+        alternate = self.policies.alternate_exchange
+        routes = explain_routing(
+            self._routers, router, batch.routing_key, headers, alternate=alternate
+        )
+        return describe_routes(routes, decode_arguments)
 
     def queue(self, uid: int) -> Ref[QueueMessage] | None:
-        """Return the actor of a queue, or None if the catalog has none of that uid."""
-        ref = self.awake.get(uid)
+        """Return the actor of a queue, or None if there is no queue with this uid."""
+        ref = self.queue_actors.get(uid)
         if ref is None:
             queue = self.catalog.model.queue_by_uid(uid)
             if queue is None:
                 return None
-            log, desk = self.logs.of(queue), self._desks.setdefault(uid, Desk())
-            self._definitions[uid] = self.policies.definition(queue)
+            log, actor_state = (
+                self.logs.log_for(queue),
+                self._actor_states.setdefault(uid, QueueActorState()),
+            )
+            self._effective_policies[uid] = self.policies.queue_definition(queue)
 
-            def put_aside(error: Exception) -> PutAside:
-                failure = self._failures[uid] = QueueFailed(
+            def quarantine(error: Exception) -> QuarantinedQueue:
+                failure = self._quarantine_errors[uid] = QueueFailed(
                     f"queue '{queue.name}' in vhost '{queue.vhost}' has crashed and failed to "
                     f"restart: {error!r}"
                 )
-                try_again = partial(self._try_again, uid)
-                return PutAside(uid, failure, log=log, context=self, desk=desk, try_again=try_again)
+                try_again = partial(self._restart_quarantined, uid)
+                return QuarantinedQueue(
+                    uid, failure, log=log, context=self, actor_state=actor_state, restart=try_again
+                )
 
-            ref = self.awake[uid] = self._spawn(
+            ref = self.queue_actors[uid] = self._spawn(
                 lambda: QueueActor(
-                    uid, features=self.features(queue), log=log, context=self, desk=desk
+                    uid,
+                    features=self.queue_features(queue),
+                    log=log,
+                    context=self,
+                    actor_state=actor_state,
                 ),
                 f"queue {queue.name!r} in {queue.vhost!r}",
-                heir=put_aside,
+                fallback=quarantine,
             )
-            if queue.shard and is_history(queue.name):
-                tell(self._retiring, (uid, ref, desk))
+            if queue.shard and is_history_queue(queue.name):
+                tell(self._idle_reaper, (uid, ref, actor_state))
         return ref
 
     @cached_property
-    def _retiring(self) -> Ref[Watched | None]:
-        def make(_: Exception | None = None) -> Retiring:
-            return Retiring(self._timers, self._retire)
+    def _idle_reaper(self) -> Ref[WatchedQueue | None]:
+        def create_actor(_: Exception | None = None) -> IdleQueueReaper:
+            return IdleQueueReaper(self._timers, self._stop_idle_queue)
 
-        return self._spawn(make, "retiring of idle queues", heir=make)
+        return self._spawn(create_actor, "retiring of idle queues", fallback=create_actor)
 
-    def _retire(self, uid: int, ref: Ref[QueueMessage]) -> None:
-        """End the actor of an idle queue, unless it was replaced or is quarantined."""
-        if self.awake.get(uid) is ref and uid not in self._failures:
-            del self.awake[uid], self._desks[uid], self._definitions[uid]
-            tell(ref, Farewell())
+    def _stop_idle_queue(self, uid: int, ref: Ref[QueueMessage]) -> None:
+        """Stop the actor of an idle queue, unless it was replaced or is quarantined."""
+        if self.queue_actors.get(uid) is ref and uid not in self._quarantine_errors:
+            del self.queue_actors[uid], self._actor_states[uid], self._effective_policies[uid]
+            tell(ref, ReleaseMemory())
             ref.close()
 
-    def _try_again(self, uid: int) -> None:
-        """Make a queue's actor anew that was put aside."""
-        self._failures.pop(uid, None)
-        ref = self.awake.pop(uid, None)
+    def _restart_quarantined(self, uid: int) -> None:
+        """Restart the actor of a quarantined queue."""
+        self._quarantine_errors.pop(uid, None)
+        ref = self.queue_actors.pop(uid, None)
         if ref is not None:
             ref.close()
-        again = self.queue(uid)
-        if again is not None:
-            tell(again, Wake())
+        restarted = self.queue(uid)
+        if restarted is not None:
+            tell(restarted, LeaderTimerFired())
 
-    def routes_one_by_one(self, vhost: str, exchange: str) -> bool:
-        """Say whether messages with one routing key may go to different queues from an exchange."""
+    def routes_per_message(self, vhost: str, exchange: str) -> bool:
+        """Return whether an exchange may route messages with the same key differently."""
         router = self._routers.router(vhost, exchange)
-        return router is not None and router.routes_one_by_one
+        return router is not None and router.routes_per_message
 
     def route(self, vhost: str, exchange: str, routing_key: str) -> tuple[Queue, ...]:
         """Return the queues to which an exchange routes a message that has no headers."""
@@ -283,108 +314,116 @@ class Directory:
         return () if router is None else router.route(routing_key, dict)
 
     def forget_connection(self, connection: Ref[ConnectionMessage]) -> None:
-        """Take out all consumers of a connection that has ended in a crash."""
-        for uid, desk in self._desks.items():
+        """Remove all consumers of a connection that has crashed."""
+        for uid, actor_state in self._actor_states.items():
             ref = self.queue(uid)
-            for consumer in desk.consumers.values():
+            for consumer in actor_state.consumers.values():
                 if ref is not None and consumer.connection is connection:
                     tell(ref, Detach(consumer))
-        self.replies.forget_connection(connection)
+        self.reply_router.forget_connection(connection)
 
-    def consumer(self, uid: int, number: int) -> LocalConsumer | None:
-        """Return a consumer of a queue on this node, by its number; None if it has gone."""
-        desk = self._desks.get(uid)
-        return None if desk is None else desk.consumers.get(number)
+    def consumer(self, uid: int, consumer_number: int) -> LocalConsumer | None:
+        """Return a local consumer of a queue by its number, or None if it no longer exists."""
+        actor_state = self._actor_states.get(uid)
+        return None if actor_state is None else actor_state.consumers.get(consumer_number)
 
     def consumers(self, uid: int) -> list[LocalConsumer]:
         """Return all consumers of a queue on this node."""
-        desk = self._desks.get(uid)
-        return [] if desk is None else list(desk.consumers.values())
+        actor_state = self._actor_states.get(uid)
+        return [] if actor_state is None else list(actor_state.consumers.values())
 
-    def desks(self) -> Collection[Desk]:
-        """Return the desks of all queues that have an actor here."""
-        return self._desks.values()
+    def actor_states(self) -> Collection[QueueActorState]:
+        """Return the state objects of all running queue actors."""
+        return self._actor_states.values()
 
-    def state(self, uid: int) -> QueueState | None:
-        """Return this node's copy of a queue's state; None if it has none, or none yet."""
+    def queue_state(self, uid: int) -> QueueState | None:
+        """Return this node's replica of a queue's state, or None if it has no replica."""
         queue = self.catalog.model.queue_by_uid(uid)
         return None if queue is None else self.logs.state(queue)
 
-    def failure(self, uid: int) -> QueueFailed | None:
-        """Return why a queue is put aside on this node; None if it is not."""
-        return self._failures.get(uid)
+    def quarantine_reason(self, uid: int) -> QueueFailed | None:
+        """Return why a queue is quarantined on this node, or None if it isn't."""
+        return self._quarantine_errors.get(uid)
 
-    def cycles(self, uid: int) -> int:
-        """Return how many dead letters of a queue this node dropped since they would go round."""
-        desk = self._desks.get(uid)
-        return 0 if desk is None else desk.cycles
+    def dead_letter_cycles(self, uid: int) -> int:
+        """Return how many of a queue's dead letters this node dropped because of a cycle."""
+        actor_state = self._actor_states.get(uid)
+        return 0 if actor_state is None else actor_state.dead_letter_cycle_count
 
-    def unacked(self, uid: int) -> int:
-        """Return how many messages consumers hold of a queue that this node leads."""
-        desk = self._desks.get(uid)
-        return 0 if desk is None else desk.unacked
+    def unacked_count(self, uid: int) -> int:
+        """Return the number of unacknowledged messages in a queue that this node leads."""
+        actor_state = self._actor_states.get(uid)
+        return 0 if actor_state is None else actor_state.unacked
 
-    def depth(self) -> tuple[int, int]:
-        """Return how many messages are ready, and how many consumers hold.
+    def message_counts(self) -> tuple[int, int]:
+        """Return the total numbers of ready and of unacknowledged messages.
 
-        Those of the queues that this node leads.  Costs a step a queue.
+        Only queues that this node leads are counted. The cost is linear in the number of queues.
         """
-        unacked = sum(desk.unacked for desk in self._desks.values())
-        # What is being settled is in neither number, and the two are not of one moment.
-        return max(self.logs.messages() - unacked, 0), unacked
+        unacked = sum(actor_state.unacked for actor_state in self._actor_states.values())
+        # Approximate: the two counts are taken at different times, and omit messages being settled.
+        return max(self.logs.message_count() - unacked, 0), unacked
 
-    def queue_numbers(self) -> tuple[int, int]:
+    def actor_counts(self) -> tuple[int, int]:
         """Return how many exchange and queue actors there are."""
-        return len(self._exchanges), len(self.awake)
+        return len(self._exchanges), len(self.queue_actors)
 
-    # What queue actors ask of their node (`QueueContext`)
+    # The `QueueContext` interface, used by queue actors
 
     def peers(self) -> Collection[int]:
-        """Return the nodes whose links are there."""
-        return self._links.up
+        """Return the nodes to which this node is connected."""
+        return self._links.up_nodes
 
-    def send(self, node: int, uid: int, message: OnLink, *, is_urgent: bool = True) -> bool:
-        """Tell the same queue's actor on another node."""
-        return self._links.send(NodeId(node), CHANNEL, (uid, message), is_urgent=is_urgent)
+    def send_to_peer(
+        self, node: int, uid: int, message: LinkMessage, *, is_urgent: bool = True
+    ) -> bool:
+        """Send `message` to another node, addressed to the actor of queue `uid`."""
+        return self._links.send(NodeId(node), PEER_CHANNEL, (uid, message), is_urgent=is_urgent)
 
     def is_congested(self, node: int) -> bool:
-        """Whether so much is on its way to a node that deliveries should wait."""
-        return self._links.congested(NodeId(node))
+        """Return whether the link to a node is so backed up that deliveries should wait."""
+        return self._links.is_congested(NodeId(node))
 
-    def record_of(
-        self, stream: str, message: bytes, filter_value: str | None, sender: Sender
+    def convert_stream_message(
+        self, stream: str, message: bytes, filter_value: str | None, sender: AllowedUserId
     ) -> bytes:
         """Return the stored form of a message that was published with the stream protocol."""
         return self._record_of(stream, message, filter_value, sender)
 
     def now_ms(self) -> int:
-        """Return the wall clock's time."""
+        """Return the current wall-clock time in milliseconds."""
         return self._wall_clock_ms()
 
     def after(self, delay_s: float, ref: Ref[M], message: M) -> Timer:
-        """Tell `message` to `ref` in `delay_s` seconds."""
-        return self._timers.after(delay_s, ref, message)
+        """Send `message` to `ref` after `delay_s` seconds."""
+        return self._timers.send_after(delay_s, ref, message)
 
-    def format(self) -> int:
-        """Return the format that the cluster has agreed on."""
+    def cluster_format(self) -> int:
+        """Return the data format version that the cluster has agreed on."""
         return self.catalog.model.format
 
-    def selector(self, source: bytes) -> Selector:
+    def compile_selector(self, source: bytes) -> Selector:
         """Compile the selector of a consumer."""
         return self._compile_selector(source, self._wall_clock_ms)
 
-    def park(self, vhost: str, letter: DeadLetter) -> bool:
-        """Keep a dead letter that no queue takes; it comes home again. False: it is not wanted."""
+    def park_dead_letter(self, vhost: str, letter: DeadLetter) -> bool:
+        """Store an unroutable dead letter in the parking queue. Return False if it isn't stored.
+
+        If it is stored, the dead letter's completion callback runs a second time.
+        """
         return self.parking.park(vhost, letter)
 
-    def destination(self, source: int, uid: int) -> Destination | None:
-        """Return the queue to which messages of queue `source` may go; None if there is none."""
+    def move_destination(self, source: int, uid: int) -> MoveDestination | None:
+        """Return queue `uid` as the destination for messages moved from queue `source`.
+
+        Return None if either queue doesn't exist.
+        """
         model = self.catalog.model
         queue, ref, origin = model.queue_by_uid(uid), self.queue(uid), model.queue_by_uid(source)
         if queue is None or ref is None or origin is None:
             return None
         is_in_same_log = queue.shard != 0 and queue.shard == origin.shard
-        return Destination(uid, ref, self.features(queue), is_in_same_log)
+        return MoveDestination(uid, ref, self.queue_features(queue), is_in_same_log)
 
     def delete_queue(self, uid: int, done: Callable[[object], None]) -> None:
         """Delete a queue that is not used any more."""
@@ -395,75 +434,80 @@ class Directory:
             done(None)
 
     def _spawn(
-        self, make: Callable[[], Actor[M]], name: str, *, heir: Callable[[Exception], Actor[M]]
+        self,
+        create_actor: Callable[[], Actor[M]],
+        name: str,
+        *,
+        fallback: Callable[[Exception], Actor[M]],
     ) -> Ref[M]:
-        """Start an actor; while the node is stopping, return the address of one that has ended.
+        """Start an actor. While the node is stopping, return a closed address instead.
 
-        None would say that there is no such queue, and what is published to it would be confirmed.
+        Returning None would mean that the queue doesn't exist, so publishes to it would be
+        confirmed.
         """
         try:
-            return self._supervisor.spawn(make, name, limit=MAILBOX_MAX, heir=heir)
+            return self._supervisor.spawn(create_actor, name, limit=MAILBOX_MAX, fallback=fallback)
         except ActorStopped:
-            ended: Ref[M] = Ref(name, high=1, limit=1)
-            ended.close()
-            return ended
+            stopped: Ref[M] = Ref(name, high_watermark=1, limit=1)
+            stopped.close()
+            return stopped
 
-    def _applied(self, uid: int, effects: list[Effect]) -> None:
-        # Here it is led: what came to it may be too much, or have its time, though nobody on this
-        # node has had to do with the queue.
+    def _on_applied(self, uid: int, effects: list[Effect]) -> None:
+        # This node leads the queue. Start its actor even if no local client uses it, because new
+        # messages may exceed a limit or have a TTL.
         ref = self.queue(uid)
         if ref is not None:
-            tell(ref, Applied(effects))
+            tell(ref, CommandsApplied(effects))
 
-    # What the catalog's follower has it do
+    # The following methods are called by `CatalogFollower`.
 
-    def features(self, queue: Queue) -> QueueFeatures:
-        """Return what a queue's arguments and the policies in force make of it."""
-        return features_of(
-            present_arguments(self.catalog.model, queue),
-            self.policies.definition(queue),
+    def queue_features(self, queue: Queue) -> QueueFeatures:
+        """Return the features that a queue gets from its arguments and policies."""
+        return resolve_features(
+            effective_arguments(self.catalog.model, queue),
+            self.policies.queue_definition(queue),
             vhost=queue.vhost,
             name=queue.name,
             auto_delete=queue.auto_delete,
             durability=self._durability,
         )
 
-    def define(self, queue: Queue, definition: Mapping[str, object]) -> None:
-        """Tell a queue's actor what policies say, if that is something else than before."""
-        if definition != self._definitions[queue.uid]:
-            self._definitions[queue.uid] = definition
-            tell(self.awake[queue.uid], FeaturesChanged(self.features(queue)))
+    def update_policy(self, queue: Queue, definition: Mapping[str, object]) -> None:
+        """Send a queue's actor its new features if its effective policy has changed."""
+        if definition != self._effective_policies[queue.uid]:
+            self._effective_policies[queue.uid] = definition
+            tell(self.queue_actors[queue.uid], FeaturesChanged(self.queue_features(queue)))
 
-    def expires_otherwise(self, queue: Queue) -> None:
-        """Tell a queue's actor that the queue has another expiry."""
-        ref = self.awake.get(queue.uid)
+    def on_expiry_changed(self, queue: Queue) -> None:
+        """Notify a queue's actor that the queue's expiry has changed."""
+        ref = self.queue_actors.get(queue.uid)
         if ref is not None:
-            tell(ref, FeaturesChanged(self.features(queue)))
+            tell(ref, FeaturesChanged(self.queue_features(queue)))
 
-    def end_exchange(self, vhost: str, name: str) -> None:
-        """End the actor of an exchange that is deleted, if there is one."""
-        self.hands.pop((vhost, name), None)
+    def remove_exchange(self, vhost: str, name: str) -> None:
+        """Stop the actor of a deleted exchange, if it is running."""
+        self.routing_states.pop((vhost, name), None)
         ref = self._exchanges.pop((vhost, name), None)
         if ref is not None:
             ref.close()
 
-    def end_queue(self, uid: int) -> None:
-        """Forget a queue that is deleted; its actor tells those who wait for it."""
-        self.logs.end(uid)
-        ref = self.awake.pop(uid, None)
-        self._desks.pop(uid, None)
-        self._failures.pop(uid, None)
-        self._definitions.pop(uid, None)
+    def remove_queue(self, uid: int) -> None:
+        """Forget a deleted queue and stop its actor, which first notifies its clients."""
+        self.logs.remove(uid)
+        ref = self.queue_actors.pop(uid, None)
+        self._actor_states.pop(uid, None)
+        self._quarantine_errors.pop(uid, None)
+        self._effective_policies.pop(uid, None)
         if ref is not None:
-            tell(ref, Deleted())
-            tell(ref, Farewell())
+            tell(ref, QueueDeleted())
+            tell(ref, ReleaseMemory())
             ref.close()
 
-    def end_deleted(self) -> None:
-        """End all that the catalog does not have any more."""
+    def remove_deleted_actors(self) -> None:
+        """Stop the actors of all exchanges and queues that are no longer in the catalog."""
         model = self.catalog.model
         for vhost, name in list(self._exchanges):
             if model.exchange(vhost, name) is None:
-                self.end_exchange(vhost, name)
-        for uid in [uid for uid in self.awake if model.queue_by_uid(uid) is None]:
-            self.end_queue(uid)
+                self.remove_exchange(vhost, name)
+        for uid in [uid for uid in self.queue_actors if model.queue_by_uid(uid) is None]:
+            self.remove_queue(uid)

@@ -1,4 +1,4 @@
-"""The actor of one exchange: where each run of publishes goes."""
+"""The actor of an exchange, which routes batches of publishes to queues."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING, Final
 
 from leveret.actors import Actor, EndBatch, EndSlice, Pacer, tell
 from leveret.amqp.delivery import Record
-from leveret.amqp.editing import EditedHeader
+from leveret.amqp.editing import HeaderEditor
 from leveret.amqp.errors import AmqpError
 from leveret.amqp.properties import Properties
 
-from .publishing.run import PublishRun, Returned
+from .direct_reply_to import REPLY_PREFIX
+from .publishing.batch import BatchReturned, PublishBatch
 from .queues.dead_letters import DeadLetter
-from .replies import PREFIX
 from .routing.exchange_types import HASH_PROPERTIES
 from .routing.router import RoutingPaused
 
@@ -24,234 +24,266 @@ if TYPE_CHECKING:
     from leveret.actors import Ref
     from leveret.catalog.model import Queue
 
-    from .publishing.run import Origin
-    from .routing.router import Router, Walk
+    from .publishing.batch import ChannelIdentity
+    from .routing.router import Router, RoutingIterator
 
 
-WORK_MAX: Final = 5_000
-"""Work for one turn, in what takes a microsecond or so."""
-LEG_WORK: Final = 20
-"""What it is for a queue to take a run, besides one for each message."""
-LARGE_BYTES: Final = 8 * 1024
-"""A run of one message may have many headers from this size on."""
-LEGS_MAX: Final = 100
-"""Queues that get a run at once; more than these get it in several turns."""
+WORK_BEFORE_YIELD_MAX: Final = 5_000
+"""The maximum work that an exchange does before it lets other actors run.
+
+One unit of work is about a microsecond."""
+WORK_PER_QUEUE: Final = 20
+"""The fixed cost, in work units, of sending a batch to one queue. Each message adds one unit."""
+LARGE_MESSAGE_BYTES: Final = 8 * 1024
+"""The batch size above which parsing headers counts as work, even for a single message."""
+QUEUES_BEFORE_YIELD_MAX: Final = 100
+"""If a batch goes to more queues than this, the exchange yields while distributing it."""
 
 
-class Hand:
-    """What an exchange's actor is routing, and its next instance sends home should it crash.
+class RoutingState:
+    """An exchange's routing in progress, and its message counters.
 
-    It counts, too: messages that came, their copies that went to queues, and those that no queue
-    took.
+    This object survives a crash of the actor, so that the restarted actor can reject the batch that
+    was being routed.
     """
 
-    __slots__ = ("came", "later", "legs", "lost", "parts", "run", "went")
+    __slots__ = (
+        "backlog",
+        "batch",
+        "publish_in",
+        "publish_out",
+        "sub_batches",
+        "targets",
+        "unroutable",
+    )
 
     def __init__(self) -> None:
-        self.run: PublishRun | None = None
-        self.parts: deque[PublishRun] = deque()
-        """Of `run`, those that not all of their queues have yet."""
-        self.legs: deque[Queue] = deque()
-        """Those that are still to get the first of `parts`, if there are many."""
-        self.later: deque[PublishRun] = deque()
-        """What came while `run` took several turns."""
-        self.came = 0
-        self.went = 0
-        self.lost = 0
+        self.batch: PublishBatch | None = None
+        self.sub_batches: deque[PublishBatch] = deque()
+        """The sub-batches of `batch` that haven't been sent to all of their queues yet."""
+        self.targets: deque[Queue] = deque()
+        """The queues that still have to receive the first sub-batch. Used only for large
+        fan-outs."""
+        self.backlog: deque[PublishBatch] = deque()
+        """The batches that arrived while the routing of `batch` was paused."""
+        self.publish_in = 0
+        self.publish_out = 0
+        self.unroutable = 0
 
 
-class ExchangeActor(Actor[PublishRun]):
-    """Routes runs of publishes to the actors of queues.
+class ExchangeActor(Actor[PublishBatch]):
+    """Routes batches of publishes to queue actors.
 
-    The compiled bindings follow the catalog by themselves, so a publish that comes after a
-    bind-ok finds the binding there.
+    The routers are updated directly from the catalog, so a publish that follows a bind-ok always
+    sees the new binding.
     """
 
-    __slots__ = ("_hand", "_queue", "_reply", "_router", "_trace", "_walk", "_work")
+    __slots__ = (
+        "_find_queue",
+        "_get_router",
+        "_paused_routing",
+        "_publish_reply",
+        "_state",
+        "_trace",
+        "_work_done",
+    )
 
     def __init__(
         self,
-        router: Callable[[], Router | None],
-        queue: Callable[[int], Ref[PublishRun] | None],
+        get_router: Callable[[], Router | None],
+        find_queue: Callable[[int], Ref[PublishBatch] | None],
         *,
-        hand: Hand | None = None,
-        reply: Callable[[PublishRun], None] | None = None,
-        trace: Callable[[Origin, PublishRun, Iterable[str]], None] | None = None,
+        state: RoutingState | None = None,
+        publish_reply: Callable[[PublishBatch], None] | None = None,
+        trace: Callable[[ChannelIdentity, PublishBatch, Iterable[str]], None] | None = None,
     ) -> None:
-        """Route by what `router` gives (None: the exchange is deleted), to what `queue` finds.
+        """Create the actor.
 
-        hand: that of the instance before, if there was one.
-        reply: takes the runs that go to a requester (see `replies`), if this is the default
-            exchange.
-        trace: takes the runs that have an origin, with the names of their queues.
+        get_router: returns the exchange's router, or None if the exchange was deleted.
+        find_queue: looks up a queue's actor by uid.
+        state: the state left by the previous actor, after a crash.
+        publish_reply: handles direct reply-to batches. Only the default exchange has this callback.
+        trace: called for each traced batch, with the names of its destination queues.
         """
-        self._router = router
-        self._queue = queue
-        self._hand = hand or Hand()
-        self._reply = reply
+        self._get_router = get_router
+        self._find_queue = find_queue
+        self._state = state or RoutingState()
+        self._publish_reply = publish_reply
         self._trace = trace
-        self._work = 0
-        """What was unusual since others had a turn, in messages."""
-        self._walk: Walk | None = None
-        """The paused routing of the first of the hand's parts."""
+        self._work_done = 0
+        """Work units spent since this actor last yielded. Ordinary routing isn't counted."""
+        self._paused_routing: RoutingIterator | None = None
+        """The iterator that resumes routing the current sub-batch, or None if routing isn't
+        paused."""
 
     async def start(self) -> None:
-        """Refuse what the instance before could not route: its publisher waits for an answer."""
-        hand = self._hand
-        run = hand.run
-        if run is None:
-            return
-        while hand.legs:
-            _leg(hand.parts[0], hand.legs.popleft().name).answer(taken=0)
-        while hand.parts:
-            part = hand.parts.popleft()
-            if not part.queues:  # else those send it home
-                part.taken = 0
-                part.go_home()
-        run.routed()
-        hand.run = None
-        for later in hand.later:
-            self.ref.tell(later)
-        hand.later.clear()
+        """Reject the batch that was being routed when the previous actor crashed.
 
-    def receive(self, run: PublishRun) -> None:
-        """Route a run; where more than the key decides, each of its messages alone.
-
-        What is too much for one turn is told to this actor again, and others come behind it.
+        Its publisher is still waiting for a confirm.
         """
-        hand = self._hand
-        if hand.run is not None and run is not hand.run:
-            hand.later.append(run)
+        state = self._state
+        batch = state.batch
+        if batch is None:
+            return
+        while state.targets:
+            _batch_for_queue(state.sub_batches[0], state.targets.popleft().name).on_queue_done(
+                accepted=0
+            )
+        while state.sub_batches:
+            part = state.sub_batches.popleft()
+            # A sub-batch that was sent to queues is completed by those queues.
+            if not part.queue_count:
+                part.accepted_count = 0
+                part.complete()
+        batch.finish_routing()
+        state.batch = None
+        for waiting in state.backlog:
+            self.ref.tell(waiting)
+        state.backlog.clear()
+
+    def receive(self, batch: PublishBatch) -> None:
+        """Route a batch, message by message if routing depends on more than the key.
+
+        If the work budget runs out, the actor sends itself the batch to resume later. Newer batches
+        wait until it is finished.
+        """
+        state = self._state
+        if state.batch is not None and batch is not state.batch:
+            state.backlog.append(batch)
             return
         while True:
-            if self._handle(run):
-                hand.run = None
-                if not hand.later:
+            if self._route_step(batch):
+                state.batch = None
+                if not state.backlog:
                     break
-                run = hand.run = hand.later.popleft()
-            if self._work >= WORK_MAX:
-                self._work = 0
-                if tell(self.ref, run):  # else the exchange is deleted, and this is the last turn
-                    if self._walk is not None:
-                        raise EndSlice(partial(Pacer().wait, WORK_MAX))
+                batch = state.batch = state.backlog.popleft()
+            if self._work_done >= WORK_BEFORE_YIELD_MAX:
+                self._work_done = 0
+                # If this fails, the exchange was deleted, so finish the batch without yielding.
+                if tell(self.ref, batch):
+                    if self._paused_routing is not None:
+                        raise EndSlice(partial(Pacer().wait, WORK_BEFORE_YIELD_MAX))
                     raise EndBatch
-        if self._work >= WORK_MAX:
-            self._work = 0
+        if self._work_done >= WORK_BEFORE_YIELD_MAX:
+            self._work_done = 0
             raise EndBatch
 
-    def _handle(self, run: PublishRun) -> bool:
-        """Begin with a run, or go on with it; say whether all of its queues have it."""
-        hand = self._hand
-        hand.run = run
-        router = self._router()
-        if not hand.parts:
+    def _route_step(self, batch: PublishBatch) -> bool:
+        """Start or resume routing a batch. Return whether all of its queues have received it."""
+        state = self._state
+        state.batch = batch
+        router = self._get_router()
+        if not state.sub_batches:
             if router is None:
-                run.end()
+                batch.complete_unrouted()
                 return True
-            if self._reply is not None and run.routing_key.startswith(PREFIX):
-                self._reply(run)
-                run.routed()
+            if self._publish_reply is not None and batch.routing_key.startswith(REPLY_PREFIX):
+                self._publish_reply(batch)
+                batch.finish_routing()
                 return True
-            hand.parts.append(run)
-            is_large = run.size_bytes > LARGE_BYTES
-            if (is_large or len(run.records) > 1) and router.routes_one_by_one:
-                self._work += run.size_bytes // 64  # the headers are read
-                if len(run.records) > 1:
-                    hand.parts = deque(run.split())
-        while hand.parts:
-            part = hand.parts[0]
-            if not hand.legs:
+            state.sub_batches.append(batch)
+            is_large = batch.size_bytes > LARGE_MESSAGE_BYTES
+            if (is_large or len(batch.records) > 1) and router.routes_per_message:
+                # This is the cost of parsing the headers.
+                self._work_done += batch.size_bytes // 64
+                if len(batch.records) > 1:
+                    state.sub_batches = deque(batch.split())
+        while state.sub_batches:
+            part = state.sub_batches[0]
+            if not state.targets:
                 if router is None:
-                    self._walk = None
-                    part.go_home()
+                    self._paused_routing = None
+                    part.complete()
                 else:
-                    self._route(router, part)
-                    if self._walk is not None:
-                        self._work = WORK_MAX
+                    self._route_batch(router, part)
+                    if self._paused_routing is not None:
+                        self._work_done = WORK_BEFORE_YIELD_MAX
                         return False
-            while hand.legs:
-                if self._work >= WORK_MAX:
+            while state.targets:
+                if self._work_done >= WORK_BEFORE_YIELD_MAX:
                     return False
-                ref = self._queue(hand.legs[0].uid)
-                leg = _leg(part, hand.legs.popleft().name)
+                ref = self._find_queue(state.targets[0].uid)
+                queue_batch = _batch_for_queue(part, state.targets.popleft().name)
                 if ref is None:
-                    leg.gone()
-                elif not tell(ref, leg):
-                    leg.answer(taken=0)
-                self._work += LEG_WORK + len(part.records)
-            hand.parts.popleft()
-            if self._work >= WORK_MAX and hand.parts:
+                    queue_batch.on_queue_deleted()
+                elif not tell(ref, queue_batch):
+                    queue_batch.on_queue_done(accepted=0)
+                self._work_done += WORK_PER_QUEUE + len(part.records)
+            state.sub_batches.popleft()
+            if self._work_done >= WORK_BEFORE_YIELD_MAX and state.sub_batches:
                 return False
-        run.routed()
+        batch.finish_routing()
         return True
 
-    def _route(self, router: Router, run: PublishRun) -> None:
-        """Send a batch to its queues, unless the routing pauses; then `_walk` is set."""
-        if self._walk is None:
-            record = run.records[0]
+    def _route_batch(self, router: Router, batch: PublishBatch) -> None:
+        """Send a batch to its queues. If routing pauses, set `_paused_routing` and return early."""
+        if self._paused_routing is None:
+            record = batch.records[0]
             headers, properties = partial(headers_of, record), partial(properties_of, record)
             try:
                 destinations = router.route(
-                    run.routing_key, headers, properties, copies=run.copies, may_pause=True
+                    batch.routing_key, headers, properties, cc_keys=batch.cc_keys, may_pause=True
                 )
             except RoutingPaused as paused:
-                self._walk = paused.walk
+                self._paused_routing = paused.walk
                 return
-        elif (found := next(self._walk)) is None:
+        elif (found := next(self._paused_routing)) is None:
             return
         else:
-            destinations, self._walk = found, None
+            destinations, self._paused_routing = found, None
         is_unroutable = not destinations
-        if run.visited:
+        if batch.excluded_queues:
             routed = len(destinations)
-            destinations = tuple(queue for queue in destinations if queue.name not in run.visited)
-            run.turn_away(routed - len(destinations))
-        if len(destinations) > LEGS_MAX:
-            self._hand.legs.extend(destinations)
-            queues: list[tuple[str, Ref[PublishRun]]] = []
-            copies = len(destinations)
+            destinations = tuple(
+                queue for queue in destinations if queue.name not in batch.excluded_queues
+            )
+            batch.on_queues_excluded(routed - len(destinations))
+        if len(destinations) > QUEUES_BEFORE_YIELD_MAX:
+            self._state.targets.extend(destinations)
+            queues: list[tuple[str, Ref[PublishBatch]]] = []
+            target_count = len(destinations)
         else:
             queues = [
                 (queue.name, ref)
                 for queue in destinations
-                if (ref := self._queue(queue.uid)) is not None
+                if (ref := self._find_queue(queue.uid)) is not None
             ]
-            copies = len(queues)
-        if run.origin is not None and self._trace is not None:
-            self._trace(run.origin, run, [queue.name for queue in destinations])
-        count = len(run.records)
-        self._hand.came += count
-        self._hand.went += count * copies
-        if not copies:
-            self._hand.lost += count
-            run.is_dropped = True
-            if run.mandatory:
-                tell(run.connection, Returned(run))
-            if isinstance(run, DeadLetter):
-                run.is_unroutable = is_unroutable
-            run.go_home()
+            target_count = len(queues)
+        if batch.firehose_origin is not None and self._trace is not None:
+            self._trace(batch.firehose_origin, batch, [queue.name for queue in destinations])
+        count = len(batch.records)
+        self._state.publish_in += count
+        self._state.publish_out += count * target_count
+        if not target_count:
+            self._state.unroutable += count
+            batch.is_dropped = True
+            if batch.mandatory:
+                tell(batch.connection, BatchReturned(batch))
+            if isinstance(batch, DeadLetter):
+                batch.is_unroutable = is_unroutable
+            batch.complete()
             return
-        run.waiting = run.queues = copies
-        if copies > 1:
-            self._work += copies + len(run.copies)
-            run.spread(copies)
+        batch.pending_queue_count = batch.queue_count = target_count
+        if target_count > 1:
+            self._work_done += target_count + len(batch.cc_keys)
+            batch.charge_fan_out(target_count)
         for name, ref in queues:
-            leg = run.leg(name) if isinstance(run, DeadLetter) else run
-            if not tell(ref, leg):
-                # The queue is there, and its actor is not: the node ends. Nobody stores it.
-                leg.answer(taken=0)
+            queue_batch = batch.copy_for_queue(name) if isinstance(batch, DeadLetter) else batch
+            if not tell(ref, queue_batch):
+                # The queue exists but its actor doesn't, so the node is stopping. Reject the batch.
+                queue_batch.on_queue_done(accepted=0)
 
 
-def _leg(run: PublishRun, queue: str) -> PublishRun:
-    """Return what one of several queues gets."""
-    return run.leg(queue) if isinstance(run, DeadLetter) else run
+def _batch_for_queue(batch: PublishBatch, queue: str) -> PublishBatch:
+    """Return the batch to send to one of several destination queues."""
+    return batch.copy_for_queue(queue) if isinstance(batch, DeadLetter) else batch
 
 
 def headers_of(record: bytes | memoryview) -> Mapping[str, object]:
-    """Return the decoded headers of a stored message; empty if it has none, or malformed ones.
+    """Return the decoded headers of a stored message, or {} if missing or malformed.
 
-    Nothing has looked into the table before (see `leveret.amqp.properties`), and what a client
-    put there must not crash who routes it. A value that cannot be read is there, and is void.
+    The table hasn't been validated yet (see `leveret.amqp.properties`), and a client's bad input
+    must not crash the router. An unreadable value becomes None.
     """
     header = Record(record).header
     try:
@@ -259,14 +291,14 @@ def headers_of(record: bytes | memoryview) -> Mapping[str, object]:
     except AmqpError:
         pass
     try:
-        edited = EditedHeader(header)
+        edited = HeaderEditor(header)
     except AmqpError:
         return {}
     return {name: edited.get(name) for name in edited.names}
 
 
 def properties_of(record: bytes | memoryview) -> Mapping[str, object]:
-    """Return the properties of a stored message that an exchange may hash."""
+    """Return the message properties that a consistent-hash exchange can route by."""
     try:
         properties = Properties.decode(Record(record).header)
         return {name: getattr(properties, name) for name in HASH_PROPERTIES}

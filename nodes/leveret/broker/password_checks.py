@@ -1,8 +1,8 @@
-"""Decides whether a password is right without making honest users wait for strangers' guesses.
+"""Verifies passwords so that an attacker's guesses don't delay legitimate logins.
 
-A password is hashed once: the node remembers the right one of each record, and the last wrong ones.
-What must be hashed waits in a line. Whoever has guessed more comes later, and so do records that
-take long; of equals the newest comes first, so that a burst of attempts cannot hold up a later one.
+Each password is hashed only once, because the node caches correct passwords and recent wrong ones.
+Hashing is queued by priority: clients with fewer failed logins go first, then hashes that are fast
+to check. Among equals the newest goes first, so a burst of attempts can't delay a later login.
 """
 
 from __future__ import annotations
@@ -15,142 +15,155 @@ from typing import Final
 
 import trio
 
-from leveret.catalog.model import Model, PasswordHash
+from leveret.catalog.model import CatalogModel, PasswordHash
 
-from .passwords import is_slow
+from .passwords import is_slow_to_verify
 
-WRONG_MAX: Final = 10_000
-"""Wrong passwords that are remembered; at the limit the oldest is forgotten and hashed again."""
-HASHING_MAX: Final = 2
-"""Passwords that are hashed at the same time."""
-GUESSES_WITHIN_S: Final = 60.0
-"""How long wrong passwords count after the last one."""
-GUESSERS_MAX: Final = 10_000
-"""Pairs of address and user whose guesses are counted; at the limit the oldest is forgotten."""
+CACHED_WRONG_PASSWORDS_MAX: Final = 10_000
+"""The maximum number of cached wrong passwords. The oldest entry is evicted first."""
+CONCURRENT_HASHES_MAX: Final = 2
+FAILURE_WINDOW_S: Final = 60.0
+"""A client's count of failed logins is reset this long after its last failure."""
+TRACKED_CLIENTS_MAX: Final = 10_000
+"""The maximum number of (address, user) pairs whose failed logins are counted.
+
+The oldest pair is evicted first."""
 
 
-class Guesses:
-    """Counts wrong passwords by the address that they came from and the user's name."""
+class FailedLogins:
+    """Counts failed logins by client address and user name."""
 
     def __init__(self) -> None:
         self._counts: dict[tuple[str, str], tuple[int, float]] = {}
 
-    def look(self, address: str, name: str) -> tuple[int, float]:
-        """Return how many there were lately, and for how many seconds they count."""
+    def get(self, address: str, name: str) -> tuple[int, float]:
+        """Return the number of recent failures, and the seconds until they are forgotten."""
         count, until_s = self._counts.get((address, name), (0, 0.0))
         left_s = until_s - trio.current_time()
         return (count, left_s) if left_s > 0 else (0, 0.0)
 
     def add(self, address: str, name: str) -> None:
-        """Count one more."""
-        count, _ = self.look(address, name)
-        self._counts.pop((address, name), None)  # so that the new one stands last
-        if len(self._counts) >= GUESSERS_MAX:
+        """Record a failed login."""
+        count, _ = self.get(address, name)
+        self._counts.pop((address, name), None)  # move the entry to the end
+        if len(self._counts) >= TRACKED_CLIENTS_MAX:
             del self._counts[next(iter(self._counts))]
-        self._counts[address, name] = count + 1, trio.current_time() + GUESSES_WITHIN_S
+        self._counts[address, name] = count + 1, trio.current_time() + FAILURE_WINDOW_S
 
 
-class PasswordChecks:
-    """Those of one node; lives on the loop."""
+class PasswordChecker:
+    """Verifies passwords for one node, with caching. Use it only from the event loop."""
 
     def __init__(
         self,
-        model: Model,
+        model: CatalogModel,
         *,
         secret: bytes,
         verify: Callable[[PasswordHash, bytes], Awaitable[bool]],
     ) -> None:
-        """secret: random, new at each start, so that what is remembered cannot be guessed offline.
+        """Start with empty caches.
 
-        verify: hashes a password and compares it with a record, away from the loop.
+        secret: a random key, new at each start, so that cached digests can't be attacked offline.
+        verify: hashes a password in a thread and compares it with a stored hash.
         """
         self._model = model
         self._secret = secret
         self._verify = verify
-        self._right: dict[PasswordHash, bytes] = {}
-        self._wrong: dict[tuple[PasswordHash, bytes], None] = {}
-        self._guesses = Guesses()
-        self._line = _Line(HASHING_MAX)
+        self._correct_digests: dict[PasswordHash, bytes] = {}
+        self._wrong_digests: dict[tuple[PasswordHash, bytes], None] = {}
+        self._failed_logins = FailedLogins()
+        self._limiter = _PriorityLimiter(CONCURRENT_HASHES_MAX)
 
-    async def is_right(
-        self, record: PasswordHash | None, password: bytes, *, name: str, address: str
+    async def is_correct(
+        self, password_hash: PasswordHash | None, password: bytes, *, name: str, address: str
     ) -> bool:
-        """Return whether a password belongs to a record; a checkpoint if it is not remembered.
+        """Return whether a password matches a stored hash.
 
-        record: None if nobody has this name: that waits in line like others, so that the time of an
-            answer doesn't tell which users exist, but costs the node nothing.
-        name, address: what the client calls itself, and where it is.
+        This is a checkpoint unless the result is cached.
+
+        password_hash: None for an unknown user. Nothing is hashed then, but the check queues like
+            any other, so that timing doesn't reveal which users exist.
+        name, address: the user name that the client gave, and the client's address.
         """
         digest = hmac.digest(self._secret, password, "sha256")
-        known = self._remembered(record, digest)
-        if known is not None:
-            return known
-        guesses, _ = self._guesses.look(address, name)
-        async with self._line.turn(guesses, is_slow=record is not None and is_slow(record)):
-            known = self._remembered(record, digest)  # others may have tried the same one
-            if known is None and record is not None:
-                known = await self._verify(record, password)
-                self._remember(record, digest, is_right=known)
-        if not known:
-            self._guesses.add(address, name)
-        return bool(known)
+        result = self._cached_result(password_hash, digest)
+        if result is not None:
+            return result
+        failures, _ = self._failed_logins.get(address, name)
+        async with self._limiter.slot(
+            failures, is_slow=password_hash is not None and is_slow_to_verify(password_hash)
+        ):
+            # Another login may have cached the result during the wait.
+            result = self._cached_result(password_hash, digest)
+            if result is None and password_hash is not None:
+                result = await self._verify(password_hash, password)
+                self._cache_result(password_hash, digest, is_correct=result)
+        if not result:
+            self._failed_logins.add(address, name)
+        return bool(result)
 
-    def _remembered(self, record: PasswordHash | None, digest: bytes) -> bool | None:
-        if record is not None and self._right.get(record) == digest:
+    def _cached_result(self, password_hash: PasswordHash | None, digest: bytes) -> bool | None:
+        if password_hash is not None and self._correct_digests.get(password_hash) == digest:
             return True
-        return False if (record, digest) in self._wrong else None
+        return False if (password_hash, digest) in self._wrong_digests else None
 
-    def _remember(self, record: PasswordHash, digest: bytes, *, is_right: bool) -> None:
-        if not is_right:
-            if len(self._wrong) >= WRONG_MAX:
-                del self._wrong[next(iter(self._wrong))]
-            self._wrong[record, digest] = None
+    def _cache_result(
+        self, password_hash: PasswordHash, digest: bytes, *, is_correct: bool
+    ) -> None:
+        if not is_correct:
+            if len(self._wrong_digests) >= CACHED_WRONG_PASSWORDS_MAX:
+                del self._wrong_digests[next(iter(self._wrong_digests))]
+            self._wrong_digests[password_hash, digest] = None
             return
-        self._right[record] = digest
+        self._correct_digests[password_hash] = digest
         users = self._model.users()
-        if len(self._right) > 2 * len(users):
+        if len(self._correct_digests) > 2 * len(users):
             in_use = {user.password for user in users}
-            self._right = {one: known for one, known in self._right.items() if one in in_use}
+            self._correct_digests = {
+                one: result for one, result in self._correct_digests.items() if one in in_use
+            }
 
 
-class _Line:
-    """Lets a few in at a time, in the order that the module describes."""
+class _PriorityLimiter:
+    """Limits concurrent hashing. Waiters with fewer failed logins are admitted first."""
 
-    def __init__(self, places: int) -> None:
-        self._free = places
+    def __init__(self, slots: int) -> None:
+        self._free_slots = slots
         self._waiting: list[tuple[int, bool, int, trio.Event]] = []
-        """A heap; the last number falls from one to the next."""
-        self._number = 0
+        """The waiters, as a heap of (failures, is_slow, tie breaker, event).
+
+        The tie breaker decreases, so newer waiters go first."""
+        self._tie_breaker = 0
 
     @asynccontextmanager
-    async def turn(self, guesses: int, *, is_slow: bool) -> AsyncIterator[None]:
-        """Wait for a place, and have it."""
-        if self._free:
-            self._free -= 1
+    async def slot(self, failures: int, *, is_slow: bool) -> AsyncIterator[None]:
+        """Wait for a free slot, and hold it for the duration of the block."""
+        if self._free_slots:
+            self._free_slots -= 1
         else:
-            await self._wait(guesses, is_slow=is_slow)
+            await self._wait(failures, is_slow=is_slow)
         try:
             yield
         finally:
-            self._next()
+            self._release()
 
-    async def _wait(self, guesses: int, *, is_slow: bool) -> None:
-        called = trio.Event()
-        self._number -= 1
-        place = guesses, is_slow, self._number, called
-        heappush(self._waiting, place)
+    async def _wait(self, failures: int, *, is_slow: bool) -> None:
+        granted = trio.Event()
+        self._tie_breaker -= 1
+        entry = failures, is_slow, self._tie_breaker, granted
+        heappush(self._waiting, entry)
         try:
-            await called.wait()
+            await granted.wait()
         except BaseException:
-            if called.is_set():
-                self._next()  # it got a place in the moment in which it left
+            if granted.is_set():
+                self._release()  # The task was cancelled just as it got the slot.
             else:
-                self._waiting.remove(place)
+                self._waiting.remove(entry)
                 heapify(self._waiting)
             raise
 
-    def _next(self) -> None:
+    def _release(self) -> None:
         if self._waiting:
             heappop(self._waiting)[-1].set()
         else:
-            self._free += 1
+            self._free_slots += 1

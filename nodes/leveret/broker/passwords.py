@@ -1,11 +1,11 @@
-"""Password records: how a password is stored, and how definitions write that. Pure.
+"""Password hashing, and the import and export of hashes in definitions files. No I/O.
 
-A password is usually stored as two scrypt digests. This release compares the quick one, so that a
-thousand devices can log in within seconds after a restart. Nodes of earlier releases compare the
-slow one, whose salt is the quick digest with its own salt: to them it is a salt like any other.
+A password is usually stored as two scrypt digests. This release checks the quick one, so that a
+thousand devices can log in within seconds after a restart. Earlier releases check the slow one. The
+quick digest and its salt are stored as the slow digest's salt, so those releases don't notice it.
 
-Whoever steals a record can test guesses against the quick digest, too. So users with a management
-tag get only the slow one, which is the record of the first release.
+An attacker who steals a stored hash can test guesses against the quick digest, too. Users with a
+management tag therefore get only the slow digest, as in the first release.
 """
 
 from __future__ import annotations
@@ -18,17 +18,18 @@ from typing import Final, TypeAlias
 
 from leveret.catalog.model import PasswordHash
 
-Hasher: TypeAlias = Callable[[bytes, bytes], PasswordHash]
-"""Makes the record of a password and a salt."""
+PasswordHasher: TypeAlias = Callable[[bytes, bytes], PasswordHash]
+"""A function that turns a password and a salt into a stored hash."""
 
 _MANAGEMENT_TAGS: Final = frozenset({"administrator", "monitoring", "policymaker", "management"})
 
 SALT_BYTES: Final = 16
-_QUICK_BYTES: Final = 32
+_QUICK_DIGEST_BYTES: Final = 32
 _QUICK_COST: Final = 2**9
-"""0.5 MiB and some 1.5 ms for each guess."""
+"""The scrypt cost of the quick digest: 0.5 MiB and about 1.5 ms per guess."""
 _SLOW_COST: Final = 2**14
-"""16 MiB and some 50 ms; also the only digest in records of earlier releases."""
+"""The scrypt cost of the slow digest: 16 MiB and about 50 ms. Earlier releases store only this
+digest."""
 _BLOCK_SIZE: Final = 8
 
 _ALGORITHMS: Final = {
@@ -36,86 +37,105 @@ _ALGORITHMS: Final = {
     "rabbit_password_hashing_sha256": ("sha256", 4, 32),
     "rabbit_password_hashing_sha512": ("sha512", 4, 64),
     "leveret_password_hashing_scrypt": ("scrypt", SALT_BYTES, 64),
-    "leveret_password_hashing_quick_scrypt": ("scrypt", SALT_BYTES + _QUICK_BYTES, 64),
+    "leveret_password_hashing_quick_scrypt": ("scrypt", SALT_BYTES + _QUICK_DIGEST_BYTES, 64),
 }
-"""The algorithms' names in definitions: our name, and the bytes of salt and digest. RabbitMQ does
-not know the last two, and earlier releases do not know the last."""
-_BY_LENGTH: Final = {
+"""Maps an algorithm's name in definitions files to (our name, salt size, digest size).
+
+RabbitMQ supports neither scrypt variant. Earlier Leveret releases don't support the quick one."""
+_ALGORITHM_BY_LENGTH: Final = {
     -(-(salt_bytes + digest_bytes) // 3) * 4: algorithm
     for algorithm, (name, salt_bytes, digest_bytes) in _ALGORITHMS.items()
     if name != "scrypt"
 }
-"""RabbitMQ's algorithms by the length of their hashes in base64."""
+"""Maps the length of a base64-encoded hash to the name of RabbitMQ's algorithm."""
 
 
 def hash_password(password: bytes, salt: bytes) -> PasswordHash:
-    """Return the record of `password`; some 50 ms of work without the GIL.
+    """Hash `password` with the quick and the slow scrypt digest.
+
+    Takes about 50 ms and releases the GIL.
 
     salt: 16 random bytes, fresh for each password.
     """
-    return hash_slowly(password, salt + _scrypt(password, salt, _QUICK_COST, _QUICK_BYTES))
+    return hash_without_quick_digest(
+        password, salt + _scrypt(password, salt, _QUICK_COST, _QUICK_DIGEST_BYTES)
+    )
 
 
-def hash_slowly(password: bytes, salt: bytes) -> PasswordHash:
-    """Return a record of `password` that has no quick digest."""
+def hash_without_quick_digest(password: bytes, salt: bytes) -> PasswordHash:
+    """Hash `password` with only the slow digest."""
     return PasswordHash("scrypt", salt, _scrypt(password, salt, _SLOW_COST, 64))
 
 
-def hasher_for(tags: Iterable[str], configured: Hasher) -> Hasher:
-    """Return how a new password of a user with these tags is hashed."""
+def hasher_for(tags: Iterable[str], configured_hasher: PasswordHasher) -> PasswordHasher:
+    """Return the hash function for new passwords of a user with these tags."""
     is_manager = not _MANAGEMENT_TAGS.isdisjoint(tags)
-    return hash_slowly if is_manager and configured is hash_password else configured
+    return (
+        hash_without_quick_digest
+        if is_manager and configured_hasher is hash_password
+        else configured_hasher
+    )
 
 
-def needs_rehash(record: PasswordHash, tags: Iterable[str], configured: Hasher) -> bool:
-    """Return whether a record has a quick digest that its user must not have."""
-    has_quick = record.algorithm == "scrypt" and not is_slow(record)
-    return has_quick and (configured is hash_slowly or not _MANAGEMENT_TAGS.isdisjoint(tags))
+def needs_rehash(
+    password_hash: PasswordHash, tags: Iterable[str], configured_hasher: PasswordHasher
+) -> bool:
+    """Return whether a stored hash contains a quick scrypt digest that isn't allowed.
+
+    The configured hasher or a management tag of the user can forbid the quick digest.
+    """
+    has_quick = password_hash.algorithm == "scrypt" and not is_slow_to_verify(password_hash)
+    return has_quick and (
+        configured_hasher is hash_without_quick_digest or not _MANAGEMENT_TAGS.isdisjoint(tags)
+    )
 
 
 def hash_as_rabbitmq(password: bytes, salt: bytes) -> PasswordHash:
-    """Return the record that RabbitMQ makes of `password`, with the first 4 bytes of `salt`."""
+    """Hash `password` as RabbitMQ does, using the first 4 bytes of `salt`."""
     short = salt[:4]
     return PasswordHash("sha256", short, hashlib.sha256(short + password).digest())
 
 
-def verify_password(record: PasswordHash, password: bytes) -> bool:
-    """Return whether `password` belongs to `record`; for scrypt slow, and without the GIL."""
-    match record.algorithm:
-        case "scrypt" if len(record.salt) == SALT_BYTES + _QUICK_BYTES:
-            salt, expected = record.salt[:SALT_BYTES], record.salt[SALT_BYTES:]
-            digest = _scrypt(password, salt, _QUICK_COST, _QUICK_BYTES)
+def verify_password(password_hash: PasswordHash, password: bytes) -> bool:
+    """Return whether `password` matches a stored hash. Scrypt is slow, but releases the GIL."""
+    match password_hash.algorithm:
+        case "scrypt" if len(password_hash.salt) == SALT_BYTES + _QUICK_DIGEST_BYTES:
+            salt, expected = password_hash.salt[:SALT_BYTES], password_hash.salt[SALT_BYTES:]
+            digest = _scrypt(password, salt, _QUICK_COST, _QUICK_DIGEST_BYTES)
         case "scrypt":
-            expected = record.hash
-            digest = _scrypt(password, record.salt, _SLOW_COST, 64)
+            expected = password_hash.hash
+            digest = _scrypt(password, password_hash.salt, _SLOW_COST, 64)
         case "md5" | "sha256" | "sha512":
-            expected = record.hash
-            digest = hashlib.new(record.algorithm, record.salt + password).digest()
+            expected = password_hash.hash
+            digest = hashlib.new(password_hash.algorithm, password_hash.salt + password).digest()
         case _:
-            return False  # of a later release: nobody logs in until this node is upgraded
+            # A later release wrote this hash. The user can't log in here until this node is
+            # upgraded.
+            return False
     return hmac.compare_digest(digest, expected)
 
 
-def is_slow(record: PasswordHash) -> bool:
-    """Return whether a password takes long to compare: the record has no quick digest."""
-    return record.algorithm == "scrypt" and len(record.salt) == SALT_BYTES
+def is_slow_to_verify(password_hash: PasswordHash) -> bool:
+    """Return whether a stored scrypt hash is slow to verify because it has no quick digest."""
+    return password_hash.algorithm == "scrypt" and len(password_hash.salt) == SALT_BYTES
 
 
 def is_known_hash(algorithm: str | None, encoded: str) -> bool:
-    """Return whether passwords can be compared with a hash from definitions, if it is whole."""
-    return _name_of(algorithm, encoded) in _ALGORITHMS
+    """Return whether a hash from a definitions file uses a supported algorithm."""
+    return _algorithm_name(algorithm, encoded) in _ALGORITHMS
 
 
 def import_password_hash(algorithm: str | None, encoded: str) -> PasswordHash:
-    """Return the record for a hash from definitions, RabbitMQ's or ours.
+    """Parse a password hash from a definitions file, written by RabbitMQ or Leveret.
 
-    algorithm: the definitions' `hashing_algorithm`; None: the one whose hashes have this length,
-        as up to RabbitMQ 3.5, which only had MD5. encoded: base64 of salt and digest.
+    algorithm: the file's `hashing_algorithm`. If None, it is inferred from the hash's length,
+        because RabbitMQ up to 3.5 had only MD5 and didn't name it.
+    encoded: the salt and digest in base64.
 
     Raises:
-        ValueError: the algorithm is unknown, or the text is not such a hash.
+        ValueError: the algorithm is unknown, or the hash is malformed.
     """
-    known = _name_of(algorithm, encoded)
+    known = _algorithm_name(algorithm, encoded)
     if known not in _ALGORITHMS:
         raise ValueError(f"unknown hashing algorithm {algorithm!r}")
     name, salt_bytes, digest_bytes = _ALGORITHMS[known]
@@ -128,24 +148,29 @@ def import_password_hash(algorithm: str | None, encoded: str) -> PasswordHash:
     return PasswordHash(name, salted[:salt_bytes], salted[salt_bytes:])
 
 
-def export_password_hash(record: PasswordHash) -> tuple[str, str]:
-    """Return `hashing_algorithm` and hash for definitions, as `import_password_hash` takes them.
+def export_password_hash(password_hash: PasswordHash) -> tuple[str, str]:
+    """Return the `hashing_algorithm` and the base64 hash to write to a definitions file.
 
     Raises:
-        ValueError: the record is of a later release.
+        ValueError: the hash was written by a later release.
     """
     for algorithm, (name, salt_bytes, _) in _ALGORITHMS.items():
-        if (name, salt_bytes) == (record.algorithm, len(record.salt)):
-            return algorithm, base64.b64encode(record.salt + record.hash).decode("ascii")
-    raise ValueError(f"unknown hashing algorithm {record.algorithm!r}")
+        if (name, salt_bytes) == (password_hash.algorithm, len(password_hash.salt)):
+            return algorithm, base64.b64encode(password_hash.salt + password_hash.hash).decode(
+                "ascii"
+            )
+    raise ValueError(f"unknown hashing algorithm {password_hash.algorithm!r}")
 
 
-def _name_of(algorithm: str | None, encoded: str) -> str:
-    """Return RabbitMQ's name for an algorithm; LavinMQ writes SHA256, and uses bcrypt."""
+def _algorithm_name(algorithm: str | None, encoded: str) -> str:
+    """Return RabbitMQ's name for a hash algorithm, inferring it from the hash if necessary.
+
+    This also recognizes LavinMQ's short names, such as SHA256, and its bcrypt hashes.
+    """
     if algorithm is None:
         if encoded.startswith("$"):
             return "bcrypt"
-        return _BY_LENGTH.get(len(encoded), "rabbit_password_hashing_sha256")
+        return _ALGORITHM_BY_LENGTH.get(len(encoded), "rabbit_password_hashing_sha256")
     if algorithm.lower() in {"md5", "sha256", "sha512"}:
         return f"rabbit_password_hashing_{algorithm.lower()}"
     return algorithm

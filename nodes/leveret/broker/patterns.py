@@ -1,12 +1,12 @@
-r"""The regular expressions that people write over names and routing keys. Pure.
+r"""User-supplied regular expressions for names and routing keys. No I/O.
 
-They are PCRE's, as in RabbitMQ, and like there a search is given up after so many steps: then it
-has found nothing. Steps are counted, not timed, so that all nodes say the same of a name.
+As in RabbitMQ, the syntax is PCRE's, and a search that exceeds a step limit counts as no match.
+Steps are counted, not timed, so that all nodes get the same result.
 
-Classes such as `\w`, `\d` and `[[:alpha:]]` match ASCII only, as there; with `(?u)` in front they
-match the letters and digits of all languages.
+Classes such as `\w`, `\d` and `[[:alpha:]]` match only ASCII, as in RabbitMQ. With `(?u)` in front
+they match the letters and digits of all languages.
 
-What Python's `re` reads otherwise keeps the meaning that it has there: `\Z` is the very end, `\v`
+Where Python's `re` differs from PCRE, Python's meaning is kept: `\Z` is the very end, `\v`
 the vertical tab, `\U0001f407` a character.
 """
 
@@ -17,90 +17,98 @@ from typing import Final
 
 import pcre2
 
-STEPS_MAX: Final = 20_000
-"""Steps of one search: some milliseconds. Expressions that suit their names take hundreds."""
-GIVEN_UP_MAX: Final = 65_536
-"""Names remembered for which a search was given up; at the limit all are searched again."""
-GIVEN_UP_CHARACTERS_MAX: Final = 2 << 20
-"""Of these names together."""
-PATTERN_MAX: Final = 131_072
-"""Characters. PCRE2 can't compile expressions of half this size, apart from their comments."""
+MATCH_STEPS_MAX: Final = 20_000
+"""The maximum number of matching steps for one search, which take a few milliseconds.
+
+A typical search takes hundreds of steps."""
+OVER_LIMIT_NAMES_MAX: Final = 65_536
+"""The maximum size of the cache of names whose search exceeded the step limit.
+
+The cache is cleared when it is full."""
+OVER_LIMIT_CHARACTERS_MAX: Final = 2 << 20
+"""The maximum total length of the cached names whose search exceeded the step limit."""
+PATTERN_LENGTH_MAX: Final = 131_072
+"""The maximum length of a pattern, in characters.
+
+PCRE2 can't compile a pattern of even half this length, unless most of it is comments."""
 
 _ESCAPE: Final = re.compile(
     r"\\(?:(?P<end>Z)|(?P<tab>v)|U(?P<eight>[0-9A-Fa-f]{8})|x\{(?P<hex>[0-9A-Fa-f]{1,6})\}|.)",
     re.DOTALL,
 )
 _UNICODE_FLAG: Final = re.compile(r"\A\(\?([aimsx]*)u([aimsx]*)\)")
-_NO_TEXT: Final = re.compile("[\ud800-\udfff]")
+_SURROGATE: Final = re.compile("[\ud800-\udfff]")
 
 
 class Pattern:
-    """An expression, ready to be looked for in names."""
+    """A compiled regular expression with a step limit."""
 
     def __init__(self, text: str) -> None:
-        """Read the expression.
+        """Compile the expression.
 
         Raises:
-            ValueError: it is none: what is wrong with it, and at which character.
+            ValueError: it is invalid. The arguments are the reason and the position.
         """
-        if len(text) > PATTERN_MAX:
-            raise ValueError("regular expression is too large", PATTERN_MAX)
-        if found := _NO_TEXT.search(text):
-            raise ValueError("the pattern is not valid UTF-8", found.start())
+        if len(text) > PATTERN_LENGTH_MAX:
+            raise ValueError("regular expression is too large", PATTERN_LENGTH_MAX)
+        if match := _SURROGATE.search(text):
+            raise ValueError("the pattern is not valid UTF-8", match.start())
         classes = pcre2.UNICODE if _UNICODE_FLAG.match(text) else pcre2.ASCII
         try:
-            # Compiled to machine code it would count other steps on each kind of processor.
+            # Disable the JIT compiler, because its step counts differ between processor types.
             self._compiled = pcre2.compile(
-                f"(*LIMIT_MATCH={STEPS_MAX}){_for_pcre(text)}", flags=classes, jit=False
+                f"(*LIMIT_MATCH={MATCH_STEPS_MAX}){_translate_to_pcre(text)}",
+                flags=classes,
+                jit=False,
             )
         except pcre2.PatternError:
-            raise ValueError(*_problem(text)) from None
-        self._given_up: set[str] = set()
-        self._given_up_characters = 0
+            raise ValueError(*_compile_error(text)) from None
+        self._over_limit_names: set[str] = set()
+        self._over_limit_characters = 0
 
-    def is_in(self, name: str) -> bool:
-        """Say whether the expression is found anywhere in `name`.
+    def matches(self, name: str) -> bool:
+        """Return whether the expression matches anywhere in `name`.
 
-        Octets that are no text (`surrogateescape`) are characters that are no letters.
+        Undecodable bytes (`surrogateescape`) count as characters that aren't letters.
         """
-        if name in self._given_up:
+        if name in self._over_limit_names:
             return False
-        subject = name if name.isascii() else _NO_TEXT.sub("\ufffd", name)
+        subject = name if name.isascii() else _SURROGATE.sub("\ufffd", name)
         try:
             return self._compiled.search(subject) is not None
         except pcre2.LibraryError:
-            # All but too many steps is a recursion without an end.
-            self._given_up_characters += len(name)
-            is_full = self._given_up_characters > GIVEN_UP_CHARACTERS_MAX
-            if is_full or len(self._given_up) >= GIVEN_UP_MAX:
-                self._given_up.clear()
-                self._given_up_characters = len(name)
-            self._given_up.add(name)
+            # The search hit the step limit, or recursed endlessly.
+            self._over_limit_characters += len(name)
+            is_full = self._over_limit_characters > OVER_LIMIT_CHARACTERS_MAX
+            if is_full or len(self._over_limit_names) >= OVER_LIMIT_NAMES_MAX:
+                self._over_limit_names.clear()
+                self._over_limit_characters = len(name)
+            self._over_limit_names.add(name)
             return False
 
-    def gives_up(self, name: str) -> bool:
-        """Say whether `name` takes more steps than a search may have."""
-        return not self.is_in(name) and name in self._given_up
+    def exceeds_step_limit(self, name: str) -> bool:
+        """Return whether searching `name` exceeds the step limit."""
+        return not self.matches(name) and name in self._over_limit_names
 
 
-def _for_pcre(text: str) -> str:
-    text = _UNICODE_FLAG.sub(lambda found: f"(?{found[1]}{found[2]})", text)
-    return _ESCAPE.sub(_escape, text)
+def _translate_to_pcre(text: str) -> str:
+    text = _UNICODE_FLAG.sub(lambda match: f"(?{match[1]}{match[2]})", text)
+    return _ESCAPE.sub(_translate_escape, text)
 
 
-def _escape(found: re.Match[str]) -> str:
-    if found["end"]:
+def _translate_escape(match: re.Match[str]) -> str:
+    if match["end"]:
         return r"\z"
-    if found["tab"]:
+    if match["tab"]:
         return r"\x0b"
-    digits = found["eight"] or found["hex"]
+    digits = match["eight"] or match["hex"]
     if digits and int(digits, 16) < 0x110000:
         return re.escape(chr(int(digits, 16)))
-    return found[0]
+    return match[0]
 
 
-def _problem(text: str) -> tuple[str, int]:
-    """Return what PCRE2 says of an expression that it refuses, with the place as it was written."""
+def _compile_error(text: str) -> tuple[str, int]:
+    """Return PCRE2's error for an invalid pattern, and its position in the original text."""
     try:
         pcre2.compile(text, jit=False)
     except pcre2.PatternError as error:

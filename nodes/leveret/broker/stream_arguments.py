@@ -1,7 +1,7 @@
-"""What streams are declared and consumed with, and what they refuse. Pure.
+"""Validation of the arguments for declaring and consuming streams. No I/O.
 
-The texts are RabbitMQ's (observed on 4.0.5), but where it ends the connection with 541 and
-without a word: there the client hears what a similar mistake is answered with.
+The error texts are those of RabbitMQ 4.0.5. For some mistakes, RabbitMQ closes the connection with
+541 and no explanation. For these, Leveret sends RabbitMQ's text for a similar mistake.
 """
 
 from __future__ import annotations
@@ -21,33 +21,37 @@ if TYPE_CHECKING:
 
 
 STREAM: Final = "stream"
-OFFSET: Final = "x-stream-offset"
-"""A consumer's argument: where it begins; and a delivery's header: where it was."""
+OFFSET_ARGUMENT: Final = "x-stream-offset"
+"""The consumer argument that sets the start offset in a stream.
 
-FILTER: Final = "x-stream-filter"
-"""A consumer's argument: of which filter values it wants messages."""
-MATCH_UNFILTERED: Final = "x-stream-match-unfiltered"
-"""A consumer's argument: it wants those without a filter value, too."""
+A delivery header of the same name carries the message's offset."""
+
+FILTER_ARGUMENT: Final = "x-stream-filter"
+"""The consumer argument that lists the filter values to receive."""
+MATCH_UNFILTERED_ARGUMENT: Final = "x-stream-match-unfiltered"
+"""The consumer argument for also receiving messages that have no filter value."""
 FILTER_VALUES_MAX: Final = 255
-FILTER_VALUE_OCTETS_MAX: Final = 255
+FILTER_VALUE_BYTES_MAX: Final = 255
 
-Start = tuple[str, int]
-"""Where a consumer of a stream begins: what `start_of` says, or at a `SEQUENCE`."""
-SEQUENCE: Final = "sequence"
-Filter = tuple[tuple[str, ...], bool]
-"""Which messages of a stream a consumer wants: of these filter values, and those without one."""
+StartPosition = tuple[str, int]
+"""The position at which a stream consumer starts, as (kind, value).
 
-ONLY_STREAMS: Final = ("x-max-age", "x-stream-max-segment-size-bytes")
-"""Arguments that other queues refuse."""
+The kind is "first", "last", "next", "offset", "time", "ago" or "sequence"."""
+START_AT_SEQUENCE: Final = "sequence"
+StreamFilter = tuple[tuple[str, ...], bool]
+"""A stream consumer's filter values, and whether it also wants messages that have none."""
 
-TIME_MAX_MS: Final = 2**63 - 1
-"""A link carries no time far beyond it, and a client may send one: it is as good as never."""
-FILTER_BYTES: Final = range(16, 256)
-"""What RabbitMQ takes as `x-stream-filter-size-bytes`; here the argument has no effect."""
+STREAM_ONLY_ARGUMENTS: Final = ("x-max-age", "x-stream-max-segment-size-bytes")
+"""The queue arguments that only streams accept."""
+
+TIMESTAMP_MAX_MS: Final = 2**63 - 1
+"""The largest timestamp that nodes can send to each other. Larger values are clamped."""
+FILTER_SIZE_RANGE: Final = range(16, 256)
+"""The valid values of `x-stream-filter-size-bytes` in RabbitMQ. Leveret ignores the argument."""
 SEGMENT_BYTES_MAX: Final = 3_000_000_000
-"""RabbitMQ's limit of `x-stream-max-segment-size-bytes`; here the argument has no effect."""
+"""RabbitMQ's maximum for `x-stream-max-segment-size-bytes`. Leveret ignores the argument."""
 
-_NOT_FOR_STREAMS: Final = frozenset(
+_UNSUPPORTED_STREAM_ARGUMENTS: Final = frozenset(
     {
         "x-dead-letter-exchange",
         "x-dead-letter-routing-key",
@@ -67,8 +71,8 @@ _NOT_FOR_STREAMS: Final = frozenset(
     }
 )
 
-_SPAN: Final = re.compile(r"([0-9]{1,12})([YMDhms])", re.ASCII)
-_UNITS_S: Final = {
+_DURATION: Final = re.compile(r"([0-9]{1,12})([YMDhms])", re.ASCII)
+_SECONDS_PER_UNIT: Final = {
     "Y": 365 * 86_400,
     "M": 30 * 86_400,
     "D": 86_400,
@@ -78,24 +82,24 @@ _UNITS_S: Final = {
 }
 
 
-def span_ms(text: str) -> int | None:
-    """Return the span in milliseconds; None if `text` is none, or of no length."""
-    match = _SPAN.fullmatch(text)
+def parse_duration_ms(text: str) -> int | None:
+    """Parse a duration such as "7D" into milliseconds. Return None if invalid or zero."""
+    match = _DURATION.fullmatch(text)
     if match is None:
         return None
-    return int(match[1]) * _UNITS_S[match[2]] * 1_000 or None
+    return int(match[1]) * _SECONDS_PER_UNIT[match[2]] * 1_000 or None
 
 
 def is_stream(queue: Queue) -> bool:
-    """Say whether a queue is a stream."""
-    # Nearly every queue is none, and a look at the octets is quicker than a look into the table.
+    """Return whether a queue is a stream."""
+    # Most queues aren't streams, and searching the bytes is faster than decoding the table.
     if STREAM.encode() not in queue.arguments:
         return False
     return decode_table(queue.arguments, 0)[0].get("x-queue-type") == STREAM
 
 
-def check_keys(arguments: Mapping[str, object], *, name: str, vhost: str) -> None:
-    """Refuse the arguments of a queue.declare that do not go with the type of the queue.
+def check_supported_arguments(arguments: Mapping[str, object], *, name: str, vhost: str) -> None:
+    """Reject queue.declare arguments that the queue's type doesn't support.
 
     Raises:
         AmqpError: 406 with RabbitMQ's text.
@@ -106,14 +110,14 @@ def check_keys(arguments: Mapping[str, object], *, name: str, vhost: str) -> Non
             raise errors.precondition_failed(
                 "Cannot declare a server-named queue for type rabbit_stream_queue"
             )
-        refused = [key for key in arguments if key in _NOT_FOR_STREAMS]
+        refused = [key for key in arguments if key in _UNSUPPORTED_STREAM_ARGUMENTS]
     else:
-        refused = [key for key in ONLY_STREAMS if key in arguments]
+        refused = [key for key in STREAM_ONLY_ARGUMENTS if key in arguments]
     for key in refused:
-        raise _wrong_argument(key, f"for queue '{name}' in vhost '{vhost}'", queue_type)
+        raise _invalid_argument_error(key, f"for queue '{name}' in vhost '{vhost}'", queue_type)
 
 
-def check_properties(
+def check_stream_properties(
     arguments: Mapping[str, object],
     *,
     where: str,
@@ -121,7 +125,7 @@ def check_properties(
     exclusive: bool,
     auto_delete: bool,
 ) -> None:
-    """Refuse the properties of a stream's declaration that would have it end by itself.
+    """Reject a stream that is transient, exclusive or auto-delete, or has bad sizes.
 
     Raises:
         AmqpError: 406 with RabbitMQ's text.
@@ -129,8 +133,8 @@ def check_properties(
     size = arguments.get("x-stream-max-segment-size-bytes", 0)
     if isinstance(size, int) and size > SEGMENT_BYTES_MAX:
         raise errors.precondition_failed("Exceeded max value for x-stream-max-segment-size-bytes")
-    size = arguments.get("x-stream-filter-size-bytes", FILTER_BYTES[0])
-    if not isinstance(size, int) or size not in FILTER_BYTES:
+    size = arguments.get("x-stream-filter-size-bytes", FILTER_SIZE_RANGE[0])
+    if not isinstance(size, int) or size not in FILTER_SIZE_RANGE:
         raise errors.precondition_failed("Invalid value for  x-stream-filter-size-bytes")
     for is_set, text in (
         (auto_delete, "auto-delete"),
@@ -141,93 +145,94 @@ def check_properties(
             raise errors.precondition_failed(f"invalid property '{text}' {where}")
 
 
-def check_age(value: object) -> str | None:
-    """Say what is wrong with `x-max-age`, or None."""
+def check_max_age(value: object) -> str | None:
+    """Validate `x-max-age`. Return the problem, or None if the value is valid."""
     if not isinstance(value, str):
         return f"{{unacceptable_type,{wire_type(value)}}}"
-    return None if span_ms(value) else "invalid_max_age"
+    return None if parse_duration_ms(value) else "invalid_max_age"
 
 
-def start_of(arguments: Mapping[str, object], *, where: str) -> Start:
-    """Return where a consumer with these arguments begins; what `StreamLead` understands.
+def parse_start_position(arguments: Mapping[str, object], *, where: str) -> StartPosition:
+    """Return the position at which a consumer with these arguments starts.
 
-    That is `first`, `last` (the messages that came with the last one), `next`, `offset` with a
-    number, `time` with milliseconds since 1970, or `ago` with a span in milliseconds.
+    It is `first`, `last` (the last batch of messages), `next`, `offset` with a number, `time` with
+    milliseconds since 1970, or `ago` with a duration in milliseconds.
 
     Raises:
-        AmqpError: 406, it is none of what RabbitMQ takes.
+        AmqpError: 406 if RabbitMQ wouldn't accept the value.
     """
-    value = arguments.get(OFFSET, "next")
+    value = arguments.get(OFFSET_ARGUMENT, "next")
     if isinstance(value, bytes):
         value = value.decode(errors="replace")
-    start: Start | None = None
+    start: StartPosition | None = None
     match value:
         case "first" | "last" | "next":
             start = (value, 0)
         case Timestamp():
-            start = ("time", min(int(value) * 1_000, TIME_MAX_MS))
+            start = ("time", min(int(value) * 1_000, TIMESTAMP_MAX_MS))
         case bool():
             pass
         case int():
             start = ("offset", int(value))
         case str():
-            span = span_ms(value)
+            span = parse_duration_ms(value)
             start = None if span is None else ("ago", span)
     if start is None:
         raise errors.precondition_failed(
-            f"invalid arg '{OFFSET}' {where}: {{invalid_stream_offset_arg,{_shown(value)}}}"
+            f"invalid arg '{OFFSET_ARGUMENT}' {where}: "
+            f"{{invalid_stream_offset_arg,{_format_value(value)}}}"
         )
     return start
 
 
-def filter_of(arguments: Mapping[str, object], *, where: str) -> Filter | None:
-    """Return which messages a consumer with these arguments wants; None for all.
+def parse_filter(arguments: Mapping[str, object], *, where: str) -> StreamFilter | None:
+    """Parse a stream consumer's filter arguments. Return None if it has no filter.
 
     Raises:
-        AmqpError: 406, it is no filter.
+        AmqpError: 406, the filter is invalid.
     """
-    if FILTER not in arguments:
+    if FILTER_ARGUMENT not in arguments:
         return None
-    value = arguments[FILTER]
+    value = arguments[FILTER_ARGUMENT]
     values = value if isinstance(value, list) else [value]
     if not (
         0 < len(values) <= FILTER_VALUES_MAX
         and all(
-            isinstance(one, str) and len(one.encode()) <= FILTER_VALUE_OCTETS_MAX for one in values
+            isinstance(one, str) and len(one.encode()) <= FILTER_VALUE_BYTES_MAX for one in values
         )
     ):
         raise errors.precondition_failed(
-            f"invalid arg '{FILTER}' {where}: expected a text or a list of texts, each of up to "
-            f"{FILTER_VALUE_OCTETS_MAX} octets"
+            f"invalid arg '{FILTER_ARGUMENT}' {where}: expected a text or a list of texts, each of "
+            f"up to {FILTER_VALUE_BYTES_MAX} octets"
         )
-    matches_unfiltered = arguments.get(MATCH_UNFILTERED, False)
+    matches_unfiltered = arguments.get(MATCH_UNFILTERED_ARGUMENT, False)
     if not isinstance(matches_unfiltered, bool):
         raise errors.precondition_failed(
-            f"invalid arg '{MATCH_UNFILTERED}' {where}: {{unacceptable_type,"
+            f"invalid arg '{MATCH_UNFILTERED_ARGUMENT}' {where}: {{unacceptable_type,"
             f"{wire_type(matches_unfiltered)}}}"
         )
     return tuple(values), matches_unfiltered
 
 
-def _shown(value: object) -> str:
+def _format_value(value: object) -> str:
     shown = f'<<"{value}">>' if isinstance(value, str) else str(value)
     return f"{{{wire_type(value)},{shown}}}"
 
 
-def wrong_argument(key: str, queue: Queue, *, where: str) -> errors.AmqpError:
-    """Return what a client hears whose argument does not go with the type of the queue: 406."""
+def invalid_argument_error(key: str, queue: Queue, *, where: str) -> errors.AmqpError:
+    """Return the 406 error for an argument that the queue's type doesn't support."""
     table = decode_table(queue.arguments, 0)[0] if queue.arguments else {}
-    return _wrong_argument(key, where, table.get("x-queue-type", "classic"))
+    return _invalid_argument_error(key, where, table.get("x-queue-type", "classic"))
 
 
-def _wrong_argument(key: str, where: str, queue_type: object) -> errors.AmqpError:
+def _invalid_argument_error(key: str, where: str, queue_type: object) -> errors.AmqpError:
     return errors.precondition_failed(
         f"invalid arg '{key}' {where} of queue type rabbit_{queue_type}_queue"
     )
 
 
-def not_supported(what: str, queue: Queue) -> errors.AmqpError:
-    """Return what a client hears that asks a stream for what streams do not do: 540."""
+def not_supported_error(operation: str, queue: Queue) -> errors.AmqpError:
+    """Return the 540 error for an operation that streams don't support."""
     return errors.not_implemented(
-        f"{what} not supported by stream queues queue '{queue.name}' in vhost '{queue.vhost}'"
+        f"{operation} not supported by stream queues queue '{queue.name}' in vhost '{queue.vhost}'"
     )

@@ -1,4 +1,4 @@
-"""RabbitMQ's names for the types of field values, and which values are the same to it. Pure."""
+"""RabbitMQ's names for AMQP field types, and its rules for comparing values. No I/O."""
 
 from __future__ import annotations
 
@@ -51,21 +51,23 @@ def wire_type(value: object) -> str:
     return name
 
 
-def same_value(one: object, other: object) -> bool:
-    """Say whether two decoded field values are the same to RabbitMQ.
+def field_values_equal(one: object, other: object) -> bool:
+    """Return whether RabbitMQ considers two decoded field values equal.
 
-    Integers are by value, whatever their width, and a text is its octets; but 10 is not 10.0, and
-    1 is not true.
+    Integers compare by value regardless of width, and a string equals its bytes. But 10 doesn't
+    equal 10.0, and 1 doesn't equal true.
     """
-    return _kind(one) == _kind(other) and _octets(one) == _octets(other)
+    return _numeric_type(one) == _numeric_type(other) and _encode_if_str(one) == _encode_if_str(
+        other
+    )
 
 
-def _kind(value: object) -> type:
+def _numeric_type(value: object) -> type:
     for kind in (bool, int, float, Decimal):
         if isinstance(value, kind):
             return kind
     return object
 
 
-def _octets(value: object) -> object:
+def _encode_if_str(value: object) -> object:
     return value.encode("utf-8", "surrogateescape") if isinstance(value, str) else value

@@ -1,1 +1,1 @@
-"""The `leveret` command: what you type, and what it prints."""
+"""The `leveret` command line."""

@@ -31,16 +31,16 @@ def show(config_file: Path | None, assignments: tuple[str, ...], *, as_json: boo
       leveret config show
       leveret config show --config /etc/leveret.toml --json
       LEVERET_AMQP_HEARTBEAT_S=30s leveret config show
-    """  # noqa: D301 - click's mark for lines that are kept as they are
+    """  # noqa: D301 - click's marker against rewrapping
     loaded = read_configuration(config_file, assignments)
     rows = [
         {
             "name": name,
-            "value": described.kind.show(loaded.value(name)),
+            "value": setting.value_type.format(loaded.value(name)),
             "origin": loaded.origin(name),
-            "description": described.about,
+            "description": setting.description,
         }
-        for name, described in SETTINGS.items()
+        for name, setting in SETTINGS.items()
     ]
     if as_json:
         click.echo(json.dumps({"values": rows}, indent=2, ensure_ascii=False))
@@ -58,12 +58,12 @@ def reference() -> None:
 
 
 def reference_page() -> str:
-    """Return the reference page of the configuration, in Markdown with one table a section."""
+    """Return the configuration reference as Markdown, with one table per section."""
     parts = [_HEADER]
     for section, kind in SECTIONS.items():
         parts.append(f"\n## {section}\n\n{(kind.__doc__ or '').strip()}\n\n")
         parts.append("| Setting | Type | Default | Range | What it is |\n|---|---|---|---|---|\n")
-        parts.extend(_row(key, described) for key, described in settings_of(kind))
+        parts.extend(_setting_row(key, setting) for key, setting in settings_of(kind))
     return "".join(parts)
 
 
@@ -92,11 +92,11 @@ In environment variables and on the command line, paths are relative to the curr
 """
 
 
-def _row(key: str, described: Setting) -> str:
-    about = described.about
-    if described.at_limit:
-        about += f" {described.at_limit}"
-    default = f"`{described.shown_default}`" if described.shown_default else "none"
-    if described.default_text:
-        default = described.default_text
-    return f"| `{key}` | {described.kind.name} | {default} | {described.range_text} | {about} |\n"
+def _setting_row(key: str, setting: Setting) -> str:
+    about = setting.description
+    if setting.at_limit:
+        about += f" {setting.at_limit}"
+    default = f"`{setting.display_default}`" if setting.display_default else "none"
+    if setting.default_text:
+        default = setting.default_text
+    return f"| `{key}` | {setting.value_type.name} | {default} | {setting.range_text} | {about} |\n"

@@ -1,8 +1,7 @@
-"""How the command ends: its exit codes, and the errors that carry them.
+"""The command's exit codes, and the exceptions that carry them.
 
-0 is a clean end. 1: the demonstration found a confirmed message lost, or one that nobody sent,
-or `leveret perf --verify` one that did not come once, whole and in order.
-2 is also click's own code for a wrong command line.
+0 means success. 1 means that the demo or `leveret perf --verify` found a lost, unexpected,
+duplicated, corrupt or reordered message. 2 is also click's code for a usage error.
 """
 
 from __future__ import annotations
@@ -12,72 +11,72 @@ from typing import IO
 
 import click
 
-from leveret.node.visible import visible
+from leveret.node.escaping import escape_invisible
 
 
-class Failure(click.ClickException):
-    """Ends the command with a text that says what to do, without a stack."""
+class CommandError(click.ClickException):
+    """An error that ends the command with a helpful message instead of a traceback."""
 
     def show(self, file: IO[str] | None = None) -> None:
         """Print the text to standard error."""
-        text = visible(self.format_message(), keep="\n")
+        text = escape_invisible(self.format_message(), keep="\n")
         click.echo(f"leveret: {text}", file=file or sys.stderr)
 
 
-class PromiseBroken(Failure):
-    """A confirmed message was lost, or one came that nobody sent."""
+class VerificationFailed(CommandError):
+    """A confirmed message was lost, or a message arrived that was never sent."""
 
     exit_code = 1
 
 
-class BadConfiguration(Failure):
-    """Something must be written differently: a setting, a file, a flag."""
+class BadConfiguration(CommandError):
+    """A setting, a file or a flag is invalid."""
 
     exit_code = 2
 
 
-class PortUnusable(Failure):
-    """An address cannot be listened on."""
+class PortUnusable(CommandError):
+    """The node can't listen on one of its addresses."""
 
     exit_code = 3
 
 
-class DataUnusable(Failure):
+class DataUnusable(CommandError):
     """The data folder is held by another process, not readable, or damaged."""
 
     exit_code = 4
 
 
-class NodeUnreachable(Failure):
+class NodeUnreachable(CommandError):
     """No running node was found, or it does not answer."""
 
     exit_code = 5
 
 
-class NotDone(Failure):
-    """The node refused what was asked, or could not do it now."""
+class OperationFailed(CommandError):
+    """The node refused the request, or couldn't carry it out now."""
 
     exit_code = 6
 
 
-class InternalFailure(Failure):
-    """A bug, or a broken machine (EX_SOFTWARE of sysexits.h)."""
+class InternalFailure(CommandError):
+    """A bug in Leveret or a system failure. The exit code is EX_SOFTWARE from sysexits.h."""
 
     exit_code = 70
 
 
-def failure_in(group: BaseExceptionGroup[BaseException]) -> Failure | None:
-    """Return the first failure of what ended several tasks; None if none is one."""
-    failures = group.subgroup(Failure)
+def first_command_error(group: BaseExceptionGroup[BaseException]) -> CommandError | None:
+    """Return the first `CommandError` in an exception group, or None."""
+    failures = group.subgroup(CommandError)
     while isinstance(failures, BaseExceptionGroup):
         first = failures.exceptions[0]
-        if isinstance(first, Failure):
+        if isinstance(first, CommandError):
             return first
         failures = first
     return None
 
 
-KINDS: dict[int, type[Failure]] = {
+ERRORS_BY_EXIT_CODE: dict[int, type[CommandError]] = {
     kind.exit_code: kind for kind in (BadConfiguration, PortUnusable, DataUnusable, InternalFailure)
 }
-"""The failures of a node process by its exit code."""
+"""The error class for each exit code of a node process."""

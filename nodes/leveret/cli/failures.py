@@ -1,4 +1,4 @@
-"""Turns what ended a node into a text that says what to do, and an exit code."""
+"""Turns the exception that stopped a node into an actionable message and an exit code."""
 
 from __future__ import annotations
 
@@ -9,10 +9,16 @@ from collections.abc import Iterator
 from typing import cast
 
 from leveret.catalog.catalog import ChangeRefused
-from leveret.cli.exits import BadConfiguration, DataUnusable, Failure, InternalFailure, PortUnusable
-from leveret.cli.local.free_ports import free_address, trouble_with
+from leveret.cli.exits import (
+    BadConfiguration,
+    CommandError,
+    DataUnusable,
+    InternalFailure,
+    PortUnusable,
+)
+from leveret.cli.local.free_ports import bind_errno, find_free_address
 from leveret.node.configuration.sections import NodeConfig
-from leveret.node.definitions.contents import DefinitionsError
+from leveret.node.definitions.schema import DefinitionsError
 from leveret.node.members.membership import MembershipError
 from leveret.node.repair.folder import DataLost
 from leveret.storage.errors import (
@@ -28,7 +34,7 @@ from leveret.transport.identity import Address
 
 log = logging.getLogger("leveret.node")
 
-_PORT_ERRORS = {
+_PORT_MESSAGE_BY_ERRNO = {
     errno.EADDRINUSE: (
         "address already in use: {0}. Perhaps another node or RabbitMQ is running: stop it, or {1}"
     ),
@@ -37,10 +43,10 @@ _PORT_ERRORS = {
 }
 
 
-def failure_of(error: BaseException, config: NodeConfig) -> Failure:
-    """Return why a node ended, from an error or a group of errors; logs what is unexpected."""
-    for leaf in _leaves(error):
-        found = _known(leaf, config)
+def explain_node_error(error: BaseException, config: NodeConfig) -> CommandError:
+    """Convert an exception or exception group to a `CommandError`, and log unexpected errors."""
+    for leaf in _leaf_exceptions(error):
+        found = _explain_known_error(leaf, config)
         if found is not None:
             return found
     log.critical(
@@ -53,19 +59,19 @@ def failure_of(error: BaseException, config: NodeConfig) -> Failure:
     )
 
 
-def _leaves(error: BaseException) -> Iterator[BaseException]:
+def _leaf_exceptions(error: BaseException) -> Iterator[BaseException]:
     if isinstance(error, BaseExceptionGroup):
         for part in error.exceptions:
-            yield from _leaves(part)
+            yield from _leaf_exceptions(part)
     else:
         yield error
 
 
-def _known(error: BaseException, config: NodeConfig) -> Failure | None:
-    """Return the failure that an operator can do something about, or None."""
-    system = error if isinstance(error, OSError) else error.__cause__
-    if isinstance(system, OSError) and system.errno in _PORT_ERRORS:
-        text = unusable_port(config)
+def _explain_known_error(error: BaseException, config: NodeConfig) -> CommandError | None:
+    """Return a `CommandError` for an error that the operator can fix, or None."""
+    os_error = error if isinstance(error, OSError) else error.__cause__
+    if isinstance(os_error, OSError) and os_error.errno in _PORT_MESSAGE_BY_ERRNO:
+        text = find_unusable_port(config)
         if text is not None:
             return PortUnusable(text)
     if isinstance(error, FolderInUse):
@@ -94,7 +100,7 @@ def _known(error: BaseException, config: NodeConfig) -> Failure | None:
             f"the TLS files cannot be used together: {error}; check amqp.tls_certificate, "
             "amqp.tls_key and amqp.tls_ca"
         )
-    if isinstance(error, OSError) and _is_inside(error, config):
+    if isinstance(error, OSError) and _is_in_data_folder(error, config):
         return DataUnusable(
             f"{error.filename}: {error.strerror}; correct the permissions of the data folder, or"
             " choose another one with --data-dir"
@@ -111,15 +117,15 @@ def _known(error: BaseException, config: NodeConfig) -> Failure | None:
     return None
 
 
-def _is_inside(error: OSError, config: NodeConfig) -> bool:
+def _is_in_data_folder(error: OSError, config: NodeConfig) -> bool:
     return str(error.filename or "").startswith(str(config.node.data_dir))
 
 
-def unusable_port(config: NodeConfig, *, is_shared: bool | None = None) -> str | None:
-    """Return which of our addresses cannot be had, found by trying each; None if all can.
+def find_unusable_port(config: NodeConfig, *, is_shared: bool | None = None) -> str | None:
+    """Try to bind each configured address; describe the first failure, or return None.
 
-    is_shared: whether other processes of this node may have those for clients; None: as the
-        configuration says.
+    is_shared: whether the node's other processes may share the client ports; by default, taken from
+        the configuration.
     """
     if is_shared is None:
         is_shared = config.node.processes > 1
@@ -129,14 +135,14 @@ def unusable_port(config: NodeConfig, *, is_shared: bool | None = None) -> str |
         for name in (f"{section}.listen", f"{section}.tls_listen"):
             addresses = cast("tuple[Address, ...]", config.value(name))
             remedies += [(address, f"change {name}") for address in addresses]
-    for_clients = len(remedies) if is_shared else 0
+    shared_count = len(remedies) if is_shared else 0
     if len(config.node.cluster) > 1:
         remedies.append((config.peers.listen, "change --peer-listen and --cluster"))
     elif config.origin("peers.listen") != "default" or config.node.join is not None:
         remedies.append((config.peers.listen, "change --peer-listen"))
-    for place, (address, remedy) in enumerate(remedies):
-        number = trouble_with(address, is_shared=place < for_clients)
-        if number in _PORT_ERRORS:
-            way_out = remedy or f"try --listen {free_address(address)}"
-            return _PORT_ERRORS[number].format(address, way_out)
+    for index, (address, remedy) in enumerate(remedies):
+        error_number = bind_errno(address, is_shared=index < shared_count)
+        if error_number in _PORT_MESSAGE_BY_ERRNO:
+            advice = remedy or f"try --listen {find_free_address(address)}"
+            return _PORT_MESSAGE_BY_ERRNO[error_number].format(address, advice)
     return None

@@ -1,7 +1,7 @@
-"""How long a process lives: signals stop it within a deadline, and it does not outlive its parent.
+"""Stops the process when it gets a signal or its parent dies, and enforces a stop timeout.
 
-Signals are handled by Python's own handlers and the deadline by an alarm, not by the event loop:
-they work while the loop is busy, or stuck.
+This uses Python's signal handlers and SIGALRM instead of the event loop, so it works even if the
+loop is busy or stuck.
 """
 
 from __future__ import annotations
@@ -18,72 +18,76 @@ from types import FrameType
 log = logging.getLogger("leveret.cli")
 
 _PR_SET_PDEATHSIG = 1  # include/uapi/linux/prctl.h
-_LATE_CODE = 70
+_TIMEOUT_EXIT_CODE = 70
 
 
 @contextlib.contextmanager
-def stopped_by_signals(
+def stop_on_signals(
     stop: Callable[[], None],
     *,
-    within_s: float,
-    is_patient: bool = False,
-    kill: Callable[[], None] = lambda: None,
+    timeout_s: float,
+    ignore_repeats: bool = False,
+    before_forced_exit: Callable[[], None] = lambda: None,
 ) -> Iterator[None]:
-    """Call `stop` on the first SIGTERM or SIGINT; main thread only.
+    """Call `stop` on the first SIGTERM or SIGINT. Use this only in the main thread.
 
-    A second signal ends the process at once, with 128 + its number. When the context has not
-    ended `within_s` after the first, the process ends with code 70.
+    A second signal exits immediately, with code 128 plus the signal's number. If the block hasn't
+    finished `timeout_s` after the first signal, the process exits with code 70.
 
-    is_patient: a second signal changes nothing: a parent sends one, and who stops its whole group
-        of processes, such as systemd, sends another. kill: called before the process ends at once.
+    ignore_repeats: ignore further signals. A child may get one from its parent, and another from a
+        service manager that signals the whole group.
+    before_forced_exit: called just before the process exits without cleaning up.
     """
     is_stopping = False
 
-    def on_signal(number: int, _frame: FrameType | None) -> None:
+    def on_signal(signal_number: int, _frame: FrameType | None) -> None:
         nonlocal is_stopping
-        if is_stopping and is_patient:
+        if is_stopping and ignore_repeats:
             return
         if is_stopping:
-            kill()
-            _end(
-                f"the process received {signal.Signals(number).name} again, so it ended at once",
-                128 + number,
+            before_forced_exit()
+            _exit_now(
+                f"the process received {signal.Signals(signal_number).name} again, so it ended at "
+                "once",
+                128 + signal_number,
             )
         is_stopping = True
-        signal.setitimer(signal.ITIMER_REAL, within_s)
+        signal.setitimer(signal.ITIMER_REAL, timeout_s)
         stop()
 
     def on_alarm(_number: int, _frame: FrameType | None) -> None:
-        kill()
-        _end(
-            f"the process did not stop within {within_s:g} s, so it was ended; confirmed "
+        before_forced_exit()
+        _exit_now(
+            f"the process did not stop within {timeout_s:g} s, so it was ended; confirmed "
             "messages are safe",
-            _LATE_CODE,
+            _TIMEOUT_EXIT_CODE,
         )
 
     handlers = {signal.SIGTERM: on_signal, signal.SIGINT: on_signal, signal.SIGALRM: on_alarm}
-    before = {number: signal.signal(number, handler) for number, handler in handlers.items()}
+    previous_handlers = {
+        signal_number: signal.signal(signal_number, handler)
+        for signal_number, handler in handlers.items()
+    }
     try:
         yield
     finally:
         signal.setitimer(signal.ITIMER_REAL, 0)
-        for number, handler in before.items():
-            signal.signal(number, handler)
+        for signal_number, handler in previous_handlers.items():
+            signal.signal(signal_number, handler)
 
 
-def _end(reason: str, code: int) -> None:
-    """End the process without any clean-up: what must survive is on disk already."""
-    # Not through logging: the signal may have come while its lock was held.
+def _exit_now(reason: str, code: int) -> None:
+    """Exit without any clean-up. Everything that must survive is already on disk."""
+    # Avoid `logging`, because the signal may have arrived while its lock was held.
     os.write(2, f"leveret: {reason}\n".encode())
     os._exit(code)
 
 
-def end_with_parent(parent: int) -> None:
-    """Have this process stopped (SIGTERM) when its parent, process `parent`, ends in any way.
+def exit_with_parent(parent_pid: int) -> None:
+    """Make the kernel send SIGTERM to this process when the process `parent_pid` dies.
 
-    Called by the child itself, because a parent that runs code between fork and exec cannot use
-    the quick way to make a process. On other systems than Linux nothing is done: there a
-    parent that is killed leaves its children.
+    The child calls this itself, because running code between fork and exec would stop the parent
+    from spawning it with the faster vfork. This does nothing on systems other than Linux.
     """
     if sys.platform != "linux":
         return
@@ -95,6 +99,6 @@ def end_with_parent(parent: int) -> None:
             "might outlive its parent",
             extra={"reason": os.strerror(error)},
         )
-    # The parent may have ended before the call; then nobody sends the signal any more.
-    if os.getppid() != parent:
+    # If the parent died before the call above, no signal will come.
+    if os.getppid() != parent_pid:
         os.kill(os.getpid(), signal.SIGTERM)

@@ -1,4 +1,4 @@
-"""The root of the `leveret` command. Commands are imported when they are used, for a quick help."""
+"""The root `leveret` command. Subcommands are imported on demand, so that help is fast."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ COMMANDS: dict[str, dict[str, tuple[str, str]]] = {
         "config": ("leveret.cli.config:config", "Show the configuration and all settings."),
     },
 }
-"""By group: each command's place (module:object) and its line in the help."""
+"""Maps each section of the help text to its commands, each with its import path and summary."""
 
 EXAMPLES = """\
   leveret node                      a broker on amqp://guest:guest@127.0.0.1:5672/
@@ -59,8 +59,8 @@ EXAMPLES = """\
   leveret config show               every setting, and where its value comes from"""
 
 
-class Commands(click.Group):
-    """The commands in groups, each imported when it is called."""
+class LazyCommandGroup(click.Group):
+    """A click group that lists its commands by section, and imports them on demand."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return [name for group in COMMANDS.values() for name in group]
@@ -74,7 +74,7 @@ class Commands(click.Group):
                 except ModuleNotFoundError as error:
                     if error.name is None:
                         raise
-                    raise BadConfiguration(_why_missing(cmd_name, error.name)) from error
+                    raise BadConfiguration(_missing_module_message(cmd_name, error.name)) from error
                 assert isinstance(found, click.Command)
                 return found
         return super().get_command(ctx, cmd_name)
@@ -86,7 +86,7 @@ class Commands(click.Group):
         formatter.write(f"\nExamples:\n{EXAMPLES}\n")
 
 
-def _why_missing(command: str, module: str) -> str:
+def _missing_module_message(command: str, module: str) -> str:
     if module in sys.stdlib_module_names:
         return (
             f"`leveret {command}` doesn't run on this system, whose Python has no module {module}. "
@@ -100,7 +100,7 @@ def _why_missing(command: str, module: str) -> str:
 
 
 @click.group(
-    cls=Commands,
+    cls=LazyCommandGroup,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
 )
 @click.version_option(version(), "--version", "-V", prog_name="leveret")
@@ -109,7 +109,8 @@ def _why_missing(command: str, module: str) -> str:
 @click.option("--workdir", metavar="DIR", help="Change to this folder first.")
 @click.option("--config", metavar="MODULE", help="The module with the settings of the app.")
 @click.option("--result-backend", metavar="URL", hidden=True)
-@click.option("--loader", hidden=True)  # this and the rest are Celery's
+# This option and the following ones exist for Celery compatibility.
+@click.option("--loader", hidden=True)
 @click.option("-C", "--no-color", is_flag=True, hidden=True)
 @click.option("-q", "--quiet", is_flag=True, hidden=True)
 @click.option("--skip-checks", is_flag=True, hidden=True)
@@ -127,7 +128,7 @@ def cli(
     """
     if workdir:
         os.chdir(workdir)
-    # An app reads them when it is made.
+    # The app reads these variables when it is created.
     os.environ.update({"CELERY_CONFIG_MODULE": config} if config else {})
     os.environ.update({"CELERY_RESULT_BACKEND": result_backend} if result_backend else {})
     os.environ.update({"CELERY_SKIP_CHECKS": "true"} if skip_checks else {})
@@ -144,7 +145,7 @@ def help_command(context: click.Context, words: tuple[str, ...]) -> None:
 
 def main() -> None:
     """Run the command line; never returns."""
-    # Lines are seen at once where output goes into a file or a pipe.
+    # Flush each line, even if the output goes to a file or a pipe.
     for stream in (sys.stdout, sys.stderr):
         if hasattr(stream, "reconfigure"):
             stream.reconfigure(line_buffering=True)

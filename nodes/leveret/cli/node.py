@@ -1,4 +1,4 @@
-"""`leveret node`: one node, in this process or in several below it, until a signal stops it."""
+"""`leveret node`, which runs one node, in one or several processes, until a signal stops it."""
 
 from __future__ import annotations
 
@@ -14,30 +14,30 @@ from pathlib import Path
 import click
 import trio
 
+from leveret.cli.banner import node_banner
 from leveret.cli.exits import DataUnusable
-from leveret.cli.failures import failure_of
-from leveret.cli.lifetime import end_with_parent, stopped_by_signals
-from leveret.cli.local.children import NODE_PROGRAM
-from leveret.cli.local.free_ports import trouble_with
+from leveret.cli.failures import explain_node_error
+from leveret.cli.lifetime import exit_with_parent, stop_on_signals
+from leveret.cli.local.children import NODE_COMMAND
+from leveret.cli.local.free_ports import bind_errno
 from leveret.cli.options import configuration_options, read_configuration
-from leveret.cli.welcome import node_welcome
-from leveret.management.http.ports import Ports, bind
-from leveret.management.operations.controls import Controls
-from leveret.management.operations.parts import NodeParts
+from leveret.management.http.ports import ManagementSockets, bind_management_ports
+from leveret.management.operations.context import NodeContext
+from leveret.management.operations.table import OperationTable
 from leveret.node.configuration.sections import NodeConfig
 from leveret.node.configuration.sources import Flag
 from leveret.node.endpoints import Endpoints
 from leveret.node.logs import set_up_logging
-from leveret.node.machine.folder import FolderUnusable, further, hold_folder
-from leveret.node.members.membership import membership_in
-from leveret.node.recent_log import keep_recent_events
+from leveret.node.machine.folder import FolderUnusable, extra_process_numbers, lock_folder
+from leveret.node.members.membership import read_membership_at
+from leveret.node.recent_log import install_recent_log_handler
 from leveret.node.version import version
-from leveret.server.processes import SharedPorts, member_config
+from leveret.server.processes import ReusePortSockets, process_config
 from leveret.transport.identity import Address
 
-GRACE_S = 1.0
-"""The node itself keeps its stop timeout; so much later it is stuck, and ended."""
-_FLAGS = {
+STOP_GRACE_S = 1.0
+"""Extra time after the node's stop timeout, after which the process is forced to exit."""
+_SETTING_FLAGS = {
     "id": "node.id",
     "name": "node.name",
     "data_dir": "node.data_dir",
@@ -51,7 +51,7 @@ _FLAGS = {
     "log_level": "logging.level",
     "log_format": "logging.format",
 }
-"""The flags that stand for a setting, by their parameter's name."""
+"""Maps each command-line option's parameter name to the setting that it overrides."""
 
 
 @click.command()
@@ -105,73 +105,82 @@ def node(
       3   a port cannot be used
       4   the data folder is in use, unreadable or damaged
       70  internal failure, or the node did not stop in time
-    """  # noqa: D301 - click's mark for lines that are kept as they are
+    """  # noqa: D301 - click's marker against rewrapping
     given = [
         Flag("--" + parameter.replace("_", "-"), name, flags[parameter])
-        for parameter, name in _FLAGS.items()
+        for parameter, name in _SETTING_FLAGS.items()
         if flags[parameter] is not None
     ]
     read = partial(read_configuration, config_file, assignments, given)
     config = read()
-    said = config.logging
-    set_up_logging(said.level, format=said.format, color=said.color, process=process)
-    if process is None and (config.node.processes != 1 or further(config.node.data_dir)):
-        from leveret.cli.processes import run_processes  # noqa: PLC0415 - few need it
+    section = config.logging
+    set_up_logging(section.level, format=section.format, color=section.color, process=process)
+    if process is None and (
+        config.node.processes != 1 or extra_process_numbers(config.node.data_dir)
+    ):
+        from leveret.cli.processes import run_processes  # noqa: PLC0415 - rarely needed
 
         run_processes(
             config,
-            command=partial(_command_of_process, config_file, assignments, given),
-            check=read,
-            welcome=partial(_welcome_of_processes, config),
+            build_command=partial(_process_command_line, config_file, assignments, given),
+            check_config=read,
+            build_banner=partial(_multi_process_banner, config),
         )
         return
-    keep_recent_events()
+    install_recent_log_handler()
     if process is not None:
-        config = _config_of_process(config, process)
-    run(config, parent=parent, is_process=process is not None)
+        config = _process_config(config, process)
+    run_until_signal(config, parent_pid=parent, is_child=process is not None)
 
 
-def _command_of_process(
+def _process_command_line(
     config_file: Path | None,
     assignments: Sequence[str],
-    given: Sequence[Flag],
-    number: int,
-    processes: int,
+    flags: Sequence[Flag],
+    process_number: int,
+    process_count: int,
 ) -> list[str]:
-    """Return the command line of a node's process: that of the node, and which one it is."""
-    command = list(NODE_PROGRAM)
+    """Return the command line for one of a node's processes."""
+    command = list(NODE_COMMAND)
     if config_file is not None:
         command += ["--config", str(config_file)]
     for assignment in assignments:
         command += ["--set", assignment]
-    for flag in given:
+    for flag in flags:
         if flag.name != "node.processes":
             command += [flag.flag, str(flag.raw)]
     return [
         *command,
-        *("--processes", str(processes), "--process", str(number), "--parent", str(os.getpid())),
+        *(
+            "--processes",
+            str(process_count),
+            "--process",
+            str(process_number),
+            "--parent",
+            str(os.getpid()),
+        ),
     ]
 
 
-def _config_of_process(config: NodeConfig, number: int) -> NodeConfig:
+def _process_config(config: NodeConfig, process_number: int) -> NodeConfig:
     try:
-        return member_config(config, number, config.node.processes)
+        return process_config(config, process_number, config.node.processes)
     except Exception as error:
-        raise failure_of(error, config) from error
+        raise explain_node_error(error, config) from error
 
 
-def _welcome_of_processes(
+def _multi_process_banner(
     config: NodeConfig,
-    processes: Sequence[int],
-    has_guest: bool,  # noqa: FBT001 - a callback
+    child_pids: Sequence[int],
+    has_guest: bool,  # noqa: FBT001 - called positionally as a callback
 ) -> str:
-    """Return what people read when all processes of a node serve: where it is, as one."""
+    """Return the start-up banner for a node with several processes."""
     amqp, management = config.amqp, config.management
-    first = membership_in(config.node.data_dir)
+    membership = read_membership_at(config.node.data_dir)
 
-    def pages(scheme: str, addresses: Sequence[Address]) -> list[str]:
-        # The processes serve without the page where they cannot listen.
-        used = [one for one in addresses if trouble_with(one, is_shared=True) is None]
+    def management_urls(scheme: str, addresses: Sequence[Address]) -> list[str]:
+        # A process that can't bind a management port runs without it.
+        used = [one for one in addresses if bind_errno(one, is_shared=True) is None]
         return [f"{scheme}://{address}/" for address in used]
 
     endpoints = Endpoints(
@@ -184,86 +193,90 @@ def _welcome_of_processes(
         stream=config.stream.listen,
         stream_tls=config.stream.tls_listen,
         management=(
-            *pages("http", management.listen),
-            *pages("https", management.tls_listen),
+            *management_urls("http", management.listen),
+            *management_urls("https", management.tls_listen),
         ),
-        peers=None if first is None else first.listen,
-        member=first,
+        peers=None if membership is None else membership.listen,
+        member=membership,
         has_guest=has_guest,
     )
-    return node_welcome(config, endpoints, version=version(), pid=os.getpid(), processes=processes)
+    return node_banner(config, endpoints, version=version(), pid=os.getpid(), child_pids=child_pids)
 
 
 async def _serve_management(
-    parts: NodeParts,
-    controls: Controls,
+    context: NodeContext,
+    operations: OperationTable,
     *,
     task_status: trio.TaskStatus[Sequence[str]] = trio.TASK_STATUS_IGNORED,
 ) -> None:
-    """Serve browsers and tools; clients are not kept waiting for the libraries for that."""
+    """Serve the management ports, importing the HTTP server in a thread to keep start-up fast."""
 
-    def load() -> Callable[[NodeParts, Controls, Ports], Awaitable[None]]:
-        from leveret.management.http.server import serve_ports  # noqa: PLC0415 - half a second
+    def load() -> Callable[[NodeContext, OperationTable, ManagementSockets], Awaitable[None]]:
+        from leveret.management.http.server import serve_ports  # noqa: PLC0415 - takes half a second to import
 
         return serve_ports
 
-    with ExitStack() as held:
-        ports = await bind(parts.config, held)
+    with ExitStack() as exit_stack:
+        ports = await bind_management_ports(context.config, exit_stack)
         task_status.started(ports.urls)
         serve_ports = await trio.to_thread.run_sync(load)
-        await serve_ports(parts, controls, ports)
+        await serve_ports(context, operations, ports)
 
 
-def run(config: NodeConfig, *, parent: int | None = None, is_process: bool = False) -> None:
+def run_until_signal(
+    config: NodeConfig, *, parent_pid: int | None = None, is_child: bool = False
+) -> None:
     """Run a node until a signal stops it.
 
-    parent: the process that this one must not outlive. is_process: that one runs several for the
-        node, holds the data folder, and tells people where it is.
+    parent_pid: the node stops when this process dies.
+    is_child: whether this is one of several processes. The parent then holds the folder's lock and
+        prints the banner.
 
     Raises:
-        Failure: it could not start, or failed later.
+        CommandError: the node couldn't start, or failed later.
     """
-    from leveret.server.application import run_node  # noqa: PLC0415 - the whole broker; only here
-    from leveret.server.environment import REAL  # noqa: PLC0415 - likewise
+    from leveret.server.application import run_node  # noqa: PLC0415 - imports the whole broker
+    from leveret.server.environment import SYSTEM_ENVIRONMENT  # noqa: PLC0415 - imports the whole broker
 
-    said = config.management
-    is_managed = bool(said.listen or said.tls_listen or said.metrics_listen)
-    outside = replace(
-        REAL,
+    section = config.management
+    is_managed = bool(section.listen or section.tls_listen or section.metrics_listen)
+    environment = replace(
+        SYSTEM_ENVIRONMENT,
         management=_serve_management if is_managed else None,
-        client_sockets=SharedPorts() if is_process else REAL.client_sockets,
+        client_sockets=ReusePortSockets() if is_child else SYSTEM_ENVIRONMENT.client_sockets,
     )
-    if is_process:  # its parent's; a supervisor may send it to all
+    # SIGHUP is meant for the parent, but a service manager may send it to the whole process group.
+    if is_child:
         signal.signal(signal.SIGHUP, signal.SIG_IGN)
 
     def on_ready(endpoints: Endpoints) -> None:
-        if is_process:
+        if is_child:
             return
-        welcome = node_welcome(
+        banner = node_banner(
             config,
             endpoints,
             version=version(),
             pid=os.getpid(),
             shows_secrets=sys.stderr.isatty(),
         )
-        # Where logs are for programs, standard error has nothing but JSON lines.
+        # With JSON logs, stderr must contain only JSON lines.
         if config.logging.format == "text":
-            click.echo(welcome, file=sys.stderr)
+            click.echo(banner, file=sys.stderr)
 
     async def serve() -> None:
         token = trio.lowlevel.current_trio_token()
         with trio.CancelScope() as scope:
             stop = partial(token.run_sync_soon, scope.cancel, idempotent=True)
-            within_s = config.node.stop_timeout_s + GRACE_S
-            with stopped_by_signals(stop, within_s=within_s, is_patient=is_process):
-                if parent is not None:
-                    end_with_parent(parent)
-                await run_node(config, on_ready=on_ready, outside=outside)
+            timeout_s = config.node.stop_timeout_s + STOP_GRACE_S
+            with stop_on_signals(stop, timeout_s=timeout_s, ignore_repeats=is_child):
+                if parent_pid is not None:
+                    exit_with_parent(parent_pid)
+                await run_node(config, on_ready=on_ready, environment=environment)
 
     try:
-        with nullcontext() if is_process else hold_folder(config.node.data_dir):
+        with nullcontext() if is_child else lock_folder(config.node.data_dir):
             trio.run(serve)
     except FolderUnusable as error:
         raise DataUnusable(str(error)) from error
     except Exception as error:
-        raise failure_of(error, config) from error
+        raise explain_node_error(error, config) from error

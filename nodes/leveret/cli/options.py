@@ -1,4 +1,4 @@
-"""The options that all commands with a configuration share."""
+"""The `--config` and `--set` options, shared by all commands that load a configuration."""
 
 from __future__ import annotations
 
@@ -37,23 +37,23 @@ def configuration_options(command: F) -> F:
 def read_configuration(
     config_file: Path | None, assignments: Sequence[str], flags: Sequence[Flag] = ()
 ) -> NodeConfig:
-    """Return the configuration of this command line.
+    """Load the configuration from the file, the environment and the command-line options.
 
     Raises:
-        BadConfiguration: with everything that is wrong.
+        BadConfiguration: the configuration is invalid. The message lists all problems.
     """
     try:
         return load_config(
             folder=Path.cwd(),
             environment=os.environ,
             file=config_file,
-            flags=[*(_assignment(text) for text in assignments), *flags],
+            flags=[*(_parse_assignment(text) for text in assignments), *flags],
         )
     except ConfigError as error:
         raise BadConfiguration(str(error)) from error
 
 
-def _assignment(text: str) -> Flag:
+def _parse_assignment(text: str) -> Flag:
     name, equals, value = text.partition("=")
     if not equals:
         raise click.BadParameter(

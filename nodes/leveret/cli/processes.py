@@ -1,4 +1,4 @@
-"""`leveret node --processes`: the parent of a node's processes starts, restarts and stops them."""
+"""The parent process of `leveret node --processes`, which supervises the node's processes."""
 
 from __future__ import annotations
 
@@ -18,197 +18,210 @@ from typing import Final, cast
 import click
 import trio
 
-from leveret.cli.ask import ask_node
+from leveret.cli.control_client import call_node
 from leveret.cli.exits import (
-    KINDS,
+    ERRORS_BY_EXIT_CODE,
     BadConfiguration,
+    CommandError,
     DataUnusable,
-    Failure,
     InternalFailure,
     PortUnusable,
-    failure_in,
+    first_command_error,
 )
-from leveret.cli.failures import failure_of, unusable_port
-from leveret.cli.lifetime import stopped_by_signals
-from leveret.cli.local.children import POLL_S, Child, State, stop_children
-from leveret.cli.local.free_ports import trouble_with
+from leveret.cli.failures import explain_node_error, find_unusable_port
+from leveret.cli.lifetime import stop_on_signals
+from leveret.cli.local.children import POLL_INTERVAL_S, ChildProcess, ProcessState, stop_children
+from leveret.cli.local.free_ports import bind_errno
 from leveret.management.operations.replies import ClusterStatus, NodeStatus
 from leveret.node.configuration.sections import NodeConfig
-from leveret.node.machine.folder import FolderUnusable, folder_of, hold_folder
-from leveret.node.machine.memory import processors
-from leveret.node.members.membership import membership_in
-from leveret.server.processes import TooFewProcesses, numbers
+from leveret.node.machine.folder import FolderUnusable, lock_folder, process_folder
+from leveret.node.machine.memory import available_cpus
+from leveret.node.members.membership import read_membership_at
+from leveret.server.processes import TooFewProcesses, process_numbers
 from leveret.transport.identity import Address
 
 log = logging.getLogger("leveret.processes")
 
-GRACE_S: Final = 2.0
-"""A process ends itself a second after its stop timeout; so much later it is killed."""
-AGAIN_S: Final = (1.0, 30.0)
-"""Rest before a process that died is started again: at first, and at most. Each time it doubles."""
-WELL_AFTER_S: Final = 60.0
-"""Who has served for so long begins with the first rest again."""
-ANSWER_WITHIN_S: Final = 1.0
-"""One that takes longer to tell does not serve yet."""
-RENEWED_WITHIN_S: Final = 120.0
-"""How long one that is renewed may take until it serves; then the others stay as they are."""
+KILL_GRACE_S: Final = 2.0
+"""Extra time after a child's stop timeout, after which the parent kills the child.
+
+Normally the child forces its own exit 1 s after the timeout."""
+RESTART_DELAY_RANGE_S: Final = (1.0, 30.0)
+"""The first and the longest delay before restarting a process. The delay doubles each time."""
+BACKOFF_RESET_S: Final = 60.0
+"""Once a process has been up for this long, its restart delay is reset to the minimum."""
+STATUS_TIMEOUT_S: Final = 1.0
+"""Timeout for a status request. A process that doesn't reply in time counts as not serving yet."""
+RESTART_TIMEOUT_S: Final = 120.0
+"""Timeout for each process to come back during a rolling restart. After it, the restart is
+abandoned."""
 
 
 @dataclass(kw_only=True)
-class Member(Child):
-    """One of the node's processes."""
+class NodeProcess(ChildProcess):
+    """One child process of a node that runs as several processes."""
 
-    number: int
+    process_number: int
     folder: Path
     up_since: float = 0.0
-    rest_s: float = 0.0
-    """Before its next start."""
-    was_told_to_end: bool = False
-    """To start again at once."""
-    served: trio.Event = field(default_factory=trio.Event)
-    """Set while its process serves."""
+    restart_delay_s: float = 0.0
+    """The delay before the next start."""
+    is_restart_requested: bool = False
+    """Whether the process was stopped for a rolling restart, and so restarts at once."""
+    serving: trio.Event = field(default_factory=trio.Event)
+    """An event that is set while the process is serving clients."""
 
 
-class Processes:
-    """The processes of one node, which `run` looks after."""
+class ProcessSupervisor:
+    """Starts, restarts and stops the processes of one node."""
 
     def __init__(
         self,
         config: NodeConfig,
-        which: Sequence[int],
+        process_numbers_to_run: Sequence[int],
         *,
-        command: Callable[[int], Sequence[str]],
-        keeps: Sequence[int] = (),
-        serves: Callable[[Member], Awaitable[bool]] | None = None,
+        build_command: Callable[[int], Sequence[str]],
+        pass_fds: Sequence[int] = (),
+        is_serving: Callable[[NodeProcess], Awaitable[bool]] | None = None,
     ) -> None:
-        """Take what to run; nothing is started yet.
+        """Create the supervisor, without starting anything.
 
-        command: the command line of a process, by its number. keeps: descriptors that it holds.
-        serves: says whether one that was started serves clients; None: asks its control socket.
+        build_command: returns the command line for a process number.
+        pass_fds: the file descriptors that each process inherits.
+        is_serving: checks whether a process serves clients; by default, through its control socket.
         """
-        self._serves = serves or _serves
+        self._is_serving = is_serving or _check_serving
         self._config = config
-        self._command = command
-        self._keeps = keeps
-        self._renewal_wanted = trio.Event()
-        self.members = [
-            Member(number=number, folder=folder_of(config.node.data_dir, number))
-            for number in which
+        self._build_command = build_command
+        self._pass_fds = pass_fds
+        self._restart_requested = trio.Event()
+        self.children = [
+            NodeProcess(process_number=number, folder=process_folder(config.node.data_dir, number))
+            for number in process_numbers_to_run
         ]
 
     async def run(self, on_ready: Callable[[], Awaitable[None]]) -> None:
-        """Run all of them until cancelled, then stop them; ends by itself when all have left.
+        """Run all processes until cancelled, or until all have left the cluster; then stop them.
 
-        on_ready: called once, when all serve.
+        on_ready: called once, when all processes are serving.
 
         Raises:
-            Failure: one cannot start, or was not stopped in time.
+            CommandError: a process couldn't start, or didn't stop in time.
         """
-        late: Sequence[Member] = ()
+        late: Sequence[NodeProcess] = ()
         try:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._renew_when_wanted)
-                await self._watch(on_ready)
+                nursery.start_soon(self._run_rolling_restarts)
+                await self._supervise(on_ready)
                 nursery.cancel_scope.cancel()
         finally:
             with trio.CancelScope(shield=True):
-                within_s = self._config.node.stop_timeout_s + GRACE_S
-                late = await stop_children(self.members, within_s)
+                timeout_s = self._config.node.stop_timeout_s + KILL_GRACE_S
+                late = await stop_children(self.children, timeout_s)
         if late:
-            named = " and ".join(str(member.number) for member in late)
+            named = " and ".join(str(child.process_number) for child in late)
             raise InternalFailure(f"process {named} did not stop in time, so it was killed")
 
-    def renew(self) -> None:
-        """Have each process end and start again, one after the other."""
-        self._renewal_wanted.set()
+    def request_rolling_restart(self) -> None:
+        """Restart the processes one at a time, in the background."""
+        self._restart_requested.set()
 
-    def kill(self) -> None:
-        """Kill all that run."""
-        for member in self.members:
-            if member.process is not None:
-                member.process.kill()
+    def kill_all(self) -> None:
+        for child in self.children:
+            if child.process is not None:
+                child.process.kill()
 
-    async def _watch(self, on_ready: Callable[[], Awaitable[None]]) -> None:
+    async def _supervise(self, on_ready: Callable[[], Awaitable[None]]) -> None:
         is_ready = False
-        while self.members:
-            for member in list(self.members):
-                code = member.see_end()
+        while self.children:
+            for child in list(self.children):
+                code = child.poll_exit()
                 if code is not None:
-                    await self._ended(member, code, is_ready=is_ready)
-                elif member.state is State.STARTING and await self._serves(member):
-                    member.state, member.up_since = State.UP, trio.current_time()
-                    member.served.set()
+                    await self._on_exit(child, code, is_ready=is_ready)
+                elif child.state is ProcessState.STARTING and await self._is_serving(child):
+                    child.state, child.up_since = ProcessState.UP, trio.current_time()
+                    child.serving.set()
                     log.info(
                         "one of the node's processes now accepts clients",
-                        extra={"number": member.number, "pid": member.pid},
+                        extra={"number": child.process_number, "pid": child.pid},
                     )
-            for member in self.members:
-                if member.state is State.DOWN and self._may_start(member):
-                    member.launch(self._command(member.number), keeps=self._keeps)
-            if not is_ready and all(member.state is State.UP for member in self.members):
+            for child in self.children:
+                if child.state is ProcessState.DOWN and self._may_start(child):
+                    child.launch(self._build_command(child.process_number), pass_fds=self._pass_fds)
+            if not is_ready and all(child.state is ProcessState.UP for child in self.children):
                 is_ready = True
                 await on_ready()
-            await trio.sleep(POLL_S)
+            await trio.sleep(POLL_INTERVAL_S)
 
-    def _may_start(self, member: Member) -> bool:
-        if trio.current_time() < member.down_since + member.rest_s:
+    def _may_start(self, child: NodeProcess) -> bool:
+        if trio.current_time() < child.down_since + child.restart_delay_s:
             return False
-        # A new one joins by the first; members need each other to serve, and start together.
-        before = self.members[: self.members.index(member)]
+        # A new process joins the cluster through the first process, so it waits for the earlier
+        # processes. Existing members need each other for a quorum, so they start together.
+        before = self.children[: self.children.index(child)]
         return (
             not before
-            or membership_in(member.folder) is not None
-            or all(one.state is State.UP for one in before)
+            or read_membership_at(child.folder) is not None
+            or all(one.state is ProcessState.UP for one in before)
         )
 
-    async def _ended(self, member: Member, code: int, *, is_ready: bool) -> None:
-        """Decide what becomes of a member whose process has ended.
+    async def _on_exit(self, child: NodeProcess, code: int, *, is_ready: bool) -> None:
+        """Schedule a restart for a process that has exited, unless it has left the cluster.
 
         Raises:
-            Failure: nothing is to be had by another start.
+            CommandError: the process failed at start-up in a way that a restart wouldn't fix.
         """
-        if member.served.is_set():
-            member.served = trio.Event()
-        if member.was_told_to_end:
-            member.was_told_to_end, member.rest_s = False, 0.0
+        if child.serving.is_set():
+            child.serving = trio.Event()
+        if child.is_restart_requested:
+            child.is_restart_requested, child.restart_delay_s = False, 0.0
             return
-        if code == 0 and await self._has_left(member):
-            self.members.remove(member)
+        if code == 0 and await self._was_removed(child):
+            self.children.remove(child)
             return
-        if not is_ready and code in KINDS:
-            raise KINDS[code](
-                f"process {member.number} of the node cannot start; the reason is in the lines"
-                " above"
+        if not is_ready and code in ERRORS_BY_EXIT_CODE:
+            raise ERRORS_BY_EXIT_CODE[code](
+                f"process {child.process_number} of the node cannot start; the reason is in the "
+                "lines above"
             )
-        first_s, most_s = AGAIN_S
-        was_well = member.up_since and member.down_since - member.up_since > WELL_AFTER_S
-        member.rest_s = first_s if was_well else min(max(2 * member.rest_s, first_s), most_s)
-        member.up_since = 0.0
+        first_s, most_s = RESTART_DELAY_RANGE_S
+        was_stable = child.up_since and child.down_since - child.up_since > BACKOFF_RESET_S
+        child.restart_delay_s = (
+            first_s if was_stable else min(max(2 * child.restart_delay_s, first_s), most_s)
+        )
+        child.up_since = 0.0
         log.warning(
             "a process of this node has exited; starting it again",
-            extra={"number": member.number, "how": member.ending, "in_s": member.rest_s},
+            extra={
+                "number": child.process_number,
+                "how": child.exit_reason,
+                "in_s": child.restart_delay_s,
+            },
         )
 
-    async def _has_left(self, member: Member) -> bool:
-        """Say whether the cluster has removed a member; its folder is of no use then."""
-        others = [one for one in self.members if one is not member and one.state is State.UP]
-        kept = membership_in(member.folder)
-        if len(self.members) == 1:
-            return True  # as a node alone, it ends when it is told to
+    async def _was_removed(self, child: NodeProcess) -> bool:
+        """Return whether a process was removed from the cluster.
+
+        If so, delete its data folder, unless it is the first process.
+        """
+        others = [one for one in self.children if one is not child and one.state is ProcessState.UP]
+        membership = read_membership_at(child.folder)
+        if len(self.children) == 1:
+            return True  # the last process exits like a standalone node
         for other in others:
             try:
-                status = await ask_node(other.folder, "cluster status", ClusterStatus)
-            except Failure:
+                status = await call_node(other.folder, "cluster status", ClusterStatus)
+            except CommandError:
                 continue
-            if kept is None or kept.node in {node.node for node in status.nodes}:
+            if membership is None or membership.node in {node.node for node in status.nodes}:
                 return False
-            if member.number > 1:
+            if child.process_number > 1:
                 log.warning(
                     "a node process was removed from the cluster, so its data is being deleted",
-                    extra={"number": member.number},
+                    extra={"number": child.process_number},
                 )
-                await trio.to_thread.run_sync(partial(shutil.rmtree, member.folder))
-            else:  # its folder has those of the others in it
+                await trio.to_thread.run_sync(partial(shutil.rmtree, child.folder))
+            else:  # the first process's folder contains the others' folders
                 log.error(
                     "the node's first process was removed from the cluster. Keep the data folder, "
                     "because the node's other processes still need it"
@@ -216,145 +229,154 @@ class Processes:
             return True
         return False
 
-    async def _renew_when_wanted(self) -> None:
+    async def _run_rolling_restarts(self) -> None:
         while True:
-            await self._renewal_wanted.wait()
-            self._renewal_wanted = trio.Event()
+            await self._restart_requested.wait()
+            self._restart_requested = trio.Event()
             log.info("restarting the node's processes, one after the other")
-            for member in list(self.members):
-                if not await self._renewed(member):
+            for child in list(self.children):
+                if not await self._restart_one(child):
                     log.error(
                         "the restart is incomplete, because one of the node's processes did not "
                         "become ready. Fix the cause, then send SIGHUP again",
-                        extra={"number": member.number, "within_s": RENEWED_WITHIN_S},
+                        extra={"number": child.process_number, "within_s": RESTART_TIMEOUT_S},
                     )
                     break
             else:
                 log.info("all processes were restarted")
 
-    async def _renewed(self, member: Member) -> bool:
-        """Have a member start anew once all serve; return whether it serves then."""
-        with trio.move_on_after(RENEWED_WITHIN_S) as waiting:
-            for one in self.members:
-                await one.served.wait()
-            if member.process is not None:
-                member.served = trio.Event()
-                member.was_told_to_end = True
-                member.process.terminate()
-            await member.served.wait()
+    async def _restart_one(self, child: NodeProcess) -> bool:
+        """Wait until all processes are serving, then restart `child`. Return False on timeout."""
+        with trio.move_on_after(RESTART_TIMEOUT_S) as waiting:
+            for one in self.children:
+                await one.serving.wait()
+            if child.process is not None:
+                child.serving = trio.Event()
+                child.is_restart_requested = True
+                child.process.terminate()
+            await child.serving.wait()
         return not waiting.cancelled_caught
 
 
-async def _has_guest(member: Member) -> bool:
-    with contextlib.suppress(Failure):
-        users = await ask_node(member.folder, "list_users", list[dict[str, object]])
+async def _has_guest_user(child: NodeProcess) -> bool:
+    with contextlib.suppress(CommandError):
+        users = await call_node(child.folder, "list_users", list[dict[str, object]])
         return any(one["user"] == "guest" for one in users)
     return True
 
 
-async def _serves(member: Member) -> bool:
-    with trio.move_on_after(ANSWER_WITHIN_S), contextlib.suppress(Failure):
-        status = await ask_node(member.folder, "status", NodeStatus)
-        return status.pid == member.pid and status.phase == "serving"
+async def _check_serving(child: NodeProcess) -> bool:
+    with trio.move_on_after(STATUS_TIMEOUT_S), contextlib.suppress(CommandError):
+        status = await call_node(child.folder, "status", NodeStatus)
+        return status.pid == child.pid and status.phase == "serving"
     return False
 
 
 def run_processes(
     config: NodeConfig,
     *,
-    command: Callable[[int, int], Sequence[str]],
-    check: Callable[[], object],
-    welcome: Callable[[Sequence[int], bool], str],
+    build_command: Callable[[int, int], Sequence[str]],
+    check_config: Callable[[], object],
+    build_banner: Callable[[Sequence[int], bool], str],
 ) -> None:
-    """Run a node of several processes until a signal stops it; SIGHUP starts each of them anew.
+    """Run a multi-process node until a signal stops it. SIGHUP starts a rolling restart.
 
-    command: the command line of a process, by its number and how many there are. check: reads the
-        configuration that the processes would start with now. welcome: what people are told when
-        all serve, by the processes' ids, and whether `guest` exists.
+    build_command: returns the command line, given the process number and the number of processes.
+    check_config: validates the current configuration before a rolling restart.
+    build_banner: returns the banner, given the process IDs and whether `guest` exists.
 
     Raises:
-        Failure: it could not start, or failed later.
+        CommandError: the node couldn't start, or failed later.
     """
     data_dir = config.node.data_dir
     try:
-        with hold_folder(data_dir) as held:
-            which = numbers(config, processors())
+        with lock_folder(data_dir) as lock_fd:
+            numbers_to_run = process_numbers(config, available_cpus())
             _check_ports(config)
-            processes = Processes(
-                config, which, command=lambda number: command(number, len(which)), keeps=[held]
+            supervisor = ProcessSupervisor(
+                config,
+                numbers_to_run,
+                build_command=lambda number: build_command(number, len(numbers_to_run)),
+                pass_fds=[lock_fd],
             )
 
             async def on_ready() -> None:
                 if config.logging.format == "text":
-                    pids = [member.pid for member in processes.members if member.pid is not None]
-                    click.echo(welcome(pids, await _has_guest(processes.members[0])), err=True)
+                    pids = [child.pid for child in supervisor.children if child.pid is not None]
+                    click.echo(
+                        build_banner(pids, await _has_guest_user(supervisor.children[0])), err=True
+                    )
 
-            trio.run(_run, processes, config, check, on_ready)
+            trio.run(_run_supervisor, supervisor, config, check_config, on_ready)
     except TooFewProcesses as error:
         raise BadConfiguration(str(error)) from error
     except FolderUnusable as error:
         raise DataUnusable(str(error)) from error
-    except Failure:
+    except CommandError:
         raise
     except Exception as error:
-        failure = failure_in(error) if isinstance(error, ExceptionGroup) else None
+        failure = first_command_error(error) if isinstance(error, ExceptionGroup) else None
         if failure is not None:
             raise failure from None
-        raise failure_of(error, config) from error
+        raise explain_node_error(error, config) from error
 
 
 def _check_ports(config: NodeConfig) -> None:
-    """See that nobody else has the ports that are shared: another node might share them, too."""
-    trouble = unusable_port(config, is_shared=False)
+    """Raise PortUnusable if a port is taken.
+
+    The processes bind with SO_REUSEPORT, so they could otherwise share a port with another node
+    without noticing.
+    """
+    trouble = find_unusable_port(config, is_shared=False)
     if trouble is not None:
         raise PortUnusable(trouble)
     for name in ("management.listen", "management.tls_listen"):
         for address in cast("tuple[Address, ...]", config.value(name)):
-            if trouble_with(address) == errno.EADDRINUSE:
+            if bind_errno(address) == errno.EADDRINUSE:
                 raise PortUnusable(
                     f"the address {address} is already in use, perhaps by another node. Set "
                     f"{name} to another address, or to an empty value if you do not need it"
                 )
 
 
-async def _run(
-    processes: Processes,
+async def _run_supervisor(
+    supervisor: ProcessSupervisor,
     config: NodeConfig,
-    check: Callable[[], object],
+    check_config: Callable[[], object],
     on_ready: Callable[[], Awaitable[None]],
 ) -> None:
     token = trio.lowlevel.current_trio_token()
-    within_s = config.node.stop_timeout_s + 2 * GRACE_S
+    timeout_s = config.node.stop_timeout_s + 2 * KILL_GRACE_S
 
-    def renew() -> None:
+    def restart() -> None:
         try:
-            check()
-        except Failure as error:
-            reason = error.format_message()  # its stack would say no more
+            check_config()
+        except CommandError as error:
+            reason = error.format_message()  # a traceback would add nothing
             log.error(  # noqa: TRY400
                 "did not restart this node's processes after SIGHUP, because the configuration "
                 "has an error",
                 extra={"reason": reason},
             )
         else:
-            processes.renew()
+            supervisor.request_rolling_restart()
 
     with trio.CancelScope() as scope:
         stop = partial(token.run_sync_soon, scope.cancel, idempotent=True)
         with (
-            stopped_by_signals(stop, within_s=within_s, kill=processes.kill),
-            _renewed_by_hangup(partial(token.run_sync_soon, renew, idempotent=True), stop),
+            stop_on_signals(stop, timeout_s=timeout_s, before_forced_exit=supervisor.kill_all),
+            _restart_on_sighup(partial(token.run_sync_soon, restart, idempotent=True), stop),
         ):
-            await processes.run(on_ready)
+            await supervisor.run(on_ready)
 
 
 @contextlib.contextmanager
-def _renewed_by_hangup(renew: Callable[[], None], stop: Callable[[], None]) -> Iterator[None]:
-    """Call `renew` on each SIGHUP, but `stop` on one that says that our terminal is gone."""
+def _restart_on_sighup(restart: Callable[[], None], stop: Callable[[], None]) -> Iterator[None]:
+    """Call `restart` on each SIGHUP, or `stop` if the signal means that the terminal closed."""
     had_terminal = _has_terminal()
 
     def on_signal(_number: int, _frame: FrameType | None) -> None:
-        (stop if had_terminal and not _has_terminal() else renew)()
+        (stop if had_terminal and not _has_terminal() else restart)()
 
     before = signal.signal(signal.SIGHUP, on_signal)
     try:

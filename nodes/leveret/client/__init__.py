@@ -1,4 +1,4 @@
-"""The client: for trio, and in `leveret.client.blocking` for threads.
+"""The AMQP client for trio. `leveret.client.blocking` has the version for threads.
 
 It works with every broker that speaks AMQP 0-9-1 as RabbitMQ does, and hides the failures of a
 cluster: see docs/guides/client.md.
@@ -14,7 +14,9 @@ cluster: see docs/guides/client.md.
 
 from leveret.amqp import Properties
 
-from . import unpatched  # noqa: F401 - before anything imports trio
+from . import eventlet_support  # noqa: F401 - before anything imports trio
+from .base_consumer import ConsumerStatistics, Retry
+from .base_publisher import ProducerStatistics
 from .channel import Channel
 from .connection import Connection, connect
 from .consumer import Consumer
@@ -43,9 +45,7 @@ from .errors import (
     Unroutable,
     VirtualHostRefused,
 )
-from .handling import ConsumerStatistics, Retry
 from .message import Message
-from .outgoing import ProducerStatistics
 from .producer import Producer
 from .publisher import Publisher
 from .results import ConnectionStatistics, Guarantee, Queue

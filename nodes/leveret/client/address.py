@@ -1,8 +1,7 @@
-"""URLs of a broker: `amqp://user:password@host1,host2:5673/vhost?heartbeat=30`.
+"""Parses broker URLs: `amqp://user:password@host1,host2:5673/vhost?heartbeat=30`.
 
-As RabbitMQ's URI specification has it, with several hosts; `parameters` has the query. A part that
-is absent has its usual default; `/` at the end alone names the virtual host of the empty name,
-nothing names `/`.
+The format follows RabbitMQ's URI specification, but allows several hosts. `url_parameters` parses
+the query. Missing parts get their usual defaults, and an empty path means the virtual host `/`.
 """
 
 from __future__ import annotations
@@ -18,18 +17,18 @@ from urllib.parse import SplitResult, unquote
 
 from .core.login import Login
 from .errors import InvalidUrl
-from .parameters import Parameters
+from .url_parameters import UrlParameters
 
 PORT: Final = 5672
 TLS_PORT: Final = 5671
 
-# Of RFC 3986, appendix B: the standard library's urlsplit refuses several hosts with brackets.
-_PARTS: Final = re.compile(
+# This pattern is from RFC 3986, appendix B. `urlsplit` rejects URLs with several IPv6 hosts.
+_URL_PATTERN: Final = re.compile(
     r"(?:([^:/?#]+):)?(?://([^/?#]*))?([^?#]*)(?:\?([^#]*))?(?:#(.*))?", re.DOTALL
 )
 
-_SIGN_BEFORE_AT: Final = re.compile(r"://[^/?#]*[/?#].*@", re.DOTALL)
-"""One of these signs before an `@`: perhaps it belongs to the password, and is not escaped."""
+_DELIMITER_BEFORE_AT: Final = re.compile(r"://[^/?#]*[/?#].*@", re.DOTALL)
+"""Matches `/`, `?` or `#` before an `@`, which suggests an unescaped password."""
 _PASSWORD: Final = re.compile(r"(?<=://)([^:]*):.*(?=@)", re.DOTALL)
 _PASS_PHRASE: Final = re.compile(r"(?<=[?&]password=)[^&#]*")
 
@@ -49,14 +48,17 @@ class Address(NamedTuple):
         host = f"[{self.host}]" if ":" in self.host else self.host
         return f"{host}:{self.port}"
 
-    def certified_as(self, name: str | None) -> str | None:
-        """What TLS is to ask for there: `name`, by default the host, nothing for ""."""
+    def tls_server_name(self, name: str | None) -> str | None:
+        """Return the host name that TLS must verify: `name`, or else this address's host.
+
+        Return None if `name` is "", which turns off the check of the name.
+        """
         return (name or None) if name is not None else self.host
 
 
 @dataclass(frozen=True)
-class Target:
-    """Where to connect to and as whom: what a URL says.
+class ConnectionTarget:
+    """A parsed broker URL: addresses, credentials and TLS settings.
 
     Examples:
         >>> target = parse_url("amqp://ann:pw@a,b:5673/hares")
@@ -69,33 +71,34 @@ class Target:
     tls: ssl.SSLContext | None
     server_hostname: str | None
     connect_timeout_s: float
-    is_doubtful: bool = False
-    """What looks like the host may be a part of the password."""
+    may_leak_password: bool = False
+    """Whether the parsed host may really be part of an unescaped password. If so, error messages
+    must not show the host."""
 
 
-def split(url: str) -> SplitResult:
-    """The parts of a URL that may have several hosts.
+def split_url(url: str) -> SplitResult:
+    """Like `urlsplit`, but for URLs that may have several hosts.
 
     Examples:
-        >>> split("amqp://ann@[::1],[::2]:5673/hares?heartbeat=30").netloc
+        >>> split_url("amqp://ann@[::1],[::2]:5673/hares?heartbeat=30").netloc
         'ann@[::1],[::2]:5673'
     """
-    found = _PARTS.fullmatch(url.strip())
-    assert found is not None  # any text matches
-    scheme, *others = found.groups("")
+    match = _URL_PATTERN.fullmatch(url.strip())
+    assert match is not None  # any text matches
+    scheme, *others = match.groups("")
     return SplitResult(scheme.lower(), *others)
 
 
 def parse_url(
     url: str | Sequence[str], *, tls: ssl.SSLContext | None = None, name: str = ""
-) -> Target:
-    """What `url` says; of several URLs the first one counts, the others add their addresses.
+) -> ConnectionTarget:
+    """Parse a URL. Given a list, parse the first URL and add the addresses of the other URLs.
 
     tls: the context for `amqps`, in place of one made from the URL's parameters.
-    name: what the broker's lists call the connection, in place of the URL's.
+    name: the connection name that the broker shows. It overrides a name in the URL.
 
     Raises:
-        InvalidUrl: it is malformed.
+        InvalidUrl: the URL is malformed.
 
     Examples:
         >>> parse_url("http://localhost")
@@ -108,13 +111,13 @@ def parse_url(
             raise InvalidUrl("the broker's URL is missing")
         return replace(
             targets[0],
-            addresses=merged(target.addresses for target in targets),
-            is_doubtful=any(target.is_doubtful for target in targets),
+            addresses=merge_addresses(target.addresses for target in targets),
+            may_leak_password=any(target.may_leak_password for target in targets),
         )
-    if not _SIGN_BEFORE_AT.search(url):
-        return _parsed(url, tls, name)
-    with suppress(InvalidUrl):  # its text may show a part of the password
-        return _parsed(url, tls, name)
+    if not _DELIMITER_BEFORE_AT.search(url):
+        return _parse_single_url(url, tls, name)
+    with suppress(InvalidUrl):  # The error's message might reveal part of the password.
+        return _parse_single_url(url, tls, name)
     raise InvalidUrl(
         "the URL cannot be read. Its password seems to contain '/', '?' or '#'. In a password, "
         "write / as %2F, ? as %3F, # as %23 and @ as %40"
@@ -122,10 +125,10 @@ def parse_url(
 
 
 def without_password(url: str, mask: str = "") -> str:
-    """A URL that may be shown to anybody.
+    """Return a URL with its password removed or masked.
 
-    All that may belong to the password is hidden; that is too much if the URL has an `@` after its
-    host.
+    Anything that might be part of the password is hidden. This hides too much if the URL has an `@`
+    after its host.
 
     Examples:
         >>> without_password("amqp://ann:pa/s?w@rd@a:5673/hares")
@@ -133,14 +136,13 @@ def without_password(url: str, mask: str = "") -> str:
         >>> without_password("amqps://ann:pw@a/?password=phrase&keyfile=a.pem", "***")
         'amqps://ann:***@a/?password=***&keyfile=a.pem'
     """
-    shown = f":{mask}" if mask else ""
-    url = _PASSWORD.sub(lambda found: found[1] + shown, url)
+    replacement = f":{mask}" if mask else ""
+    url = _PASSWORD.sub(lambda found: found[1] + replacement, url)
     return _PASS_PHRASE.sub(lambda _: mask, url)
 
 
-def _parsed(url: str, tls: ssl.SSLContext | None, name: str) -> Target:
-    """What one URL says."""
-    parts = split(url)
+def _parse_single_url(url: str, tls: ssl.SSLContext | None, name: str) -> ConnectionTarget:
+    parts = split_url(url)
     if parts.scheme not in {"amqp", "amqps"}:
         raise InvalidUrl(
             f"the URL begins with {parts.scheme!r}, not with 'amqp' or 'amqps'. Write a URL such "
@@ -153,63 +155,63 @@ def _parsed(url: str, tls: ssl.SSLContext | None, name: str) -> Target:
     is_secure = parts.scheme == "amqps"
     user, _, hosts = parts.netloc.rpartition("@")
     user, colon, password = user.partition(":")
-    parameters = Parameters(parts.query)
+    parameters = UrlParameters(parts.query)
     login = Login(
         user=unquote(user) or "guest",
         password=unquote(password) if colon else "guest",
-        vhost=_vhost(parts.path),
+        vhost=_parse_vhost(parts.path),
         mechanisms=parameters.mechanisms,
         identity=unquote(user),
         heartbeat_s=parameters.heartbeat_s,
         frame_max=parameters.frame_max,
         channel_max=parameters.channel_max,
-        name=name or parameters.name,
+        connection_name=name or parameters.name,
     )
     port = TLS_PORT if is_secure else PORT
-    return Target(
-        addresses=merged([[_address(host, port) for host in hosts.split(",")]]),
+    return ConnectionTarget(
+        addresses=merge_addresses([[_parse_address(host, port) for host in hosts.split(",")]]),
         login=login,
         tls=(tls or parameters.tls_context()) if is_secure else None,
         server_hostname=parameters.server_name,
         connect_timeout_s=parameters.connect_timeout_s,
-        is_doubtful="@" in parts.path,
+        may_leak_password="@" in parts.path,
     )
 
 
-def announced(urls: object, *, is_secure: bool) -> tuple[Address, ...]:
-    """The addresses in the broker's `cluster_addresses` that can be connected to from here.
+def announced_addresses(urls: object, *, is_secure: bool) -> tuple[Address, ...]:
+    """Return the usable addresses in the broker's `cluster_addresses` property.
 
     Examples:
-        >>> [str(a) for a in announced(["amqp://10.0.0.2:5672", "amqp://0.0.0.0:1"],
+        >>> [str(a) for a in announced_addresses(["amqp://10.0.0.2:5672", "amqp://0.0.0.0:1"],
         ...     is_secure=False)]
         ['10.0.0.2:5672']
     """
     scheme = "amqps" if is_secure else "amqp"
-    found: list[Address] = []
+    usable: list[Address] = []
     for url in urls if isinstance(urls, list) else []:
         if not isinstance(url, str) or not url.startswith(f"{scheme}://"):
             continue
         try:
-            addresses = parse_url(url).addresses if not is_secure else _only_hosts(url)
+            addresses = parse_url(url).addresses if not is_secure else _parse_tls_hosts(url)
         except InvalidUrl:
             continue
-        found += [address for address in addresses if not _is_unspecified(address.host)]
-    return tuple(found)
+        usable += [address for address in addresses if not _is_unspecified(address.host)]
+    return tuple(usable)
 
 
-def merged(groups: Iterable[Iterable[Address]]) -> tuple[Address, ...]:
-    """All addresses in order, each once.
+def merge_addresses(groups: Iterable[Iterable[Address]]) -> tuple[Address, ...]:
+    """Concatenate lists of addresses, dropping duplicates.
 
     Examples:
-        >>> len(merged([[Address("a", 1)], [Address("b", 1), Address("a", 1)]]))
+        >>> len(merge_addresses([[Address("a", 1)], [Address("b", 1), Address("a", 1)]]))
         2
     """
     return tuple(dict.fromkeys(address for group in groups for address in group))
 
 
-def _only_hosts(url: str) -> tuple[Address, ...]:
-    hosts = split(url).netloc.rpartition("@")[2]
-    return tuple(_address(host, TLS_PORT) for host in hosts.split(","))
+def _parse_tls_hosts(url: str) -> tuple[Address, ...]:
+    hosts = split_url(url).netloc.rpartition("@")[2]
+    return tuple(_parse_address(host, TLS_PORT) for host in hosts.split(","))
 
 
 def _is_unspecified(host: str) -> bool:
@@ -219,24 +221,24 @@ def _is_unspecified(host: str) -> bool:
         return False
 
 
-def _address(text: str, port: int) -> Address:
-    found = re.fullmatch(r"(?:\[(?P<six>[^\]]*)\]|(?P<name>[^:\[\]]*))(?::(?P<port>\d*))?", text)
-    if found is None:
+def _parse_address(text: str, default_port: int) -> Address:
+    match = re.fullmatch(r"(?:\[(?P<six>[^\]]*)\]|(?P<name>[^:\[\]]*))(?::(?P<port>\d*))?", text)
+    if match is None:
         raise InvalidUrl(f"{text!r} is not a host and port: write host:5672 or [::1]:5672")
-    host = unquote(found["six"] or found["name"] or "localhost")
-    number = int(found["port"] or port)
-    if not 0 < number < 65_536:
-        raise InvalidUrl(f"{number} is not a port: ports are 1 to 65535")
-    return Address(host, number)
+    host = unquote(match["six"] or match["name"] or "localhost")
+    port_number = int(match["port"] or default_port)
+    if not 0 < port_number < 65_536:
+        raise InvalidUrl(f"{port_number} is not a port: ports are 1 to 65535")
+    return Address(host, port_number)
 
 
-def _vhost(path: str) -> str:
-    if path in {"", "//"}:  # two are how Celery's users write it
+def _parse_vhost(path: str) -> str:
+    if path in {"", "//"}:  # Celery's users write two slashes
         return "/"
     if "/" in path[1:]:
         raise InvalidUrl(
             f"the virtual host {path[1:]!r} contains a '/': write each '/' as %2F. For the "
             "default virtual host, write %2F or leave the path empty"
         )
-    # One slash and nothing behind it: the empty name for the specification; everybody means "/".
+    # In the specification, a lone slash means the empty vhost name, but users always mean "/".
     return unquote(path[1:]) or "/"

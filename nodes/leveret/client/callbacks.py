@@ -1,4 +1,4 @@
-"""Checks that a program's handler or callback is of a kind whose body the client really runs."""
+"""Detects handlers and callbacks whose body would never run, such as unawaited coroutines."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from typing import Final
 
 from .errors import Misuse
 
-USE_BLOCKING: Final = "Write it with async def, or use leveret.client.blocking.Consumer"
-USE_TRIO: Final = (
+USE_BLOCKING_ADVICE: Final = "Write it with async def, or use leveret.client.blocking.Consumer"
+USE_TRIO_ADVICE: Final = (
     "Write it with def, or use leveret.client.Consumer on trio. In an asyncio program, wait for "
     "the coroutine in the handler: asyncio.run_coroutine_threadsafe(coroutine, loop).result()"
 )
-USE_DEF: Final = "Write it with def"
+USE_DEF_ADVICE: Final = "Write it with def"
 
 
 def check_callable(function: object, name: str) -> None:
@@ -22,29 +22,29 @@ def check_callable(function: object, name: str) -> None:
         raise Misuse(f"{name} must be a function, not {type(function).__name__}")
     if any(
         inspect.isgeneratorfunction(one) or inspect.isasyncgenfunction(one)
-        for one in _targets(function)
+        for one in _call_targets(function)
     ):
         raise Misuse(f"{name} contains yield, so calling it would not run it. Remove the yield")
 
 
-def check_sync(function: object, name: str, advice: str = USE_DEF) -> None:
-    """Raise Misuse as `check_callable` does, and also for an `async def`."""
+def check_sync(function: object, name: str, advice: str = USE_DEF_ADVICE) -> None:
+    """Raise Misuse unless `function` is an ordinary function: not async and not a generator."""
     check_callable(function, name)
-    if any(map(inspect.iscoroutinefunction, _targets(function))):
+    if any(map(inspect.iscoroutinefunction, _call_targets(function))):
         raise Misuse(f"{name} is async, but nothing here can await it. {advice}")
 
 
-def is_unfinished(result: object) -> bool:
-    """Say whether a handler has returned work that has yet to run."""
+def is_unawaited(result: object) -> bool:
+    """Return whether a handler's result is a coroutine or generator that has yet to run."""
     if inspect.isgenerator(result) or inspect.isasyncgen(result):
         return True
-    # The result of `task.delay()` can be awaited, but the task is sent whether or not it is.
+    # The result of `task.delay()` is awaitable, but the task is sent even if nobody awaits it.
     return inspect.isawaitable(result) and not hasattr(type(result), "_await_is_optional")
 
 
-def check_finished(result: object, advice: str) -> None:
-    """Raise Misuse if `result` is unfinished."""
-    if is_unfinished(result):
+def check_handler_result(result: object, advice: str) -> None:
+    """Raise Misuse if a handler returned a coroutine or generator that has yet to run."""
+    if is_unawaited(result):
         if inspect.iscoroutine(result):
             result.close()  # prevents the warning that it was never awaited
         raise Misuse(
@@ -53,8 +53,8 @@ def check_finished(result: object, advice: str) -> None:
         )
 
 
-def _targets(function: object) -> tuple[object, object]:
-    """Return the function behind any `partial`, and its class's `__call__`."""
+def _call_targets(function: object) -> tuple[object, object]:
+    """Return `function` with any `partial` unwrapped, and the `__call__` method of its class."""
     while isinstance(function, partial):
         function = function.func
     return function, type(function).__call__

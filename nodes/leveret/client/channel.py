@@ -1,7 +1,7 @@
-"""The trio face of a channel: publish, consume, get, transactions, calls.
+"""`Channel` for trio: publishing, consuming, transactions and request-reply.
 
-Every method that asks the broker something is a checkpoint; cancelling it does not undo what was
-asked. A channel may be used by several tasks together.
+Every method that sends a request to the broker is a checkpoint. Cancelling it doesn't undo the
+request. Several tasks may share a channel.
 """
 
 from __future__ import annotations
@@ -18,23 +18,23 @@ from leveret.amqp import Properties
 from leveret.amqp.fields import Value
 
 from . import tracing
+from .base_connection import CLOSE_TIMEOUT_S
 from .callbacks import check_sync
+from .connection_io import ConnectionIO
 from .core import confirmed_acks
-from .core.consumer import PREFETCH, consume_arguments
-from .core.content import Body, octets_of, template_of
-from .core.requests import REPLY_QUEUE, answer_to
-from .declarations import Declarations
+from .core.consumer import DEFAULT_PREFETCH, consume_arguments
+from .core.content import Body, body_bytes, header_template
+from .core.requests import REPLY_QUEUE, reply_destination
+from .declarations import ChannelDeclarations
 from .deliveries import Deliveries
-from .errors import ClientError, Misuse, ReplyLost, again
-from .face import CLOSE_WITHIN_S
+from .errors import ClientError, Misuse, ReplyLost, copy_error
 from .message import Message
 from .publisher import Publisher
-from .results import Queue, name_of
-from .traffic import Traffic
+from .results import Queue, declared_name
 from .waiting import wait_for
 
 
-class Channel(Declarations):
+class Channel(ChannelDeclarations):
     """A channel; make it with `Connection.channel`, and enter it with `async with`.
 
     Examples:
@@ -50,7 +50,7 @@ class Channel(Declarations):
 
     def __init__(
         self,
-        connection: Traffic,
+        connection: ConnectionIO,
         *,
         confirms: bool,
         transactional: bool,
@@ -59,21 +59,21 @@ class Channel(Declarations):
         super().__init__(connection)
         self._confirms = confirms
         self._transactional = transactional
-        self._publisher = publisher
+        self._publisher_identity = publisher
 
     async def __aenter__(self) -> Self:
-        if self._opened is not None:
+        if self._open_core is not None:
             raise Misuse(
                 "a channel can be opened only once: call connection.channel() again to get a new "
                 "channel"
             )
-        self._opened = self._connection._core.open_channel(
+        self._open_core = self._connection._core.open_channel(
             confirms=self._confirms,
             transactional=self._transactional,
-            publisher=self._publisher,
+            publisher=self._publisher_identity,
         )
         try:
-            await wait_for(self._opened.opened)
+            await wait_for(self._open_core.opened)
         except BaseException:
             await self.close()
             raise
@@ -86,7 +86,7 @@ class Channel(Declarations):
         """Close the channel, cancel its consumers, and requeue their unacknowledged messages.
 
         `async with` calls this for you. It is shielded from cancellation for up to
-        `CLOSE_WITHIN_S`.
+        `CLOSE_TIMEOUT_S`.
 
         Examples:
             >>> async def main() -> None:
@@ -102,9 +102,9 @@ class Channel(Declarations):
         core = self._core
         if core.error is not None:
             return
-        with trio.move_on_after(CLOSE_WITHIN_S, shield=True), suppress(ClientError):
+        with trio.move_on_after(CLOSE_TIMEOUT_S, shield=True), suppress(ClientError):
             await wait_for(core.close())
-        core.abandon()
+        core.close_locally()
 
     # Publishing
 
@@ -153,14 +153,14 @@ class Channel(Declarations):
         """
         if tracing.tracer is not None:
             properties = tracing.sent(exchange, routing_key, properties)
-        template = template_of(properties)
-        octets = octets_of(body)
+        template = header_template(properties)
+        data = body_bytes(body)
         connection = self._connection
         if connection._core.blocked is not None:
-            await connection._until_unblocked()
+            await connection._wait_unblocked()
         if self._confirms:
             pending = self._core.publish(
-                exchange, routing_key, template.encode(len(octets)), octets, mandatory=mandatory
+                exchange, routing_key, template.encode(len(data)), data, mandatory=mandatory
             )
 
             def abandon() -> None:
@@ -173,21 +173,19 @@ class Channel(Declarations):
                 "mandatory=True needs a channel with confirms. Without confirms, the client "
                 "cannot tell whether the broker has returned the message"
             )
-        await connection._until_live()
-        while self._core.transaction.committing is not None:
+        await connection._wait_ready()
+        while self._core.transaction.pending_commit is not None:
             with suppress(ClientError):
-                await wait_for(self._core.transaction.committing)
-            await connection._until_live()
-        self._core.transaction.check()
-        self._core.publish(
-            exchange, routing_key, template.encode(len(octets)), octets, mandatory=False
-        )
-        await connection._until_room()
+                await wait_for(self._core.transaction.pending_commit)
+            await connection._wait_ready()
+        self._core.transaction.check_not_lost()
+        self._core.publish(exchange, routing_key, template.encode(len(data)), data, mandatory=False)
+        await connection._wait_drained()
 
     def publish_now(
         self, body: bytes, routing_key: str, *, exchange: str = "", properties: Properties
     ) -> bool:
-        """Publish a short message at once, ahead of waiting data. Any thread may call this.
+        """Publish a short message at once, ahead of any buffered output. Any thread may call this.
 
         Returns False if that isn't possible: with TLS, or while other messages are being sent.
 
@@ -208,11 +206,11 @@ class Channel(Declarations):
                 "publish_now() needs a channel without confirms. Open one with "
                 "connection.channel(confirms=False)"
             )
-        header = template_of(properties).encode(len(body))
-        core = self._opened
+        header = header_template(properties).encode(len(body))
+        core = self._open_core
         if core is None:
             return False
-        frames = core.frames_of(exchange, routing_key, header, body)
+        frames = core.encode_publish(exchange, routing_key, header, body)
         return self._connection._send_now(core, frames)
 
     async def publish_all(
@@ -245,12 +243,12 @@ class Channel(Declarations):
                 "connection.channel(confirms=True)"
             )
         if self._connection._core.blocked is not None:
-            await self._connection._until_unblocked()
+            await self._connection._wait_unblocked()
         sent = [
             self._core.publish(
                 exchange,
                 routing_key,
-                template_of(properties).encode(len(body)),
+                header_template(properties).encode(len(body)),
                 body,
                 mandatory=mandatory,
             )
@@ -288,7 +286,8 @@ class Channel(Declarations):
 
         - `window`: how many messages may be unconfirmed at a time.
         - `on_settled`: called with each message's body, and with None or the error that `publish`
-          would raise. `send` and `flush` then don't raise these errors. It must not raise or block.
+          would raise. `send_acks` and `flush` then don't raise these errors. It must not raise or
+          block.
 
         Raises:
             Misuse: the channel has no confirms.
@@ -327,7 +326,7 @@ class Channel(Declarations):
         self,
         queue: str | Queue,
         *,
-        prefetch: int = PREFETCH,
+        prefetch: int = DEFAULT_PREFETCH,
         no_ack: bool = False,
         exclusive: bool = False,
         priority: int | None = None,
@@ -369,7 +368,7 @@ class Channel(Declarations):
         """
         return Deliveries(
             self,
-            name_of(queue),
+            declared_name(queue),
             prefetch=prefetch,
             no_ack=no_ack,
             exclusive=exclusive,
@@ -394,7 +393,7 @@ class Channel(Declarations):
             >>> trio.run(main)
             None
         """
-        answer = await self._done(partial(self._core.get, name_of(queue), no_ack=no_ack))
+        answer = await self._run_call(partial(self._core.get, declared_name(queue), no_ack=no_ack))
         assert answer is None or isinstance(answer, Message)
         return answer
 
@@ -402,8 +401,10 @@ class Channel(Declarations):
         """Acknowledge messages of this channel, and wait until the broker has stored that.
 
         Use this before work that must never be done twice. The result for each message is True if
-        the message is yours: it won't be delivered again, and no other consumer gets True for it.
-        It is False if the message is not yours, and None if the connection broke before the answer.
+        your acknowledgement took effect: the message won't be delivered again, and no other
+        consumer gets True for it.
+        It is False if you no longer held the message, and None if the connection broke before the
+        answer.
         RabbitMQ confirms only that it has received the acknowledgements.
 
         Examples:
@@ -419,18 +420,18 @@ class Channel(Declarations):
         capabilities = self._connection._core.server_properties.get("capabilities")
         is_supported = isinstance(capabilities, dict) and "confirmed_acks" in capabilities
         results: dict[int, bool | None] = {}
-        for start in range(0, len(messages), confirmed_acks.TAGS_MAX):
-            life = core.settlements.life if core.settlements.is_live else object()
-            part = messages[start : start + confirmed_acks.TAGS_MAX]
-            open_ones = {id(message): message for message in part if message._life is life}
-            if open_ones:
-                results |= dict.fromkeys(open_ones)
+        for start in range(0, len(messages), confirmed_acks.TAGS_PER_REQUEST_MAX):
+            epoch = core.settlements.epoch if core.settlements.is_channel_open else object()
+            batch = messages[start : start + confirmed_acks.TAGS_PER_REQUEST_MAX]
+            unsettled = {id(message): message for message in batch if message._epoch is epoch}
+            if unsettled:
+                results |= dict.fromkeys(unsettled)
                 with suppress(ClientError):
-                    sent = confirmed_acks.send(
-                        core, list(open_ones.values()), is_supported=is_supported
+                    sent = confirmed_acks.send_acks(
+                        core, list(unsettled.values()), is_supported=is_supported
                     )
-                    outcomes = confirmed_acks.outcomes(await wait_for(sent), len(open_ones))
-                    results.update(zip(open_ones, outcomes, strict=True))
+                    outcomes = confirmed_acks.parse_reply(await wait_for(sent), len(unsettled))
+                    results.update(zip(unsettled, outcomes, strict=True))
         return [results.pop(id(message), False) for message in messages]
 
     # Transactions
@@ -454,7 +455,7 @@ class Channel(Declarations):
         try:
             yield
         except BaseException:
-            with trio.move_on_after(CLOSE_WITHIN_S, shield=True):
+            with trio.move_on_after(CLOSE_TIMEOUT_S, shield=True):
                 if self._core.error is None:
                     await self.rollback()
             raise
@@ -495,25 +496,29 @@ class Channel(Declarations):
             >>> trio.run(main)
             b'42'
         """
-        octets = octets_of(body)
-        await self._listen_for_replies()
+        data = body_bytes(body)
+        await self._ensure_reply_consumer()
         core = self._core
         while True:
-            asked, reply = core.begin_request(properties)
+            request_properties, reply = core.start_request(properties)
             try:
                 await self.publish(
-                    octets, routing_key, exchange=exchange, properties=asked, mandatory=True
+                    data,
+                    routing_key,
+                    exchange=exchange,
+                    properties=request_properties,
+                    mandatory=True,
                 )
                 answer = await wait_for(reply)
             except ReplyLost as error:
                 if not resend:
-                    raise again(error) from None
-                await self._connection._until_live()
+                    raise copy_error(error) from None
+                await self._connection._wait_ready()
             else:
                 assert isinstance(answer, Message)
                 return answer
             finally:
-                core.requests.end(asked)
+                core.requests.discard(request_properties)
 
     async def reply(
         self, request: Message, body: Body, *, properties: Properties | None = None
@@ -538,17 +543,17 @@ class Channel(Declarations):
             >>> trio.run(main)
             b'abab' 7
         """
-        to, answer = answer_to(request, properties)
-        await self.publish(body, to, properties=answer)
+        reply_to, reply_properties = reply_destination(request, properties)
+        await self.publish(body, reply_to, properties=reply_properties)
 
-    async def _listen_for_replies(self) -> None:
-        """Begin to consume replies, once."""
+    async def _ensure_reply_consumer(self) -> None:
+        """Start the consumer for replies, unless it is already running."""
         core = self._core
-        if core.replies is None:
+        if core.reply_consumer is None:
             reply_to = REPLY_QUEUE
             if not self._connection._core.has_direct_reply_to:
                 queue = await self.declare_queue(exclusive=True, durable=False, auto_delete=True)
                 reply_to = queue.declared_as
-            core.listen(reply_to)
-        assert core.replies is not None
-        await wait_for(core.replies.started)
+            core.consume_replies(reply_to)
+        assert core.reply_consumer is not None
+        await wait_for(core.reply_consumer.started)

@@ -1,9 +1,8 @@
-"""The trio face of a connection: its sockets, its tasks, and its end.
+"""`Connection` for trio: its socket, its background tasks, and closing.
 
-One task keeps the connection: it dials, shakes hands, reads; beside it one writes whatever has
-gathered since its last turn, and one sends heartbeats. They live in a nursery that `async with`
-opens and closes, shielded from the program's cancellations, so that an orderly close is possible
-whatever ends the program's block.
+One task connects, does the handshake and reads. A second task writes buffered output, and a third
+sends heartbeats. They run in a nursery that `async with` opens. The nursery is shielded from the
+program's cancellations, so the connection can always close cleanly.
 """
 
 from __future__ import annotations
@@ -20,26 +19,26 @@ import trio
 
 from leveret.amqp import HEARTBEAT
 
-from . import streams
-from .address import Address, Target, parse_url
-from .attempts import Attempts, log_loss
+from . import sockets
+from .address import Address, ConnectionTarget, parse_url
+from .base_connection import CLOSE_TIMEOUT_S, SILENT_HALF_INTERVALS_MAX
 from .channel import Channel
-from .core.connection import ConnectionCore, State, closed_by_program
+from .connection_io import ConnectionIO
+from .core.connection import ConnectionCore, State, closed_by_program_error
 from .core.outcome import Outcome
 from .errors import ClientError, ConnectionLost, Misuse
-from .face import CLOSE_WITHIN_S, SILENCE_MAX
 from .message import Message
-from .reasons import reason_of
-from .results import ConnectionStatistics, statistics_of
-from .streams import Stream
-from .traffic import Traffic
+from .reconnect import ReconnectPolicy, log_connection_lost
+from .results import ConnectionStatistics, connection_statistics
+from .sockets import Stream
+from .transport_errors import describe_transport_error
 from .waiting import wait_for
 
-LAST_WORDS_WITHIN_S: Final = 0.5
-"""How long a broker that takes nothing more may be listened to."""
-CHUNK_MIN: Final = 16 * 1024
-CHUNK_MAX: Final = 256 * 1024
-"""Octets that one receive asks for: doubled while they come full, a large block costs pages."""
+FINAL_READ_TIMEOUT_S: Final = 0.5
+"""Time to keep reading after a write has failed, in case the broker sent a close reason."""
+RECEIVE_BYTES_MIN: Final = 16 * 1024
+RECEIVE_BYTES_MAX: Final = 256 * 1024
+"""Maximum size of one socket read. To save memory, the size doubles only after a full read."""
 
 
 def connect(
@@ -50,15 +49,15 @@ def connect(
     name: str = "",
     give_up_after_s: float = float("inf"),
     rng: Random | None = None,
-    dial: Callable[[Address, ssl.SSLContext | None, str | None], Awaitable[Stream]] = streams.dial,
+    dial: Callable[[Address, ssl.SSLContext | None, str | None], Awaitable[Stream]] = sockets.dial,
 ) -> Connection:
     """Return a connection to a broker, which opens when you enter it with `async with`.
 
     - `url`: `amqp://user:password@host1,host2/vhost`, or a list of URLs of one cluster.
-    - `robust`: reconnect to any node if the connection breaks, and continue. Without it, all calls
-      then raise `ConnectionLost`.
-    - `tls`: the context for `amqps`. By default, the system's authorities are trusted.
-    - `name`: the connection's name in the broker's lists.
+    - `robust`: reconnect to any node if the connection breaks, and continue. If this is off and the
+      connection breaks, all calls raise `ConnectionLost`.
+    - `tls`: the context for `amqps`. By default, the system's certificate authorities are trusted.
+    - `name`: the connection name that the broker shows.
     - `give_up_after_s`: close a robust connection after this long without a broker.
     - `rng`: for tests, the source of the back-off's jitter.
     - `dial`: for tests, the function that opens a transport.
@@ -85,8 +84,8 @@ def connect(
     )
 
 
-class Connection(Traffic):
-    """A connection; make it with `connect`. All tasks of its trio run may use it together.
+class Connection(ConnectionIO):
+    """A connection; make it with `connect`. All tasks of the same `trio.run` may share it.
 
     Examples:
         >>> async def main() -> None:
@@ -98,7 +97,7 @@ class Connection(Traffic):
 
     def __init__(
         self,
-        target: Target,
+        target: ConnectionTarget,
         *,
         is_robust: bool,
         give_up_after_s: float,
@@ -106,22 +105,22 @@ class Connection(Traffic):
         dial: Callable[[Address, ssl.SSLContext | None, str | None], Awaitable[Stream]],
     ) -> None:
         core = ConnectionCore(
-            Message, is_robust=is_robust, publisher=secrets.token_hex(12), wake=self._wake
+            Message, is_robust=is_robust, publisher=secrets.token_hex(12), wake=self._wake_writer
         )
-        super().__init__(core, Attempts(target, rng, give_up_after_s=give_up_after_s))
+        super().__init__(core, ReconnectPolicy(target, rng, give_up_after_s=give_up_after_s))
         self._target = target
         self._login = target.login
         self._dial = dial
-        self._scope = trio.CancelScope(shield=True)
+        self._background_scope = trio.CancelScope(shield=True)
         self._nursery: AbstractAsyncContextManager[trio.Nursery] | None = None
-        self._has_spoken = False
-        self._has_heard = False
+        self._has_sent = False
+        self._has_received = False
 
     async def __aenter__(self) -> Self:
         if self._nursery is not None:
             raise Misuse("this connection was already opened once; call connect() to get a new one")
         try:
-            self._token = trio.lowlevel.current_trio_token()
+            self._trio_token = trio.lowlevel.current_trio_token()
         except RuntimeError:
             raise Misuse(
                 "this connection works only inside trio.run(). If your program does not use "
@@ -129,11 +128,11 @@ class Connection(Traffic):
             ) from None
         self._nursery = trio.open_nursery()
         nursery = await self._nursery.__aenter__()
-        nursery.start_soon(self._run)
+        nursery.start_soon(self._run_in_background)
         try:
             await wait_for(self._core.ready)
         except BaseException:
-            self._scope.cancel()
+            self._background_scope.cancel()
             await self._nursery.__aexit__(None, None, None)
             raise
         return self
@@ -143,15 +142,15 @@ class Connection(Traffic):
         try:
             await self.close()
         finally:
-            self._scope.cancel()
-            # What the program raised goes on as it is, not in a group: no task of ours raises.
+            self._background_scope.cancel()
+            # Don't wrap the program's exception in a group. Our own tasks never raise.
             await self._nursery.__aexit__(None, None, None)
 
     async def close(self) -> None:
         """Close the connection for good.
 
         `async with` calls this for you. It is shielded from cancellation for up to
-        `CLOSE_WITHIN_S`.
+        `CLOSE_TIMEOUT_S`.
 
         Examples:
             >>> async def main() -> None:
@@ -166,13 +165,13 @@ class Connection(Traffic):
         """
         core = self._core
         if core.state is not State.CLOSED:
-            with trio.move_on_after(CLOSE_WITHIN_S, shield=True):
-                ended: Outcome[None] = Outcome()
-                core.ended.append(ended)
+            with trio.move_on_after(CLOSE_TIMEOUT_S, shield=True):
+                closed: Outcome[None] = Outcome()
+                core.close_waiters.append(closed)
                 core.close()
-                await wait_for(ended)
-        self._scope.cancel()
-        core.end(closed_by_program())
+                await wait_for(closed)
+        self._background_scope.cancel()
+        core.close_with_error(closed_by_program_error())
 
     def channel(
         self,
@@ -186,8 +185,8 @@ class Connection(Traffic):
         - `confirms`: `publish` waits until the broker has stored the message, and raises otherwise.
         - `transactional`: publishes and acknowledgements take effect at `commit`. Such a channel
           has no confirms.
-        - `publisher`: a publisher's name, and the number of its first message. Leveret stores each
-          number of a name only once in a queue, whichever program sends it. See `guarantee`.
+        - `publisher`: a publisher's name, and the number of its first message. Leveret deduplicates
+          messages by this name and number, even if different programs send them. See `guarantee`.
 
         Raises:
             ConnectionClosed: the connection is closed.
@@ -199,12 +198,12 @@ class Connection(Traffic):
             >>> trio.run(main)
             hello
         """
-        if self._token is None:
+        if self._trio_token is None:
             raise Misuse(
                 "the connection is not open yet: open it with "
                 "`async with connect(…) as connection:`"
             )
-        self._core.check()
+        self._core.check_open()
         return Channel(
             self,
             confirms=confirms and not transactional,
@@ -213,9 +212,9 @@ class Connection(Traffic):
         )
 
     async def update_secret(self, secret: str, reason: str = "") -> None:
-        """Give the broker a new password or token before the old one expires. A checkpoint.
+        """Give the broker a new password or token before the old one expires.
 
-        Later logins of a robust connection use it too.
+        A robust connection also uses the new secret when it reconnects. This is a trio checkpoint.
 
         Raises:
             ConnectionClosed: the connection is closed.
@@ -230,7 +229,7 @@ class Connection(Traffic):
         await wait_for(self._core.update_secret(secret, reason))
 
     async def wait_interrupted(self) -> None:
-        """Wait until the connection next loses its node and begins to reconnect.
+        """Wait until the next time that the connection breaks and starts to reconnect.
 
         Examples:
             >>> async def watch(connection: Connection) -> None:
@@ -250,38 +249,38 @@ class Connection(Traffic):
             >>> trio.run(main)
             READY
         """
-        return statistics_of(self._core)
+        return connection_statistics(self._core)
 
-    # The task that keeps the connection
+    # Background tasks
 
-    async def _run(self) -> None:
-        with self._scope:
-            await self._keep()
+    async def _run_in_background(self) -> None:
+        with self._background_scope:
+            await self._connect_loop()
 
-    async def _keep(self) -> None:
-        """Connect, and in robust mode again and again, until the core is closed."""
-        core, attempts = self._core, self._attempts
-        attempts.begin(trio.current_time())
+    async def _connect_loop(self) -> None:
+        """Connect, and in robust mode keep reconnecting, until the connection is closed."""
+        core, policy = self._core, self._reconnect_policy
+        policy.reset(trio.current_time())
         while True:
-            address = attempts.next(trio.current_time())
-            ready, error = await self._attempt(address)
+            address = policy.next_address(trio.current_time())
+            ready, error = await self._connect_once(address)
             if ready:
-                attempts.succeeded(trio.current_time())
+                policy.on_session_ended(trio.current_time())
             if core.state is State.CLOSED:
                 return
             if ready:
-                log_loss(address, error)
+                log_connection_lost(address, error)
             else:
-                end = attempts.failed(address, error, trio.current_time())
-                if end is not None:
-                    core.end(end)
+                final_error = policy.on_attempt_failed(address, error, trio.current_time())
+                if final_error is not None:
+                    core.close_with_error(final_error)
                     return
-            await trio.sleep(attempts.pause_s())
+            await trio.sleep(policy.next_delay_s())
 
-    async def _attempt(self, address: Address) -> tuple[bool, ClientError]:
-        """Connect to one address and converse until that ends.
+    async def _connect_once(self, address: Address) -> tuple[bool, ClientError]:
+        """Connect to one address, and run the session until it ends.
 
-        Returns whether the connection was usable meanwhile, and why it is not any more.
+        Returns whether the connection became ready, and the error that ended it.
         """
         core = self._core
         timeout_s = self._target.connect_timeout_s
@@ -291,113 +290,124 @@ class Connection(Traffic):
                 stream = await self._dial(address, self._target.tls, self._target.server_hostname)
         except trio.TooSlowError:
             return False, ConnectionLost(f"no answer within {timeout_s:g} s")
-        except streams.GONE as gone:
-            return False, ConnectionLost(reason_of(gone))
+        except sockets.DISCONNECT_ERRORS as stream_error:
+            return False, ConnectionLost(describe_transport_error(stream_error))
         if core.state is State.CLOSED:
             stream.close()
             return False, ConnectionLost("the connection was closed by the program")
         self._address = address
         self._stream, self._unsent = stream, b""
         try:
-            core.attach(self._login)
-            error = await self._converse(stream, deadline, timeout_s)
+            core.start_handshake(self._login)
+            error = await self._run_session(stream, deadline, timeout_s)
         finally:
-            with self._sending:
+            with self._send_lock:
                 stream.close()
         was_ready = core.was_ready
-        core.lost(error)
+        core.on_connection_lost(error)
         return was_ready, core.wire.failure or error
 
-    async def _converse(self, stream: Stream, deadline: float, timeout_s: float) -> ClientError:
-        """Read and write until the transport is of no use any more; why that is."""
-        end: list[ClientError] = []
+    async def _run_session(self, stream: Stream, deadline: float, timeout_s: float) -> ClientError:
+        """Read and write until the transport fails or closes, and return the reason."""
+        errors: list[ClientError] = []
         async with trio.open_nursery() as nursery:
             handshake = trio.CancelScope(deadline=deadline)
 
             def stop(error: ClientError) -> None:
-                end.append(error)
+                errors.append(error)
                 nursery.cancel_scope.cancel()
 
-            nursery.start_soon(self._write, stream, stop)
-            nursery.start_soon(self._beat, stop)
+            nursery.start_soon(self._write_loop, stream, stop)
+            nursery.start_soon(self._heartbeat_loop, stop)
             with handshake:
-                await self._read(stream, stop, handshake)
+                await self._read_loop(stream, stop, handshake)
             if handshake.cancelled_caught and self._core.is_cut_off:
-                stop(self._leave(trio.current_time()))
+                stop(self._fail_over(trio.current_time()))
             elif handshake.cancelled_caught:
-                stop(self._core.too_slow(timeout_s))
-        return end[0]
+                stop(self._core.handshake_timeout_error(timeout_s))
+        return errors[0]
 
-    async def _read(
+    async def _read_loop(
         self, stream: Stream, stop: Callable[[ClientError], None], handshake: trio.CancelScope
     ) -> None:
         core = self._core
-        size, deadline = CHUNK_MIN, handshake.deadline
+        size, deadline = RECEIVE_BYTES_MIN, handshake.deadline
         try:
             while core.wire.failure is None and core.state is not State.CLOSED:
                 data = await stream.receive(size)
                 if not data:
                     break
-                self._has_heard = True
+                self._has_received = True
                 core.receive(data)
                 if len(data) == size:
-                    size = min(size * 2, CHUNK_MAX)
+                    size = min(size * 2, RECEIVE_BYTES_MAX)
                 elif len(data) * 4 < size:
-                    size = max(size // 2, CHUNK_MIN)
-                before, deadline = deadline, self._deadline(deadline, trio.current_time)
+                    size = max(size // 2, RECEIVE_BYTES_MIN)
+                before, deadline = deadline, self._session_deadline(deadline, trio.current_time)
                 if deadline != before:
                     handshake.deadline = deadline
-                while core.is_full:
-                    await self._reader.wait()
-            await self._say_last_words(stream)
-        except streams.GONE as error:
-            stop(ConnectionLost(reason_of(error)))
+                while core.is_buffer_full:
+                    await self._reader_wakeup.wait()
+            await self._flush_close_ok(stream)
+        except sockets.DISCONNECT_ERRORS as error:
+            stop(ConnectionLost(describe_transport_error(error)))
         else:
-            stop(core.wire.failure or ConnectionLost(core.closed_silently()))
+            stop(core.wire.failure or ConnectionLost(core.describe_silent_close()))
 
-    async def _say_last_words(self, stream: Stream) -> None:
-        """Write what the core answered to the end: a close-ok."""
+    async def _flush_close_ok(self, stream: Stream) -> None:
+        """Send the final close-ok, if the broker has closed the connection."""
         last = self._core.wire.take_output()
         if last and self._core.wire.failure is not None:
             with trio.move_on_after(1):
                 await stream.send_all(last)
 
-    async def _write(self, stream: Stream, stop: Callable[[ClientError], None]) -> None:
+    async def _write_loop(self, stream: Stream, stop: Callable[[ClientError], None]) -> None:
         core = self._core
         try:
             while True:
-                with self._sending:
+                with self._send_lock:
                     data = core.wire.take_output()
                     if self._unsent:
                         data, self._unsent = self._unsent + data, b""
                     if data:
-                        if data != HEARTBEAT:  # else every second one would be left out
-                            self._has_spoken = True
+                        # A heartbeat doesn't count as traffic, or else every second heartbeat would
+                        # be skipped.
+                        if data != HEARTBEAT:
+                            self._has_sent = True
                         await stream.send_all(data)
                 if not data:
-                    if self._room:
-                        room, self._room = self._room, []
-                        for outcome in room:
+                    if self._drain_waiters:
+                        waiters, self._drain_waiters = self._drain_waiters, []
+                        for outcome in waiters:
                             outcome.succeed(None)
-                    await self._writer.wait()
-        except streams.GONE as error:
-            # The broker's last words, which say more, may wait to be read: then that ends it.
-            await trio.sleep(LAST_WORDS_WITHIN_S)
-            stop(ConnectionLost(reason_of(error)))
+                    await self._writer_wakeup.wait()
+        except sockets.DISCONNECT_ERRORS as error:
+            # Give the reader time to receive the broker's `connection.close`, which explains the
+            # failure better than the socket error does.
+            await trio.sleep(FINAL_READ_TIMEOUT_S)
+            stop(ConnectionLost(describe_transport_error(error)))
 
-    async def _beat(self, stop: Callable[[ClientError], None]) -> None:
-        """Send heartbeats when nothing else is sent, and miss those of the broker."""
+    async def _heartbeat_loop(self, stop: Callable[[ClientError], None]) -> None:
+        """Send heartbeats while idle, and stop the session if the broker stays silent."""
         core = self._core
         with suppress(ClientError):
-            await wait_for(core.ready)  # before, the handshake's deadline holds
+            await wait_for(core.ready)  # until then, the handshake's deadline applies
         interval_s = core.heartbeat_s
-        silent = 0
+        silent_half_intervals = 0
         while interval_s:
             await trio.sleep(interval_s / 2)
-            if not self._has_spoken:
-                core.beat()
-            self._has_spoken = False
-            silent = 0 if self._has_heard or self._reader.is_taken else silent + 1
-            self._has_heard = False
-            if silent >= SILENCE_MAX:
-                stop(ConnectionLost(f"the broker was silent for {silent * interval_s / 2:g} s"))
+            if not self._has_sent:
+                core.send_heartbeat()
+            self._has_sent = False
+            silent_half_intervals = (
+                0
+                if self._has_received or self._reader_wakeup.has_waiter
+                else silent_half_intervals + 1
+            )
+            self._has_received = False
+            if silent_half_intervals >= SILENT_HALF_INTERVALS_MAX:
+                stop(
+                    ConnectionLost(
+                        f"the broker was silent for {silent_half_intervals * interval_s / 2:g} s"
+                    )
+                )

@@ -1,6 +1,6 @@
 """`Consumer`, which passes decoded messages to a handler, retries failures, and stops cleanly.
 
-What becomes of a failed message is said in `handling`.
+`base_consumer` defines what happens to a failed message.
 """
 
 from __future__ import annotations
@@ -10,27 +10,27 @@ from collections.abc import Awaitable, Callable
 import trio
 
 from . import tracing
-from .callbacks import USE_BLOCKING, check_callable, check_finished
+from .base_consumer import (
+    BaseConsumer,
+    ConsumerStatistics,
+    Undecodable,
+    dead_letter_properties,
+    decode_body,
+    failure_count,
+    log_failure,
+    log_unsettled,
+    retry_properties,
+)
+from .callbacks import USE_BLOCKING_ADVICE, check_callable, check_handler_result
 from .channel import Channel
 from .connection import Connection
 from .errors import ClientError, Misuse, NotFound
-from .handling import (
-    ConsumerFace,
-    ConsumerStatistics,
-    Undecodable,
-    dead_letter,
-    failures_of,
-    log_failure,
-    log_unsettled,
-    once_more,
-    value_of,
-)
 from .message import Message
 
 Handler = Callable[[object, Message], Awaitable[object]]
 
 
-class Consumer(ConsumerFace[Connection, Handler]):
+class Consumer(BaseConsumer[Connection, Handler]):
     """Calls a handler for each message of a queue, while `run` runs.
 
     The handler is an `async def handle(value, message)`. If it returns, the message is
@@ -55,9 +55,9 @@ class Consumer(ConsumerFace[Connection, Handler]):
 
     def _set_up(self) -> None:
         check_callable(self._handler, "the handler")
-        self._misuse: Misuse | None = None
-        self._consuming = trio.CancelScope()
-        self._slots = trio.Semaphore(self._concurrency)
+        self._misuse_error: Misuse | None = None
+        self._consume_scope = trio.CancelScope()
+        self._concurrency_slots = trio.Semaphore(self._concurrency)
         self._stopping = trio.Event()
 
     async def run(self) -> None:
@@ -83,48 +83,52 @@ class Consumer(ConsumerFace[Connection, Handler]):
             404
         """
         self._stopping = trio.Event()
-        self._misuse, self._consuming = None, trio.CancelScope()
+        self._misuse_error, self._consume_scope = None, trio.CancelScope()
         failure: ClientError | None = None
         async with self._connection.channel() as channel:
-            await self._prepare(channel)
-            shelter = trio.CancelScope(shield=True)
+            await self._ensure_dead_letter_queue(channel)
+            shield = trio.CancelScope(shield=True)
             async with trio.open_nursery() as nursery:
-                handlings = await nursery.start(self._shelter, shelter)
+                handler_nursery = await nursery.start(self._run_shielded_nursery, shield)
                 try:
-                    with self._consuming:
-                        await self._consume(channel, handlings)
+                    with self._consume_scope:
+                        await self._consume(channel, handler_nursery)
                 except ClientError as error:
-                    failure = error  # raised outside, where no nursery puts it into a group
+                    # It is raised later, so that it isn't wrapped in an exception group.
+                    failure = error
                 finally:
                     self._stopping.set()
-                    shelter.deadline = trio.current_time() + self._drain_s
-        if failure := failure or self._misuse:
+                    shield.deadline = trio.current_time() + self._drain_timeout_s
+        if failure := failure or self._misuse_error:
             raise failure
 
-    async def _prepare(self, channel: Channel) -> None:
-        """Have the queue for dead letters, however it was declared."""
-        if self._dead_letter:
-            try:
-                await channel.declare_queue(self._dead_letter, passive=True)
-            except NotFound:
-                await channel.declare_queue(self._dead_letter)
+    async def _ensure_dead_letter_queue(self, channel: Channel) -> None:
+        """Declare the dead-letter queue if it doesn't exist.
 
-    async def _shelter(
+        An existing queue keeps its arguments.
+        """
+        if self._dead_letter_queue:
+            try:
+                await channel.declare_queue(self._dead_letter_queue, passive=True)
+            except NotFound:
+                await channel.declare_queue(self._dead_letter_queue)
+
+    async def _run_shielded_nursery(
         self, scope: trio.CancelScope, task_status: trio.TaskStatus[trio.Nursery]
     ) -> None:
-        """Where the handlings live: out of reach of the cancellation that ends `run`."""
+        """Provide a nursery for handlers that is shielded from the cancellation of `run`."""
         with scope:
-            async with trio.open_nursery() as handlings:
-                task_status.started(handlings)
+            async with trio.open_nursery() as handler_nursery:
+                task_status.started(handler_nursery)
                 await self._stopping.wait()
 
-    async def _consume(self, channel: Channel, handlings: trio.Nursery) -> None:
+    async def _consume(self, channel: Channel, handler_nursery: trio.Nursery) -> None:
         prefetch = self._concurrency + self._held_max
         async with channel.consume(self._queue, prefetch=prefetch) as deliveries:
             async for message in deliveries:
                 self._received += 1
-                await self._slots.acquire()
-                handlings.start_soon(self._handle, channel, message)
+                await self._concurrency_slots.acquire()
+                handler_nursery.start_soon(self._handle_message, channel, message)
 
     def statistics(self) -> ConsumerStatistics:
         """Return how many messages were handled, and with which outcome.
@@ -143,24 +147,24 @@ class Consumer(ConsumerFace[Connection, Handler]):
             succeeded=self._succeeded,
             failed=self._failed,
             retried=self._retried,
-            dead=self._dead,
-            running=self._concurrency - self._slots.value,
-            held=self._held,
+            dead=self._dead_lettered,
+            running=self._concurrency - self._concurrency_slots.value,
+            held=self._awaiting_retry_count,
         )
 
-    async def _handle(self, channel: Channel, message: Message) -> None:
-        """Handle one message and settle it."""
+    async def _handle_message(self, channel: Channel, message: Message) -> None:
+        """Call the handler for one message, then acknowledge, retry or dead-letter the message."""
         try:
-            if self._misuse is not None:
+            if self._misuse_error is not None:
                 return
-            error = await self._attempt(message)
+            error = await self._call_handler(message)
         except Misuse as misuse:
             # Retrying wouldn't help. The message returns to its queue when the channel closes.
-            self._misuse = misuse
-            self._consuming.cancel()
+            self._misuse_error = misuse
+            self._consume_scope.cancel()
             return
         finally:
-            self._slots.release()
+            self._concurrency_slots.release()
         try:
             if error is None:
                 self._succeeded += 1
@@ -168,22 +172,25 @@ class Consumer(ConsumerFace[Connection, Handler]):
                     await message.ack()
                 return
             self._failed += 1
-            failures = failures_of(message) + 1
+            failures = failure_count(message) + 1
             log_failure(self._queue, failures, error)
             if message.is_settled:
                 return
             if isinstance(error, Undecodable) or failures >= self._retry.attempts:
-                await self._give_up(channel, message, failures, error)
+                await self._dead_letter_or_reject(channel, message, failures, error)
             else:
-                await self._try_again(channel, message, failures)
+                await self._retry_later(channel, message, failures)
         except ClientError as failed:
-            # It is not settled, so it comes again, to us or to another consumer.
+            # The message stays unacknowledged, so the broker redelivers it.
             log_unsettled(self._queue, failed)
 
-    async def _attempt(self, message: Message) -> Exception | None:
-        """Run the handler; what it raised. Raises Misuse if it is of the wrong kind."""
+    async def _call_handler(self, message: Message) -> Exception | None:
+        """Run the handler, and return its exception or None.
+
+        Raise Misuse if the handler isn't async.
+        """
         try:
-            value = value_of(message, self._serializers)
+            value = decode_body(message, self._serializers)
         except Undecodable as error:
             return error
         try:
@@ -195,33 +202,35 @@ class Consumer(ConsumerFace[Connection, Handler]):
         if not isinstance(handling, Awaitable):
             raise Misuse(
                 f"the handler is not async: it returned a {type(handling).__name__}, which cannot "
-                f"be awaited. {USE_BLOCKING}"
+                f"be awaited. {USE_BLOCKING_ADVICE}"
             )
         if result is not None:
-            check_finished(result, "Add the missing await")
+            check_handler_result(result, "Add the missing await")
         return None
 
-    async def _try_again(self, channel: Channel, message: Message, failures: int) -> None:
-        self._held += 1
+    async def _retry_later(self, channel: Channel, message: Message, failures: int) -> None:
+        self._awaiting_retry_count += 1
         with trio.move_on_after(self._retry.delay(failures, self._rng)):
             await self._stopping.wait()
-        self._held -= 1
+        self._awaiting_retry_count -= 1
         if self._stopping.is_set():
             await message.nack()
             return
-        await channel.publish(message.body, self._queue, properties=once_more(message, failures))
+        await channel.publish(
+            message.body, self._queue, properties=retry_properties(message, failures)
+        )
         await message.ack()
         self._retried += 1
 
-    async def _give_up(
+    async def _dead_letter_or_reject(
         self, channel: Channel, message: Message, failures: int, error: Exception
     ) -> None:
-        self._dead += 1
-        if not self._dead_letter:
+        self._dead_lettered += 1
+        if not self._dead_letter_queue:
             await message.reject()
             return
-        properties = dead_letter(message, failures, error, self._queue)
+        properties = dead_letter_properties(message, failures, error, self._queue)
         await channel.publish(
-            message.body, self._dead_letter, properties=properties, mandatory=True
+            message.body, self._dead_letter_queue, properties=properties, mandatory=True
         )
         await message.ack()

@@ -1,6 +1,7 @@
-"""The trio face of a channel: its queues, exchanges and bindings.
+"""The methods of a trio channel that manage queues, exchanges and bindings.
 
-The blocking face has the same calls, made from these: so they await nothing but `_ask` and `_done`.
+The blocking client reuses these methods and runs them without an event loop. For that reason, they
+must await nothing but `_request` and `_run_call`.
 """
 
 from __future__ import annotations
@@ -15,56 +16,56 @@ from leveret.amqp import spec
 from leveret.amqp.fields import Long, Value
 
 from .errors import Misuse
-from .results import Queue, name_of
+from .results import Queue, declared_name
 from .super_streams import SuperStream
 from .waiting import wait_for
 
 if TYPE_CHECKING:
     from leveret.amqp import Method
 
-    from .core.asked import Call
+    from .connection_io import ConnectionIO
     from .core.channel import ChannelCore
-    from .traffic import Traffic
+    from .core.pending_calls import MethodCall
 
 
 M = TypeVar("M", bound="Method")
 
 
-class Asking:
-    """The part of `Channel` that asks and waits for the answer.
+class ChannelRequests:
+    """A base class of `Channel`, with the methods that send a request and wait for the reply.
 
-    Every method that does so is a checkpoint; cancelling it does not undo what was asked.
+    Each of these methods is a trio checkpoint. Cancelling a call doesn't undo its request.
     """
 
-    def __init__(self, connection: Traffic) -> None:
+    def __init__(self, connection: ConnectionIO) -> None:
         self._connection = connection
-        self._opened: ChannelCore | None = None
+        self._open_core: ChannelCore | None = None
 
     @property
     def _core(self) -> ChannelCore:
-        if self._opened is None:
+        if self._open_core is None:
             raise Misuse(
                 "the channel is not open yet: open it with "
                 "`async with connection.channel() as channel:`"
             )
         self._connection._check_thread()
-        return self._opened
+        return self._open_core
 
-    async def _ask(self, method: Method, answer: type[M]) -> M:
-        value = await self._done(partial(self._core.ask, method, answer))
-        assert isinstance(value, answer)
+    async def _request(self, method: Method, reply_type: type[M]) -> M:
+        value = await self._run_call(partial(self._core.call, method, reply_type))
+        assert isinstance(value, reply_type)
         return value
 
-    async def _done(self, begin: Callable[[], Call]) -> object:
-        call = begin()
+    async def _run_call(self, start_call: Callable[[], MethodCall]) -> object:
+        call = start_call()
         try:
             return await wait_for(call)
         except trio.Cancelled:
-            self._core.give_up(call)
+            self._core.abandon_call(call)
             raise
 
     async def set_prefetch(self, count: int) -> None:
-        """Limit the unacknowledged messages of all the channel's consumers; 0 means no limit.
+        """Limit the number of unacknowledged messages on the channel; 0 means no limit.
 
         Examples:
             >>> async def main() -> None:
@@ -72,14 +73,14 @@ class Asking:
             ...         await channel.set_prefetch(10)
             >>> trio.run(main)
         """
-        await self._done(partial(self._core.set_qos, count))
+        await self._run_call(partial(self._core.set_qos, count))
 
     async def commit(self) -> None:
         """Commit the publishes and acknowledgements since the last commit.
 
         Raises:
             TransactionLost: the connection broke earlier, so the broker has rolled back.
-            ConnectionLost: it broke during the commit, so the outcome is unknown.
+            ConnectionLost: the connection broke during the commit, so the outcome is unknown.
 
         Examples:
             >>> async def main() -> None:
@@ -90,7 +91,7 @@ class Asking:
             ...             await channel.commit()
             >>> trio.run(main)
         """
-        await self._done(self._core.commit)
+        await self._run_call(self._core.commit)
 
     async def rollback(self) -> None:
         """Undo what was published and acknowledged since the last commit.
@@ -106,11 +107,14 @@ class Asking:
             ...             await channel.rollback()
             >>> trio.run(main)
         """
-        await self._done(self._core.rollback)
+        await self._run_call(self._core.rollback)
 
 
-class Declarations(Asking):
-    """The part of `Channel` that declares; a robust connection declares all of it again."""
+class ChannelDeclarations(ChannelRequests):
+    """The methods of `Channel` that declare, bind and delete queues and exchanges.
+
+    A robust connection repeats the declarations after it reconnects.
+    """
 
     async def declare_queue(
         self,
@@ -131,7 +135,7 @@ class Declarations(Asking):
         - `arguments`: options such as `x-message-ttl`.
 
         Raises:
-            PreconditionFailed: the queue exists with other arguments; see its `differs`.
+            PreconditionFailed: the queue exists with other arguments; see the error's `differs`.
             NotFound: `passive` is set, and the queue doesn't exist.
             ResourceLocked: the queue is exclusive to another connection.
             ChannelClosed: the channel is closed.
@@ -145,7 +149,7 @@ class Declarations(Asking):
             >>> trio.run(main)
             0 True
         """
-        answer = await self._ask(
+        answer = await self._request(
             spec.QueueDeclare(
                 queue=name,
                 durable=durable,
@@ -188,7 +192,7 @@ class Declarations(Asking):
         - `internal`: only other exchanges may publish to it.
 
         Raises:
-            PreconditionFailed: the exchange exists with other arguments; see its `differs`.
+            PreconditionFailed: the exchange exists with other arguments; see the error's `differs`.
             NotFound: `passive` is set, and the exchange doesn't exist.
 
         Examples:
@@ -197,7 +201,7 @@ class Declarations(Asking):
             ...         await channel.declare_exchange("news", "topic")
             >>> trio.run(main)
         """
-        await self._ask(
+        await self._request(
             spec.ExchangeDeclare(
                 exchange=name,
                 type=type,
@@ -231,9 +235,9 @@ class Declarations(Asking):
             ...         await channel.bind_queue(queue, "news", "field.*")
             >>> trio.run(main)
         """
-        await self._ask(
+        await self._request(
             spec.QueueBind(
-                queue=name_of(queue),
+                queue=declared_name(queue),
                 exchange=exchange,
                 routing_key=routing_key,
                 arguments=dict(arguments or {}),
@@ -257,9 +261,9 @@ class Declarations(Asking):
             ...         await channel.unbind_queue("hello", "amq.topic", "field.*")
             >>> trio.run(main)
         """
-        await self._ask(
+        await self._request(
             spec.QueueUnbind(
-                queue=name_of(queue),
+                queue=declared_name(queue),
                 exchange=exchange,
                 routing_key=routing_key,
                 arguments=dict(arguments or {}),
@@ -287,7 +291,7 @@ class Declarations(Asking):
             ...         await channel.unbind_exchange("amq.fanout", "amq.topic", "field.#")
             >>> trio.run(main)
         """
-        await self._ask(
+        await self._request(
             spec.ExchangeBind(
                 destination=destination,
                 source=source,
@@ -313,7 +317,7 @@ class Declarations(Asking):
             ...         await channel.unbind_exchange("amq.fanout", "amq.topic", "field.#")
             >>> trio.run(main)
         """
-        await self._ask(
+        await self._request(
             spec.ExchangeUnbind(
                 destination=destination,
                 source=source,
@@ -329,8 +333,8 @@ class Declarations(Asking):
         """Delete a queue if it exists, and return the number of deleted messages.
 
         Raises:
-            PreconditionFailed: it has consumers despite `if_unused`, or messages despite
-                `if_empty`.
+            PreconditionFailed: `if_unused` is set and the queue has consumers, or `if_empty` is set
+                and the queue has messages.
 
         Examples:
             >>> async def main() -> None:
@@ -341,8 +345,10 @@ class Declarations(Asking):
             >>> trio.run(main)
             1
         """
-        method = spec.QueueDelete(queue=name_of(queue), if_unused=if_unused, if_empty=if_empty)
-        return (await self._ask(method, spec.QueueDeleteOk)).message_count
+        method = spec.QueueDelete(
+            queue=declared_name(queue), if_unused=if_unused, if_empty=if_empty
+        )
+        return (await self._request(method, spec.QueueDeleteOk)).message_count
 
     async def delete_exchange(self, name: str, *, if_unused: bool = False) -> None:
         """Delete an exchange, if it exists.
@@ -357,10 +363,10 @@ class Declarations(Asking):
             >>> trio.run(main)
         """
         method = spec.ExchangeDelete(exchange=name, if_unused=if_unused)
-        await self._ask(method, spec.ExchangeDeleteOk)
+        await self._request(method, spec.ExchangeDeleteOk)
 
     async def purge_queue(self, queue: str | Queue) -> int:
-        """Delete the messages that wait in a queue, and return their number.
+        """Delete all ready messages of a queue, and return how many were deleted.
 
         Raises:
             NotFound: the queue doesn't exist.
@@ -374,8 +380,8 @@ class Declarations(Asking):
             >>> trio.run(main)
             1
         """
-        method = spec.QueuePurge(queue=name_of(queue))
-        return (await self._ask(method, spec.QueuePurgeOk)).message_count
+        method = spec.QueuePurge(queue=declared_name(queue))
+        return (await self._request(method, spec.QueuePurgeOk)).message_count
 
     async def declare_super_stream(
         self,
@@ -409,21 +415,26 @@ class Declarations(Asking):
                 "`partitions` must be a positive number or a list of distinct binding keys, not "
                 f"{partitions!r}"
             )
-        found = SuperStream(name, keys)
-        table: dict[str, Value] = {"x-queue-type": "stream", "x-queue-leader-locator": "balanced"}
-        table |= arguments or {}
-        marked: dict[str, Value] = {"x-super-stream": True}
+        super_stream = SuperStream(name, keys)
+        stream_arguments: dict[str, Value] = {
+            "x-queue-type": "stream",
+            "x-queue-leader-locator": "balanced",
+        }
+        stream_arguments |= arguments or {}
+        exchange_arguments: dict[str, Value] = {"x-super-stream": True}
         exchange = spec.ExchangeDeclare(
-            exchange=name, type="direct", durable=True, arguments=marked
+            exchange=name, type="direct", durable=True, arguments=exchange_arguments
         )
-        await self._ask(exchange, spec.ExchangeDeclareOk)
-        for order, (stream, key) in enumerate(zip(found.partitions, keys, strict=True)):
-            queue = spec.QueueDeclare(queue=stream, durable=True, arguments=table)
-            await self._ask(queue, spec.QueueDeclareOk)
-            place: dict[str, Value] = {"x-stream-partition-order": Long(order)}
-            binding = spec.QueueBind(queue=stream, exchange=name, routing_key=key, arguments=place)
-            await self._ask(binding, spec.QueueBindOk)
-        return found
+        await self._request(exchange, spec.ExchangeDeclareOk)
+        for order, (stream, key) in enumerate(zip(super_stream.partitions, keys, strict=True)):
+            queue = spec.QueueDeclare(queue=stream, durable=True, arguments=stream_arguments)
+            await self._request(queue, spec.QueueDeclareOk)
+            binding_arguments: dict[str, Value] = {"x-stream-partition-order": Long(order)}
+            binding = spec.QueueBind(
+                queue=stream, exchange=name, routing_key=key, arguments=binding_arguments
+            )
+            await self._request(binding, spec.QueueBindOk)
+        return super_stream
 
     async def delete_super_stream(self, super_stream: SuperStream) -> None:
         """Delete a super stream with all its partitions and messages.
@@ -436,5 +447,5 @@ class Declarations(Asking):
             >>> trio.run(main)
         """
         for stream in super_stream.partitions:
-            await self._ask(spec.QueueDelete(queue=stream), spec.QueueDeleteOk)
-        await self._ask(spec.ExchangeDelete(exchange=super_stream.name), spec.ExchangeDeleteOk)
+            await self._request(spec.QueueDelete(queue=stream), spec.QueueDeleteOk)
+        await self._request(spec.ExchangeDelete(exchange=super_stream.name), spec.ExchangeDeleteOk)

@@ -1,4 +1,4 @@
-"""The messages of a queue, one after the other, for `async for`."""
+"""An async iterator over the messages that a consumer receives."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ import trio
 
 from leveret.amqp.fields import Table
 
-from .callbacks import USE_DEF, check_finished, check_sync, is_unfinished
-from .core.consumer import UNACKED_AHEAD_MAX, ConsumerCore
-from .declarations import Asking
-from .errors import ClientError, Misuse, again
-from .face import CLOSE_WITHIN_S
+from .base_connection import CLOSE_TIMEOUT_S
+from .callbacks import USE_DEF_ADVICE, check_handler_result, check_sync, is_unawaited
+from .core.consumer import NO_ACK_BUFFER_MAX, ConsumerCore
+from .declarations import ChannelRequests
+from .errors import ClientError, Misuse, copy_error
 from .message import Message
-from .waiting import Parking, wait_for
+from .waiting import ParkingSpot, wait_for
 
-_RESUME_AT: Final = UNACKED_AHEAD_MAX // 2
+_RESUME_READING_THRESHOLD: Final = NO_ACK_BUFFER_MAX // 2
 
 
 class Deliveries:
@@ -43,7 +43,7 @@ class Deliveries:
 
     def __init__(
         self,
-        channel: Asking,
+        channel: ChannelRequests,
         queue: str,
         *,
         prefetch: int,
@@ -60,8 +60,8 @@ class Deliveries:
         self._arguments = arguments
         self._tag = tag
         self._consumer: ConsumerCore | None = None
-        self._parking = Parking()
-        self._is_entered = False
+        self._message_wakeup = ParkingSpot()
+        self._is_in_with_block = False
 
     @property
     def buffered(self) -> int:
@@ -69,8 +69,8 @@ class Deliveries:
         return 0 if self._consumer is None else len(self._consumer.ready)
 
     async def __aenter__(self) -> Self:
-        await self._start()
-        self._is_entered = True
+        await self._start_consumer()
+        self._is_in_with_block = True
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -80,7 +80,7 @@ class Deliveries:
         """Cancel the consumer, and requeue the messages that the program hasn't taken.
 
         `async with` calls this for you. It is shielded from cancellation for up to
-        `CLOSE_WITHIN_S`.
+        `CLOSE_TIMEOUT_S`.
 
         Examples:
             >>> async def main() -> None:
@@ -93,13 +93,13 @@ class Deliveries:
             >>> trio.run(main)
         """
         consumer = self._consumer
-        if consumer is not None and not consumer.is_over:
-            with trio.move_on_after(CLOSE_WITHIN_S, shield=True):
-                # If the channel or the connection is gone, the consumer is, too.
+        if consumer is not None and not consumer.is_finished:
+            with trio.move_on_after(CLOSE_TIMEOUT_S, shield=True):
+                # A closed channel or connection has already ended the consumer.
                 with suppress(ClientError):
                     await wait_for(self._channel._core.consumers.cancel(consumer))
 
-    async def _start(self) -> ConsumerCore:
+    async def _start_consumer(self) -> ConsumerCore:
         if self._consumer is not None:
             raise Misuse(
                 "a consumer can be started only once: call channel.consume() again to get a new "
@@ -116,7 +116,7 @@ class Deliveries:
         try:
             await wait_for(consumer.started)
         except BaseException:
-            self._leave()
+            self._cancel_nowait()
             raise
         return consumer
 
@@ -124,35 +124,37 @@ class Deliveries:
         return self
 
     async def __anext__(self) -> Message:
-        """The next message. A checkpoint when there is none yet, else a point of cancellation.
+        """Return the next message.
 
-        If it is cancelled the consumer ends, unless it is in an `async with`: there a timeout
-        around `anext` is just that.
+        This always checks for cancellation, but lets other tasks run only if it must wait.
+
+        Cancellation also cancels the consumer, except inside `async with`, where you can put a
+        timeout around `anext` and continue afterwards.
         """
-        consumer = self._consumer or await self._start()
+        consumer = self._consumer or await self._start_consumer()
         ready = consumer.ready
         try:
             if ready:
                 await trio.lowlevel.checkpoint_if_cancelled()
             while not ready:
-                if consumer.is_over:
+                if consumer.is_finished:
                     if consumer.error is None:
                         raise StopAsyncIteration
-                    raise again(consumer.error) from None
-                if self._parking.is_taken:
+                    raise copy_error(consumer.error) from None
+                if self._message_wakeup.has_waiter:
                     raise Misuse(
                         "two trio tasks are reading from this consumer at the same time. Give "
                         "each task its own consumer"
                     )
-                consumer.notify = self._parking.wake
-                await self._parking.wait()
+                consumer.notify = self._message_wakeup.wake
+                await self._message_wakeup.wait()
         except trio.Cancelled:
-            if not self._is_entered:
-                # Nothing else would tell that the loop is over.
-                self._leave()
+            if not self._is_in_with_block:
+                # Without `async with`, this is the only sign that the loop has ended.
+                self._cancel_nowait()
             raise
         message = ready.popleft()
-        if self._no_ack and len(ready) == _RESUME_AT:
+        if self._no_ack and len(ready) == _RESUME_READING_THRESHOLD:
             self._channel._connection._resume_reading()
         return message  # type: ignore[return-value]  # the connection's core makes this kind
 
@@ -163,7 +165,7 @@ class Deliveries:
         reader calls `take` directly. `take` must not raise.
 
         Raises:
-            ClientError: for the same reasons as a loop.
+            ClientError: the consumer failed, as it would in an `async for` loop.
             Misuse: `take` is async, or has returned something that needs to be awaited.
 
         Examples:
@@ -178,43 +180,47 @@ class Deliveries:
             b'one'
         """
         check_sync(take, "take")
-        consumer = self._consumer or await self._start()
+        consumer = self._consumer or await self._start_consumer()
 
-        returned: list[object] = []
+        unawaited_results: list[object] = []
 
-        def look() -> None:
+        def drain() -> None:
             while consumer.ready:
                 result = take(consumer.ready.popleft())  # type: ignore[arg-type]  # it's this kind
-                if result is not None and is_unfinished(result):
-                    returned.append(result)  # raising here would end the connection's reader
+                if result is not None and is_unawaited(result):
+                    unawaited_results.append(
+                        result
+                    )  # raising here would end the connection's reader
                     break
-            if consumer.is_over or returned:
-                self._parking.wake()
+            if consumer.is_finished or unawaited_results:
+                self._message_wakeup.wake()
             else:
-                consumer.notify = look
+                consumer.notify = drain
 
-        look()
+        drain()
         self._channel._connection._resume_reading()
         try:
-            while not consumer.is_over and not returned:
-                await self._parking.wait()
+            while not consumer.is_finished and not unawaited_results:
+                await self._message_wakeup.wait()
         finally:
             consumer.notify = None
-        if returned:
-            check_finished(returned[0], USE_DEF)
+        if unawaited_results:
+            check_handler_result(unawaited_results[0], USE_DEF_ADVICE)
         if consumer.error is not None:
-            raise again(consumer.error) from None
+            raise copy_error(consumer.error) from None
 
-    def _leave(self) -> None:
-        """Have the consumer end without waiting for it."""
+    def _cancel_nowait(self) -> None:
+        """Cancel the consumer without waiting for the broker's reply."""
         consumer = self._consumer
-        if consumer is not None and not consumer.is_over:
+        if consumer is not None and not consumer.is_finished:
             self._channel._core.consumers.cancel(consumer)
 
     def __del__(self) -> None:
-        # Left by `break` or an exception without `async with`: nobody takes the messages any more.
+        # The program left an `async for` loop by `break` or an exception, and there is no `async
+        # with` to cancel the consumer.
         consumer = self._consumer
-        if consumer is not None and not consumer.is_over:
-            # Collected by another thread, or after the loop's end: the channel's end is its end.
+        if consumer is not None and not consumer.is_finished:
+            # This fails in another thread, or after the event loop has ended. Closing the channel
+            # will cancel the consumer then.
             with suppress(ClientError, RuntimeError):
-                self._leave()
+                self._cancel_nowait()

@@ -1,7 +1,7 @@
-"""What can go wrong, each error with what to do about it.
+"""The client's exceptions, whose messages say what to do next.
 
-`ClientError` is the base of all. An error that the broker sent carries its reply code and text;
-the broker's text stays first in the message, for those who search for it.
+`ClientError` is the base class. An error from the broker has its reply code and text. The broker's
+text comes first in the message, so that users can search for it.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ if TYPE_CHECKING:
 
     from leveret.amqp import Properties
 
-_INEQUIVALENT: Final = re.compile(
+_INEQUIVALENT_ARG_PATTERN: Final = re.compile(
     r"inequivalent arg '(?P<name>[^']*)' for (?P<what>queue|exchange) '(?P<of>[^']*)'.*?"
     r"received (?P<wanted>.*?) but current is (?P<current>.*)"
 )
-_REFUSED: Final = os.strerror(errno.ECONNREFUSED)
-_TOO_LARGE: Final = re.compile(
+_CONNECTION_REFUSED_TEXT: Final = os.strerror(errno.ECONNREFUSED)
+_TOO_LARGE_PATTERN: Final = re.compile(
     r"message size \d+ (?:is )?larger than (?:configured )?max size (\d+)"
 )
 
@@ -37,7 +37,7 @@ class ClientError(Exception):
 
 
 class InvalidUrl(ClientError, ValueError):
-    """The URL is malformed. The message says where."""
+    """The URL is malformed. The error message names the faulty part."""
 
 
 class Misuse(ClientError, RuntimeError):
@@ -45,7 +45,7 @@ class Misuse(ClientError, RuntimeError):
 
 
 class ConnectFailed(ClientError):
-    """No address could be reached. `attempts` lists each address with its reason.
+    """No address could be reached. `attempts` lists each address and the reason why it failed.
 
     Examples:
         >>> error = ConnectFailed([("a:5672", "connection refused"), ("b:5672", "timed out")])
@@ -57,7 +57,7 @@ class ConnectFailed(ClientError):
 
     def __init__(self, attempts: Sequence[tuple[str, str]]) -> None:
         lines = "".join(f"\n  {address}: {reason}" for address, reason in attempts)
-        if attempts and all(reason == _REFUSED for _, reason in attempts):
+        if attempts and all(reason == _CONNECTION_REFUSED_TEXT for _, reason in attempts):
             lines += "\nNothing is listening there: start the broker, or correct the host and port."
         super().__init__(f"no broker could be reached:{lines}")
         self.attempts = list(attempts)
@@ -91,7 +91,7 @@ class VirtualHostRefused(BrokerError):
 class ConnectionClosed(BrokerError):
     """The connection is closed for good, so open a new one.
 
-    If the reply code is 0, it wasn't the broker that closed it.
+    A reply code of 0 means that the broker didn't close the connection.
     """
 
 
@@ -103,7 +103,7 @@ class ConnectionLost(ConnectionClosed):
 
 
 class TransactionLost(ConnectionLost):
-    """The connection broke, and the broker rolled the transaction back. Repeat all of it."""
+    """The connection broke, so the broker rolled back. Repeat the whole transaction."""
 
 
 class ReplyLost(ConnectionLost):
@@ -133,7 +133,7 @@ class ResourceLocked(ChannelClosed):
 
 
 class PreconditionFailed(ChannelClosed):
-    """406: the object exists with other arguments, is in use, or isn't empty.
+    """406: the queue or exchange exists with other arguments, is in use, or isn't empty.
 
     If an argument differs, `differs` has its name, the requested value and the current value.
 
@@ -146,12 +146,12 @@ class PreconditionFailed(ChannelClosed):
 
     @property
     def differs(self) -> tuple[str, str, str] | None:
-        found = _INEQUIVALENT.search(self.reply_text)
-        return (found["name"], found["wanted"], found["current"]) if found else None
+        match = _INEQUIVALENT_ARG_PATTERN.search(self.reply_text)
+        return (match["name"], match["wanted"], match["current"]) if match else None
 
 
 class MessageTooLarge(PreconditionFailed):
-    """The body exceeds the broker's limit. Split it, or store it and send a reference.
+    """The body exceeds the broker's limit. Split it, or store it elsewhere and send a reference.
 
     Examples:
         >>> channel_error(406, "PRECONDITION_FAILED - message size 9 is larger than configured "
@@ -162,8 +162,8 @@ class MessageTooLarge(PreconditionFailed):
     @property
     def size_max(self) -> int:
         """The broker's limit in bytes, or 0 if it is unknown."""
-        found = _TOO_LARGE.search(self.reply_text)
-        return int(found[1]) if found else 0
+        match = _TOO_LARGE_PATTERN.search(self.reply_text)
+        return int(match[1]) if match else 0
 
 
 class Unroutable(BrokerError):
@@ -198,32 +198,32 @@ class AlreadySettled(Misuse):
 
 
 def channel_error(reply_code: int, reply_text: str) -> ChannelClosed:
-    """The error for a channel.close of the broker.
+    """Return the exception for a channel.close from the broker.
 
     Examples:
         >>> type(channel_error(404, "NOT_FOUND - no queue 'q' in vhost '/'")).__name__
         'NotFound'
     """
-    cls = _BY_CODE.get(reply_code, ChannelClosed)
+    cls = _ERROR_CLASS_BY_CODE.get(reply_code, ChannelClosed)
     text = f"{reply_code} {reply_text}"
     if reply_code == 406:
-        found = _INEQUIVALENT.search(reply_text)
-        if found:
+        match = _INEQUIVALENT_ARG_PATTERN.search(reply_text)
+        if match:
             text += (
-                f"\n{found['what']} {found['of']!r} exists with a different {found['name']!r}: "
-                f"you asked for {found['wanted']}, it has {found['current']}. "
+                f"\n{match['what']} {match['of']!r} exists with a different {match['name']!r}: "
+                f"you asked for {match['wanted']}, it has {match['current']}. "
                 "Declare it with the existing value, or delete it first."
             )
-        elif _TOO_LARGE.search(reply_text):
+        elif _TOO_LARGE_PATTERN.search(reply_text):
             cls = MessageTooLarge
             text += "\nSplit the message, or store it elsewhere and send a reference."
-    elif reply_code in _DO:
-        text += f"\n{_DO[reply_code]}"
+    elif reply_code in _ADVICE_BY_CODE:
+        text += f"\n{_ADVICE_BY_CODE[reply_code]}"
     return cls(text, reply_code=reply_code, reply_text=reply_text)
 
 
 def connection_error(reply_code: int, reply_text: str) -> BrokerError:
-    """The error for a connection.close of the broker.
+    """Return the exception for a connection.close from the broker.
 
     Examples:
         >>> str(connection_error(320, "CONNECTION_FORCED - shutdown"))
@@ -234,11 +234,11 @@ def connection_error(reply_code: int, reply_text: str) -> BrokerError:
     )
 
 
-def is_passing(error: ClientError) -> bool:
-    """Whether the broker refused for want of nodes: the same may be asked again later.
+def is_transient(error: ClientError) -> bool:
+    """Return whether a retry may work, because the broker only lacked a quorum or a leader.
 
     Examples:
-        >>> is_passing(channel_error(404, "NOT_FOUND - queue 'q' in vhost '/' has no leader: …"))
+        >>> is_transient(channel_error(404, "NOT_FOUND - queue 'q' in vhost '/' has no leader: …"))
         True
     """
     if not isinstance(error, BrokerError):
@@ -248,25 +248,25 @@ def is_passing(error: ClientError) -> bool:
     )
 
 
-def again(error: ClientError) -> ClientError:
-    """A fresh copy of an error that several callers get: each raise adds to its traceback.
+def copy_error(error: ClientError) -> ClientError:
+    """Return a copy of an error, so that callers who raise it don't share one traceback.
 
     Examples:
         >>> error = ClientError("gone")
-        >>> again(error) is error, str(again(error))
+        >>> copy_error(error) is error, str(copy_error(error))
         (False, 'gone')
     """
     return copy.copy(error)
 
 
-_DO: Final = {
+_ADVICE_BY_CODE: Final = {
     404: "Declare the queue or exchange first, or correct its name or the virtual host in the URL.",
     405: (
         "The queue is exclusive to the connection that declared it. Use that connection, or "
         "another queue."
     ),
 }
-_BY_CODE: Final[dict[int, type[ChannelClosed]]] = {
+_ERROR_CLASS_BY_CODE: Final[dict[int, type[ChannelClosed]]] = {
     403: AccessRefused,
     404: NotFound,
     405: ResourceLocked,

@@ -1,4 +1,4 @@
-"""The messages of the trio face."""
+"""The trio client's `Message` class."""
 
 from __future__ import annotations
 

@@ -10,12 +10,12 @@ import trio
 from leveret.amqp import Properties
 from leveret.amqp.fields import Value
 
+from .base_publisher import BaseProducer, ProducerStatistics
 from .connection import Connection
-from .outgoing import ProducerFace, ProducerStatistics
 from .publisher import Publisher
 
 
-class Producer(ProducerFace[Connection, Publisher]):
+class Producer(BaseProducer[Connection, Publisher]):
     """Publishes values to one exchange or queue; several tasks may use it together.
 
     Examples:
@@ -33,10 +33,10 @@ class Producer(ProducerFace[Connection, Publisher]):
 
     async def __aenter__(self) -> Self:
         self._channel = await self._connection.channel().__aenter__()
-        self._open = self._channel.publisher(
+        self._open_publisher = self._channel.publisher(
             self._routing_key,
             exchange=self._exchange,
-            properties=self._form.plain,
+            properties=self._message_format.default_properties,
             mandatory=self._mandatory,
             window=self._window,
         )
@@ -64,7 +64,7 @@ class Producer(ProducerFace[Connection, Publisher]):
 
         Raises:
             TypeError: the serializer can't encode the value. It may also raise `ValueError`.
-            ClientError: an earlier message failed, or the wait timed out. This one wasn't sent.
+            ClientError: an earlier message failed, or the wait timed out. This message wasn't sent.
 
         Examples:
             >>> async def main() -> None:
@@ -78,16 +78,16 @@ class Producer(ProducerFace[Connection, Publisher]):
             >>> trio.run(main)
             NO_ROUTE
         """
-        body = self._form.encode(value)
-        if self._pace.is_limited:
-            await trio.sleep_until(self._pace.turn(trio.current_time()))
+        body = self._message_format.encode(value)
+        if self._rate_limiter.is_limited:
+            await trio.sleep_until(self._rate_limiter.reserve(trio.current_time()))
         self._sent += 1
         await self._publisher.send(
-            body, routing_key, properties=properties or self._form.properties(headers)
+            body, routing_key, properties=properties or self._message_format.properties(headers)
         )
 
     async def send_all(self, values: Iterable[object] | AsyncIterable[object]) -> int:
-        """Publish all values, wait for their confirms, and return their number.
+        """Publish all values, wait for their confirms, and return how many were sent.
 
         Raises:
             ClientError: a message failed.

@@ -1,4 +1,4 @@
-"""Publishing in a window: many messages under way, each one's confirm awaited."""
+"""`Publisher` for trio, which keeps a window of unconfirmed messages in flight."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ import trio
 from leveret.amqp import Properties
 
 from . import tracing
-from .core.content import Body, octets_of, template_of
+from .base_publisher import BasePublisher
+from .core.content import Body, body_bytes, header_template
 from .core.outcome import Outcome
 from .core.window import PendingPublish
-from .declarations import Asking
-from .outgoing import PublisherFace
+from .declarations import ChannelRequests
 
 
-class Publisher(PublisherFace[Asking]):
+class Publisher(BasePublisher[ChannelRequests]):
     """Publishes many messages quickly; see `Channel.publisher`. Several tasks may share it.
 
     Examples:
@@ -33,9 +33,9 @@ class Publisher(PublisherFace[Asking]):
 
     def _set_up(self) -> None:
         self._connection = self._channel._connection
-        self._senders = trio.lowlevel.ParkingLot()
-        self._flushers = trio.lowlevel.ParkingLot()
-        self._done = self._settled
+        self._waiting_senders = trio.lowlevel.ParkingLot()
+        self._waiting_flushers = trio.lowlevel.ParkingLot()
+        self._confirm_callback = self._on_confirm
 
     async def __aenter__(self) -> Self:
         return self
@@ -51,10 +51,10 @@ class Publisher(PublisherFace[Asking]):
         *,
         properties: Properties | None = None,
     ) -> None:
-        """Publish a message as soon as there is room in the window; a point of cancellation.
+        """Publish a message as soon as there is room in the window. This is a cancellation point.
 
         Raises:
-            ClientError: an earlier message failed, see `failed`; this one was not sent.
+            ClientError: an earlier message failed (see `failed`), so this message wasn't sent.
 
         Examples:
             >>> async def main() -> None:
@@ -68,23 +68,23 @@ class Publisher(PublisherFace[Asking]):
         """
         await self.ready()
         if tracing.tracer is not None:
-            properties = self._traced(routing_key, properties)
-        template = self._template if properties is None else template_of(properties)
-        octets = body if type(body) is bytes else octets_of(body)
+            properties = self._trace_publish(routing_key, properties)
+        template = self._header_template if properties is None else header_template(properties)
+        data = body if type(body) is bytes else body_bytes(body)
         pending = self._channel._core.publish(
             self._exchange,
             self._routing_key if routing_key is None else routing_key,
-            template.encode(len(octets)),
-            octets,
+            template.encode(len(data)),
+            data,
             mandatory=self._mandatory,
         )
         self.in_flight += 1
-        pending.notify = self._done
+        pending.notify = self._confirm_callback
 
     async def ready(self) -> None:
         """Wait until `send` wouldn't have to wait. This is a cancellation point.
 
-        Use it if a body contains the time at which it is sent.
+        Call this before you build a body that contains its own send time.
 
         Raises:
             ClientError: an earlier message failed; see `failed`.
@@ -101,14 +101,14 @@ class Publisher(PublisherFace[Asking]):
             >>> trio.run(main)
             2
         """
-        if len(self.failed) > self._told:
-            self._raise()
+        if len(self.failed) > self._reported_failure_count:
+            self._raise_new_failures()
         blocked = self._connection._core.blocked is not None
         if blocked:
-            await self._connection._until_unblocked()
+            await self._connection._wait_unblocked()
         await trio.lowlevel.checkpoint_if_cancelled()
         while self.in_flight >= self._window:
-            await self._senders.park()
+            await self._waiting_senders.park()
 
     async def flush(self) -> None:
         """Wait until every message is confirmed.
@@ -129,22 +129,22 @@ class Publisher(PublisherFace[Asking]):
             0
         """
         while self.in_flight:
-            await self._flushers.park()
-        if len(self.failed) > self._told:
-            self._raise()
+            await self._waiting_flushers.park()
+        if len(self.failed) > self._reported_failure_count:
+            self._raise_new_failures()
         await trio.lowlevel.checkpoint_if_cancelled()
 
-    def _settled(self, pending: Outcome[None]) -> None:
-        """The core's word that a message is confirmed, or failed."""
+    def _on_confirm(self, pending: Outcome[None]) -> None:
+        """Handle the confirm or failure of one message."""
         self.in_flight -= 1
         if pending.error is None:
             self.confirmed += 1
-        publish: PendingPublish = pending  # type: ignore[assignment]  # we gave it to no other
+        publish: PendingPublish = pending  # type: ignore[assignment]  # only publishes use this callback
         if self._on_settled is not None:
             self._on_settled(publish.body, pending.error)
         elif pending.error is not None:
             self.failed.append((publish.body, pending.error))
-        if self._senders:
-            self._senders.unpark()
-        if not self.in_flight and self._flushers:
-            self._flushers.unpark_all()
+        if self._waiting_senders:
+            self._waiting_senders.unpark()
+        if not self.in_flight and self._waiting_flushers:
+            self._waiting_flushers.unpark_all()

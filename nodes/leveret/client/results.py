@@ -1,4 +1,4 @@
-"""What calls return: small values with names."""
+"""The value objects that the client's methods return."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ At most once: the client doesn't send it again, and raises `ConnectionLost`.
 
 @dataclass(frozen=True)
 class Queue:
-    """A declared queue. If the broker chose its name, it gets a new one after a reconnect.
+    """A declared queue. A queue that the broker named gets a new name after a reconnect.
 
     Examples:
         >>> from leveret.client.core.topology import Topology
@@ -38,7 +38,7 @@ class Queue:
     @property
     def name(self) -> str:
         """The queue's current name."""
-        return self._topology.resolve(self.declared_as)
+        return self._topology.current_queue_name(self.declared_as)
 
     def forget(self) -> None:
         """Don't declare this queue again after a reconnect.
@@ -53,11 +53,11 @@ class Queue:
         return self.name
 
 
-def name_of(queue: str | Queue) -> str:
-    """The name by which the program knows a queue.
+def declared_name(queue: str | Queue) -> str:
+    """Return the name under which a queue was first declared.
 
     Examples:
-        >>> name_of("hello")
+        >>> declared_name("hello")
         'hello'
     """
     return queue if isinstance(queue, str) else queue.declared_as
@@ -75,36 +75,36 @@ class ConnectionStatistics:
     state: str
     channels: int
     published: int
-    """Messages that were published since the start, on channels that are open."""
+    """The number of messages published on the channels that are still open."""
     confirmed: int
-    """Those of them that the broker confirmed."""
+    """The number of published messages that the broker has confirmed."""
     unconfirmed: int
-    """Those that wait for their confirm."""
+    """The number of published messages that are waiting for their confirm."""
     delivered: int
-    """Messages that came to consumers."""
+    """The number of messages delivered to consumers."""
     stale: int
-    """Acknowledgements that came too late, because the message's connection was lost."""
+    """The number of acknowledgements that were dropped because the connection had been lost."""
     recoveries: int
-    """How often the client has reconnected."""
+    """The number of times that the client has reconnected."""
     blocked: str | None
-    """Why the broker blocks publishers, or None."""
+    """The broker's reason for blocking publishers, or None."""
     guarantee: Guarantee
 
 
-def statistics_of(core: ConnectionCore) -> ConnectionStatistics:
-    """The counters of a connection, of either face."""
+def connection_statistics(core: ConnectionCore) -> ConnectionStatistics:
+    """Return the current statistics of a connection."""
     channels = core.channels.values()
     guarantee: Guarantee = "at most once"
     if core.wire.is_robust:
-        guarantee = "exactly once" if core.wire.removes_duplicates else "at least once"
+        guarantee = "exactly once" if core.wire.broker_deduplicates else "at least once"
     return ConnectionStatistics(
         state=core.state.name,
         channels=len(channels),
-        published=sum(channel.published for channel in channels),
-        confirmed=sum(channel.window.confirmed for channel in channels),
-        unconfirmed=sum(len(channel.window) for channel in channels),
-        delivered=core.delivered,
-        stale=sum(channel.settlements.stale for channel in channels),
+        published=sum(channel.published_count for channel in channels),
+        confirmed=sum(channel.confirm_window.confirmed_count for channel in channels),
+        unconfirmed=sum(len(channel.confirm_window) for channel in channels),
+        delivered=core.delivered_count,
+        stale=sum(channel.settlements.stale_count for channel in channels),
         recoveries=core.recoveries,
         blocked=core.blocked,
         guarantee=guarantee,

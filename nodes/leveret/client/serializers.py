@@ -1,4 +1,4 @@
-"""Values to bodies and back, by content type."""
+"""Serializers, which convert between values and message bodies."""
 
 from __future__ import annotations
 
@@ -26,10 +26,10 @@ class Serializer(Protocol):
         """The value for the messages' property `content_type`."""
 
     def encode(self, value: object) -> bytes:
-        """Return the body for a value. Raise TypeError or ValueError if that is impossible."""
+        """Encode a value as a message body. Raise TypeError or ValueError if that is impossible."""
 
     def decode(self, body: bytes) -> object:
-        """Return the value of a body. Raise ValueError if the body is malformed."""
+        """Decode a message body. Raise ValueError if the body is malformed."""
 
 
 class Json:
@@ -53,7 +53,7 @@ class Json:
 
 
 class Msgpack:
-    """MessagePack, which takes octets too and is smaller and faster.
+    """MessagePack, which is smaller and faster than JSON, and supports bytes.
 
     Examples:
         >>> Msgpack().decode(Msgpack().encode({"hare": b"1"}))
@@ -74,7 +74,7 @@ class Msgpack:
 
 
 class Raw:
-    """Octets as they are.
+    """Passes bytes through unchanged.
 
     Examples:
         >>> Raw().encode(bytearray(b"hare"))
@@ -95,4 +95,4 @@ class Raw:
 JSON: Final = Json()
 MSGPACK: Final = Msgpack()
 RAW: Final = Raw()
-ALL: Final[tuple[Serializer, ...]] = (JSON, MSGPACK, RAW)
+DEFAULT_SERIALIZERS: Final[tuple[Serializer, ...]] = (JSON, MSGPACK, RAW)

@@ -6,13 +6,13 @@ from dataclasses import dataclass
 from struct import iter_unpack
 from typing import Final
 
-_SEED: Final = 104_729
-_MASK: Final = 0xFFFFFFFF
+_MURMUR3_SEED: Final = 104_729
+_UINT32_MASK: Final = 0xFFFFFFFF
 
 
 @dataclass(frozen=True)
 class SuperStream:
-    """The names of a super stream's parts; `Channel.declare_super_stream` returns them.
+    """A super stream's exchange and partitions, from `Channel.declare_super_stream`.
 
     name: the exchange. binding_keys: the routing key of each partition, in their order.
 
@@ -42,20 +42,20 @@ class SuperStream:
 
 
 def _murmur3(data: bytes) -> int:
-    """Return MurmurHash3 with 32 bits."""
-    whole = len(data) // 4 * 4
-    found = _SEED
-    for (block,) in iter_unpack("<I", data[:whole]):
-        found = (_rotated(found ^ _mixed(block), 13) * 5 + 0xE6546B64) & _MASK
-    found ^= _mixed(int.from_bytes(data[whole:], "little")) ^ len(data)
-    found = (found ^ found >> 16) * 0x85EBCA6B & _MASK
-    found = (found ^ found >> 13) * 0xC2B2AE35 & _MASK
-    return found ^ found >> 16
+    """Return the 32-bit MurmurHash3 of `data`."""
+    aligned_length = len(data) // 4 * 4
+    state = _MURMUR3_SEED
+    for (block,) in iter_unpack("<I", data[:aligned_length]):
+        state = (_rotate_left(state ^ _mix_block(block), 13) * 5 + 0xE6546B64) & _UINT32_MASK
+    state ^= _mix_block(int.from_bytes(data[aligned_length:], "little")) ^ len(data)
+    state = (state ^ state >> 16) * 0x85EBCA6B & _UINT32_MASK
+    state = (state ^ state >> 13) * 0xC2B2AE35 & _UINT32_MASK
+    return state ^ state >> 16
 
 
-def _mixed(block: int) -> int:
-    return _rotated(block * 0xCC9E2D51 & _MASK, 15) * 0x1B873593 & _MASK
+def _mix_block(block: int) -> int:
+    return _rotate_left(block * 0xCC9E2D51 & _UINT32_MASK, 15) * 0x1B873593 & _UINT32_MASK
 
 
-def _rotated(number: int, bits: int) -> int:
-    return (number << bits | number >> 32 - bits) & _MASK
+def _rotate_left(number: int, bits: int) -> int:
+    return (number << bits | number >> 32 - bits) & _UINT32_MASK

@@ -1,4 +1,4 @@
-"""OpenTelemetry for messages, if it is installed.
+"""Distributed tracing of messages with OpenTelemetry, if it is installed.
 
 The program's global propagator decides which headers carry the context: by default the W3C's
 `traceparent`, `tracestate` and `baggage`. After `instrument()`, the client also creates the spans
@@ -29,15 +29,16 @@ else:
     is_available = True
 
 tracer: _trace.Tracer | None = None
-"""Creates the client's spans; None unless `instrument` was called."""
-ignored: set[str] = set()
-"""Beginnings of destinations that get no spans, because a library uses them internally."""
+"""The tracer that creates the client's spans, or None until `instrument` is called."""
+ignored_prefixes: set[str] = set()
+"""Name prefixes of exchanges and queues that aren't traced, because a library uses them
+internally."""
 
 
 def instrument(provider: _trace.TracerProvider | None = None) -> None:
     """Create a span for each message that is published within a trace, and for each handler.
 
-    provider: None stands for the global one.
+    provider: the tracer provider, by default the global one.
 
     Raises:
         ImportError: OpenTelemetry is not installed.
@@ -53,7 +54,7 @@ def instrument(provider: _trace.TracerProvider | None = None) -> None:
 
 
 def uninstrument() -> None:
-    """Create no more spans.
+    """Stop creating spans.
 
     Examples:
         >>> uninstrument()
@@ -65,13 +66,13 @@ def uninstrument() -> None:
 def attributes(
     operation: str, destination: str, routing_key: str, properties: Properties
 ) -> dict[str, str]:
-    """Return a span's attributes by the semantic conventions for RabbitMQ.
+    """Return a span's attributes, following OpenTelemetry's conventions for RabbitMQ.
 
     Examples:
         >>> attributes("send", "orders", "", Properties())["messaging.destination.name"]
         'orders'
     """
-    found = {
+    candidates = {
         "messaging.system": "rabbitmq",
         "messaging.operation.name": operation,
         "messaging.operation.type": operation,
@@ -80,13 +81,14 @@ def attributes(
         "messaging.message.id": properties.message_id,
         "messaging.message.conversation_id": properties.correlation_id,
     }
-    return {name: value for name, value in found.items() if value}
+    return {name: value for name, value in candidates.items() if value}
 
 
 def sent(exchange: str, routing_key: str, properties: Properties | None) -> Properties | None:
-    """Create the span of a publish, and return the properties with its context.
+    """Create a span for a publish, and return the properties with its trace context added.
 
-    Outside a trace, and for a task, which has a span of its own, the properties stay as they are.
+    The properties are returned unchanged if no trace is active, or if the message is a task call,
+    which has its own span.
 
     Examples:
         >>> print(sent("", "orders", None))
@@ -95,7 +97,7 @@ def sent(exchange: str, routing_key: str, properties: Properties | None) -> Prop
     if tracer is None or not _trace.get_current_span().get_span_context().is_valid:
         return properties
     destination = exchange or routing_key
-    if destination.startswith(tuple(ignored)):
+    if destination.startswith(tuple(ignored_prefixes)):
         return properties
     traced = Properties(delivery_mode=2) if properties is None else properties.copy()
     traced.headers = headers = dict(traced.headers or {})
@@ -111,7 +113,7 @@ def sent(exchange: str, routing_key: str, properties: Properties | None) -> Prop
 
 
 def traceparent() -> str:
-    """Return the header for the span that is running; empty if there is none.
+    """Return the `traceparent` header of the current span, or "" if there is no span.
 
     Examples:
         >>> traceparent()
@@ -124,7 +126,7 @@ def traceparent() -> str:
 
 @contextmanager
 def continued(parent: str, name: str) -> Generator[None]:
-    """A block in the trace that `traceparent` returned, in a span if spans are on.
+    """Run a block in the trace `parent`. After `instrument()`, the block gets its own span.
 
     Examples:
         >>> with continued(traceparent(), "step"):
@@ -140,7 +142,7 @@ def continued(parent: str, name: str) -> Generator[None]:
 
 @contextmanager
 def processing(message: BaseMessage, queue: str) -> Generator[None]:
-    """A block that handles a message of `queue`, in the trace of its publisher.
+    """Continue the publisher's trace in a block that handles a message from `queue`.
 
     Examples:
         >>> async def main() -> None:
@@ -169,7 +171,7 @@ def processing(message: BaseMessage, queue: str) -> Generator[None]:
 
 
 def inject(headers: Table) -> None:
-    """Add the context of the running code to the headers of a message that it sends.
+    """Add the current trace context to the headers of an outgoing message.
 
     Examples:
         >>> headers = {}
@@ -185,7 +187,7 @@ def inject(headers: Table) -> None:
 
 @contextmanager
 def extracted(headers: Mapping[str, object]) -> Generator[None]:
-    """A block that runs in the context that the headers of a message bring.
+    """Run a block in the trace context from a message's headers.
 
     Examples:
         >>> with extracted({"traceparent": "00-" + "a" * 32 + "-" + "b" * 16 + "-01"}):

@@ -1,4 +1,4 @@
-"""How a trio task waits for an outcome of the core: without events, locks or cancel scopes."""
+"""Cheap ways for trio tasks to wait, without events, locks or cancel scopes."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-async def wait_for(outcome: Outcome[T], abandon: Callable[[], None] | None = None) -> T:
-    """The value of `outcome`, when it is done; several tasks may wait for it. A checkpoint.
+async def wait_for(outcome: Outcome[T], on_cancel: Callable[[], None] | None = None) -> T:
+    """Wait for `outcome` and return its value. Several tasks may wait for the same outcome.
 
-    abandon: called if the wait is cancelled; the outcome then matters to nobody.
+    This is a checkpoint. `on_cancel` is called if the wait is cancelled.
 
     Raises:
         ClientError: the outcome failed.
@@ -31,24 +31,24 @@ async def wait_for(outcome: Outcome[T], abandon: Callable[[], None] | None = Non
     try:
         task = trio.lowlevel.current_task()
     except RuntimeError:
-        raise misused() from None
+        raise wrong_thread_error() from None
 
-    others = outcome.notify
+    previous_callback = outcome.notify
     is_waiting = True
 
     def wake(done: Outcome[T]) -> None:
         if is_waiting:
             trio.lowlevel.reschedule(task)
-        if others is not None:
-            others(done)
+        if previous_callback is not None:
+            previous_callback(done)
 
     def abort(_: Callable[[], Error]) -> trio.lowlevel.Abort:
         nonlocal is_waiting
         is_waiting = False
         if outcome.notify is wake:
-            outcome.notify = others
-        if abandon is not None:
-            abandon()
+            outcome.notify = previous_callback
+        if on_cancel is not None:
+            on_cancel()
         return trio.lowlevel.Abort.SUCCEEDED
 
     outcome.notify = wake
@@ -56,8 +56,8 @@ async def wait_for(outcome: Outcome[T], abandon: Callable[[], None] | None = Non
     return outcome.result()
 
 
-class Parking:
-    """Where one task waits to be woken; waking it when it does not wait is nothing."""
+class ParkingSpot:
+    """Lets a single task sleep until it is woken. A wake-up without a waiter has no effect."""
 
     __slots__ = ("_task",)
 
@@ -65,19 +65,19 @@ class Parking:
         self._task: trio.lowlevel.Task | None = None
 
     @property
-    def is_taken(self) -> bool:
-        """Whether a task waits here."""
+    def has_waiter(self) -> bool:
+        """Whether a task is waiting to be woken."""
         return self._task is not None
 
     def wake(self) -> None:
-        """Have the waiting task go on, if there is one."""
+        """Wake the waiting task, if there is one."""
         task = self._task
         if task is not None:
             self._task = None
             trio.lowlevel.reschedule(task)
 
     async def wait(self) -> None:
-        """Wait until woken. A checkpoint."""
+        """Wait until `wake` is called. This is a trio checkpoint."""
         assert self._task is None
         self._task = trio.lowlevel.current_task()
 
@@ -88,8 +88,8 @@ class Parking:
         await trio.lowlevel.wait_task_rescheduled(abort)
 
 
-def misused() -> Misuse:
-    """The error for a call from a thread where the connection does not live."""
+def wrong_thread_error() -> Misuse:
+    """Return the error for using a connection from the wrong thread or trio run."""
     return Misuse(
         "this connection was opened in another thread or another trio.run(). Call it through "
         "trio.from_thread.run(), or use leveret.client.blocking, which works from any thread"

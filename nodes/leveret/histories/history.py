@@ -1,7 +1,7 @@
-"""Which records of a run count. Workers and nodes use the same rules, without the run's code.
+"""Decides which records of a workflow run are valid, the same way on workers and nodes.
 
-A record may be stored twice, and a worker that was taken for dead may still write. So the first
-record about a step counts, and later ones are ignored.
+A record may be stored twice, and a worker that was presumed dead may still write. So the first
+record about a step wins, and later ones are ignored.
 """
 
 from __future__ import annotations
@@ -13,209 +13,236 @@ from typing import Final
 from . import records
 from .records import Record
 
-USED_KEPT: Final = 200
-"""IDs that a restart remembers from before the previous restart, in case one is repeated."""
-_INPUTS: Final = frozenset({records.SIGNAL, records.CANCEL})
-_OUTCOMES: Final = frozenset({records.DONE, records.FAILED})
-_OF_STEPS: Final = _OUTCOMES | {records.BEGUN, records.SENT, records.TRIED, records.CLOSED}
+CONSUMED_IDS_KEPT: Final = 200
+"""The number of IDs from before the previous restart that a workflow run keeps, to detect
+duplicates."""
+_INPUT_KINDS: Final = frozenset({records.SIGNAL, records.CANCEL})
+_OUTCOME_KINDS: Final = frozenset({records.STEP_DONE, records.STEP_FAILED})
+_STEP_KINDS: Final = _OUTCOME_KINDS | {
+    records.STEP_STARTED,
+    records.STEP_SENT,
+    records.ATTEMPT_FAILED,
+    records.STEP_CLOSED,
+}
 
 
 class History:
-    """The records of one run, added in the order of its queue."""
+    """The valid records of one workflow run, added in the order in which its queue stores them."""
 
-    def __init__(self, stored: Iterable[Record] = ()) -> None:
+    def __init__(self, stored_records: Iterable[Record] = ()) -> None:
         self.start: Record | None = None
-        self.beginning: Record | None = None
-        """The start or the latest restart. It has the arguments."""
+        self.latest_start: Record | None = None
+        """The record of the latest restart, or else of the start. It holds the workflow's
+        arguments."""
         self.events: list[Record] = []
-        """The records that a replay needs."""
+        """The records that are needed to replay the workflow's code."""
         self.steps: dict[str, Record] = {}
-        """The first record of each step, by its place."""
+        """The first record of each step, by step ID."""
         self.outcomes: dict[str, Record] = {}
-        self.closed: dict[str, Record] = {}
+        self.closed_steps: dict[str, Record] = {}
         self.versions: dict[str, Record] = {}
-        self.requests: dict[str, Record] = {}
-        """Starts, watches and updates whose senders wait for an answer."""
-        self.end: Record | None = None
-        self.pause: Record | None = None
-        self.pauses: list[Record] = []
-        """Those since the last record about a step."""
-        self.is_listed = False
-        """Whether a binding may list the run as paused or ended."""
-        self.restarts = 0
-        self.retries = 0
+        self.pending_requests: dict[str, Record] = {}
+        """The start, watch and update records whose senders are waiting for a reply, by record
+        ID."""
+        self.end_record: Record | None = None
+        self.pause_record: Record | None = None
+        self.recent_pauses: list[Record] = []
+        """The PAUSED records that were added since the run last made progress on a step."""
+        self.may_be_listed = False
+        """Whether the run may be in a list of paused or ended runs. These lists are kept as
+        bindings."""
+        self.restart_count = 0
+        self.retry_count = 0
         self.epoch = "0.0"
-        self.is_beginning_lost = False
-        """Whether there are records about steps, but no start before them."""
-        self._ids: dict[str, None] = {}
-        self._used: dict[str, None] = {}
-        """The IDs of records that were used up before the latest restart."""
-        self._by_key: dict[str, Record] = {}
-        self._count = 0
-        for record in stored:
+        self.is_start_missing = False
+        """Whether the history has step records that no start record precedes."""
+        self._seen_ids: dict[str, None] = {}
+        self._consumed_ids: dict[str, None] = {}
+        """The IDs of the records that the workflow had consumed before its latest restart."""
+        self._begun_by_step_key: dict[str, Record] = {}
+        self._event_count = 0
+        for record in stored_records:
             self.add(record)
 
     @property
     def state(self) -> str:
-        """RUNNING, PAUSED, SUCCESS or FAILURE."""
-        if self.end is not None:
-            return self.end.name
-        return records.IS_RUNNING if self.pause is None else records.IS_PAUSED
+        """The run's state: RUNNING, PAUSED, SUCCESS or FAILURE."""
+        if self.end_record is not None:
+            return self.end_record.name
+        return records.STATE_RUNNING if self.pause_record is None else records.STATE_PAUSED
 
-    def knows(self, id_: str) -> bool:
-        """Say whether the record with this ID was added."""
-        return id_ in self._ids or id_ in self._used
+    def has_record(self, id_: str) -> bool:
+        """Return whether the record with this ID has been added."""
+        return id_ in self._seen_ids or id_ in self._consumed_ids
 
-    def key(self, place: str) -> str:
-        """Return the key of a step. A step that a retry repeats gets a new key."""
+    def step_key(self, step_id: str) -> str:
+        """Return a step's idempotency key.
+
+        The key changes if a retry of the run repeats the step.
+        """
         assert self.start is not None
-        first = self.steps.get(place)
-        return records.key_of(self.start.id, self.epoch if first is None else first.epoch, place)
+        first = self.steps.get(step_id)
+        return records.idempotency_key(
+            self.start.id, self.epoch if first is None else first.epoch, step_id
+        )
 
     def add(self, record: Record) -> bool:
-        """Add the next record, and return whether it counts."""
+        """Add the next record. Return False if it is ignored, for example as a duplicate."""
         if record.id:
-            is_known = self.knows(record.id)
-            self._ids[record.id] = None
+            is_known = self.has_record(record.id)
+            self._seen_ids[record.id] = None
             if is_known:
                 return False
         if record.reply_to and record.kind != records.QUERY:
-            self.requests[record.id] = record
-        if record.kind in _OF_STEPS:
+            self.pending_requests[record.id] = record
+        if record.kind in _STEP_KINDS:
             return self._add_step(record)
-        if record.kind in _INPUTS:
-            self._append(record)
+        if record.kind in _INPUT_KINDS:
+            self._append_event(record)
         elif record.kind == records.START and self.start is None:
-            self.start = self.beginning = record
-        elif record.kind == records.RESTART and record.after > self.restarts:
-            return self._restart(record)
+            self.start = self.latest_start = record
+        elif record.kind == records.RESTART and record.after > self.restart_count:
+            return self._apply_restart(record)
         elif record.kind not in {records.START, records.WATCH, records.QUERY}:
-            return record.epoch == self.epoch and self._add_change(record)
+            return record.epoch == self.epoch and self._add_run_record(record)
         return True
 
-    def used_by(self, number: int, unread: set[str]) -> dict[str, None]:
-        """Return the IDs of the records that the code had used when it reached record `number`."""
-        kept = unread | {event.id for event in self.events if event.number > number}
-        read = (id_ for id_ in self._ids if id_ not in kept)
-        return dict.fromkeys([*list(self._used)[-USED_KEPT:], *read])
+    def consumed_ids_at(self, position: int, unread_ids: set[str]) -> dict[str, None]:
+        """Return the IDs of the records that the workflow had consumed up to `position`."""
+        kept = unread_ids | {event.id for event in self.events if event.position > position}
+        read = (id_ for id_ in self._seen_ids if id_ not in kept)
+        return dict.fromkeys([*list(self._consumed_ids)[-CONSUMED_IDS_KEPT:], *read])
 
     @staticmethod
-    def with_used(restart: Record, used: Iterable[str]) -> Record:
-        """Put the used IDs into the first line of a restart's body, before the arguments."""
-        restart.body = json.dumps(list(used)).encode() + b"\n" + restart.body
+    def with_consumed_ids(restart: Record, consumed_ids: Iterable[str]) -> Record:
+        """Prepend `consumed_ids` to the body of a restart record, as one line of JSON."""
+        restart.body = json.dumps(list(consumed_ids)).encode() + b"\n" + restart.body
         return restart
 
-    def needed(self) -> set[Record | None]:
-        """Return the records that count. The others before the latest restart can be deleted."""
-        return {self.start, self.beginning, *self.events, *self.requests.values()}
+    def needed_records(self) -> set[Record | None]:
+        """Return the records that must be kept.
 
-    def _append(self, record: Record) -> None:
-        self._count += 1
-        record.number = self._count
+        Any other record before the latest restart can be deleted.
+        """
+        return {self.start, self.latest_start, *self.events, *self.pending_requests.values()}
+
+    def _append_event(self, record: Record) -> None:
+        self._event_count += 1
+        record.position = self._event_count
         self.events.append(record)
 
     def _add_step(self, record: Record) -> bool:
         if self.start is None:
-            self.is_beginning_lost = True
+            self.is_start_missing = True
             return False
-        if not record.place:  # from a task or a child workflow, which knows only the key
-            begun = self._by_key.get(record.request or "")
+        # A task or a child workflow wrote this record, and knows only the step's key.
+        if not record.place:
+            begun = self._begun_by_step_key.get(record.request or "")
             if begun is None:
                 return False
             record.place, record.name = begun.place, begun.name
         elif record.epoch != self.epoch:
             return False
-        place = record.place
-        if record.kind == records.CLOSED and (place not in self.steps or place in self.closed):
+        step_id = record.place
+        if record.kind == records.STEP_CLOSED and (
+            step_id not in self.steps or step_id in self.closed_steps
+        ):
             return False
-        if place in self.outcomes or (record.kind == records.BEGUN and place in self.steps):
+        if step_id in self.outcomes or (
+            record.kind == records.STEP_STARTED and step_id in self.steps
+        ):
             return False
-        self.steps.setdefault(place, record)
-        self.pauses.clear()
-        if record.kind == records.BEGUN:
-            self._by_key[self.key(place)] = record
-        elif record.kind == records.CLOSED:
-            self.closed[place] = record
-        elif record.kind in _OUTCOMES:
-            self.outcomes[place] = record
-            self.requests.pop(record.request or "", None)
-        self._append(record)
+        self.steps.setdefault(step_id, record)
+        self.recent_pauses.clear()
+        if record.kind == records.STEP_STARTED:
+            self._begun_by_step_key[self.step_key(step_id)] = record
+        elif record.kind == records.STEP_CLOSED:
+            self.closed_steps[step_id] = record
+        elif record.kind in _OUTCOME_KINDS:
+            self.outcomes[step_id] = record
+            self.pending_requests.pop(record.request or "", None)
+        self._append_event(record)
         return True
 
-    def _add_change(self, record: Record) -> bool:
+    def _add_run_record(self, record: Record) -> bool:
         match record.kind:
             case records.VERSION if record.name not in self.versions:
                 self.versions[record.name] = record
-                self._append(record)
+                self._append_event(record)
             case records.RETRY if record.place in self.steps:
-                self._retry(record.place)
+                self._apply_retry(record.place)
             case records.PAUSED:
-                self.pause, self.is_listed = record, True
-                self.pauses.append(record)
+                self.pause_record, self.may_be_listed = record, True
+                self.recent_pauses.append(record)
             case records.RESUMED:
-                self.pause, self.is_listed = None, False
-            case records.ENDED if self.end is None:
-                self.end, self.is_listed = record, True
+                self.pause_record, self.may_be_listed = None, False
+            case records.ENDED if self.end_record is None:
+                self.end_record, self.may_be_listed = record, True
             case _:
                 return False
         return True
 
-    def _restart(self, record: Record) -> bool:
-        """Forget all steps, and keep the signals and cancels that the run hasn't used."""
+    def _apply_restart(self, record: Record) -> bool:
+        """Forget all steps, but keep the signals and cancel requests not yet consumed."""
         used, _, record.body = record.body.partition(b"\n")
         try:
-            self._used = dict.fromkeys(json.loads(used))
+            self._consumed_ids = dict.fromkeys(json.loads(used))
         except (ValueError, TypeError, RecursionError):
-            return False  # no worker has written it
-        self.beginning, self.restarts, self.retries = record, record.after, 0
+            return False  # The record is malformed, so no worker wrote it.
+        self.latest_start, self.restart_count, self.retry_count = record, record.after, 0
         self.events = [
-            event for event in self.events if event.kind in _INPUTS and event.id not in self._used
+            event
+            for event in self.events
+            if event.kind in _INPUT_KINDS and event.id not in self._consumed_ids
         ]
         for event in self.events:
-            event.number = 0
-        self.requests = {
+            event.position = 0
+        self.pending_requests = {
             id_: request
-            for id_, request in self.requests.items()
-            if request.kind != records.SIGNAL or id_ not in self._used
+            for id_, request in self.pending_requests.items()
+            if request.kind != records.SIGNAL or id_ not in self._consumed_ids
         }
-        self._count = 0
-        self._new_epoch()
+        self._event_count = 0
+        self._start_new_epoch()
         return True
 
-    def _retry(self, place: str) -> None:
+    def _apply_retry(self, step_id: str) -> None:
         """Forget a step, and all steps that the run began after this step had ended."""
-        first = self.steps[place]
+        first = self.steps[step_id]
         cancels = [
-            event.number
+            event.position
             for event in self.events
-            if event.kind == records.CANCEL and event.number > first.after
+            if event.kind == records.CANCEL and event.position > first.after
         ]
-        closed = [self.closed[place].after] if place in self.closed else []
-        cut = min([self.outcomes.get(place, first).number, *closed, *cancels])
-        cut = max(cut, first.after + 1)
-        forgotten = {place} | {at for at, step in self.steps.items() if step.after >= cut}
+        closed = [self.closed_steps[step_id].after] if step_id in self.closed_steps else []
+        cutoff = min([self.outcomes.get(step_id, first).position, *closed, *cancels])
+        cutoff = max(cutoff, first.after + 1)
+        forgotten = {step_id} | {at for at, step in self.steps.items() if step.after >= cutoff}
 
-        def stays(event: Record) -> bool:
+        def is_kept(event: Record) -> bool:
             if event.kind == records.CANCEL:
-                return event.number < cut
+                return event.position < cutoff
             if event.kind == records.VERSION:
-                return event.after < cut
-            if event.kind == records.CLOSED and event.after >= cut:
+                return event.after < cutoff
+            if event.kind == records.STEP_CLOSED and event.after >= cutoff:
                 return False
-            # The timer of a step that is still open may have gone off, so it is set again.
-            is_timer = event.kind == records.SENT and self.steps[event.place].due_ms > 0
+            # The timer of an unfinished step may already have fired. Drop its record, so that it is
+            # set again.
+            is_timer = event.kind == records.STEP_SENT and self.steps[event.place].due_ms > 0
             return event.place not in forgotten and not is_timer
 
-        self.events = list(filter(stays, self.events))
-        self.retries += 1
-        self._new_epoch()
+        self.events = list(filter(is_kept, self.events))
+        self.retry_count += 1
+        self._start_new_epoch()
 
-    def _new_epoch(self) -> None:
-        self.epoch = f"{self.restarts}.{self.retries}"
-        self.end = self.pause = None
+    def _start_new_epoch(self) -> None:
+        self.epoch = f"{self.restart_count}.{self.retry_count}"
+        self.end_record = self.pause_record = None
         kept = set(self.events)
         self.steps = {at: one for at, one in self.steps.items() if one in kept}
         self.outcomes = {at: one for at, one in self.outcomes.items() if one in kept}
-        self.closed = {at: one for at, one in self.closed.items() if one in kept}
-        self._by_key = {key: one for key, one in self._by_key.items() if one in kept}
+        self.closed_steps = {at: one for at, one in self.closed_steps.items() if one in kept}
+        self._begun_by_step_key = {
+            key: one for key, one in self._begun_by_step_key.items() if one in kept
+        }
         self.versions = {one.name: one for one in self.events if one.kind == records.VERSION}

@@ -15,95 +15,109 @@ from uuid import UUID
 from leveret.amqp import Properties
 from leveret.amqp.fields import Value
 
-PREFIX: Final = "workflow."
+QUEUE_PREFIX: Final = "workflow."
 NAME_BYTES_MAX: Final = 255
-"""Of a queue's name, which contains the workflow's name and the run's ID."""
+"""The maximum length of a queue name. A history's name contains the workflow's name and the run's
+ID."""
 
-# Records from outside.
+# These kinds of records are written from outside the run.
 START: Final = "start"
 SIGNAL: Final = "signal"
-"""A signal that has `reply_to` is an update."""
+"""The kind of record that delivers a signal to a run. With `reply_to`, the signal is an update."""
 CANCEL: Final = "cancel"
-FORCED: Final = "forced"
-"""The name of a cancel that doesn't wait for calls to end."""
+FORCED_CANCEL: Final = "forced"
+"""The `name` in a cancel record that cancels the run without waiting for its calls to finish."""
 WATCH: Final = "watch"
-"""Somebody waits for the run's result, until `due_ms`."""
+"""The kind of record by which a caller waits for the run's result, until `due_ms`."""
 QUERY: Final = "query"
 RETRY: Final = "retry"
-TRIED: Final = "tried"
-"""A task has failed, and will be retried."""
+ATTEMPT_FAILED: Final = "tried"
+"""The kind of record which reports that a task has failed and will be retried."""
 
-# Records about a step. The worker of the run writes them, except for the outcomes of tasks and
-# child workflows. A function costs one record, its outcome.
-BEGUN: Final = "begun"
-SENT: Final = "sent"
-"""The broker has the step's task, child workflow or timer."""
-DONE: Final = "done"
-FAILED: Final = "failed"
-CLOSED: Final = "closed"
-"""A signal or a cancellation has ended the step. Only the timeline needs this record."""
+# These kinds of records describe a step. The run's worker writes them, except for the outcomes of
+# tasks and child workflows. A function step needs only one record, its outcome.
+STEP_STARTED: Final = "begun"
+STEP_SENT: Final = "sent"
+"""The kind of record written once the broker has stored the step's task, child workflow or
+timer."""
+STEP_DONE: Final = "done"
+STEP_FAILED: Final = "failed"
+STEP_CLOSED: Final = "closed"
+"""The kind of record written when a signal or a cancellation ends a step. Only the timeline uses
+it."""
 
-# Other records of the run's worker.
+# The run's worker also writes these kinds of records.
 VERSION: Final = "version"
 RESTART: Final = "restart"
 PAUSED: Final = "paused"
 RESUMED: Final = "resumed"
 ENDED: Final = "ended"
-MARK: Final = "mark"
-"""A worker has taken the run. It removes its mark when it leaves, unless it dies."""
+WORKER_MARKER: Final = "mark"
+"""The kind of record that a worker adds while it executes the run.
 
-# Wake-ups that are not records.
+The worker removes the record afterwards, so a leftover marker shows that a worker has died."""
+
+# These kinds of messages only wake a run, and aren't stored in its history.
 TIMER: Final = "timer"
 RECHECK: Final = "recheck"
-"""Try whether the code fits a paused run again."""
+"""The kind of wake-up that checks whether the deployed code can now continue a paused run."""
 RESUME: Final = "resume"
 EXPIRE: Final = "expire"
 
-# States of a run.
-IS_RUNNING: Final = "RUNNING"
-IS_PAUSED: Final = "PAUSED"
+# These are the states of a run.
+STATE_RUNNING: Final = "RUNNING"
+STATE_PAUSED: Final = "PAUSED"
 FAILURE: Final = "FAILURE"
 SUCCESS: Final = "SUCCESS"
-LISTED: Final = (IS_PAUSED, FAILURE, SUCCESS)
+LISTED_STATES: Final = (STATE_PAUSED, FAILURE, SUCCESS)
 
-_TEXTS: Final = ("run", "place", "name", "step", "epoch", "traceparent")
-_NUMBERS: Final = ("at_ms", "after", "due_ms", "tries")
+_STRING_HEADERS: Final = ("run", "place", "name", "step", "epoch", "traceparent")
+_INTEGER_HEADERS: Final = ("at_ms", "after", "due_ms", "tries")
 
 
 @dataclass(eq=False, slots=True)
 class Record:
-    """One message of a history, or a wake-up. Only the body needs the app's serializer."""
+    """A message in a workflow run's history, or a message that wakes the run.
+
+    Everything but the body can be read without the app's serializer.
+    """
 
     kind: str
     id: str = ""
-    """Records from outside have one, so that a repetition is recognized."""
+    """The message ID, for detecting duplicates. Records written from outside the run have one."""
     run: str = ""
-    """In a wake-up: the queue with the run's history."""
+    """The name of the run's history queue. Only wake-ups set it."""
     at_ms: int = 0
     place: str = ""
     name: str = ""
     step: str = ""
     """The kind of step: function, task, workflow, sleep, signal or answer."""
     epoch: str = ""
-    """Changes with each restart and retry of the run, so that late records are ignored."""
+    """The run's restart and retry counts when the record was written.
+
+    Records from an earlier epoch are ignored."""
     traceparent: str = ""
-    """In a start: the OpenTelemetry span in which the run was started."""
+    """The OpenTelemetry span in which the run was started. Only start records set it."""
     after: int = 0
-    """The number of the record that led to this step."""
+    """The position of the last record that the workflow had consumed when it began this step."""
     due_ms: int = 0
     tries: int = 0
-    """How often a worker has looked in vain for the record of this wake-up."""
+    """The number of times that a worker looked for this wake-up's record in the history, in
+    vain."""
     reply_to: str | None = None
     request: str | None = None
     """The ID of the request, or the key of the step, that this record answers."""
     content_type: str | None = None
     body: bytes = b""
-    number: int = 0
-    """Its position in the history; it isn't stored."""
+    position: int = 0
+    """The record's position in the history. It isn't stored."""
 
     @classmethod
-    def of(cls, properties: Properties, body: bytes) -> Record:
-        """Read a message. Anybody may have published it, so wrong headers are skipped."""
+    def from_message(cls, properties: Properties, body: bytes) -> Record:
+        """Parse a message into a record.
+
+        Any client can publish one, so invalid headers are skipped.
+        """
         record = cls(
             properties.type or "",
             properties.message_id or "",
@@ -113,18 +127,22 @@ class Record:
             body=body,
         )
         for name, value in (properties.headers or {}).items():
-            if isinstance(value, str) and name in _TEXTS:
+            if isinstance(value, str) and name in _STRING_HEADERS:
                 setattr(record, name, value)
-            elif isinstance(value, int) and name in _NUMBERS:
+            elif isinstance(value, int) and name in _INTEGER_HEADERS:
                 setattr(record, name, int(value))
         return record
 
-    def properties(self, now_ms: int, **more: Value) -> Properties:
-        """Return the properties of its message, with `more` headers."""
-        headers = {name: value for name in _TEXTS + _NUMBERS if (value := getattr(self, name))}
+    def properties(self, now_ms: int, **extra_headers: Value) -> Properties:
+        """Return the properties of the record's message."""
+        headers = {
+            name: value
+            for name in _STRING_HEADERS + _INTEGER_HEADERS
+            if (value := getattr(self, name))
+        }
         return Properties(
             content_type=self.content_type,
-            headers={"at_ms": now_ms, **headers, **more},
+            headers={"at_ms": now_ms, **headers, **extra_headers},
             delivery_mode=2,
             correlation_id=self.request,
             reply_to=self.reply_to,
@@ -133,52 +151,53 @@ class Record:
         )
 
 
-def wakeups(workflow: str) -> str:
-    """Return the queue that wakes the runs of a workflow."""
-    return PREFIX + workflow
+def wakeup_queue_name(workflow: str) -> str:
+    """Return the name of the queue whose messages wake the runs of a workflow."""
+    return QUEUE_PREFIX + workflow
 
 
-def listing(workflow: str, state: str) -> str:
-    """Return the exchange to which the runs in one of the `LISTED` states are bound.
+def listing_exchange_name(workflow: str, state: str) -> str:
+    """Return the name of the exchange whose bindings list a workflow's runs in `state`.
 
-    It carries no messages. Its bindings let a node list and count runs without reading a history.
+    The exchange carries no messages. Its bindings let a node list and count runs without reading
+    their histories.
     """
-    return f"{PREFIX}{workflow}/{state.lower()}"
+    return f"{QUEUE_PREFIX}{workflow}/{state.lower()}"
 
 
-def queue_of(workflow: str, id_: str) -> str:
-    """Return the queue with the history of a run."""
-    return f"{PREFIX}{workflow}/{id_}"
+def history_queue_name(workflow: str, run_id: str) -> str:
+    """Return the name of the queue that stores a run's history."""
+    return f"{QUEUE_PREFIX}{workflow}/{run_id}"
 
 
-def history(workflow: str, id_: str) -> str:
-    """Do as `queue_of`, for an ID that a program has chosen.
+def checked_history_queue_name(workflow: str, run_id: str) -> str:
+    """Validate a run ID that the user chose, and return the name of the run's history queue.
 
     Raises:
         ValueError: no queue can have this name.
     """
-    name = queue_of(workflow, id_)
-    room = NAME_BYTES_MAX - len(name.encode()) + len(id_.encode())
-    if not 0 < len(id_.encode()) <= room or not id_.isprintable():
+    name = history_queue_name(workflow, run_id)
+    room = NAME_BYTES_MAX - len(name.encode()) + len(run_id.encode())
+    if not 0 < len(run_id.encode()) <= room or not run_id.isprintable():
         raise ValueError(
-            f"{id_[:NAME_BYTES_MAX]!r} is not a valid run ID for the workflow {workflow}. An ID "
+            f"{run_id[:NAME_BYTES_MAX]!r} is not a valid run ID for the workflow {workflow}. An ID "
             f"must be 1 to {room} bytes long, and contain only printable characters"
         )
     return name
 
 
-def is_history(queue: str) -> bool:
-    """Say whether a queue holds the history of a run."""
-    return queue.startswith(PREFIX) and "/" in queue
+def is_history_queue(queue: str) -> bool:
+    """Return whether a queue holds the history of a run."""
+    return queue.startswith(QUEUE_PREFIX) and "/" in queue
 
 
-def split(run: str) -> tuple[str, str]:
-    """Return the workflow's name and the run's ID from the name of a history."""
-    workflow, _, id_ = run.removeprefix(PREFIX).partition("/")
+def split_history_queue_name(queue_name: str) -> tuple[str, str]:
+    """Split the name of a history queue into the workflow's name and the run's ID."""
+    workflow, _, id_ = queue_name.removeprefix(QUEUE_PREFIX).partition("/")
     return workflow, id_
 
 
-def key_of(start: str, epoch: str, place: str) -> str:
-    """Return the idempotency key of a step. start: the ID of the run's first record."""
-    digest = blake2b(f"{start} {epoch} {place}".encode(), digest_size=16).digest()
+def idempotency_key(start_record_id: str, epoch: str, step_id: str) -> str:
+    """Return the idempotency key of a step, as a UUID derived from the arguments."""
+    digest = blake2b(f"{start_record_id} {epoch} {step_id}".encode(), digest_size=16).digest()
     return str(UUID(bytes=digest, version=4))

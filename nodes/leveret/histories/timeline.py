@@ -1,4 +1,4 @@
-"""A run's history for people: what has happened, and what the run is waiting for."""
+"""Builds a readable timeline of a workflow run: what has happened, and what it is waiting for."""
 
 from __future__ import annotations
 
@@ -11,28 +11,30 @@ from . import records
 from .history import History
 from .records import Record
 
-TEXT_MAX: Final = 1_000
-STACK_MAX: Final = 8_000
-_HAVE_KEYS: Final = frozenset({"function", "task", "workflow"})
-_STATES: Final = {
-    records.DONE: "done",
-    records.FAILED: "failed",
-    records.TRIED: "retrying",
-    records.CLOSED: "done",
+PREVIEW_LENGTH_MAX: Final = 1_000
+TRACEBACK_LENGTH_MAX: Final = 8_000
+_KINDS_WITH_IDEMPOTENCY_KEY: Final = frozenset({"function", "task", "workflow"})
+_STATE_BY_KIND: Final = {
+    records.STEP_DONE: "done",
+    records.STEP_FAILED: "failed",
+    records.ATTEMPT_FAILED: "retrying",
+    records.STEP_CLOSED: "done",
 }
 
 
 class Event(msgspec.Struct, kw_only=True):
-    """A step, or something that came from outside. Times are in milliseconds since 1970.
+    """One entry of a timeline: a step, or an external event such as a signal.
+
+    Times are in milliseconds since 1970.
 
     kind: start, restart, function, task, workflow, sleep, signal (a wait for one), answer,
     received (a signal or an update), cancel, version or end.
-    state: of a step: waiting, retrying, done, failed, timed out or cancelled.
+    state: for a step, one of waiting, retrying, done, failed, timed out or cancelled.
     """
 
     kind: str
     title: str = ""
-    """The kind and the name, for people."""
+    """The kind and the name, for display."""
     name: str = ""
     step: str = ""
     state: str = ""
@@ -52,104 +54,117 @@ class Event(msgspec.Struct, kw_only=True):
 
 def timeline(history: History) -> list[Event]:
     """Return the events since the run's start or its latest restart, in their order."""
-    beginning = history.beginning
-    if beginning is None:
+    start_record = history.latest_start
+    if start_record is None:
         return []
-    events = [Event(kind=beginning.kind, at_ms=beginning.at_ms, value=_arguments(beginning))]
+    events = [
+        Event(
+            kind=start_record.kind, at_ms=start_record.at_ms, value=_format_arguments(start_record)
+        )
+    ]
     steps: dict[str, Event] = {}
     for record in history.events:
         if record.kind == records.SIGNAL:
-            value = _text(record)
+            value = _body_preview(record)
             events.append(Event(kind="received", name=record.name, at_ms=record.at_ms, value=value))
         elif not record.place:
             events.append(Event(kind=record.kind, name=record.name, at_ms=record.at_ms))
         elif record.place not in steps:
-            steps[record.place] = _step(record, history)
+            steps[record.place] = _step_event(record, history)
             events.append(steps[record.place])
-        if record.kind in _STATES and steps[record.place].state != "done":
-            _settle(steps[record.place], record)
-    if history.end is not None:
-        state = "done" if history.end.name == records.SUCCESS else "failed"
-        events.append(Event(kind="end", state=state, at_ms=history.end.at_ms))
-        _describe(events[-1], history.end)
+        if record.kind in _STATE_BY_KIND and steps[record.place].state != "done":
+            _update_step_event(steps[record.place], record)
+    if history.end_record is not None:
+        state = "done" if history.end_record.name == records.SUCCESS else "failed"
+        events.append(Event(kind="end", state=state, at_ms=history.end_record.at_ms))
+        _add_outcome(events[-1], history.end_record)
     for event in events:
-        has_kind = event.kind in {"sleep", "signal", "answer"}  # in its name
+        # The names of these steps already contain their kind.
+        has_kind = event.kind in {"sleep", "signal", "answer"}
         event.title = event.name if has_kind else f"{event.kind} {event.name}".strip()
     return events
 
 
-def reason_in(record: Record) -> str:
-    """Return why a run is paused, or the error with which it has ended."""
+def failure_reason(record: Record) -> str:
+    """Return the reason why a run is paused, or the error that ended the run."""
     if record.kind == records.PAUSED:
-        return record.body.decode(errors="replace")[:STACK_MAX]
+        return record.body.decode(errors="replace")[:TRACEBACK_LENGTH_MAX]
     event = Event(kind="end", state="failed", at_ms=record.at_ms)
-    _describe(event, record)
+    _add_outcome(event, record)
     return event.error
 
 
-def _step(first: Record, history: History) -> Event:
+def _step_event(first_record: Record, history: History) -> Event:
     return Event(
-        kind=first.step,
-        name=first.name,
-        step=first.place,
+        kind=first_record.step,
+        name=first_record.name,
+        step=first_record.place,
         state="waiting",
-        at_ms=first.at_ms,
-        due_ms=first.due_ms or None,
-        key=history.key(first.place) if first.step in _HAVE_KEYS else "",
+        at_ms=first_record.at_ms,
+        due_ms=first_record.due_ms or None,
+        key=history.step_key(first_record.place)
+        if first_record.step in _KINDS_WITH_IDEMPOTENCY_KEY
+        else "",
     )
 
 
-def _settle(event: Event, record: Record) -> None:
-    event.state = _STATES[record.kind]
-    if record.kind == records.CLOSED and record.step == records.CANCEL:
+def _update_step_event(event: Event, record: Record) -> None:
+    event.state = _STATE_BY_KIND[record.kind]
+    if record.kind == records.STEP_CLOSED and record.step == records.CANCEL:
         event.state = "cancelled"
-    elif record.kind == records.DONE and event.kind == "signal":
+    elif record.kind == records.STEP_DONE and event.kind == "signal":
         event.state = "timed out"
     event.ended_ms = None if event.is_open else record.at_ms
     event.error = event.stack = ""
     if record.body:
-        _describe(event, record)
+        _add_outcome(event, record)
 
 
-def _describe(event: Event, outcome: Record) -> None:
-    """Add the value or the error of an outcome, which has the form of a task's result."""
-    meta = _json(outcome)
+def _add_outcome(event: Event, outcome: Record) -> None:
+    """Copy the value or error of `outcome` into `event`.
+
+    The body has the format of a task result.
+    """
+    meta = _parse_json(outcome)
     if not isinstance(meta, dict):
-        text = _text(outcome)
+        text = _body_preview(outcome)
         event.value, event.error = (text, "") if event.state == "done" else ("", text)
         return
     result = meta.get("result")
     if event.state == "done":
-        event.value = _dumped(result)
+        event.value = _json_preview(result)
     elif isinstance(result, dict) and isinstance(words := result.get("exc_message"), list):
         error = ", ".join(map(str, words))
-        event.error = f"{result.get('exc_type')}{': ' if error else ''}{error}"[:TEXT_MAX]
+        event.error = f"{result.get('exc_type')}{': ' if error else ''}{error}"[:PREVIEW_LENGTH_MAX]
     else:
-        event.error = _dumped(result)
-    event.stack = str(meta.get("traceback") or "")[-STACK_MAX:]
+        event.error = _json_preview(result)
+    event.stack = str(meta.get("traceback") or "")[-TRACEBACK_LENGTH_MAX:]
 
 
-def _arguments(beginning: Record) -> str:
-    match _json(beginning):
+def _format_arguments(start_record: Record) -> str:
+    match _parse_json(start_record):
         case [list(args), dict(kwargs)]:
-            named = (f"{name}={_dumped(value)}" for name, value in kwargs.items())
-            return ", ".join([*map(_dumped, args), *named])[:TEXT_MAX]
-    return _text(beginning)
+            named = (f"{name}={_json_preview(value)}" for name, value in kwargs.items())
+            return ", ".join([*map(_json_preview, args), *named])[:PREVIEW_LENGTH_MAX]
+    return _body_preview(start_record)
 
 
-def _text(record: Record) -> str:
-    """Return the beginning of a body. A node reads only JSON, because a pickle could run code."""
+def _body_preview(record: Record) -> str:
+    """Return the start of a JSON body, or else only its content type.
+
+    A node decodes nothing but JSON, because unpickling could run code.
+    """
     if record.content_type != "application/json":
         return f"({record.content_type})"
-    return record.body[:TEXT_MAX].decode(errors="replace")
+    return record.body[:PREVIEW_LENGTH_MAX].decode(errors="replace")
 
 
-def _json(record: Record) -> Any:  # noqa: ANN401 - any JSON
+def _parse_json(record: Record) -> Any:  # noqa: ANN401 - any JSON
     try:
         return json.loads(record.body) if record.content_type == "application/json" else None
     except (ValueError, RecursionError):
-        return None  # it may be cut
+        return None  # the body may be truncated
 
 
-def _dumped(value: object) -> str:
-    return json.dumps(value, ensure_ascii=False)[:TEXT_MAX]
+def _json_preview(value: object) -> str:
+    return json.dumps(value, ensure_ascii=False)[:PREVIEW_LENGTH_MAX]

@@ -14,121 +14,131 @@ import msgspec
 
 from leveret.management.operations.operation import (
     CommandHandler,
+    CommandTarget,
     Operation,
+    OperationVariant,
     Option,
-    Secret,
-    Terminal,
-    Variant,
-    Word,
+    OptionalArgument,
+    SecretArgument,
+    cli_annotation,
     columns_argument,
-    option_of,
 )
-from leveret.management.operations.replies import Listed
+from leveret.management.operations.replies import ClusterListing
 
-Connect = Callable[[Callable[..., None]], Callable[..., None]]
-"""Adds the options that choose a node to a command, and passes it a `Terminal` as `target`."""
+TargetDecorator = Callable[[Callable[..., None]], Callable[..., None]]
+"""A decorator that adds the node selection options, and passes a `CommandTarget` as `target`."""
 
 
 class OperationCommand(click.Command):
     """A command that was built from the description of an operation."""
 
 
-def commands_of(operation: Operation[..., Any], connect: Connect) -> Iterator[click.Command]:
-    """Yield the commands that an operation describes."""
-    if operation.said or operation.columns:
+def commands_of(
+    operation: Operation[..., Any], with_target: TargetDecorator
+) -> Iterator[click.Command]:
+    """Yield the `leveret ctl` commands for an operation."""
+    if operation.success_message or operation.columns:
         for variant in operation.variants:
-            yield _command(operation, variant, connect)
+            yield _build_variant_command(operation, variant, with_target)
     for handler in operation.command_handlers:
-        yield handler_command(operation, handler, connect)
+        yield build_handler_command(operation, handler, with_target)
 
 
-def handler_command(
-    operation: Operation[..., Any], handler: CommandHandler, connect: Connect
+def build_handler_command(
+    operation: Operation[..., Any], handler: CommandHandler, with_target: TargetDecorator
 ) -> click.Command:
-    """Return the command for a handler, as `Operation.command` describes it."""
+    """Build the click command for a function decorated with `Operation.command`."""
     wanted = inspect.signature(handler.run).parameters
     takes_all = any(one.kind is one.VAR_KEYWORD for one in wanted.values())
 
-    @connect
+    @with_target
     @wraps(handler.run)
-    def run(*, target: Terminal, **arguments: object) -> None:
+    def run(*, target: CommandTarget, **arguments: object) -> None:
         if "reply" in wanted:
             own = {name: one for name, one in arguments.items() if name in operation.parameters}
-            arguments["reply"] = target.do(operation, **own)
+            arguments["reply"] = target.invoke(operation, **own)
         handler.run(
             target, **{name: one for name, one in arguments.items() if takes_all or name in wanted}
         )
 
     text = inspect.getdoc(handler.run)
     name = handler.run.__name__ if text else operation.name.rpartition(" ")[2]
-    command = _build(name, text or operation.help, run)
-    replaced = {*handler.without, *(one.name for one in handler.parameters)}
-    inherited = [one for one in _parameters(operation) if one.name not in replaced]
+    command = _make_click_command(name, text or operation.help, run)
+    replaced = {*handler.excluded_arguments, *(one.name for one in handler.parameters)}
+    inherited = [one for one in _click_parameters(operation) if one.name not in replaced]
     command.params[:0] = [*inherited, *handler.parameters]
     return command
 
 
-def _build(name: str, text: str, run: Callable[..., None]) -> click.Command:
+def _make_click_command(name: str, help_text: str, callback: Callable[..., None]) -> click.Command:
     for heading in ("Columns:", "Examples:"):  # \b stops click from wrapping these lists
-        text = text.replace(f"\n{heading}", f"\n\b\n{heading}")
-    return click.command(name, OperationCommand, help=text)(run)
+        help_text = help_text.replace(f"\n{heading}", f"\n\b\n{heading}")
+    return click.command(name, OperationCommand, help=help_text)(callback)
 
 
-def _command(operation: Operation[..., Any], variant: Variant, connect: Connect) -> click.Command:
-    @connect
-    def run(*, target: Terminal, columns: tuple[str, ...] = (), **arguments: object) -> None:
-        reply = target.do(operation, **arguments, **variant.fixed)
-        if operation.columns and isinstance(reply, Listed):
-            target.show(reply.rows, columns or operation.columns)
-            target.warn_of(reply.silent, "the list may be incomplete")
+def _build_variant_command(
+    operation: Operation[..., Any], variant: OperationVariant, with_target: TargetDecorator
+) -> click.Command:
+    @with_target
+    def run(*, target: CommandTarget, columns: tuple[str, ...] = (), **arguments: object) -> None:
+        reply = target.invoke(operation, **arguments, **variant.fixed_arguments)
+        if operation.columns and isinstance(reply, ClusterListing):
+            target.print_table(reply.rows, columns or operation.columns)
+            target.warn_unresponsive(reply.silent, "the list may be incomplete")
         elif operation.columns:
-            target.show(reply, columns or operation.columns)
-        elif callable(variant.said):
-            target.say(reply, variant.said(reply, arguments))
+            target.print_table(reply, columns or operation.columns)
+        elif callable(variant.success_message):
+            target.print_result(reply, variant.success_message(reply, arguments))
         else:
             known = arguments | msgspec.to_builtins(reply)
-            words = {name: _word(value) for name, value in known.items()}
-            target.say(reply, variant.said.format_map(words))
+            words = {name: _format_value(value) for name, value in known.items()}
+            target.print_result(reply, variant.success_message.format_map(words))
 
-    command = _build(variant.name, variant.help, run)
-    made = _parameters(operation)
-    if operation.chooses:
+    command = _make_click_command(variant.name, variant.help, run)
+    made = _click_parameters(operation)
+    if operation.selectable_columns:
         made.append(columns_argument(*get_args(operation.reply)))
     command.params[:0] = made
     return command
 
 
-def _parameters(operation: Operation[..., Any]) -> list[click.Parameter]:
-    return [found for one in operation.parameters.values() if (found := _made(one))]
+def _click_parameters(operation: Operation[..., Any]) -> list[click.Parameter]:
+    return [found for one in operation.parameters.values() if (found := _click_parameter(one))]
 
 
-def _made(parameter: inspect.Parameter) -> click.Parameter | None:
-    """Return how the command line takes an argument; None: it doesn't."""
-    option, kind = option_of(parameter), parameter.annotation
+def _click_parameter(parameter: inspect.Parameter) -> click.Parameter | None:
+    """Return the click parameter for an argument, or None if the command doesn't expose it."""
+    option, kind = cli_annotation(parameter), parameter.annotation
     match option:
-        case Secret():
-            read = _secret(is_new=option.is_new)
+        case SecretArgument():
+            read = _password_callback(is_new=option.is_new)
             return click.Argument([parameter.name], required=False, callback=read)
-        case Word():
+        case OptionalArgument():
             return click.Argument([parameter.name], required=False, default=parameter.default)
         case Option():
-            return _option(parameter, option)
+            return _click_option(parameter, option)
     if parameter.default is not parameter.empty:
         return None
     if kind == list[str]:
         return click.Argument([parameter.name], nargs=-1)
     if kind == dict[str, int]:
-        return click.Argument([parameter.name], type=_Numbers())
+        return click.Argument([parameter.name], type=_JsonLimits())
     if get_origin(kind) is Literal:
         return click.Argument([parameter.name], type=click.Choice(get_args(kind)))
     return click.Argument([parameter.name], type=int if kind is int else None)
 
 
-def _option(parameter: inspect.Parameter, option: Option) -> click.Option:
+def _click_option(parameter: inspect.Parameter, option: Option) -> click.Option:
     default = parameter.default if option.default is None else option.default
     names = option.names or (f"--{parameter.name.replace('_', '-')}",)
     is_list = list[str] in get_args(get_args(parameter.annotation)[0])
-    kind = click.IntRange(*option.within) if option.within else _Words() if is_list else None
+    kind = (
+        click.IntRange(*option.value_range)
+        if option.value_range
+        else _CommaSeparatedList()
+        if is_list
+        else None
+    )
     return click.Option(
         [parameter.name, *names],
         type=click.Choice(option.choices) if option.choices else kind,
@@ -140,8 +150,10 @@ def _option(parameter: inspect.Parameter, option: Option) -> click.Option:
     )
 
 
-def _secret(*, is_new: bool) -> Callable[[click.Context, click.Parameter, str | None], str]:
-    """Return what gets a password: the argument, what is typed, or what is piped in."""
+def _password_callback(
+    *, is_new: bool
+) -> Callable[[click.Context, click.Parameter, str | None], str]:
+    """Return a click callback that reads a password from the argument, a prompt or stdin."""
 
     def read(_: object, __: object, given: str | None) -> str:
         if given is not None:
@@ -154,21 +166,21 @@ def _secret(*, is_new: bool) -> Callable[[click.Context, click.Parameter, str | 
     return read
 
 
-class _Words(click.ParamType):  # type: ignore[type-arg]  # generic in new releases only
-    """Texts with commas between them."""
+class _CommaSeparatedList(click.ParamType):  # type: ignore[type-arg]  # generic only in newer click releases
+    """A comma-separated list of strings."""
 
     name = "words"
 
-    def convert(self, value: Any, param: object, ctx: object) -> list[str]:  # noqa: ANN401 - click's
+    def convert(self, value: Any, param: object, ctx: object) -> list[str]:  # noqa: ANN401 - click's signature
         return [word.strip() for word in value.split(",") if word.strip()]
 
 
-class _Numbers(click.ParamType):  # type: ignore[type-arg]  # generic in new releases only
+class _JsonLimits(click.ParamType):  # type: ignore[type-arg]  # generic only in newer click releases
     """A JSON object of whole numbers."""
 
     name = "numbers"
 
-    def convert(self, value: Any, param: object, ctx: object) -> dict[str, int]:  # noqa: ANN401 - click's
+    def convert(self, value: Any, param: object, ctx: object) -> dict[str, int]:  # noqa: ANN401 - click's signature
         try:
             limits = json.loads(value)
         except ValueError:
@@ -181,5 +193,5 @@ class _Numbers(click.ParamType):  # type: ignore[type-arg]  # generic in new rel
         return limits
 
 
-def _word(value: object) -> object:
+def _format_value(value: object) -> object:
     return ", ".join(map(str, value)) if isinstance(value, (list, tuple)) else value

@@ -1,12 +1,12 @@
 """The control socket: anyone who can open the node's data folder can send it requests.
 
-A request is a JSON object in one line, `{"do": "cluster status", …}`. Its answer is one line,
+A request is a JSON object on one line, `{"do": "cluster status", …}`. The reply is also one line,
 `{"ok": …}` or `{"error": {"kind": …, "text": …, "remedy": …}}`. The number of connections, the
 length of a line and all waits are limited.
 
-The system allows about a hundred bytes for the path of a Unix socket, and data folders may be
-deeper. On Linux the folder is then reached through its descriptor, elsewhere from the current
-folder.
+The path of a Unix socket is limited to about 100 bytes, and a data folder's path may be longer. In
+that case, the socket is reached through the folder's file descriptor on Linux, and by a relative
+path on other systems.
 """
 
 from __future__ import annotations
@@ -23,38 +23,39 @@ from typing import Final
 
 import trio
 
-from leveret.management.operations.controls import ControlError, Controls, encode_error
+from leveret.management.operations.table import OperationError, OperationTable, encode_error
 
 log = logging.getLogger(__name__)
 
 SOCKET_FILE: Final = "control.sock"
 PATH_BYTES_MAX: Final = 100
-"""Linux takes 107, macOS 103."""
+"""The maximum length of a socket path. Linux allows 107 bytes, and macOS 103."""
 CONNECTIONS_MAX: Final = 32
-"""A further one is told so and closed."""
+"""The connection limit. Further connections get an error and are closed."""
 LINE_BYTES_MAX: Final = 1024 * 1024
-"""Holds any one definition. A longer request is told so, and its connection is closed."""
+"""The maximum size of a request, which is enough for any single definition. A client that sends a
+longer request gets an error and is disconnected."""
 RECEIVE_BYTES: Final = 64 * 1024
-LINE_WITHIN_S: Final = 60.0
-"""A connection on which no request is complete for so long is closed."""
-SEND_WITHIN_S: Final = 5.0
-"""A connection that does not take its answer for so long is closed."""
+REQUEST_TIMEOUT_S: Final = 60.0
+"""A connection is closed if it sends no complete request within this time."""
+SEND_TIMEOUT_S: Final = 5.0
+"""A connection is closed if it doesn't read its reply within this time."""
 ACCEPT_PAUSE_S: Final = 0.5
-"""Rest after an accept that failed for want of file descriptors or memory."""
+"""How long to pause after `accept` fails for lack of file descriptors or memory."""
 
 
 class ControlServer:
-    """Serves `controls` on the socket in a data folder, which this process holds."""
+    """Serves operations on the control socket in this process's data folder."""
 
-    def __init__(self, folder: Path, controls: Controls) -> None:
+    def __init__(self, folder: Path, operations: OperationTable) -> None:
         self._folder = folder
-        self._controls = controls
-        self._connections = 0
+        self._operations = operations
+        self._connection_count = 0
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Serve until cancelled; a node without its control socket still serves clients.
+        """Serve until cancelled. If the socket can't be opened, log a warning and return.
 
-        An earlier process's socket is replaced; the file goes at the end.
+        A socket file left by an earlier process is replaced, and the file is removed on exit.
         """
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as bound:
             try:
@@ -73,24 +74,24 @@ class ControlServer:
             finally:
                 (self._folder / SOCKET_FILE).unlink(missing_ok=True)
 
-    def _bind(self, bound: socket.socket) -> None:
+    def _bind(self, sock: socket.socket) -> None:
         (self._folder / SOCKET_FILE).unlink(missing_ok=True)
-        bound.setblocking(False)
-        # Before it is bound, so that there is no moment at which others may connect (Linux);
-        # and behind, for systems that heed only the file.
-        os.fchmod(bound.fileno(), 0o600)
-        with short_path(self._folder) as path:
-            bound.bind(path)
+        sock.setblocking(False)
+        # Set the mode before binding, so that other users can never connect (Linux). Set it again
+        # afterwards for systems that only check the file's mode.
+        os.fchmod(sock.fileno(), 0o600)
+        with short_socket_path(self._folder) as path:
+            sock.bind(path)
         (self._folder / SOCKET_FILE).chmod(0o600)
-        bound.listen(CONNECTIONS_MAX)
+        sock.listen(CONNECTIONS_MAX)
 
-    async def _accept_forever(self, listening: trio.socket.SocketType) -> None:
+    async def _accept_forever(self, listener: trio.socket.SocketType) -> None:
         async with trio.open_nursery() as nursery:
             while True:
                 try:
-                    client, _ = await listening.accept()
+                    client, _ = await listener.accept()
                 except OSError as error:
-                    if error.errno in _SCARCE:
+                    if error.errno in _OUT_OF_RESOURCES_ERRNOS:
                         log.warning(
                             "cannot accept a connection to the control socket",
                             extra={"reason": error.strerror},
@@ -100,28 +101,28 @@ class ControlServer:
                 nursery.start_soon(self._serve, client)
 
     async def _serve(self, client: trio.socket.SocketType) -> None:
-        self._connections += 1
+        self._connection_count += 1
         try:
             with client:
-                if self._connections > CONNECTIONS_MAX:
+                if self._connection_count > CONNECTIONS_MAX:
                     text = (
                         f"the node's control socket accepts at most {CONNECTIONS_MAX} connections"
                     )
-                    error = ControlError(
+                    error = OperationError(
                         "unavailable", text, remedy="close some connections, or try again later"
                     )
-                    await _send(client, encode_error(error))
+                    await _send_line(client, encode_error(error))
                 else:
-                    await self._converse(client)
+                    await self._handle_requests(client)
         except OSError:
-            return  # it is gone
+            return  # the client has disconnected
         finally:
-            self._connections -= 1
+            self._connection_count -= 1
 
-    async def _converse(self, client: trio.socket.SocketType) -> None:
+    async def _handle_requests(self, client: trio.socket.SocketType) -> None:
         buffer = b""
         while True:
-            with trio.move_on_after(LINE_WITHIN_S) as waiting:
+            with trio.move_on_after(REQUEST_TIMEOUT_S) as waiting:
                 while b"\n" not in buffer and len(buffer) <= LINE_BYTES_MAX:
                     chunk = await client.recv(RECEIVE_BYTES)
                     if not chunk:
@@ -132,30 +133,34 @@ class ControlServer:
             line, end, rest = buffer.partition(b"\n")
             if len(line) > LINE_BYTES_MAX or not end:
                 text = f"a request must be one line of at most {LINE_BYTES_MAX} bytes"
-                await _send(client, encode_error(ControlError("malformed", text)))
+                await _send_line(client, encode_error(OperationError("malformed", text)))
                 return
             buffer = rest
-            if line.strip() and not await _send(client, await self._controls.answer(line)):
+            if line.strip() and not await _send_line(
+                client, await self._operations.handle_line(line)
+            ):
                 return
 
 
-async def _send(client: trio.socket.SocketType, line: bytes) -> bool:
-    """Send a line; False if it was not taken in time."""
+async def _send_line(client: trio.socket.SocketType, line: bytes) -> bool:
+    """Send a line. Return False if the client didn't read it in time."""
     view = memoryview(line + b"\n")
-    with trio.move_on_after(SEND_WITHIN_S) as sending:
+    with trio.move_on_after(SEND_TIMEOUT_S) as sending:
         while view:
             view = view[await client.send(view) :]
     return not sending.cancelled_caught
 
 
-_SCARCE: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
+_OUT_OF_RESOURCES_ERRNOS: Final = frozenset(
+    {errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM}
+)
 
 
 @contextlib.contextmanager
-def short_path(folder: Path) -> Iterator[str]:
-    """Give a path of the control socket in `folder` that can be bound and connected to.
+def short_socket_path(folder: Path) -> Iterator[str]:
+    """Yield a path to the control socket in `folder` that is short enough to use.
 
-    It is good only inside the context.
+    The path is valid only inside the context.
 
     Raises:
         OSError: there is no such folder, or none of its paths is short enough.

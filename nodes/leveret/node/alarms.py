@@ -1,10 +1,10 @@
-"""Alarms: what holds publishers back, and has them told why.
+"""Resource alarms, which block publishers and report the reason to them.
 
-A node that runs out of memory or disk holds them back on all nodes: a replicated message is stored
-everywhere, so one full node concerns all publishers; consumers go on, and what they settle makes
-room again.
-A node that has lost the majority holds back its own: what they published waits for a leader, and
-memory does not fill with what they go on to publish.
+A memory or disk alarm on one node blocks publishers on all nodes, because replicated messages are
+stored on several nodes. Consumers keep running, so their acknowledgements free up space.
+
+A node that has lost its quorum blocks only its own publishers. Otherwise, messages that are waiting
+for a leader would fill its memory.
 """
 
 from __future__ import annotations
@@ -20,34 +20,34 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection
 
     from leveret.amqp.fields import Value
-    from leveret.broker.access import InThread
+    from leveret.broker.access import ThreadRunner
     from leveret.storage import Disk, Journal
     from leveret.transport import NodeId, Peers
 
     from .configuration.units import Watermark
-    from .machine.memory import MemoryWatch
-    from .members.majority import Majority
+    from .machine.memory import MemoryMonitor
+    from .members.quorum import QuorumMonitor
 
 log = logging.getLogger(__name__)
 
 CHANNEL: Final = "alarm"
-LOOK_S: Final = 0.5
-GIVE_BACK_S: Final = 5.0
-"""While memory is low, free memory inside the process is returned to the system so often."""
+POLL_INTERVAL_S: Final = 0.5
+MEMORY_TRIM_INTERVAL_S: Final = 5.0
+"""How often the process returns free memory to the system during a memory alarm."""
 
-_TITLES: Final = {LOW_ON_MEMORY: "memory", LOW_ON_DISK: "disk"}
-"""In the order in which publishers are told the reasons."""
+_ALARM_NAMES: Final = {LOW_ON_MEMORY: "memory", LOW_ON_DISK: "disk"}
+"""The short name of each alarm, by its reason. Reasons are reported to publishers in this order."""
 
 
-class Raised(NamedTuple):
-    """An alarm, and the node that has it."""
+class ActiveAlarm(NamedTuple):
+    """An active alarm, and the node that raised it."""
 
     node: int
     reason: str
 
 
 class Alarms:
-    """The alarms of this node and of those it has a link to."""
+    """Tracks the alarms of this node and of its connected peers."""
 
     def __init__(
         self,
@@ -57,16 +57,18 @@ class Alarms:
         *,
         node: NodeId,
         free_limit_bytes: int,
-        memory: MemoryWatch,
-        majority: Majority,
-        in_thread: InThread,
-        changed: Callable[[str | None], None],
-        told: Callable[[str, dict[str, Value]], None] | None = None,
+        memory: MemoryMonitor,
+        quorum_monitor: QuorumMonitor,
+        in_thread: ThreadRunner,
+        on_change: Callable[[str | None], None],
+        on_event: Callable[[str, dict[str, Value]], None] | None = None,
     ) -> None:
-        """Watch the room on `disk` and in `memory`, and the majority.
+        """Monitor free disk space, memory use and the quorum.
 
-        changed: told the reason when publishers are to be held back, None when not any more.
-        told: hears of each alarm of this node that begins or ends: the event's key and facts.
+        on_change: called with the reason when publishers must be blocked, and with None when they
+            may continue.
+        on_event: called with an event's routing key and headers when an alarm of this node is set
+            or cleared.
         """
         self._disk = disk
         self._journal = journal
@@ -74,133 +76,142 @@ class Alarms:
         self._node = node
         self._free_limit_bytes = free_limit_bytes
         self._memory = memory
-        self._majority = majority
+        self._quorum_monitor = quorum_monitor
         self._in_thread = in_thread
-        self._changed = changed
-        self._told = told
+        self._on_change = on_change
+        self._on_event = on_event
         self.reason: str | None = None
-        """Why publishers are held back, as told last; None: they are not."""
-        self.is_cut_off = False
-        """This node has lost the majority."""
-        self._low: dict[str, set[int]] = {reason: set() for reason in _TITLES}
-        """Nodes that are low on something, by the reason."""
-        peers.on_message(CHANNEL, self._heard)
-        peers.on_up(self._tell)
-        peers.on_down(lambda peer: self._set(peer, frozenset()))
-        # Between two looks a fast publisher could fill what is left.
-        journal.on_segment(self._look)
-        journal.on_blocked(lambda _: self._look())
+        """The last reported reason for blocking publishers, or None if they aren't blocked."""
+        self.has_lost_quorum = False
+        """Whether this node can't reach a majority of the cluster."""
+        self._nodes_by_alarm: dict[str, set[int]] = {reason: set() for reason in _ALARM_NAMES}
+        """For each alarm reason, the nodes that have this alarm."""
+        peers.on_message(CHANNEL, self._on_peer_alarms)
+        peers.on_up(self._send_alarms)
+        peers.on_down(lambda peer: self._set_alarms(peer, frozenset()))
+        # Also check at each new journal segment, because a fast publisher could fill the remaining
+        # disk space between two polls.
+        journal.on_new_segment(self._check_alarms)
+        journal.on_blocked(lambda _: self._check_alarms())
 
     @property
     def is_disk_low(self) -> bool:
-        """Whether the disk of this node is low."""
-        return self._node in self._low[LOW_ON_DISK]
+        """Whether this node is low on disk space."""
+        return self._node in self._nodes_by_alarm[LOW_ON_DISK]
 
     @property
-    def low_on_disk(self) -> Collection[int]:
-        """The nodes whose disk is low, as far as they are linked."""
-        return self._low[LOW_ON_DISK]
+    def nodes_low_on_disk(self) -> Collection[int]:
+        """The nodes that are low on disk space, among this node and its connected peers."""
+        return self._nodes_by_alarm[LOW_ON_DISK]
 
     @property
     def memory_bytes(self) -> int | None:
-        """What this node uses; None where that cannot be told."""
+        """This node's memory use, or None if it can't be measured."""
         return self._memory.used_bytes
 
     @property
     def memory_limit_bytes(self) -> int | None:
-        """What this node may use; likewise."""
+        """This node's memory limit, or None if it is unknown."""
         return self._memory.limit_bytes
 
     def set_memory_watermark(self, watermark: Watermark) -> None:
-        """Have another watermark hold, until the node ends."""
+        """Change the memory watermark until the node stops."""
         self._memory.watermark = watermark
         log.info(
             "the memory limit of this node was changed",
             extra={"limit_bytes": self._memory.limit_bytes},
         )
-        self._look()
+        self._check_alarms()
 
-    def raised(self) -> list[Raised]:
-        """Return the alarms that this node knows of."""
-        raised = [Raised(node, reason) for reason, low in self._low.items() for node in sorted(low)]
-        return [*raised, Raised(self._node, NO_MAJORITY)] if self.is_cut_off else raised
+    def active_alarms(self) -> list[ActiveAlarm]:
+        """Return the active alarms of this node and its connected peers."""
+        raised = [
+            ActiveAlarm(node, reason)
+            for reason, low in self._nodes_by_alarm.items()
+            for node in sorted(low)
+        ]
+        return [*raised, ActiveAlarm(self._node, NO_MAJORITY)] if self.has_lost_quorum else raised
 
-    def texts(self) -> list[str]:
-        """Return the same in words."""
+    def descriptions(self) -> list[str]:
+        """Return a description of each active alarm."""
         return [
             reason if reason == NO_MAJORITY else f"{reason} on node {node}"
-            for node, reason in self.raised()
+            for node, reason in self.active_alarms()
         ]
 
     async def run(self) -> None:
-        """Watch until cancelled."""
-        given_back_s = -GIVE_BACK_S
+        """Check for alarms periodically, until cancelled."""
+        last_trim_s = -MEMORY_TRIM_INTERVAL_S
         while True:
-            self._look()
+            self._check_alarms()
             now_s = trio.current_time()
-            if self._node in self._low[LOW_ON_MEMORY] and now_s >= given_back_s + GIVE_BACK_S:
-                # Else the allocator keeps what consumers made free, and the alarm never ends.
-                given_back_s = now_s
-                await self._in_thread(self._memory.give_back)
-            await trio.sleep(LOOK_S)
+            if (
+                self._node in self._nodes_by_alarm[LOW_ON_MEMORY]
+                and now_s >= last_trim_s + MEMORY_TRIM_INTERVAL_S
+            ):
+                # Return freed memory to the system. Otherwise the allocator keeps it, and the alarm
+                # never clears.
+                last_trim_s = now_s
+                await self._in_thread(self._memory.trim)
+            await trio.sleep(POLL_INTERVAL_S)
 
-    def _look(self) -> None:
+    def _check_alarms(self) -> None:
         low = set()
-        if self._journal.blocked or self._disk.free_bytes() < self._free_limit_bytes:
+        if self._journal.is_blocked or self._disk.free_bytes() < self._free_limit_bytes:
             low.add(LOW_ON_DISK)
-        if self._memory.is_low():
+        if self._memory.is_above_watermark():
             low.add(LOW_ON_MEMORY)
-        before = self._own()
+        before = self._local_alarms()
         if low != before:
-            self._set(self._node, low)
-            if self._told is not None:
+            self._set_alarms(self._node, low)
+            if self._on_event is not None:
                 for reason in sorted(low ^ before):
                     key = "alarm.set" if reason in low else "alarm.cleared"
-                    self._told(key, {"source": _TITLES[reason]})
-            for peer in self._peers.up:
-                self._tell(peer)
-        if self._majority.is_lost() != self.is_cut_off:
-            self.is_cut_off = not self.is_cut_off
+                    self._on_event(key, {"source": _ALARM_NAMES[reason]})
+            for peer in self._peers.up_nodes:
+                self._send_alarms(peer)
+        if self._quorum_monitor.is_lost() != self.has_lost_quorum:
+            self.has_lost_quorum = not self.has_lost_quorum
             log.warning(
                 ("no majority of the cluster's nodes can be reached, so publishers have to wait")
-                if self.is_cut_off
+                if self.has_lost_quorum
                 else "a majority of the cluster's nodes can be reached again",
-                extra={"linked": sorted(self._peers.up)},
+                extra={"linked": sorted(self._peers.up_nodes)},
             )
-            self._tell_changed()
+            self._notify_if_changed()
 
-    def _own(self) -> set[str]:
-        return {reason for reason, low in self._low.items() if self._node in low}
+    def _local_alarms(self) -> set[str]:
+        return {reason for reason, low in self._nodes_by_alarm.items() if self._node in low}
 
-    def _tell(self, peer: int) -> None:
-        self._peers.send(peer, CHANNEL, sorted(self._own()))  # type: ignore[arg-type]
+    def _send_alarms(self, peer: int) -> None:
+        self._peers.send(peer, CHANNEL, sorted(self._local_alarms()))  # type: ignore[arg-type]
 
-    def _heard(self, peer: int, payload: object) -> None:
-        told = payload if isinstance(payload, tuple) else ()
-        self._set(peer, {reason for reason in self._low if reason in told})
+    def _on_peer_alarms(self, peer: int, payload: object) -> None:
+        reasons = payload if isinstance(payload, tuple) else ()
+        self._set_alarms(peer, {reason for reason in self._nodes_by_alarm if reason in reasons})
 
-    def _set(self, node: int, reasons: set[str] | frozenset[str]) -> None:
-        for reason, low in self._low.items():
+    def _set_alarms(self, node: int, reasons: set[str] | frozenset[str]) -> None:
+        for reason, low in self._nodes_by_alarm.items():
             before = bool(low)
             if reason in reasons:
                 low.add(node)
             else:
                 low.discard(node)
             if bool(low) != before:
-                title = _TITLES[reason]
+                title = _ALARM_NAMES[reason]
                 log.warning(
                     (f"{title} alarm: publishers have to wait, because a node is low on {title}")
                     if low
                     else f"{title} alarm is over",
                     extra={"nodes": sorted(low)},
                 )
-        self._tell_changed()
+        self._notify_if_changed()
 
-    def _tell_changed(self) -> None:
-        reasons = [reason for reason, low in self._low.items() if low]
-        if self.is_cut_off:
+    def _notify_if_changed(self) -> None:
+        reasons = [reason for reason, low in self._nodes_by_alarm.items() if low]
+        if self.has_lost_quorum:
             reasons.append(NO_MAJORITY)
         reason = text_of(reasons)
         if reason != self.reason:
             self.reason = reason
-            self._changed(reason)
+            self._on_change(reason)

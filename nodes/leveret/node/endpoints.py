@@ -1,4 +1,4 @@
-"""Where a running node can be reached."""
+"""The addresses of a running node."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ class Endpoints:
     stream: tuple[Address, ...] = ()
     stream_tls: tuple[Address, ...] = ()
     management: tuple[str, ...] = ()
-    """URLs."""
+    """The URLs of the management HTTP server."""
     has_guest: bool = True
     """Whether the user `guest` exists."""
     peers: Address | None = None
-    """None for a single node, which no other node may reach."""
+    """The address for other nodes, or None for a standalone node."""
     member: Membership | None = None
-    """Which node of which cluster it is there."""
+    """This node's identity in its cluster."""
     token: bytes | None = field(default=None, repr=False)
-    """What another node needs to join at `peers`."""
+    """The token that another node needs to join the cluster."""

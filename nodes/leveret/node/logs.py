@@ -1,8 +1,8 @@
-"""Sets up standard logging for a node: one event a line, as text or as JSON, on standard error.
+"""Logging set-up for a node: one record per line on stderr, as text or JSON.
 
-What `extra` carries follows the message as key=value. The stack of an exception follows its line,
-indented (text), or is part of its object (JSON), once: only the root logger has a handler. Whatever
-clients sent is `visible`, so that it can fake no line and change nothing on a terminal.
+Fields from `extra` follow the message as key=value. A traceback is indented below its line (text)
+or included in the object (JSON). It appears only once, because only the root logger has a handler.
+Control characters are escaped, so that client input can't forge log lines or affect a terminal.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import TextIO
 
-from leveret.amqp.octets import escaped
+from leveret.amqp.escaping import escape_invalid_utf8
 
-from .visible import visible, visible_json
+from .escaping import escape_invisible, escape_invisible_json
 
-_STANDARD = frozenset(
+_STANDARD_FIELDS = frozenset(
     vars(logging.LogRecord("", logging.INFO, "", 0, "", (), None)).keys()
     | {"message", "asctime", "taskName"}
 )
@@ -37,11 +37,11 @@ _COLORS = {
 
 
 class TextFormatter(logging.Formatter):
-    """Time, level, logger, message, key=value: for people."""
+    """Formats a record for people: time, level, logger, message and key=value pairs."""
 
     def __init__(self, *, color: bool, process: int | None = None) -> None:
         super().__init__()
-        self._color = color
+        self._use_color = color
         self._process = process
 
     def format(self, record: logging.LogRecord) -> str:
@@ -51,18 +51,22 @@ class TextFormatter(logging.Formatter):
         name = record.name.removeprefix("leveret.")
         if self._process is not None:
             name = f"[{self._process}] {name}"
-        pairs = "".join(f" {key}={_shown(value)}" for key, value in fields_of(record).items())
-        if self._color:
+        pairs = "".join(
+            f" {key}={_format_value(value)}" for key, value in extra_fields(record).items()
+        )
+        if self._use_color:
             time, name = f"{_DIM}{time}{_RESET}", f"{_DIM}{name}{_RESET}"
             level = f"{_COLORS.get(record.levelno, '')}{level}{_RESET}"
             pairs = f"{_DIM}{pairs}{_RESET}" if pairs else ""
-        line = f"{time} {level} {name}: {visible(record.getMessage())}{pairs}"
-        stack = stack_of(record)
-        return line + "".join(f"\n    {visible(part)}" for part in stack.split("\n") if part)
+        line = f"{time} {level} {name}: {escape_invisible(record.getMessage())}{pairs}"
+        stack = format_traceback(record)
+        return line + "".join(
+            f"\n    {escape_invisible(part)}" for part in stack.split("\n") if part
+        )
 
 
 class JsonFormatter(logging.Formatter):
-    """One JSON object a line: for programs. `time` is UTC."""
+    """Formats each record as one line of JSON, with `time` in UTC."""
 
     def __init__(self, *, process: int | None = None) -> None:
         super().__init__()
@@ -77,13 +81,13 @@ class JsonFormatter(logging.Formatter):
             "message": record.getMessage(),
             **self._process,
         }
-        for key, value in fields_of(record).items():
-            # An event's own words go before those of its extra.
+        for key, value in extra_fields(record).items():
+            # Rename an extra field if it would overwrite a standard field.
             event[f"{key}_" if key in event else key] = value
-        stack = stack_of(record)
+        stack = format_traceback(record)
         if stack:
             event["exception"] = stack
-        return visible_json(json.dumps(event, default=str, ensure_ascii=False))
+        return escape_invisible_json(json.dumps(event, default=str, ensure_ascii=False))
 
 
 def set_up_logging(
@@ -94,10 +98,10 @@ def set_up_logging(
     stream: TextIO | None = None,
     process: int | None = None,
 ) -> None:
-    """Send all log events to `stream` (standard error if None); replaces an earlier set-up.
+    """Send all log records to `stream` (default: stderr), replacing existing handlers.
 
-    level, format, color: as in the section `logging` of a node's configuration.
-    process: which one of a node's processes it is; each line says so.
+    level, format, color: as in the `logging` section of a node's configuration.
+    process: the process number to include in each line, if the node has several processes.
     """
     target = sys.stderr if stream is None else stream
     handler = logging.StreamHandler(target)
@@ -111,19 +115,25 @@ def set_up_logging(
         root.removeHandler(old)
     root.addHandler(handler)
     root.setLevel(level.upper())
-    # Warnings of Python itself become events too, not lines between them.
+    # Log Python's warnings too, so that they don't appear as unformatted lines.
     logging.captureWarnings(True)
 
 
-def fields_of(record: logging.LogRecord) -> Mapping[str, object]:
-    """Return what an event carries beside its message."""
-    shown = record.args or object()  # as in Celery, lines about tasks repeat these as `data`
+def extra_fields(record: logging.LogRecord) -> Mapping[str, object]:
+    """Return the record's `extra` fields."""
+    # Like Celery, task log lines repeat their format arguments in the extra field `data`. Leave
+    # that field out.
+    format_args = record.args or object()
     fields = vars(record).items()
-    return {key: value for key, value in fields if key not in _STANDARD and value is not shown}
+    return {
+        key: value
+        for key, value in fields
+        if key not in _STANDARD_FIELDS and value is not format_args
+    }
 
 
-def stack_of(record: logging.LogRecord) -> str:
-    """Return the stack of an event's exception, and its own; empty without."""
+def format_traceback(record: logging.LogRecord) -> str:
+    """Return the record's traceback and stack info, or an empty string if it has neither."""
     parts = []
     if record.exc_info:
         parts.append(_FORMATTER.formatException(record.exc_info))
@@ -132,9 +142,9 @@ def stack_of(record: logging.LogRecord) -> str:
     return "\n".join(parts)
 
 
-def _shown(value: object) -> str:
-    """Return a value as one word; in quotes, as JSON, if it is none."""
-    text = escaped(str(value))
-    quoted = visible_json(json.dumps(text, ensure_ascii=False))
+def _format_value(value: object) -> str:
+    """Format a value for a key=value pair, quoting it as JSON unless it is a single word."""
+    text = escape_invalid_utf8(str(value))
+    quoted = escape_invisible_json(json.dumps(text, ensure_ascii=False))
     is_word = quoted == f'"{text}"' and not re.search(r"[\s'=]", text)
     return text if text and is_word else quoted

@@ -1,4 +1,4 @@
-"""The latest events of this process's log, for who looks at the node from elsewhere."""
+"""Keeps this process's latest log records in memory, for remote inspection."""
 
 from __future__ import annotations
 
@@ -9,18 +9,21 @@ from typing import Final
 
 import msgspec
 
-from leveret.amqp.octets import escaped
+from leveret.amqp.escaping import escape_invalid_utf8
 
-from .logs import fields_of, stack_of
+from .logs import extra_fields, format_traceback
 
-KEPT_MAX: Final = 1000
-"""Events; beyond it the oldest are forgotten."""
-TEXT_MAX: Final = 4000
-"""Characters of each text of an event."""
+RECORDS_MAX: Final = 1000
+"""How many log records to keep; older ones are dropped."""
+TEXT_LENGTH_MAX: Final = 4000
+"""The maximum number of characters in each text field of a record."""
 
 
 class LogEvent(msgspec.Struct, frozen=True, kw_only=True):
-    """An event; `number` counts them since the node started, `time_ms` is since 1970."""
+    """A log record. `number` is its sequence number since the node started.
+
+    `time_ms` is Unix time in milliseconds.
+    """
 
     number: int
     time_ms: int
@@ -31,20 +34,20 @@ class LogEvent(msgspec.Struct, frozen=True, kw_only=True):
     stack: str
 
 
-class Recent(logging.Handler):
-    """Keeps the latest events."""
+class RecentLogHandler(logging.Handler):
+    """A logging handler that keeps the latest records in memory."""
 
     def __init__(self) -> None:
         super().__init__()
-        self._events: deque[LogEvent] = deque(maxlen=KEPT_MAX)
+        self._events: deque[LogEvent] = deque(maxlen=RECORDS_MAX)
         self._count = 0
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Keep an event; what cannot be shown must not end who tells it."""
+        """Store a record. Formatting errors don't propagate to the caller."""
         try:
-            message, stack = record.getMessage(), stack_of(record)
-            fields = {name: _short(str(value)) for name, value in fields_of(record).items()}
-        except Exception:  # noqa: BLE001 - as every handler of Python's
+            message, stack = record.getMessage(), format_traceback(record)
+            fields = {name: _truncate(str(value)) for name, value in extra_fields(record).items()}
+        except Exception:  # noqa: BLE001 - like Python's own handlers
             self.handleError(record)
             return
         self._count += 1
@@ -54,31 +57,33 @@ class Recent(logging.Handler):
                 time_ms=int(record.created * 1000),
                 level=record.levelname.lower(),
                 logger=record.name,
-                message=_short(message),
+                message=_truncate(message),
                 fields=fields,
-                stack=_short(stack),
+                stack=_truncate(stack),
             )
         )
 
     def events(self) -> Sequence[LogEvent]:
-        """Return what is kept, the oldest first."""
+        """Return the stored records, oldest first."""
         return tuple(self._events)
 
 
-def keep_recent_events() -> Recent:
-    """Keep from now on what the root logger is told."""
-    recent = Recent()
+def install_recent_log_handler() -> RecentLogHandler:
+    """Attach a `RecentLogHandler` to the root logger, and return it."""
+    recent = RecentLogHandler()
     logging.getLogger().addHandler(recent)
     return recent
 
 
 def recent_events() -> Sequence[LogEvent]:
-    """Return the latest events; none if nobody has them kept."""
+    """Return the latest log records, or nothing if no `RecentLogHandler` is installed."""
     for handler in logging.getLogger().handlers:
-        if isinstance(handler, Recent):
+        if isinstance(handler, RecentLogHandler):
             return handler.events()
     return ()
 
 
-def _short(text: str) -> str:
-    return escaped(text if len(text) <= TEXT_MAX else f"{text[:TEXT_MAX]} …")
+def _truncate(text: str) -> str:
+    return escape_invalid_utf8(
+        text if len(text) <= TEXT_LENGTH_MAX else f"{text[:TEXT_LENGTH_MAX]} …"
+    )

@@ -8,41 +8,41 @@ from typing import Final
 import msgspec
 import trio
 
-from leveret.broker.tracing.spans import Spans
+from leveret.broker.tracing.spans import SpanCollector
 
 from .configuration.sections import NodeConfig
 
 log = logging.getLogger(__name__)
 
-EVERY_S: Final = 1.0
-WITHIN_S: Final = 10.0
+EXPORT_INTERVAL_S: Final = 1.0
+REQUEST_TIMEOUT_S: Final = 10.0
 BATCH_MAX: Final = 500
-"""Spans in one request, which takes a few milliseconds to encode."""
-PATH: Final = "/v1/traces"
+"""The maximum number of spans per request. Encoding that many takes a few milliseconds."""
+TRACES_PATH: Final = "/v1/traces"
 
 
-async def export_spans(spans: Spans, config: NodeConfig) -> None:
-    """Export until cancelled. Spans that the collector doesn't take are dropped."""
-    import httpcore2 as http  # noqa: PLC0415 - most nodes never need it, and it takes long
+async def export_spans(spans: SpanCollector, config: NodeConfig) -> None:
+    """Send finished spans to the collector until cancelled. Drop any that it refuses."""
+    import httpcore2 as http  # noqa: PLC0415 - slow to import, and rarely needed
 
-    url = config.tracing.otlp_url.rstrip("/").removesuffix(PATH) + PATH
+    url = config.tracing.otlp_url.rstrip("/").removesuffix(TRACES_PATH) + TRACES_PATH
     is_failing = False
     async with http.AsyncConnectionPool(network_backend=http.TrioBackend()) as pool:
         while True:
-            if is_failing or len(spans.ended) < BATCH_MAX:
-                await trio.sleep(EVERY_S)
-            if not spans.ended:
+            if is_failing or len(spans.finished_spans) < BATCH_MAX:
+                await trio.sleep(EXPORT_INTERVAL_S)
+            if not spans.finished_spans:
                 continue
-            content = msgspec.json.encode(spans.take(BATCH_MAX, config.node.name))
+            content = msgspec.json.encode(spans.take_export_request(BATCH_MAX, config.node.name))
             problem = ""
             try:
-                with trio.fail_after(WITHIN_S):
-                    answer = await pool.request(
+                with trio.fail_after(REQUEST_TIMEOUT_S):
+                    response = await pool.request(
                         "POST", url, headers={"content-type": "application/json"}, content=content
                     )
-                if answer.status != 200:
-                    problem = f"it answers with status {answer.status}"
-            except Exception as error:  # noqa: BLE001 - no collector may stop the node
+                if response.status != 200:
+                    problem = f"it answers with status {response.status}"
+            except Exception as error:  # noqa: BLE001 - a collector's failure must not stop the node
                 problem = str(error) or type(error).__name__
             if problem and not is_failing:
                 log.warning(

@@ -1,4 +1,4 @@
-"""TLS for clients."""
+"""The SSL contexts for client connections, and the reloading of their certificates."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from .configuration.text_files import problem_with
+from .configuration.text_files import find_pem_problem
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -19,12 +19,12 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-LOOK_EVERY_S: Final = 10.0
-"""How often it is looked whether the files are others."""
+POLL_INTERVAL_S: Final = 10.0
+"""How often to check whether the certificate files have changed."""
 
 _PEM_LABEL: Final = re.compile(rb"-----BEGIN ([A-Z0-9 ]+)-----")
 _VERSIONS: Final = {"1.2": ssl.TLSVersion.TLSv1_2, "1.3": ssl.TLSVersion.TLSv1_3}
-_VERIFY = {
+_VERIFY_MODES = {
     "none": ssl.CERT_NONE,
     "optional": ssl.CERT_OPTIONAL,
     "required": ssl.CERT_REQUIRED,
@@ -32,10 +32,10 @@ _VERIFY = {
 
 
 def server_context(config: AmqpSection) -> ssl.SSLContext:
-    """Return what the TLS listeners show and demand.
+    """Create the SSL context for the TLS listeners.
 
     Raises:
-        OSError: a file cannot be read, or is not what it should be (ssl.SSLError).
+        OSError: a file cannot be read, or is invalid (ssl.SSLError).
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     versions = [_VERSIONS[name] for name in config.tls_versions]
@@ -43,33 +43,35 @@ def server_context(config: AmqpSection) -> ssl.SSLContext:
     if config.tls_ciphers:
         context.set_ciphers(config.tls_ciphers)
     assert config.tls_certificate is not None, "checked when the configuration was read"
-    for path in _files(config):
-        if problem := problem_with(path.read_bytes()):
+    for path in _tls_file_paths(config):
+        if problem := find_pem_problem(path.read_bytes()):
             raise ssl.SSLError(0, f"{path}: {problem}")
     context.load_cert_chain(config.tls_certificate, config.tls_key)
     if config.tls_ca is not None:
         context.load_verify_locations(config.tls_ca)
     if config.tls_crl is not None:
-        # OpenSSL would trust a certificate in this file as an authority.
+        # Refuse anything but revocation lists, because OpenSSL would trust a certificate in this
+        # file as a certificate authority.
         if set(_PEM_LABEL.findall(config.tls_crl.read_bytes())) != {b"X509 CRL"}:
             problem = "the file must contain revocation lists (BEGIN X509 CRL), and nothing else"
             raise ssl.SSLError(0, f"{config.tls_crl}: {problem}")
         context.load_verify_locations(config.tls_crl)
     if context.cert_store_stats()["crl"]:
         context.verify_flags |= ssl.VERIFY_CRL_CHECK_CHAIN
-    context.verify_mode = _VERIFY[config.tls_verify]
+    context.verify_mode = _VERIFY_MODES[config.tls_verify]
     return context
 
 
-def _files(config: AmqpSection) -> list[Path]:
+def _tls_file_paths(config: AmqpSection) -> list[Path]:
     paths = config.tls_certificate, config.tls_key, config.tls_ca, config.tls_crl
     return [path for path in paths if path is not None]
 
 
 class ClientCertificates:
-    """What new TLS connections are shown; it follows the files, and open connections stay.
+    """The SSL contexts for client connections, reloaded when the certificate files change.
 
-    Files that cannot be used change nothing: what was read before stays in force.
+    A reload doesn't affect open connections. If the new files are unusable, the old contexts stay
+    in use.
     """
 
     def __init__(self, config: AmqpSection, *, has_websockets: bool = False) -> None:
@@ -78,62 +80,65 @@ class ClientCertificates:
         has_websockets: MQTT or STOMP clients connect to the HTTPS port, too.
 
         Raises:
-            OSError: one cannot be read, or is not what it should be (ssl.SSLError).
+            OSError: a file cannot be read, or is invalid (ssl.SSLError).
         """
         self._config = config
-        # Browsers have passwords. So HTTPS only asks for a certificate, and `/ws` requires it.
-        is_asked = has_websockets and config.tls_verify != "none"
-        self._https_config = replace(config, tls_verify="optional" if is_asked else "none")
-        self._load()
+        # Browsers log in with passwords, so the client certificate is optional for HTTPS. The
+        # WebSocket endpoint `/ws` checks for it separately.
+        requests_certificate = has_websockets and config.tls_verify != "none"
+        self._https_config = replace(
+            config, tls_verify="optional" if requests_certificate else "none"
+        )
+        self._load_contexts()
 
     def context(self) -> ssl.SSLContext:
-        """Return what the next connection is shown and asked for."""
+        """Return the SSL context for a new client connection."""
         return self._context
 
     def https_context(self) -> ssl.SSLContext:
-        """Return the same for the management port."""
+        """Return the SSL context for a new connection to the management port."""
         return self._https_context
 
     def reload(self) -> None:
         """Read the files again.
 
         Raises:
-            OSError: as at first; nothing changes.
+            OSError: a file is unreadable or invalid; the old contexts stay in use.
         """
-        self._load()
+        self._load_contexts()
         log.info("the node now uses the new TLS certificates for its client connections")
 
-    def _load(self) -> None:
-        self._looked_at = self._marks()
+    def _load_contexts(self) -> None:
+        self._loaded_signatures = self._file_signatures()
         https = server_context(self._https_config)
         https.set_alpn_protocols(["h2", "http/1.1"])
         self._context, self._https_context = server_context(self._config), https
 
-    async def follow(self) -> None:
-        """Read the files again whenever they are others, until cancelled."""
+    async def watch_files(self) -> None:
+        """Reload the files whenever they change, until cancelled."""
         while True:
-            await trio.sleep(LOOK_EVERY_S)
-            # While a certificate and its key are replaced one by one they do not fit: the second
-            # change is looked at too.
-            if self._marks() != self._looked_at:
+            await trio.sleep(POLL_INTERVAL_S)
+            # If the certificate and key are replaced one at a time, the first reload fails. The
+            # second change then triggers another reload.
+            if self._file_signatures() != self._loaded_signatures:
                 try:
                     self.reload()
                 except OSError as error:
-                    # A stack would say no more.
+                    # A traceback would add nothing.
                     log.error(  # noqa: TRY400
                         "cannot use the new certificates, so the node keeps the old ones",
                         extra={"error": str(error)},
                     )
 
-    def _marks(self) -> list[tuple[int, int, int] | None]:
-        """Return what differs when a file is another one."""
-        marks: list[tuple[int, int, int] | None] = []
-        for path in _files(self._config):
+    def _file_signatures(self) -> list[tuple[int, int, int] | None]:
+        """Return the inode, modification time and size of each file; None for a missing file."""
+        signatures: list[tuple[int, int, int] | None] = []
+        for path in _tls_file_paths(self._config):
             try:
-                found = path.stat()
+                status = path.stat()
             except OSError:
-                found = None
-            marks.append(
-                None if found is None else (found.st_ino, found.st_mtime_ns, found.st_size)
+                status = None
+            signatures.append(
+                None if status is None else (status.st_ino, status.st_mtime_ns, status.st_size)
             )
-        return marks
+        return signatures

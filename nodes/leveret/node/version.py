@@ -6,10 +6,11 @@ from functools import cache
 from importlib import metadata
 
 
-@cache  # finding and reading the metadata takes 5 ms, and each start needs it
+@cache  # Reading the package metadata takes 5 ms, and every node start needs it.
 def version() -> str:
     """Return Leveret's version, such as `0.1.0`."""
     try:
         return metadata.version("leveret")
     except metadata.PackageNotFoundError:
-        return metadata.version("leveret-client")  # it has the commands for tasks
+        # The task commands are also available in the client-only package.
+        return metadata.version("leveret-client")

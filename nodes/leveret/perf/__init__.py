@@ -1,5 +1,4 @@
-"""Load tests: they measure any AMQP broker.
+"""Load tests for any broker that speaks AMQP 0-9-1.
 
-`run` is the whole of one run; `plan` says what is to be done. It knows a broker by its protocol
-alone, and works against any that speaks AMQP 0-9-1.
+The module `plan` describes a test, and the module `run` executes it.
 """

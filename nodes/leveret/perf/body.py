@@ -1,4 +1,7 @@
-"""The bodies of our messages: who sent it as which of its messages, when, and octets by a seed."""
+"""Builds and parses the message bodies of a load test.
+
+A body contains the run ID, producer, sequence number, send time, a checksum and filler bytes.
+"""
 
 from __future__ import annotations
 
@@ -8,62 +11,62 @@ from typing import Final, NamedTuple
 
 import xxhash
 
-_HEAD: Final = Struct(">4sIIQQ")
-_SUM: Final = Struct(">I")
+_HEADER: Final = Struct(">4sIIQQ")
+_CHECKSUM: Final = Struct(">I")
 _MAGIC: Final = b"LvPf"
-SIZE_MIN: Final = _HEAD.size + _SUM.size
-"""Octets that a message has at least."""
-_SPAN: Final = 251
-"""Messages of a producer with different octets before they come again."""
+BODY_BYTES_MIN: Final = _HEADER.size + _CHECKSUM.size
+"""The minimum size of a message body in bytes: its header and checksum."""
+_FILLER_PERIOD: Final = 251
+"""The number of messages after which a producer's filler bytes repeat."""
 
 
-class Stamp(NamedTuple):
-    """What a body says of itself."""
+class BodyHeader(NamedTuple):
+    """The identity and send time that a test message carries in its body."""
 
-    run: int
+    run_id: int
     producer: int
     sequence: int
     sent_at_ns: int
 
 
-class Bodies:
-    """Makes the bodies of one producer, each of `size_bytes`, the same for the same seed.
+class BodyFactory:
+    """Creates one producer's bodies of `size_bytes` each, reproducibly from a seed.
 
-    has_checksum: it is zero otherwise, which is faster.
+    has_checksum: if False, the checksum is zero, which is faster.
     """
 
     def __init__(
-        self, *, run: int, producer: int, size_bytes: int, seed: int, has_checksum: bool
+        self, *, run_id: int, producer: int, size_bytes: int, seed: int, has_checksum: bool
     ) -> None:
-        assert size_bytes >= SIZE_MIN
-        self._run = run
+        assert size_bytes >= BODY_BYTES_MIN
+        self._run_id = run_id
         self._producer = producer
-        self._filler_size = size_bytes - SIZE_MIN
-        # The seed of each producer differs, and does not depend on Python's hash of anything.
-        rng = Random((seed << 32) + producer)  # noqa: S311 - to be the same again
-        self._octets = rng.randbytes(self._filler_size + _SPAN)
+        self._filler_size = size_bytes - BODY_BYTES_MIN
+        # Give each producer its own seed, independent of Python's hash randomization.
+        rng = Random((seed << 32) + producer)  # noqa: S311 - must be reproducible
+        self._filler_pool = rng.randbytes(self._filler_size + _FILLER_PERIOD)
         self._has_checksum = has_checksum
 
-    def make(self, sequence: int, sent_at_ns: int) -> bytes:
-        """The body of message number `sequence`, from 0, sent at a time of the wall clock."""
-        start = sequence % _SPAN
-        filler = self._octets[start : start + self._filler_size]
-        head = _HEAD.pack(_MAGIC, self._run, self._producer, sequence, sent_at_ns)
+    def make_body(self, sequence: int, sent_at_ns: int) -> bytes:
+        """Return the body for message number `sequence` (from 0), sent at `sent_at_ns`."""
+        start = sequence % _FILLER_PERIOD
+        filler = self._filler_pool[start : start + self._filler_size]
+        head = _HEADER.pack(_MAGIC, self._run_id, self._producer, sequence, sent_at_ns)
         checksum = xxhash.xxh32_intdigest(head + filler) if self._has_checksum else 0
-        return b"".join((head, _SUM.pack(checksum), filler))
+        return b"".join((head, _CHECKSUM.pack(checksum), filler))
 
 
-def stamp_of(body: bytes) -> Stamp | None:
-    """What a body says of itself; None if it is none of ours."""
-    if len(body) < SIZE_MIN:
+def parse_body_header(body: bytes) -> BodyHeader | None:
+    """Return a body's header, or None if it isn't a test message."""
+    if len(body) < BODY_BYTES_MIN:
         return None
-    magic, run, producer, sequence, sent_at_ns = _HEAD.unpack_from(body)
-    return Stamp(run, producer, sequence, sent_at_ns) if magic == _MAGIC else None
+    magic, run, producer, sequence, sent_at_ns = _HEADER.unpack_from(body)
+    return BodyHeader(run, producer, sequence, sent_at_ns) if magic == _MAGIC else None
 
 
-def is_intact(body: bytes) -> bool:
-    """Whether a body of ours, made with a checksum, has all of its octets."""
-    (checksum,) = _SUM.unpack_from(body, _HEAD.size)
-    head, filler = body[: _HEAD.size], body[SIZE_MIN:]
-    found = xxhash.xxh32_intdigest(head + filler)
-    return bool(found == checksum)
+def has_valid_checksum(body: bytes) -> bool:
+    """Return whether a test message's checksum matches its body."""
+    (checksum,) = _CHECKSUM.unpack_from(body, _HEADER.size)
+    head, filler = body[: _HEADER.size], body[BODY_BYTES_MIN:]
+    computed = xxhash.xxh32_intdigest(head + filler)
+    return bool(computed == checksum)

@@ -1,4 +1,4 @@
-"""One consumer: takes messages, says so to the broker, and counts them."""
+"""A load test's consumer, which receives, acknowledges and counts messages."""
 
 from __future__ import annotations
 
@@ -8,92 +8,100 @@ import trio
 
 from leveret.client import Channel, ConsumerCancelled, Message
 
-from .body import is_intact, stamp_of
-from .plan import Plan
-from .receipts import Receipts
-from .reports import Tally
-from .topology import declare
+from .body import has_valid_checksum, parse_body_header
+from .plan import LoadPlan
+from .reports import IntervalRecorder
+from .topology import declare_queues
+from .verification import ReceivedMessages
 
-_AGAIN_AFTER_S: Final = 0.2
-"""How long a consumer that the broker cancelled waits before it begins again."""
+_RESUBSCRIBE_DELAY_S: Final = 0.2
+"""How long a consumer waits before subscribing again after the broker cancelled it."""
 
 
 class Consumer:
-    """Consumes on a channel; number: which of the plan's consumers it is, from 0."""
+    """One consumer of a load test. `index` is its position among the consumers, from 0."""
 
-    def __init__(self, plan: Plan, number: int, tally: Tally, receipts: Receipts) -> None:
+    def __init__(
+        self,
+        plan: LoadPlan,
+        index: int,
+        recorder: IntervalRecorder,
+        received_messages: ReceivedMessages,
+    ) -> None:
         self._plan = plan
-        self._number = number
-        self._queue = plan.queue_of(number)
-        self._tally = tally
-        self._receipts = receipts
-        self._scope = trio.CancelScope()
-        # With producers it is they that are counted.
-        self._left = plan.messages if plan.messages and not plan.producers else -1
+        self._index = index
+        self._queue_index = plan.queue_of_consumer(index)
+        self._recorder = recorder
+        self._received_messages = received_messages
+        self._cancel_scope = trio.CancelScope()
+        # The plan's message limit applies to consumers only if there are no producers.
+        self._remaining_messages = plan.messages if plan.messages and not plan.producers else -1
         self.stopped_at_s = 0.0
-        """Seconds since the beginning, when it took no more."""
+        """When the consumer stopped, in seconds since the start of the run."""
 
     def stop(self) -> None:
-        """Have it take nothing more."""
-        self._scope.cancel()
+        """Stop consuming."""
+        self._cancel_scope.cancel()
 
     async def run(self, channel: Channel) -> None:
-        """Consume until stopped, or as many messages as planned.
+        """Consume until stopped, or until the planned number of messages has arrived.
 
         Raises:
-            ClientError: there is nothing to consume from.
+            ClientError: the queue can't be consumed from.
         """
-        with self._scope:
-            # A robust connection then has the queue again if it goes with a node.
-            await declare(channel, self._plan, [self._queue])
-            while self._left:
+        with self._cancel_scope:
+            # Declare on this connection, so that it redeclares the queue after a reconnect.
+            await declare_queues(channel, self._plan, [self._queue_index])
+            while self._remaining_messages:
                 try:
                     await self._consume(channel)
                 except ConsumerCancelled:
-                    # Its queue has gone, with the node that had it: have it again elsewhere.
-                    self._tally.interval.cancelled += 1
-                    await trio.sleep(_AGAIN_AFTER_S)
-                    await declare(channel, self._plan, [self._queue])
-        self.stopped_at_s = self._tally.now_s()
+                    # The queue was lost with its node, so declare it again.
+                    self._recorder.interval.cancelled += 1
+                    await trio.sleep(_RESUBSCRIBE_DELAY_S)
+                    await declare_queues(channel, self._plan, [self._queue_index])
+        self.stopped_at_s = self._recorder.now_s()
 
     async def _consume(self, channel: Channel) -> None:
         plan = self._plan
         is_stream = plan.arguments.get("x-queue-type") == "stream"
         async with channel.consume(
-            plan.queues[self._queue],
+            plan.queues[self._queue_index],
             prefetch=plan.prefetch,
             no_ack=plan.is_auto_ack,
-            offset="first" if is_stream else None,  # as with other queues: what is there, too
+            # Read a stream from its start, so that it delivers existing messages as other queues
+            # do.
+            offset="first" if is_stream else None,
         ) as deliveries:
             async for message in deliveries:
-                self._take(message)
+                self._record_delivery(message)
                 if not plan.is_auto_ack:
                     await message.ack()
-                self._left -= 1
-                if not self._left:
+                self._remaining_messages -= 1
+                if not self._remaining_messages:
                     return
 
-    def _take(self, message: Message) -> None:
-        tally, receipts = self._tally, self._receipts
-        now_ns = tally.clock.now_ns()
-        tally.interval.consumed += 1
-        tally.last_consumed_at_ns = now_ns
-        stamp = stamp_of(message.body)
-        if stamp is None:
-            receipts.faults.foreign += 1
+    def _record_delivery(self, message: Message) -> None:
+        recorder, received_messages = self._recorder, self._received_messages
+        now_ns = recorder.clock.now_ns()
+        recorder.interval.consumed += 1
+        recorder.last_consumed_at_ns = now_ns
+        header = parse_body_header(message.body)
+        if header is None:
+            received_messages.anomalies.foreign += 1
             return
-        tally.interval.delivery.record((now_ns - stamp.sent_at_ns) // 1000)
+        recorder.interval.delivery.record((now_ns - header.sent_at_ns) // 1000)
         if not self._plan.verifies:
             return
-        if stamp.run != self._plan.run:
-            receipts.faults.foreign += 1
-        elif not is_intact(message.body):
-            receipts.faults.corrupt += 1
+        if header.run_id != self._plan.run:
+            received_messages.anomalies.foreign += 1
+        elif not has_valid_checksum(message.body):
+            received_messages.anomalies.corrupt += 1
         else:
-            receipts.take(
-                queue=self._queue,
-                consumer=self._number,
-                producer=stamp.producer,
-                sequence=stamp.sequence,
+            received_messages.record(
+                queue=self._queue_index,
+                consumer=self._index,
+                producer=header.producer,
+                sequence=header.sequence,
                 is_redelivered=message.redelivered,
             )

@@ -1,4 +1,4 @@
-"""Why a run cannot be made, or gone on with."""
+"""The errors that stop a load test."""
 
 from __future__ import annotations
 
@@ -19,69 +19,72 @@ from leveret.client import (
 )
 
 
-class Kind(Enum):
-    """What can be done about it."""
+class PerfErrorKind(Enum):
+    """The category of a `PerfError`, which determines the exit code."""
 
-    WRONG = "wrong"
-    """Ask for something else."""
+    INVALID_OPTIONS = "wrong"
     UNREACHABLE = "unreachable"
-    """See whether the broker runs, and where."""
+    """The broker can't be reached."""
     REFUSED = "refused"
-    """The broker does not want it; the text says why."""
+    """The broker refused a request; the message says why."""
     STOPPED = "stopped"
-    """Nothing: somebody wanted it to end."""
-    BROKEN = "broken"
-    """A bug in this program."""
+    """The user stopped the run."""
+    INTERNAL_ERROR = "broken"
+    """The load test itself has a bug."""
 
 
 class PerfError(Exception):
-    """Ends a run; the text says what to do."""
+    """An error that stops a load test. Its message tells the user what to do."""
 
-    def __init__(self, kind: Kind, text: str) -> None:
+    def __init__(self, kind: PerfErrorKind, text: str) -> None:
         super().__init__(text)
         self.kind = kind
 
 
-_REMEDIES: Final[tuple[tuple[type[ClientError], Kind, str], ...]] = (
-    (InvalidUrl, Kind.WRONG, "Write for example amqp://guest:guest@127.0.0.1:5672/"),
+_REMEDIES: Final[tuple[tuple[type[ClientError], PerfErrorKind, str], ...]] = (
+    (
+        InvalidUrl,
+        PerfErrorKind.INVALID_OPTIONS,
+        "Write for example amqp://guest:guest@127.0.0.1:5672/",
+    ),
     (
         ConnectFailed,
-        Kind.UNREACHABLE,
+        PerfErrorKind.UNREACHABLE,
         "Start a broker with `leveret node`, or give a broker's URL: leveret perf amqp://HOST:PORT",
     ),
     (
         AuthenticationRefused,
-        Kind.REFUSED,
+        PerfErrorKind.REFUSED,
         "Give user and password in the URL: amqp://user:password@host/",
     ),
     (
         VirtualHostRefused,
-        Kind.REFUSED,
+        PerfErrorKind.REFUSED,
         "Give another virtual host in the URL, amqp://host/name, or give the user rights on it",
     ),
     (
         AccessRefused,
-        Kind.REFUSED,
+        PerfErrorKind.REFUSED,
         "Give the user rights to configure, write and read the queue and the exchange",
     ),
     (
         PreconditionFailed,
-        Kind.REFUSED,
+        PerfErrorKind.REFUSED,
         "Check these options: --queue, --exchange, --transient, --queue-arg, --predeclared",
     ),
     (
         NotFound,
-        Kind.REFUSED,
+        PerfErrorKind.REFUSED,
         "Declare the queue and exchange first, or run the command without --predeclared",
     ),
-    (ChannelClosed, Kind.REFUSED, ""),
-    (ConnectionClosed, Kind.UNREACHABLE, "See the broker's log"),
+    (ChannelClosed, PerfErrorKind.REFUSED, ""),
+    (ConnectionClosed, PerfErrorKind.UNREACHABLE, "See the broker's log"),
 )
 
 
-def explained(error: ClientError) -> PerfError:
-    """The end of a run by an error of the client, with what to do about it."""
+def to_perf_error(error: ClientError) -> PerfError:
+    """Convert a client error to a `PerfError` that includes a remedy."""
     for cls, kind, remedy in _REMEDIES:
         if isinstance(error, cls):
             return PerfError(kind, f"{error}\n{remedy}" if remedy else str(error))
-    return PerfError(Kind.REFUSED, str(error))
+    return PerfError(PerfErrorKind.REFUSED, str(error))

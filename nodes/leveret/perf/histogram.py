@@ -1,7 +1,7 @@
-"""How often which duration was seen, in little space: buckets whose width grows with the value.
+"""A compact histogram of durations, whose buckets get wider as the values grow.
 
-As in HdrHistogram: 64 buckets an octave, so that a value is told to within 1.6 %, whatever its
-size, and a million of them take no more room than some hundred numbers.
+As in HdrHistogram, there are 64 buckets per power of two. Values are thus accurate to 1.6 %, and a
+million of them need only a few hundred counters.
 """
 
 from __future__ import annotations
@@ -10,42 +10,43 @@ from typing import Final
 
 import msgspec
 
-_BITS: Final = 6
-"""A bucket above 2^7 is 2^-6 of its value wide."""
+_PRECISION_BITS: Final = 6
+"""Sets the precision: each bucket is about 2^-6 as wide as its value. Values below 2^7 are
+exact."""
 
 
 class Histogram(msgspec.Struct):
-    """Durations in microseconds.
+    """A histogram of durations in microseconds.
 
     Example:
         >>> histogram = Histogram()
         >>> for us in range(1, 1001):
         ...     histogram.record(us)
         >>> histogram.percentile_us(50), histogram.max_us, histogram.count
-        (499, 1000, 1000)
+        (502, 1000, 1000)
     """
 
     buckets: dict[int, int] = {}
-    """Values by bucket, see `_bucket`."""
+    """The number of values in each bucket, by bucket index."""
     count: int = 0
     sum_us: int = 0
     max_us: int = 0
 
     def record(self, us: int) -> None:
-        """Count one duration; a negative one, of clocks that differ, is none at all."""
-        if us < 0:  # noqa: PLR1730 - see below
+        """Count one duration. A negative one, caused by clock skew, counts as 0."""
+        if us < 0:  # noqa: PLR1730 - faster than max()
             us = 0
-        shift = us.bit_length() - _BITS - 1
-        bucket = us if shift <= 0 else (shift << _BITS) + (us >> shift)
+        shift = us.bit_length() - _PRECISION_BITS - 1
+        bucket = us if shift <= 0 else (shift << _PRECISION_BITS) + (us >> shift)
         buckets = self.buckets
         buckets[bucket] = buckets.get(bucket, 0) + 1
         self.count += 1
         self.sum_us += us
-        if us > self.max_us:  # noqa: PLR1730 - half the cost of max(), for each message
+        if us > self.max_us:  # noqa: PLR1730 - twice as fast as max(), and runs for every message
             self.max_us = us
 
-    def add(self, other: Histogram) -> None:
-        """Count all that `other` counted."""
+    def merge(self, other: Histogram) -> None:
+        """Add all the values of `other` to this histogram."""
         for bucket, count in other.buckets.items():
             self.buckets[bucket] = self.buckets.get(bucket, 0) + count
         self.count += other.count
@@ -53,25 +54,25 @@ class Histogram(msgspec.Struct):
         self.max_us = max(self.max_us, other.max_us)
 
     def percentile_us(self, percent: float) -> int:
-        """The duration that `percent` of all do not exceed, 0 if there are none."""
-        wanted = self.count * percent / 100
+        """Return the given percentile, or 0 if the histogram is empty."""
+        rank = self.count * percent / 100
         seen = 0
         for bucket in sorted(self.buckets):
             seen += self.buckets[bucket]
-            if seen >= wanted:
-                return min(_middle_us(bucket), self.max_us)
+            if seen >= rank:
+                return min(_bucket_middle_us(bucket), self.max_us)
         return self.max_us
 
     @property
     def mean_us(self) -> float:
-        """The arithmetic mean, 0 if there are none."""
+        """The arithmetic mean, or 0 if the histogram is empty."""
         return self.sum_us / self.count if self.count else 0.0
 
 
-def _middle_us(bucket: int) -> int:
-    """The middle of a bucket, rounded down."""
-    shift = (bucket >> _BITS) - 1
+def _bucket_middle_us(bucket: int) -> int:
+    """Return a bucket's middle value, rounded down."""
+    shift = (bucket >> _PRECISION_BITS) - 1
     if shift <= 0:
         return bucket
-    low = (bucket - (shift << _BITS)) << shift
+    low = (bucket - (shift << _PRECISION_BITS)) << shift
     return low + (1 << shift >> 1)

@@ -1,4 +1,7 @@
-"""One producer: publishes as fast as the window, the rate and the broker let it."""
+"""The producer of a load test.
+
+It publishes as fast as its confirm window, its rate limit and the broker allow.
+"""
 
 from __future__ import annotations
 
@@ -9,115 +12,117 @@ import trio
 from leveret.amqp import Properties
 from leveret.client import Channel, Unroutable
 
-from .body import Bodies, stamp_of
-from .plan import QUEUE_HEADER, Plan
-from .receipts import Bits, Sent
-from .reports import Tally
+from .body import BodyFactory, parse_body_header
+from .plan import QUEUE_HEADER, LoadPlan
+from .reports import IntervalRecorder
+from .verification import BitSet, SentReport
 
-_TURN: Final = 32
-"""Messages after which the other clients of the process have their turn, at the latest."""
+_MESSAGES_PER_YIELD: Final = 32
+"""The maximum number of messages that a producer sends before it lets other tasks run."""
 
 
 class Producer:
-    """Publishes on a channel; number: which of the plan's producers it is, from 0."""
+    """One producer of a load test. `index` is its position among the producers, from 0."""
 
-    def __init__(self, plan: Plan, number: int, tally: Tally) -> None:
+    def __init__(self, plan: LoadPlan, index: int, recorder: IntervalRecorder) -> None:
         self._plan = plan
-        self._number = number
-        self._tally = tally
-        self._bodies = Bodies(
-            run=plan.run,
-            producer=number,
+        self._index = index
+        self._recorder = recorder
+        self._body_factory = BodyFactory(
+            run_id=plan.run,
+            producer=index,
             size_bytes=plan.size_bytes,
             seed=plan.seed,
             has_checksum=plan.verifies,
         )
-        self._scope = trio.CancelScope()
-        self._attempted = 0
-        self._expected = Bits()
-        self.accepted = 0
-        """Messages that the broker confirmed, or without confirms all that were published."""
+        self._cancel_scope = trio.CancelScope()
+        self._attempted_count = 0
+        self._accepted_sequences = BitSet()
+        self.accepted_count = 0
+        """The number of confirmed messages, or of published messages if confirms are off."""
         self.published_until_s = 0.0
-        """Seconds since the beginning, when it published no more."""
+        """When publishing stopped, in seconds since the start of the run."""
         self.confirmed_until_s = 0.0
-        """Seconds since the beginning, when it waited for no confirm any more."""
+        """When the wait for confirms ended, in seconds since the start of the run."""
 
     def stop(self) -> None:
-        """Have it publish nothing more; it still waits for its confirms."""
-        self._scope.cancel()
+        """Stop publishing. The producer still waits for its outstanding confirms."""
+        self._cancel_scope.cancel()
 
-    def sent(self) -> Sent:
-        """What it sent, for the judge; of a plan that verifies."""
-        return Sent(self._number, self._attempted, self._expected.packed())
+    def sent_report(self) -> SentReport:
+        """Return a report of which messages were sent and accepted, to verify the deliveries."""
+        return SentReport(self._index, self._attempted_count, self._accepted_sequences.compress())
 
     async def run(self, channel: Channel) -> None:
-        """Publish until stopped, or as many messages as planned.
+        """Publish until stopped, or until the planned number of messages has been sent.
 
         Raises:
-            ClientError: the broker does not take them at all.
+            ClientError: the broker doesn't accept the messages at all.
         """
         if self._plan.window:
             await self._publish_with_confirms(channel)
         else:
-            await self._publish_alone(channel)
+            await self._publish_without_confirms(channel)
 
     async def _publish_with_confirms(self, channel: Channel) -> None:
-        tally, bodies = self._tally, self._bodies
+        recorder, body_factory = self._recorder, self._body_factory
         publisher = channel.publisher(
-            self._plan.key_of(self._number),
+            self._plan.routing_key_for(self._index),
             exchange=self._plan.exchange,
             properties=self._properties(),
             mandatory=self._plan.is_mandatory,
             window=self._plan.window,
-            on_settled=self._settled,
+            on_settled=self._on_settled,
         )
-        with self._scope:
-            pace = _Pace(self._plan.rate_per_s)
+        with self._cancel_scope:
+            rate_limiter = _RateLimiter(self._plan.rate_per_s)
             while not self._is_done():
-                await pace.turn(self._attempted)
+                await rate_limiter.wait_until_due(self._attempted_count)
                 await publisher.ready()
-                await publisher.send(bodies.make(self._attempted, tally.clock.now_ns()))
-                self._attempted += 1
-                tally.interval.published += 1
-        self.published_until_s = tally.now_s()
+                await publisher.send(
+                    body_factory.make_body(self._attempted_count, recorder.clock.now_ns())
+                )
+                self._attempted_count += 1
+                recorder.interval.published += 1
+        self.published_until_s = recorder.now_s()
         with trio.move_on_after(self._plan.drain_s):
             await publisher.flush()
-        self.confirmed_until_s = tally.now_s()
+        self.confirmed_until_s = recorder.now_s()
 
-    async def _publish_alone(self, channel: Channel) -> None:
-        tally, bodies = self._tally, self._bodies
-        key, exchange = self._plan.key_of(self._number), self._plan.exchange
+    async def _publish_without_confirms(self, channel: Channel) -> None:
+        recorder, body_factory = self._recorder, self._body_factory
+        key, exchange = self._plan.routing_key_for(self._index), self._plan.exchange
         properties = self._properties()
-        with self._scope:
-            pace = _Pace(self._plan.rate_per_s)
+        with self._cancel_scope:
+            rate_limiter = _RateLimiter(self._plan.rate_per_s)
             while not self._is_done():
-                await pace.turn(self._attempted)
-                number = self._attempted
-                # Counted as attempted first: it may have left when the wait for room is cancelled.
-                self._attempted += 1
-                body = bodies.make(number, tally.clock.now_ns())
+                await rate_limiter.wait_until_due(self._attempted_count)
+                number = self._attempted_count
+                # Count the attempt first, because a cancelled publish may already have been sent.
+                self._attempted_count += 1
+                body = body_factory.make_body(number, recorder.clock.now_ns())
                 await channel.publish(body, key, exchange=exchange, properties=properties)
-                self.accepted += 1
-                tally.interval.published += 1
+                self.accepted_count += 1
+                recorder.interval.published += 1
                 if self._plan.verifies:
-                    self._expected.add(number)
-        self.published_until_s = self.confirmed_until_s = tally.now_s()
+                    self._accepted_sequences.add(number)
+        self.published_until_s = self.confirmed_until_s = recorder.now_s()
 
     def _is_done(self) -> bool:
-        return 0 < self._plan.messages <= self._attempted
+        return 0 < self._plan.messages <= self._attempted_count
 
-    def _settled(self, body: bytes, error: Exception | None) -> None:
-        """Count a confirm, or a refusal."""
-        tally = self._tally
-        interval = tally.interval
+    def _on_settled(self, body: bytes, error: Exception | None) -> None:
+        """Count a confirm, a return or a nack."""
+        recorder = self._recorder
+        interval = recorder.interval
         if error is None:
-            stamp = stamp_of(body)
-            assert stamp is not None
-            self.accepted += 1
+            header = parse_body_header(body)
+            assert header is not None
+            self.accepted_count += 1
             interval.confirmed += 1
-            interval.confirm.record((tally.clock.now_ns() - stamp.sent_at_ns) // 1000)
+            interval.confirm.record((recorder.clock.now_ns() - header.sent_at_ns) // 1000)
             if self._plan.verifies:
-                self._expected.add(stamp.sequence)
+                self._accepted_sequences.add(header.sequence)
         elif isinstance(error, Unroutable):
             interval.returned += 1
         else:
@@ -127,23 +132,23 @@ class Producer:
         plan = self._plan
         properties = Properties(delivery_mode=2 if plan.is_durable else 1)
         if plan.exchange_type == "headers":
-            properties.headers = {QUEUE_HEADER: plan.key_of(self._number)}
+            properties.headers = {QUEUE_HEADER: plan.routing_key_for(self._index)}
         return properties
 
 
-class _Pace:
-    """Lets messages go at a rate, and the other tasks have their turns."""
+class _RateLimiter:
+    """Paces messages at a given rate, and yields to other tasks regularly."""
 
     def __init__(self, rate_per_s: float) -> None:
         self._rate_per_s = rate_per_s
-        self._began_at = trio.current_time()
+        self._started_at = trio.current_time()
 
-    async def turn(self, number: int) -> None:
-        """Wait until message `number` is due; one that is late goes at once."""
+    async def wait_until_due(self, sequence: int) -> None:
+        """Wait until it is time to send message `sequence`. Return at once if it is overdue."""
         if self._rate_per_s:
-            due = self._began_at + number / self._rate_per_s
+            due = self._started_at + sequence / self._rate_per_s
             if due > trio.current_time():
                 await trio.sleep_until(due)
                 return
-        if number % _TURN == 0:
+        if sequence % _MESSAGES_PER_YIELD == 0:
             await trio.lowlevel.checkpoint()

@@ -1,4 +1,7 @@
-"""What the processes of a run count, and report to each other as JSON, one object per line."""
+"""The messages between a load test's coordinator and its worker processes.
+
+Each message is sent as one line of JSON.
+"""
 
 from __future__ import annotations
 
@@ -9,117 +12,132 @@ import msgspec
 import trio
 
 from .histogram import Histogram
-from .receipts import Came, Faults, Sent
+from .verification import AnomalyCounts, ReceivedReport, SentReport
 
 
-class Command(msgspec.Struct, frozen=True):
-    """From the command to a worker. The plan comes first, as a line of its own."""
+class WorkerCommand(msgspec.Struct, frozen=True):
+    """A command from the coordinator to a worker process.
+
+    Before any command, the coordinator sends the load test's plan on a line of its own.
+    """
 
     do: Literal["begin", "stop producing", "stop"]
     at_ns: int = 0
-    """Of `begin`: when, by the wall clock."""
+    """The wall-clock time at which to start the load. Only the "begin" command uses it."""
 
 
-class Ready(msgspec.Struct, frozen=True, tag="ready"):
-    """All clients of the worker are connected."""
+class ReadyReport(msgspec.Struct, frozen=True, tag="ready"):
+    """Reports that all clients of a worker process are connected."""
 
 
-_SUMS: Final = (
+_SUMMED_FIELDS: Final = (
     *("published", "confirmed", "refused", "returned", "consumed", "reconnects", "cancelled"),
     "client_cpu_s",
 )
 
 
-class Interval(msgspec.Struct, tag="interval"):
-    """What happened between two ticks, in one worker or, added up, in all."""
+class IntervalReport(msgspec.Struct, tag="interval"):
+    """The counts for one reporting interval, from one worker or summed over all workers."""
 
     number: int
-    """From 1; it ends `number` intervals after the beginning, the last one may be short."""
+    """The interval's number, from 1. The last interval of a run may be short."""
     published: int = 0
     confirmed: int = 0
     refused: int = 0
-    """Messages answered with basic.nack."""
+    """The number of messages that the broker answered with `basic.nack`."""
     returned: int = 0
-    """Mandatory messages that fitted no queue."""
+    """The number of mandatory messages that the broker returned as unroutable."""
     consumed: int = 0
     reconnects: int = 0
     cancelled: int = 0
-    """Consumers that the broker cancelled; they began again."""
+    """The number of times that the broker cancelled a consumer, which then subscribed again."""
     unconfirmed: int = 0
-    """At its end."""
+    """The number of unconfirmed messages at the end of the interval."""
     disconnected: int = 0
-    """Clients without a broker at its end."""
+    """The number of clients without a connection at the end of the interval."""
     blocked: int = 0
-    """Producers whom the broker held back at its end."""
+    """The number of producers that the broker was blocking at the end of the interval."""
     client_cpu_s: float = 0.0
     busiest_cpu_s: float = 0.0
-    """The most that any one worker used."""
+    """The CPU time of the busiest worker process."""
     confirm: Histogram = msgspec.field(default_factory=Histogram)
-    """From a message's departure to its confirm."""
+    """The latencies from publish to confirm."""
     delivery: Histogram = msgspec.field(default_factory=Histogram)
-    """From a message's departure to its consumer."""
+    """The latencies from publish to delivery."""
 
-    def beside(self, other: Interval) -> None:
-        """Add what happened in another worker at the same time."""
-        self._count(other)
+    def merge_concurrent(self, other: IntervalReport) -> None:
+        """Add another worker's counts for the same interval."""
+        self._add_counts(other)
         self.unconfirmed += other.unconfirmed
         self.disconnected += other.disconnected
         self.blocked += other.blocked
         self.busiest_cpu_s = max(self.busiest_cpu_s, other.busiest_cpu_s)
 
-    def then(self, later: Interval) -> None:
-        """Add what happened later."""
-        self._count(later)
+    def merge_later(self, later: IntervalReport) -> None:
+        """Add the counts of a later interval."""
+        self._add_counts(later)
         self.number = later.number
         self.unconfirmed = later.unconfirmed
         self.disconnected = later.disconnected
         self.blocked = later.blocked
         self.busiest_cpu_s += later.busiest_cpu_s
 
-    def _count(self, other: Interval) -> None:
-        for name in _SUMS:
+    def _add_counts(self, other: IntervalReport) -> None:
+        for name in _SUMMED_FIELDS:
             setattr(self, name, getattr(self, name) + getattr(other, name))
-        self.confirm.add(other.confirm)
-        self.delivery.add(other.delivery)
+        self.confirm.merge(other.confirm)
+        self.delivery.merge(other.delivery)
 
 
-class Produced(msgspec.Struct, frozen=True, tag="produced"):
-    """All producers of the worker have ended; seconds since the beginning."""
+class ProducersDoneReport(msgspec.Struct, frozen=True, tag="produced"):
+    """Reports that all producers of a worker have stopped.
+
+    Times are in seconds since the start of the run.
+    """
 
     published_until_s: float
     confirmed_until_s: float
     arrivals: int
-    """Messages that the broker took and that are to come to consumers, one for each queue."""
+    """The number of deliveries to expect.
+
+    Each accepted message counts once for each of its queues that has a consumer."""
 
 
-class Consumed(msgspec.Struct, frozen=True, tag="consumed"):
-    """All consumers of the worker have taken as many messages as they were to take."""
+class ConsumersDoneReport(msgspec.Struct, frozen=True, tag="consumed"):
+    """Reports that all consumers of a worker have received their planned number of messages."""
 
 
-class Finished(msgspec.Struct, frozen=True, tag="finished"):
-    """The last word of a worker."""
+class FinalReport(msgspec.Struct, frozen=True, tag="finished"):
+    """The last report that a worker process sends before it exits."""
 
     consumed_at_s: float
-    """When the last message came, in seconds since the beginning; 0: none did."""
+    """When the last message arrived, in seconds since the start; 0 if none did."""
     stopped_at_s: float
-    """When the last consumer took no more."""
-    faults: Faults
-    sent: list[Sent] = []
-    came: list[Came] = []
+    """When the last consumer stopped."""
+    faults: AnomalyCounts
+    sent: list[SentReport] = []
+    came: list[ReceivedReport] = []
 
 
-class Failed(msgspec.Struct, frozen=True, tag="failed"):
-    """The worker cannot go on; kind as that of `PerfError`."""
+class FailureReport(msgspec.Struct, frozen=True, tag="failed"):
+    """Reports that a worker process has failed. `kind` is the value of a `PerfErrorKind`."""
 
     kind: str
     text: str
 
 
-Report = Ready | Interval | Produced | Consumed | Finished | Failed
+WorkerReport = (
+    ReadyReport
+    | IntervalReport
+    | ProducersDoneReport
+    | ConsumersDoneReport
+    | FinalReport
+    | FailureReport
+)
 
 
-async def lines_of(stream: trio.abc.ReceiveStream) -> AsyncGenerator[bytes]:
-    """Yield the whole lines that come, until the end, without their ends."""
+async def read_lines(stream: trio.abc.ReceiveStream) -> AsyncGenerator[bytes]:
+    """Yield each complete line of a stream, without its newline."""
     pieces: list[bytes] = []
     async for chunk in stream:
         first, *others = bytes(chunk).split(b"\n")
@@ -129,10 +147,11 @@ async def lines_of(stream: trio.abc.ReceiveStream) -> AsyncGenerator[bytes]:
             pieces = [other]
 
 
-class Clock:
-    """The wall clock as it was at the start, going on evenly: comparable between processes.
+class AlignedClock:
+    """A monotonic clock aligned with the wall clock, so that processes can compare times.
 
-    wall_ns: the wall clock; it is read once, since it may be set meanwhile.
+    wall_ns: returns the wall-clock time. It is called only once, because the wall clock may be
+        adjusted during the run.
     """
 
     def __init__(self, wall_ns: Callable[[], int]) -> None:
@@ -143,33 +162,33 @@ class Clock:
         return int(trio.current_time() * 1e9)
 
     def now_ns(self) -> int:
-        """Nanoseconds since 1970."""
+        """Return the current time, in nanoseconds since 1970."""
         return self._elapsed_ns() + self._offset_ns
 
-    def trio_time(self, at_ns: int) -> float:
-        """A time of this clock, on trio's."""
+    def to_trio_time(self, at_ns: int) -> float:
+        """Convert a time on this clock to trio's clock."""
         return (at_ns - self._offset_ns) / 1e9
 
 
-class Tally:
-    """The interval that is going on, in one process."""
+class IntervalRecorder:
+    """Collects the counts of one process for the current interval."""
 
-    def __init__(self, clock: Clock) -> None:
+    def __init__(self, clock: AlignedClock) -> None:
         self.clock = clock
-        self.interval = Interval(1)
-        self.began_at_ns = 0
+        self.interval = IntervalReport(1)
+        self.started_at_ns = 0
         self.last_consumed_at_ns = 0
 
-    def seconds_of(self, at_ns: int) -> float:
-        """A time, in seconds since the beginning of the run."""
-        return (at_ns - self.began_at_ns) / 1e9
+    def to_run_time_s(self, at_ns: int) -> float:
+        """Convert a clock time to seconds since the start of the run."""
+        return (at_ns - self.started_at_ns) / 1e9
 
     def now_s(self) -> float:
-        """Seconds since the beginning of the run."""
-        return self.seconds_of(self.clock.now_ns())
+        """Return the seconds since the start of the run."""
+        return self.to_run_time_s(self.clock.now_ns())
 
-    def take(self) -> Interval:
-        """The interval that has ended; the next one begins."""
+    def finish_interval(self) -> IntervalReport:
+        """Return the current interval, and start the next one."""
         ended = self.interval
-        self.interval = Interval(ended.number + 1)
+        self.interval = IntervalReport(ended.number + 1)
         return ended

@@ -1,4 +1,4 @@
-"""What a run found, and what it comes to in figures. Pure."""
+"""The results of a load test, and the statistics computed from them."""
 
 from __future__ import annotations
 
@@ -8,15 +8,15 @@ from typing import Any, Literal
 import msgspec
 
 from .histogram import Histogram
-from .plan import Plan
-from .receipts import Verdict
-from .reports import Interval
+from .plan import LoadPlan
+from .reports import IntervalReport
+from .verification import VerificationResult
 
 Phase = Literal["warm-up", "load", "drain"]
 
 
-class Latency(msgspec.Struct, frozen=True):
-    """Milliseconds."""
+class LatencyStats(msgspec.Struct, frozen=True):
+    """Latency statistics, in milliseconds."""
 
     count: int
     mean: float
@@ -27,13 +27,13 @@ class Latency(msgspec.Struct, frozen=True):
     max: float
 
 
-class Frame(msgspec.Struct, frozen=True, kw_only=True):
-    """One interval of all workers, as it is shown and kept."""
+class IntervalResult(msgspec.Struct, frozen=True, kw_only=True):
+    """The combined results of all worker processes for one reporting interval."""
 
     at_s: float
-    """Its end, in seconds since the beginning."""
+    """The end of the interval, in seconds since the start of the run."""
     span_s: float
-    """How long it was: the last one is cut short."""
+    """The length of the interval in seconds. The last interval of a run may be shorter."""
     phase: Phase
     published: int
     confirmed: int
@@ -45,39 +45,41 @@ class Frame(msgspec.Struct, frozen=True, kw_only=True):
     cancelled: int
     disconnected: int
     blocked: int
-    confirm_ms: Latency
-    delivery_ms: Latency
+    confirm_ms: LatencyStats
+    delivery_ms: LatencyStats
     client_cpu_s: float
     broker_cpu_s: float | None
-    """What the broker's processes used in it; None if they are not known."""
+    """The broker's CPU time in this interval, or None if its processes are unknown."""
     broker_memory_bytes: int | None
 
 
-class Result(msgspec.Struct, frozen=True, kw_only=True):
-    """One run against one broker. The spans are seconds after the warm-up."""
+class RunResult(msgspec.Struct, frozen=True, kw_only=True):
+    """The results of one run against one broker. Durations exclude the warm-up."""
 
     broker: str
-    """What it calls itself, such as `RabbitMQ 3.10.8`."""
+    """The broker's name and version, such as `RabbitMQ 3.10.8`."""
     guarantee: str
-    plan: Plan
-    total: Interval
-    """All behind the warm-up."""
+    plan: LoadPlan
+    total: IntervalReport
+    """The counts of all intervals after the warm-up."""
     published_s: float
     confirmed_s: float
     consumed_s: float
-    """Until the last message was published, confirmed, consumed."""
+    """The time in seconds until the last message was consumed.
+
+    `published_s` and `confirmed_s` are the times until the last publish and the last confirm."""
     watched_s: float
-    """How long the workers were watched, to the end of the last one."""
-    frames: list[Frame]
+    """The total measured time, until the last worker finished."""
+    frames: list[IntervalResult]
     broker_pids: list[int]
     broker_cpu_s: float | None
     broker_memory_bytes: int | None
-    """The most that was seen."""
-    verdict: Verdict | None
+    """The broker's peak memory use."""
+    verdict: VerificationResult | None
 
 
-class Summary(msgspec.Struct, frozen=True, kw_only=True):
-    """The figures of a broker, over one run or several slices."""
+class BrokerSummary(msgspec.Struct, frozen=True, kw_only=True):
+    """The statistics of one broker, combined from one or more runs."""
 
     broker: str
     published: int
@@ -91,52 +93,52 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
     published_slices_per_s: list[float]
     confirmed_slices_per_s: list[float]
     consumed_slices_per_s: list[float]
-    """The same for each slice: how much they differ says how much a difference means."""
-    confirm_ms: Latency
-    delivery_ms: Latency
+    """The consume rate of each run. Their spread shows whether a difference is significant."""
+    confirm_ms: LatencyStats
+    delivery_ms: LatencyStats
     reconnects: int
     cancelled: int
     broker_cpu_us: float | None
-    """A message; None if the broker's processes are not known."""
+    """The broker's CPU time per message, or None if its processes are unknown."""
     broker_memory_bytes: int | None
     client_cpu_us: float
     client_busiest: float
-    """The part of a processor that the busiest of the client's processes used."""
-    verdict: Verdict | None
+    """The fraction of a CPU that the busiest client process used."""
+    verdict: VerificationResult | None
 
 
-def frame_of(
-    interval: Interval,
+def build_interval_result(
+    interval: IntervalReport,
     *,
     at_s: float,
     span_s: float,
     phase: Phase,
     broker_cpu_s: float | None,
     broker_memory_bytes: int | None,
-) -> Frame:
-    """What is kept of an interval: percentiles for the histograms."""
-    return Frame(
+) -> IntervalResult:
+    """Convert an interval's report to its result, reducing the histograms to percentiles."""
+    return IntervalResult(
         at_s=round(at_s, 3),
         span_s=round(span_s, 3),
         phase=phase,
-        **_same(interval, Frame),
-        confirm_ms=latency_of(interval.confirm),
-        delivery_ms=latency_of(interval.delivery),
+        **_shared_fields(interval, IntervalResult),
+        confirm_ms=latency_stats(interval.confirm),
+        delivery_ms=latency_stats(interval.delivery),
         broker_cpu_s=broker_cpu_s,
         broker_memory_bytes=broker_memory_bytes,
     )
 
 
-def _same(interval: Interval, kind: type[msgspec.Struct]) -> dict[str, Any]:
-    """The fields of an interval that `kind` has, too."""
-    names = set(kind.__struct_fields__).intersection(interval.__struct_fields__)
+def _shared_fields(interval: IntervalReport, struct_type: type[msgspec.Struct]) -> dict[str, Any]:
+    """Return the interval's values for those fields that `struct_type` also has."""
+    names = set(struct_type.__struct_fields__).intersection(interval.__struct_fields__)
     return {name: getattr(interval, name) for name in names}
 
 
-def latency_of(histogram: Histogram) -> Latency:
-    """The usual percentiles."""
+def latency_stats(histogram: Histogram) -> LatencyStats:
+    """Return a histogram's mean, maximum and usual percentiles."""
     p50, p95, p99, p999 = (histogram.percentile_us(at) / 1000 for at in (50, 95, 99, 99.9))
-    return Latency(
+    return LatencyStats(
         count=histogram.count,
         mean=round(histogram.mean_us / 1000, 3),
         p50=p50,
@@ -147,11 +149,11 @@ def latency_of(histogram: Histogram) -> Latency:
     )
 
 
-def summary_of(results: Sequence[Result]) -> Summary:
-    """The figures of one broker's runs together."""
-    total = Interval(0)
+def summarize_runs(results: Sequence[RunResult]) -> BrokerSummary:
+    """Combine the results of one broker's runs."""
+    total = IntervalReport(0)
     for result in results:
-        total.then(result.total)
+        total.merge_later(result.total)
     handled = total.published or total.consumed
     seconds = sum(one.watched_s for one in results)
     cpu_s = [result.broker_cpu_s for result in results if result.broker_cpu_s is not None]
@@ -159,22 +161,22 @@ def summary_of(results: Sequence[Result]) -> Summary:
     published = [_rate(one.total.published, one.published_s) for one in results]
     confirmed = [_rate(one.total.confirmed, one.confirmed_s) for one in results]
     consumed = [_rate(one.total.consumed, one.consumed_s) for one in results]
-    return Summary(
+    return BrokerSummary(
         broker=results[0].broker,
-        **_same(total, Summary),
+        **_shared_fields(total, BrokerSummary),
         published_per_s=_rate(total.published, sum(one.published_s for one in results)),
         confirmed_per_s=_rate(total.confirmed, sum(one.confirmed_s for one in results)),
         consumed_per_s=_rate(total.consumed, sum(one.consumed_s for one in results)),
         published_slices_per_s=published,
         confirmed_slices_per_s=confirmed,
         consumed_slices_per_s=consumed,
-        confirm_ms=latency_of(total.confirm),
-        delivery_ms=latency_of(total.delivery),
+        confirm_ms=latency_stats(total.confirm),
+        delivery_ms=latency_stats(total.delivery),
         broker_cpu_us=sum(cpu_s) / handled * 1e6 if cpu_s and handled else None,
         broker_memory_bytes=max(memory, default=None),
         client_cpu_us=total.client_cpu_s / handled * 1e6 if handled else 0.0,
         client_busiest=total.busiest_cpu_s / seconds if seconds else 0.0,
-        verdict=_verdict_of([one.verdict for one in results if one.verdict is not None]),
+        verdict=_merge_verdicts([one.verdict for one in results if one.verdict is not None]),
     )
 
 
@@ -182,9 +184,11 @@ def _rate(count: int, seconds: float) -> float:
     return count / seconds if seconds > 0 else 0.0
 
 
-def _verdict_of(verdicts: Sequence[Verdict]) -> Verdict | None:
-    """All verdicts together, None for none."""
+def _merge_verdicts(verdicts: Sequence[VerificationResult]) -> VerificationResult | None:
+    """Add up the counts of several verification results, or return None if there are none."""
     if not verdicts:
         return None
-    names = Verdict.__struct_fields__
-    return Verdict(**{name: sum(getattr(one, name) for one in verdicts) for name in names})
+    names = VerificationResult.__struct_fields__
+    return VerificationResult(
+        **{name: sum(getattr(one, name) for one in verdicts) for name in names}
+    )

@@ -1,4 +1,7 @@
-"""One run from its beginning to its end: the queues, the processes of clients, the judgement."""
+"""Coordinates one load test.
+
+It declares the queues, controls the client processes, and verifies that all messages arrived.
+"""
 
 from __future__ import annotations
 
@@ -14,303 +17,328 @@ import trio
 
 from leveret.client import ClientError, Connection, connect
 
-from .errors import Kind, PerfError, explained
-from .plan import Plan
-from .receipts import Faults, Verdict, judge
+from .errors import PerfError, PerfErrorKind, to_perf_error
+from .plan import LoadPlan
 from .reports import (
-    Clock,
-    Command,
-    Consumed,
-    Failed,
-    Finished,
-    Interval,
-    Produced,
-    Ready,
-    Report,
-    lines_of,
+    AlignedClock,
+    ConsumersDoneReport,
+    FailureReport,
+    FinalReport,
+    IntervalReport,
+    ProducersDoneReport,
+    ReadyReport,
+    WorkerCommand,
+    WorkerReport,
+    read_lines,
 )
-from .result import Frame, Phase, Result, frame_of
-from .topology import Made, prepare, remove
-from .usage import Processes, Usage
+from .resource_usage import BrokerProcesses, ResourceUsage
+from .result import IntervalResult, Phase, RunResult, build_interval_result
+from .topology import CreatedTopology, delete_topology, prepare_topology
+from .verification import AnomalyCounts, VerificationResult, verify_messages
 
-WORKER: Final = (sys.executable, "-m", "leveret.perf.worker")
-_BEGIN_IN_S: Final = 0.1
-"""Between the word to begin and the beginning: time for it to reach all workers."""
-_REMOVE_WITHIN_S: Final = 5.0
-_GIVE_UP_AFTER_S: Final = 60.0
-_REPORT: Final = msgspec.json.Decoder(Report)
-_NEARLY: Final = 0.1
-"""The part of an interval by which timers may be late."""
-_LAST: Final = sys.maxsize
+WORKER_COMMAND: Final = (sys.executable, "-m", "leveret.perf.worker")
+_START_DELAY_S: Final = 0.1
+"""The delay between sending the start command and starting the load.
+
+It gives all workers time to receive the command."""
+_CLEANUP_TIMEOUT_S: Final = 5.0
+_RECONNECT_TIMEOUT_S: Final = 60.0
+_REPORT_DECODER: Final = msgspec.json.Decoder(WorkerReport)
+_TIMER_TOLERANCE: Final = 0.1
+"""How late a timer may fire, as a fraction of the reporting interval."""
+_ALL_INTERVALS: Final = sys.maxsize
 
 
-class _Worker:
-    """A process of clients, and what it has told."""
+class _WorkerProcess:
+    """A client process, and the reports that it has sent."""
 
-    def __init__(self, process: trio.Process, complaints: IO[bytes]) -> None:
+    def __init__(self, process: trio.Process, stderr_file: IO[bytes]) -> None:
         self.process = process
-        self.complaints = complaints
+        self.stderr_file = stderr_file
         self.is_ready = False
-        self.reported = 0
-        """The number of its last interval; all when it has finished."""
-        self.produced: Produced | None = None
-        self.has_consumed = False
-        self.finished: Finished | None = None
+        self.last_interval = 0
+        """The number of the last interval that the process has reported.
 
-    async def say(self, line: object) -> None:
-        """Send it a line; one that has ended is found out by its silence."""
+        It is `_ALL_INTERVALS` once the process has finished."""
+        self.producers_report: ProducersDoneReport | None = None
+        self.are_consumers_done = False
+        self.final_report: FinalReport | None = None
+
+    async def send(self, message: object) -> None:
+        """Send a message as a line of JSON.
+
+        Errors are ignored, because the task that reads the process's output notices if it has
+        exited.
+        """
         assert self.process.stdin is not None
         with suppress(trio.BrokenResourceError):
-            await self.process.stdin.send_all(msgspec.json.encode(line) + b"\n")
+            await self.process.stdin.send_all(msgspec.json.encode(message) + b"\n")
 
-    def complaint(self) -> str:
-        """The end of what it wrote on standard error."""
-        self.complaints.seek(0)
-        return self.complaints.read().decode(errors="replace")[-4000:]
+    def stderr_tail(self) -> str:
+        """Return the end of the process's stderr output."""
+        self.stderr_file.seek(0)
+        return self.stderr_file.read().decode(errors="replace")[-4000:]
 
 
-class Run:
-    """A run of a plan; used once.
+class LoadRun:
+    """One run of a load test; each instance can be used only once.
 
-    wall_ns: the wall clock. on_frame: told each interval as it is known. on_begin: told the
-    broker's name when the load begins.
+    wall_ns: returns the wall-clock time in nanoseconds.
+    on_interval: called with each interval's results.
+    on_start: called with the broker's name when the load starts.
     """
 
     def __init__(
         self,
-        plan: Plan,
+        plan: LoadPlan,
         *,
         wall_ns: Callable[[], int],
-        on_frame: Callable[[Frame], None] = lambda _: None,
-        on_begin: Callable[[str], None] = lambda _: None,
-        program: Sequence[str] = WORKER,
+        on_interval: Callable[[IntervalResult], None] = lambda _: None,
+        on_start: Callable[[str], None] = lambda _: None,
+        worker_command: Sequence[str] = WORKER_COMMAND,
     ) -> None:
         self._plan = plan
         self._wall_ns = wall_ns
-        self._on_frame = on_frame
-        self._on_begin = on_begin
-        self._program = list(program)
-        self._workers: list[_Worker] = []
-        self._changed = trio.Event()
+        self._on_interval = on_interval
+        self._on_start = on_start
+        self._worker_command = list(worker_command)
+        self._workers: list[_WorkerProcess] = []
+        self._state_changed = trio.Event()
         self._is_stopped = False
-        self._preparing = trio.CancelScope()
+        self._setup_scope = trio.CancelScope()
         self._load_ended_s = float("inf")
-        self._pending: dict[int, Interval] = {}
-        self._frames: list[Frame] = []
-        self._consumed = 0
-        self._moves = 0
-        """Intervals in which messages came, or may not have come for want of a broker."""
-        self._is_disturbed = False
-        self._processes: Processes | None = None
-        self._usage: Usage | None = None
-        self._total = Interval(0)
-        self._clock: Clock | None = None
-        self._began_at = 0.0
+        self._incomplete_intervals: dict[int, IntervalReport] = {}
+        self._interval_results: list[IntervalResult] = []
+        self._consumed_count = 0
+        self._activity_count = 0
+        """The number of reports so far in which a client consumed or was disconnected.
+
+        As long as this number grows, the run keeps waiting for the remaining messages."""
+        self._had_failover = False
+        self._broker_processes: BrokerProcesses | None = None
+        self._last_usage: ResourceUsage | None = None
+        self._total = IntervalReport(0)
+        self._clock: AlignedClock | None = None
+        self._started_at = 0.0
 
     def stop(self) -> None:
-        """End the load now; what must arrive may still do so. Before the load, end all."""
-        self._is_stopped = True
-        self._changed.set()
-        if self._clock is None:
-            self._preparing.cancel()
+        """Stop the load, but still wait for the expected messages.
 
-    async def run(self) -> Result:
-        """Do it.
+        If the load hasn't started yet, abort the run.
+        """
+        self._is_stopped = True
+        self._state_changed.set()
+        if self._clock is None:
+            self._setup_scope.cancel()
+
+    async def run(self) -> RunResult:
+        """Carry out the run, and return its results.
 
         Raises:
-            PerfError: it cannot be done.
+            PerfError: the run failed.
         """
         try:
-            with self._preparing:
+            with self._setup_scope:
                 return await self._run()
-            raise PerfError(Kind.STOPPED, "the run was stopped before the measurement began")
+            raise PerfError(
+                PerfErrorKind.STOPPED, "the run was stopped before the measurement began"
+            )
         except (ClientError, BaseExceptionGroup) as error:
             first: BaseException = error
             while isinstance(first, BaseExceptionGroup):
                 first = first.exceptions[0]
             if isinstance(first, ClientError):
-                raise explained(first) from None
+                raise to_perf_error(first) from None
             if isinstance(first, PerfError):
                 raise first from None
             raise
 
-    async def _run(self) -> Result:
+    async def _run(self) -> RunResult:
         plan = self._plan
-        connection = connect(plan.urls, name="leveret perf", give_up_after_s=_GIVE_UP_AFTER_S)
+        connection = connect(plan.urls, name="leveret perf", give_up_after_s=_RECONNECT_TIMEOUT_S)
         async with connection:
-            made = await prepare(connection, plan)
+            created = await prepare_topology(connection, plan)
             try:
-                await self._work(connection)
-                return self._result(connection)
+                await self._drive_workers(connection)
+                return self._build_result(connection)
             finally:
                 if not plan.is_kept:
-                    await _remove(connection, made)
+                    await _clean_up(connection, created)
 
-    async def _work(self, connection: Connection) -> None:
-        """Start the workers, and lead them through the run."""
+    async def _drive_workers(self, connection: Connection) -> None:
+        """Start the workers, and take them through the phases of the run."""
         async with trio.open_nursery() as nursery:
             for process in range(self._plan.processes):
                 await nursery.start(self._run_worker, process)
-            await self._until(lambda: all(one.is_ready for one in self._workers))
-            self._begin(connection)
+            await self._wait_until(lambda: all(one.is_ready for one in self._workers))
+            self._start_measuring(connection)
             assert self._clock is not None
-            begin = Command("begin", self._clock.now_ns() + int(_BEGIN_IN_S * 1e9))
-            self._began_at = self._clock.trio_time(begin.at_ns)
-            await self._say_to_all(begin)
-            await self._until_load_ends()
-            await self._say_to_all(Command("stop producing"))
-            producing = [one for one in self._workers if self._produces(one)]
-            await self._until(lambda: all(one.produced is not None for one in producing))
+            begin = WorkerCommand("begin", self._clock.now_ns() + int(_START_DELAY_S * 1e9))
+            self._started_at = self._clock.to_trio_time(begin.at_ns)
+            await self._broadcast(begin)
+            await self._wait_for_load_end()
+            await self._broadcast(WorkerCommand("stop producing"))
+            producing = [one for one in self._workers if self._has_producers(one)]
+            await self._wait_until(
+                lambda: all(one.producers_report is not None for one in producing)
+            )
             await self._drain()
-            await self._say_to_all(Command("stop"))
-            await self._until(lambda: all(one.finished is not None for one in self._workers))
-            self._emit()
+            await self._broadcast(WorkerCommand("stop"))
+            await self._wait_until(
+                lambda: all(one.final_report is not None for one in self._workers)
+            )
+            self._emit_complete_intervals()
 
-    def _begin(self, connection: Connection) -> None:
-        self._clock = Clock(self._wall_ns)
+    def _start_measuring(self, connection: Connection) -> None:
+        self._clock = AlignedClock(self._wall_ns)
         addresses = [_host_and_port(address) for address in connection.addresses]
-        self._processes = Processes(addresses)
-        self._usage = self._processes.usage()
-        self._on_begin(_name_of(connection))
+        self._broker_processes = BrokerProcesses(addresses)
+        self._last_usage = self._broker_processes.read_usage()
+        self._on_start(_broker_name(connection))
 
-    async def _until_load_ends(self) -> None:
+    async def _wait_for_load_end(self) -> None:
         plan = self._plan
-        deadline = self._began_at + plan.warm_up_s + plan.duration_s if plan.duration_s else None
-        producing = [one for one in self._workers if self._produces(one)]
-        consuming = [one for one in self._workers if self._consumes(one)]
+        deadline = self._started_at + plan.warm_up_s + plan.duration_s if plan.duration_s else None
+        producing = [one for one in self._workers if self._has_producers(one)]
+        consuming = [one for one in self._workers if self._has_consumers(one)]
 
         def is_over() -> bool:
             if self._is_stopped:
                 return True
             if producing:
-                return all(one.produced is not None for one in producing)
-            return all(one.has_consumed for one in consuming)
+                return all(one.producers_report is not None for one in producing)
+            return all(one.are_consumers_done for one in consuming)
 
         with trio.move_on_at(float("inf") if deadline is None else deadline):
-            await self._until(is_over)
-        self._load_ended_s = trio.current_time() - self._began_at
+            await self._wait_until(is_over)
+        self._load_ended_s = trio.current_time() - self._started_at
 
     async def _drain(self) -> None:
-        """Wait until all that was published has come, or nothing more does."""
+        """Wait until all expected messages have arrived, or until no more arrive."""
         plan = self._plan
-        wants_all = plan.verifies or (plan.is_counted and not self._is_stopped)
+        wants_all = plan.verifies or (plan.waits_for_all_messages and not self._is_stopped)
         if not (plan.producers and plan.consumers and wants_all):
             return
-        expected = sum(one.produced.arrivals for one in self._workers if one.produced is not None)
-        # After a loss some come twice: then only silence says that no more come.
-        while self._is_disturbed or self._consumed < expected:
+        expected = sum(
+            one.producers_report.arrivals
+            for one in self._workers
+            if one.producers_report is not None
+        )
+        # After a failover, duplicates inflate the count. So wait until no more messages arrive.
+        while self._had_failover or self._consumed_count < expected:
             with trio.move_on_after(plan.drain_s) as waiting:
-                await self._until(self._has_moved(since=self._moves))
+                await self._wait_until(self._activity_condition(since=self._activity_count))
             if waiting.cancelled_caught:
                 return
 
-    def _has_moved(self, *, since: int) -> Callable[[], bool]:
-        return lambda: self._moves > since
+    def _activity_condition(self, *, since: int) -> Callable[[], bool]:
+        return lambda: self._activity_count > since
 
-    # The workers
+    # The following methods manage the worker processes.
 
-    async def _run_worker(self, process: int, task_status: trio.TaskStatus[None]) -> None:
-        with tempfile.TemporaryFile() as complaints:
-            program = await trio.lowlevel.open_process(
-                [*self._program, str(process)],
+    async def _run_worker(self, process_index: int, task_status: trio.TaskStatus[None]) -> None:
+        with tempfile.TemporaryFile() as stderr_file:
+            child = await trio.lowlevel.open_process(
+                [*self._worker_command, str(process_index)],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
-                stderr=complaints,
-                # Ctrl-C is for the command alone, which then tells the workers.
+                stderr=stderr_file,
+                # Use a separate process group, so that only the coordinator gets Ctrl-C and then
+                # stops the workers.
                 process_group=0,
             )
-            worker = _Worker(program, complaints)
+            worker = _WorkerProcess(child, stderr_file)
             self._workers.append(worker)
             task_status.started()
             try:
-                await worker.say(self._plan)
-                assert program.stdout is not None
-                async with aclosing(lines_of(program.stdout)) as lines:
+                await worker.send(self._plan)
+                assert child.stdout is not None
+                async with aclosing(read_lines(child.stdout)) as lines:
                     async for line in lines:
-                        self._take(worker, _REPORT.decode(line))
-                await program.wait()
-                if worker.finished is None or program.returncode:
+                        self._on_report(worker, _REPORT_DECODER.decode(line))
+                await child.wait()
+                if worker.final_report is None or child.returncode:
                     raise PerfError(
-                        Kind.BROKEN,
+                        PerfErrorKind.INTERNAL_ERROR,
                         "a client process ended with code"
-                        f" {program.returncode}:\n{worker.complaint()}",
+                        f" {child.returncode}:\n{worker.stderr_tail()}",
                     )
             finally:
-                if program.returncode is None:
-                    program.kill()
+                if child.returncode is None:
+                    child.kill()
                 with trio.CancelScope(shield=True):
-                    await program.wait()
+                    await child.wait()
 
-    def _take(self, worker: _Worker, report: Report) -> None:
+    def _on_report(self, worker: _WorkerProcess, report: WorkerReport) -> None:
         match report:
-            case Ready():
+            case ReadyReport():
                 worker.is_ready = True
-            case Interval():
-                worker.reported = report.number
-                self._consumed += report.consumed
-                # While one looks for a broker, silence says nothing.
-                self._moves += report.consumed > 0 or report.disconnected > 0
+            case IntervalReport():
+                worker.last_interval = report.number
+                self._consumed_count += report.consumed
+                # While a client is reconnecting, silence doesn't mean that the queue is empty.
+                self._activity_count += report.consumed > 0 or report.disconnected > 0
                 if report.reconnects or report.cancelled:
-                    self._is_disturbed = True
-                pending = self._pending.get(report.number)
+                    self._had_failover = True
+                pending = self._incomplete_intervals.get(report.number)
                 if pending is None:
-                    self._pending[report.number] = report
+                    self._incomplete_intervals[report.number] = report
                 else:
-                    pending.beside(report)
-                self._emit()
-            case Produced():
-                worker.produced = report
-            case Consumed():
-                worker.has_consumed = True
-            case Finished():
-                worker.finished = report
-                worker.reported = _LAST
-            case Failed():
-                raise PerfError(Kind(report.kind), report.text)
-        self._changed.set()
+                    pending.merge_concurrent(report)
+                self._emit_complete_intervals()
+            case ProducersDoneReport():
+                worker.producers_report = report
+            case ConsumersDoneReport():
+                worker.are_consumers_done = True
+            case FinalReport():
+                worker.final_report = report
+                worker.last_interval = _ALL_INTERVALS
+            case FailureReport():
+                raise PerfError(PerfErrorKind(report.kind), report.text)
+        self._state_changed.set()
 
-    def _produces(self, worker: _Worker) -> bool:
-        return len(self._plan.producers_in(self._workers.index(worker))) > 0
+    def _has_producers(self, worker: _WorkerProcess) -> bool:
+        return len(self._plan.producers_in_process(self._workers.index(worker))) > 0
 
-    def _consumes(self, worker: _Worker) -> bool:
-        return len(self._plan.consumers_in(self._workers.index(worker))) > 0
+    def _has_consumers(self, worker: _WorkerProcess) -> bool:
+        return len(self._plan.consumers_in_process(self._workers.index(worker))) > 0
 
-    async def _say_to_all(self, command: Command) -> None:
+    async def _broadcast(self, command: WorkerCommand) -> None:
         for worker in self._workers:
-            await worker.say(command)
+            await worker.send(command)
 
-    async def _until(self, is_so: Callable[[], bool]) -> None:
-        """Wait until the workers' reports, or `stop`, have made something so."""
-        while not is_so():
-            self._changed = trio.Event()
-            await self._changed.wait()
+    async def _wait_until(self, condition: Callable[[], bool]) -> None:
+        """Wait until `condition` is true, checking after each report and after `stop`."""
+        while not condition():
+            self._state_changed = trio.Event()
+            await self._state_changed.wait()
 
-    # The figures
+    # The following methods compute the results.
 
-    def _emit(self) -> None:
-        """Make frames of the intervals that all workers have reported."""
-        complete = min(worker.reported for worker in self._workers)
-        for number in sorted(self._pending):
+    def _emit_complete_intervals(self) -> None:
+        """Compute and announce the result of each interval that all workers have reported."""
+        complete = min(worker.last_interval for worker in self._workers)
+        for number in sorted(self._incomplete_intervals):
             if number <= complete:
-                self._add_frame(self._pending.pop(number))
+                self._add_interval_result(self._incomplete_intervals.pop(number))
 
-    def _add_frame(self, interval: Interval) -> None:
+    def _add_interval_result(self, interval: IntervalReport) -> None:
         length_s = self._plan.interval_s
         began_s = (interval.number - 1) * length_s
         phase: Phase
         if interval.number * length_s <= self._plan.warm_up_s:
             phase = "warm-up"
-        elif began_s >= self._load_ended_s - _NEARLY * length_s:
+        elif began_s >= self._load_ended_s - _TIMER_TOLERANCE * length_s:
             phase = "drain"
         else:
             phase = "load"
         if phase != "warm-up":
-            self._total.then(interval)
-        assert self._processes is not None
-        usage, before = self._processes.usage(), self._usage
-        self._usage = usage
-        at_s = min(trio.current_time() - self._began_at, interval.number * length_s)
-        frame = frame_of(
+            self._total.merge_later(interval)
+        assert self._broker_processes is not None
+        usage, before = self._broker_processes.read_usage(), self._last_usage
+        self._last_usage = usage
+        at_s = min(trio.current_time() - self._started_at, interval.number * length_s)
+        frame = build_interval_result(
             interval,
             at_s=at_s,
             span_s=max(0.0, at_s - began_s),
@@ -318,13 +346,15 @@ class Run:
             broker_cpu_s=usage.cpu_s - before.cpu_s if usage and before else None,
             broker_memory_bytes=usage.memory_bytes if usage else None,
         )
-        self._frames.append(frame)
-        self._on_frame(frame)
+        self._interval_results.append(frame)
+        self._on_interval(frame)
 
-    def _result(self, connection: Connection) -> Result:
+    def _build_result(self, connection: Connection) -> RunResult:
         plan = self._plan
-        produced = [one.produced for one in self._workers if one.produced is not None]
-        finished = [one.finished for one in self._workers if one.finished is not None]
+        produced = [
+            one.producers_report for one in self._workers if one.producers_report is not None
+        ]
+        finished = [one.final_report for one in self._workers if one.final_report is not None]
         published_until_s = max((one.published_until_s for one in produced), default=0.0)
         confirmed_until_s = max((one.confirmed_until_s for one in produced), default=0.0)
         consumed_until_s = max((one.consumed_at_s for one in finished), default=0.0)
@@ -332,47 +362,47 @@ class Run:
             consumed_until_s = max(consumed_until_s, published_until_s)
         elif not plan.messages:
             consumed_until_s = max((one.stopped_at_s for one in finished), default=0.0)
-        behind_warm_up = [frame for frame in self._frames if frame.phase != "warm-up"]
-        cpu_s = [one.broker_cpu_s for one in behind_warm_up if one.broker_cpu_s is not None]
-        memory = [one.broker_memory_bytes for one in behind_warm_up if one.broker_memory_bytes]
-        return Result(
-            broker=_name_of(connection),
+        after_warm_up = [frame for frame in self._interval_results if frame.phase != "warm-up"]
+        cpu_s = [one.broker_cpu_s for one in after_warm_up if one.broker_cpu_s is not None]
+        memory = [one.broker_memory_bytes for one in after_warm_up if one.broker_memory_bytes]
+        return RunResult(
+            broker=_broker_name(connection),
             guarantee=connection.guarantee,
             plan=plan,
             total=self._total,
             published_s=max(0.0, published_until_s - plan.warm_up_s),
             confirmed_s=max(0.0, confirmed_until_s - plan.warm_up_s),
             consumed_s=max(0.0, consumed_until_s - plan.warm_up_s),
-            watched_s=sum(frame.span_s for frame in behind_warm_up),
-            frames=self._frames,
-            broker_pids=self._processes.pids if self._processes is not None else [],
+            watched_s=sum(frame.span_s for frame in after_warm_up),
+            frames=self._interval_results,
+            broker_pids=self._broker_processes.pids if self._broker_processes is not None else [],
             broker_cpu_s=sum(cpu_s) if cpu_s else None,
             broker_memory_bytes=max(memory, default=None),
-            verdict=_verdict_of(plan, finished) if plan.verifies else None,
+            verdict=_verify_run(plan, finished) if plan.verifies else None,
         )
 
 
-def _verdict_of(plan: Plan, finished: Sequence[Finished]) -> Verdict:
-    faults = Faults()
+def _verify_run(plan: LoadPlan, finished: Sequence[FinalReport]) -> VerificationResult:
+    faults = AnomalyCounts()
     for one in finished:
         faults.add(one.faults)
     sent = [
-        (of_producer, plan.queues_of(of_producer.producer))
+        (sent_report, plan.queues_of_producer(sent_report.producer))
         for one in finished
-        for of_producer in one.sent
+        for sent_report in one.sent
     ]
-    return judge(sent, [came for one in finished for came in one.came], faults)
+    return verify_messages(sent, [received for one in finished for received in one.came], faults)
 
 
-async def _remove(connection: Connection, made: Made) -> None:
-    """Delete what was made, whatever ended the run; a broker that is gone keeps it."""
-    with trio.move_on_after(_REMOVE_WITHIN_S, shield=True), suppress(ClientError):
-        await remove(connection, made)
+async def _clean_up(connection: Connection, created: CreatedTopology) -> None:
+    """Delete what the run created, even if cancelled. Errors from the broker are ignored."""
+    with trio.move_on_after(_CLEANUP_TIMEOUT_S, shield=True), suppress(ClientError):
+        await delete_topology(connection, created)
 
 
-def _name_of(connection: Connection) -> str:
+def _broker_name(connection: Connection) -> str:
     properties = connection.server_properties
-    # Leveret's product is the one that it is compatible with; its own name stands beside it.
+    # Leveret reports RabbitMQ as its `product`, and its own name as `broker`.
     broker, version = properties.get("broker"), properties.get("broker_version")
     if broker is None:
         broker, version = properties.get("product", "broker"), properties.get("version", "")

@@ -1,11 +1,11 @@
-"""Processors: they transform, split and join messages, and call web services.
+"""Processors, which transform, split and join messages, and call web services.
 
-A processor is a runtime parameter of the catalog; the node that leads its source runs it.
-`here` is what a node begins with; the rest is loaded with the first processor, as it brings
-libraries that nothing else needs.
+A processor is a runtime parameter in the catalog, and runs on the node that leads its source queue.
+A node imports only `manager` at start-up. It imports the other modules when the first processor is
+defined, because they need libraries that nothing else uses.
 """
 
 from typing import Final
 
-COMPONENT: Final = "processor"
-"""The component of the parameters that are processors."""
+PARAMETER_COMPONENT: Final = "processor"
+"""The `component` of the runtime parameters that define processors."""

@@ -1,10 +1,10 @@
-"""Joining: parts with one key become one message.
+"""The aggregate processor, which joins messages with the same key into one.
 
-Parts wait in the source queue, taken and not settled, so that they outlive their node.  Which of
-them make a message may depend on the time, which the next node would see otherwise.  So it is
-decided in writing: before anything is published, the *plan* tells it, a message in a queue of the
-processor's own that keeps the last one.  Who takes over makes what is planned, under the same
-numbers, and decides about the rest anew.
+The input messages (parts) stay unacknowledged in the source queue, so they survive a node failure.
+How parts are grouped can depend on timing, which another node wouldn't reproduce. So before
+publishing, the processor stores its grouping as a *plan*. The plan is a message in a separate
+queue, which keeps only the latest plan. A node that takes over publishes the planned groups with
+the same sequence numbers, and forms new groups from the remaining parts.
 """
 
 from __future__ import annotations
@@ -20,354 +20,399 @@ from leveret.actors import tell
 from leveret.amqp.delivery import Record, encode_record, encode_route
 from leveret.amqp.fields import Long
 from leveret.amqp.properties import Properties
-from leveret.broker.publishing.run import PublishRun
+from leveret.broker.publishing.batch import PublishBatch
 
-from .content import (
-    BODY_BYTES_MAX,
-    JSON,
-    ProcessingFailed,
-    encoded,
-    header_of,
-    is_json,
-    is_msgpack,
-    outgoing,
-    text_of,
-)
 from .destination import Destination
 from .expressions import Expression
-from .processor import AGAIN_S, ProcessorActor
-from .transforms import COUNT, NUMBER, WHOLE
+from .messages import (
+    BODY_BYTES_MAX,
+    JSON_CONTENT_TYPE,
+    ProcessingFailed,
+    build_output,
+    decode_text,
+    encode_json,
+    encode_output_header,
+    is_json,
+    is_msgpack,
+)
+from .processor import RETRY_DELAY_S, ProcessorActor
+from .transforms import PART_COUNT_HEADER, PART_NUMBER_HEADER, PART_OF_HEADER
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from .content import Outgoing, Taken
-    from .definition import Aggregate
-    from .place import Place, Tally
+    from .context import ProcessorContext, ProcessorStats
+    from .definition import AggregateDefinition
+    from .messages import InputMessage, OutputMessage
 
 log = logging.getLogger(__name__)
 
-PLAN: Final = -1
-"""In the place of a parcel's number: the run has the plan."""
-HELD_BYTES_MAX: Final = 64 << 20
-"""Of the parts that wait."""
-NUMBER_MAX: Final = 10**18
-"""Keys and numbers beyond this are texts: a plan has no room for very long numbers."""
-JOINED: Final = "x-parts"
-"""How many parts a message was made of."""
-INCOMPLETE: Final = "x-incomplete"
-"""Why a message was made before all parts were there."""
+PLAN_BATCH_ID: Final = -1
+"""The batch ID that marks a published message as the stored grouping plan, not as output."""
+WAITING_BYTES_MAX: Final = 64 << 20
+"""The maximum total size of the parts that are waiting to be joined."""
+INTEGER_KEY_MAX: Final = 10**18
+"""The limit for integer keys and part numbers.
+
+Larger ones are converted to strings, so that they can be stored as JSON."""
+PARTS_HEADER: Final = "x-parts"
+"""The header with the number of parts in a joined message."""
+INCOMPLETE_HEADER: Final = "x-incomplete"
+"""The header that explains why a message was joined before all parts had arrived."""
 
 
-class Group:
-    """Parts that become one message."""
+class PartGroup:
+    """The parts that will be joined into one message."""
 
     def __init__(self, key: int | str) -> None:
         self.key = key
-        self.parts: dict[int | str, Taken] = {}
-        """By their numbers; by their places in the queue if they have none."""
-        self.repeated: list[Taken] = []
-        """Parts whose number was there already."""
+        self.parts: dict[int | str, InputMessage] = {}
+        """The group's messages by part number.
+
+        A message without a part number is stored under its sequence number in the source queue."""
+        self.duplicates: list[InputMessage] = []
+        """The messages whose part number was already in the group."""
         self.size_bytes = 0
-        self.incomplete = ""
-        """Why it ended early."""
-        self.planned: list[int] = []
-        """The places of all that belongs to it, from its end on."""
+        self.incomplete_reason = ""
+        """Why the group was closed early; empty if it is complete."""
+        self.sequences: list[int] = []
+        """The sequence numbers of the group's messages in the source queue, set when the group
+        closes."""
 
     @property
-    def all(self) -> list[Taken]:
-        """All that is settled with it."""
-        return [*self.parts.values(), *self.repeated]
+    def messages(self) -> list[InputMessage]:
+        """All messages that are settled with this group, including duplicates."""
+        return [*self.parts.values(), *self.duplicates]
 
 
-class _Due:
-    """To itself: the time of a group is over."""
+class _GroupTimeout:
+    """A timer message that closes a group when its time is up."""
 
-    def __init__(self, group: Group) -> None:
+    def __init__(self, group: PartGroup) -> None:
         self.group = group
 
 
-class _WriteAgain:
-    """To itself: the plan was not taken."""
+class _RetryPlanWrite:
+    """A timer message that makes the processor try again to store its grouping plan."""
 
 
-class Planned(msgspec.Struct, array_like=True, frozen=True):
-    """A group as the plan tells it."""
+class PlannedGroup(msgspec.Struct, array_like=True, frozen=True):
+    """The stored record of which source messages form one group."""
 
-    uid: int
-    """Its queue: places begin anew in another one."""
+    queue_uid: int
+    """The source queue's UID. It is needed because a recreated queue reuses sequence numbers."""
     key: int | str
     sequences: list[int]
-    incomplete: str = ""
+    incomplete_reason: str = ""
 
 
 class AggregateActor(ProcessorActor):
-    """See the module."""
+    """A processor that collects parts by key, and publishes each group as one message."""
 
-    in_hand_bytes_max = HELD_BYTES_MAX
+    buffered_bytes_max = WAITING_BYTES_MAX
 
     def __init__(
-        self, place: Place, tally: Tally, definition: Aggregate, nursery: trio.Nursery
+        self,
+        context: ProcessorContext,
+        stats: ProcessorStats,
+        definition: AggregateDefinition,
+        nursery: trio.Nursery,
     ) -> None:
-        super().__init__(place, tally, nursery, prefetch=definition.src_prefetch_count)
+        super().__init__(context, stats, nursery, prefetch=definition.src_prefetch_count)
         self._definition = definition
-        self._by = Expression(definition.by)
-        self._number = Expression(definition.number)
-        self._total = Expression(definition.total)
-        self._to = Destination(definition)
-        self._groups: dict[int | str, Group] = {}
-        """Those that wait for parts, the oldest first."""
-        self._ended: list[Group] = []
-        """Those that are in no plan yet."""
-        self._in_plan: list[Group] = []
-        """Those of the last plan, and of earlier ones if the log may still have parts of them."""
-        self._writing: list[Group] = []
-        """Those of the plan that is on its way."""
-        self._is_writing = False
-        self._left: dict[int, Planned] = {}
-        """What an earlier node planned, by each of its parts."""
-        self._awaited: dict[int, list[int]] = {}
-        """Of these, by their first part, the parts that were not here yet when it was looked."""
-        self._waiting = self._waiting_bytes = 0
+        self._key_expression = Expression(definition.by)
+        self._number_expression = Expression(definition.number)
+        self._total_expression = Expression(definition.total)
+        self._destination = Destination(definition)
+        self._open_groups: dict[int | str, PartGroup] = {}
+        """The groups that are waiting for parts, oldest first."""
+        self._closed_groups: list[PartGroup] = []
+        """The groups that accept no more parts, but haven't been stored in a plan yet."""
+        self._planned_groups: list[PartGroup] = []
+        """The groups that have been stored in a plan, and whose parts may still be in the source
+        queue."""
+        self._groups_being_stored: list[PartGroup] = []
+        """The groups in the plan that is being stored."""
+        self._is_storing_plan = False
+        self._inherited_groups: dict[int, PlannedGroup] = {}
+        """The groups that a previous leader stored in its plan, by the sequence number of each
+        part."""
+        self._missing_inherited_parts: dict[int, list[int]] = {}
+        """For each group from a previous leader's plan, the parts that haven't been delivered yet.
+
+        The key is the sequence number of the group's first part."""
+        self._waiting_count = self._waiting_bytes = 0
 
     @property
     def is_busy(self) -> bool:
-        """See `ProcessorActor`."""
-        return self._is_writing or super().is_busy
+        return self._is_storing_plan or super().is_busy
 
     async def prepare(self) -> None:
-        """Read what an earlier node has planned."""
-        place = self.place
-        model = place.directory.catalog.model
-        while (queue := model.queue(place.vhost, place.plan_queue)) is None:
-            # Another node declares it.
-            self.tally.waits_for = f"there is no queue {place.plan_queue!r}"
-            await trio.sleep(AGAIN_S)
-        octets = (await place.directory.last_messages.of([queue])).get(queue.uid)
-        self._left, self._awaited = {}, {}
-        if octets is not None:
+        """Load the plan (the saved grouping of parts) that a previous leader may have stored."""
+        context = self.context
+        model = context.directory.catalog.model
+        while (queue := model.queue(context.vhost, context.plan_queue)) is None:
+            # Wait for the catalog's leader to declare the plan queue.
+            self.stats.waits_for = f"there is no queue {context.plan_queue!r}"
+            await trio.sleep(RETRY_DELAY_S)
+        data = (await context.directory.last_messages.read([queue])).get(queue.uid)
+        self._inherited_groups, self._missing_inherited_parts = {}, {}
+        if data is not None:
             try:
-                plan = msgspec.json.decode(Record(octets).body, type=list[Planned])
+                plan = msgspec.json.decode(Record(data).body, type=list[PlannedGroup])
             except msgspec.DecodeError:
                 log.warning(
                     "a processor could not read its saved progress, so it might aggregate some "
                     "messages twice",
-                    extra=place.told,
+                    extra=context.log_fields,
                 )
                 return
-            self._left = {
-                sequence: one for one in plan if one.uid == place.uid for sequence in one.sequences
+            self._inherited_groups = {
+                sequence: one
+                for one in plan
+                if one.queue_uid == context.source_uid
+                for sequence in one.sequences
             }
-        # What is planned needs all its parts here, whatever else waits.
-        self.prefetch = self._definition.src_prefetch_count + len(self._left)
+        # Raise the prefetch limit, so that all parts in the previous leader's plan can be
+        # delivered.
+        self.prefetch = self._definition.src_prefetch_count + len(self._inherited_groups)
 
     def receive(self, message: object) -> None:
-        """See `ProcessorActor`."""
         match message:
-            case _Due():
-                if self._groups.get(message.group.key) is message.group:
-                    self._end(
+            case _GroupTimeout():
+                if self._open_groups.get(message.group.key) is message.group:
+                    self._close_group(
                         message.group,
                         f"not all parts arrived within {self._definition.within_s:g} s",
                     )
-            case PublishRun() if message.epoch == PLAN:
-                self._planned(is_taken=not (message.refused or message.is_dropped))
-            case _WriteAgain():
+            case PublishBatch() if message.epoch == PLAN_BATCH_ID:
+                self._on_plan_written(is_stored=not (message.is_refused or message.is_dropped))
+            case _RetryPlanWrite():
                 self._write_plan()
             case _:
                 super().receive(message)
 
     def flush(self) -> None:
-        """Write down what this batch has decided."""
-        if self._ended and not self._is_writing:
+        """Store a new plan if any groups have been closed since the last plan."""
+        if self._closed_groups and not self._is_storing_plan:
             self._write_plan()
         super().flush()
 
     @property
-    def has_much(self) -> bool:
-        """See `ProcessorActor`; but what is planned needs all its parts here."""
-        return not self._left and super().has_much
+    def is_buffer_full(self) -> bool:
+        """Whether to pause deliveries.
 
-    # Gathering
+        They are never paused while groups from a previous leader's plan still need parts.
+        """
+        return not self._inherited_groups and super().is_buffer_full
 
-    def take(self, taken: Taken) -> None:
-        """Put a part to its group."""
-        if taken.sequence in self._left:
-            self._take_planned(self._left[taken.sequence])
+    # The following methods collect the parts.
+
+    def process(self, input_message: InputMessage) -> None:
+        """Add a part to its group, and close the group if it is complete."""
+        if input_message.sequence in self._inherited_groups:
+            self._resume_inherited_group(self._inherited_groups[input_message.sequence])
             return
         try:
-            key = _single(self._by.of(*taken.given(self._by)))
-            number = _single(self._number.of(*taken.given(self._number)))
-            total = _single(self._total.of(*taken.given(self._total)))
-        except Exception as error:  # noqa: BLE001 - told there
-            self.fail(taken, self.failure_of(error))
+            key = _normalize_key(
+                self._key_expression.evaluate(*input_message.expression_input(self._key_expression))
+            )
+            number = _normalize_key(
+                self._number_expression.evaluate(
+                    *input_message.expression_input(self._number_expression)
+                )
+            )
+            total = _normalize_key(
+                self._total_expression.evaluate(
+                    *input_message.expression_input(self._total_expression)
+                )
+            )
+        except Exception as error:  # noqa: BLE001 - `to_processing_failure` logs unexpected errors
+            self.fail_message(input_message, self.to_processing_failure(error))
             return
         if key is None:
-            self.fail(
-                taken, ProcessingFailed(f"the result of {self._by.text!r} is null for this message")
+            self.fail_message(
+                input_message,
+                ProcessingFailed(
+                    f"the result of {self._key_expression.text!r} is null for this message"
+                ),
             )
             return
-        taken.keep()
-        group = self._groups.get(key)
+        input_message.drop_caches()
+        group = self._open_groups.get(key)
         if group is None:
-            group = self._groups[key] = Group(key)
-            self.place.timers.after(self._definition.within_s, self.ref, _Due(group))
-        place_in_group = f" {taken.sequence}" if number is None else number
-        if place_in_group in group.parts:
-            group.repeated.append(taken)
+            group = self._open_groups[key] = PartGroup(key)
+            self.context.timers.send_after(
+                self._definition.within_s, self.ref, _GroupTimeout(group)
+            )
+        part_key = f" {input_message.sequence}" if number is None else number
+        if part_key in group.parts:
+            group.duplicates.append(input_message)
         else:
-            group.parts[place_in_group] = taken
-            group.size_bytes += taken.record.body_size
-        self._waiting += 1
-        self._waiting_bytes += taken.size_bytes
+            group.parts[part_key] = input_message
+            group.size_bytes += input_message.record.body_size
+        self._waiting_count += 1
+        self._waiting_bytes += input_message.size_bytes
         definition, count = self._definition, len(group.parts)
         if (
             count == definition.count
             or (isinstance(total, int) and count >= total)
             or (definition.size_bytes is not None and group.size_bytes >= definition.size_bytes)
         ):
-            self._end(group, "")
+            self._close_group(group, "")
         elif group.size_bytes >= BODY_BYTES_MAX:
-            self._end(
+            self._close_group(
                 group,
                 f"the combined message reached its size limit ({group.size_bytes} bytes) "
                 "before all parts arrived",
             )
         while (
-            self._waiting >= definition.src_prefetch_count or self._waiting_bytes >= HELD_BYTES_MAX
+            self._waiting_count >= definition.src_prefetch_count
+            or self._waiting_bytes >= WAITING_BYTES_MAX
         ):
-            oldest = next(iter(self._groups.values()))
-            self._end(
+            oldest = next(iter(self._open_groups.values()))
+            self._close_group(
                 oldest,
                 "the processor was holding too many messages, so it stopped waiting for the "
                 "missing parts",
             )
 
-    def _end(self, group: Group, incomplete: str) -> None:
-        """Make a message of a group as soon as that is written down."""
-        del self._groups[group.key]
-        group.incomplete = incomplete
-        group.planned = sorted(one.sequence for one in group.all)
-        self._waiting -= len(group.all)
-        self._waiting_bytes -= sum(one.size_bytes for one in group.all)
-        self._ended.append(group)
+    def _close_group(self, group: PartGroup, incomplete_reason: str) -> None:
+        """Close a group. It is published once a plan that contains it has been stored."""
+        del self._open_groups[group.key]
+        group.incomplete_reason = incomplete_reason
+        group.sequences = sorted(one.sequence for one in group.messages)
+        self._waiting_count -= len(group.messages)
+        self._waiting_bytes -= sum(one.size_bytes for one in group.messages)
+        self._closed_groups.append(group)
 
-    def _take_planned(self, planned: Planned) -> None:
-        """Make what was planned, once all of it that is left is here."""
-        state = self.place.directory.state(self.place.uid)
-        awaited = self._awaited.get(planned.sequences[0])
+    def _resume_inherited_group(self, planned: PlannedGroup) -> None:
+        """Publish a group from a previous leader's plan, once all its parts have been delivered."""
+        state = self.context.directory.queue_state(self.context.source_uid)
+        awaited = self._missing_inherited_parts.get(planned.sequences[0])
         if awaited is None:
-            awaited = self._awaited[planned.sequences[0]] = planned.sequences[::-1]
+            awaited = self._missing_inherited_parts[planned.sequences[0]] = planned.sequences[::-1]
         while awaited and (
-            awaited[-1] in self.held or state is None or state.locate(awaited[-1]) is None
+            awaited[-1] in self.unacked or state is None or state.locate(awaited[-1]) is None
         ):
             awaited.pop()
         if awaited:
             return
-        del self._awaited[planned.sequences[0]]
-        group = Group(planned.key)
-        group.incomplete, group.planned = planned.incomplete, planned.sequences
+        del self._missing_inherited_parts[planned.sequences[0]]
+        group = PartGroup(planned.key)
+        group.incomplete_reason, group.sequences = planned.incomplete_reason, planned.sequences
         for sequence in planned.sequences:
-            self._left.pop(sequence, None)
-            if (taken := self.held.get(sequence)) is None:
+            self._inherited_groups.pop(sequence, None)
+            if (input_message := self.unacked.get(sequence)) is None:
                 continue
             try:
-                number = _single(self._number.of(*taken.given(self._number)))
-            except Exception:  # noqa: BLE001 - as a part without a number
+                number = _normalize_key(
+                    self._number_expression.evaluate(
+                        *input_message.expression_input(self._number_expression)
+                    )
+                )
+            except Exception:  # noqa: BLE001 - treat the part as unnumbered
                 number = None
-            place_in_group = f" {sequence}" if number is None else number
-            if place_in_group in group.parts:
-                group.repeated.append(taken)
+            part_key = f" {sequence}" if number is None else number
+            if part_key in group.parts:
+                group.duplicates.append(input_message)
             else:
-                group.parts[place_in_group] = taken
-        self._in_plan.append(group)
-        self._make(group)
+                group.parts[part_key] = input_message
+        self._planned_groups.append(group)
+        self._publish_group(group)
 
-    # Deciding
+    # The following methods store the plan and publish the groups.
 
     def _write_plan(self) -> None:
-        """Write down all that is decided, and may not be in the log yet."""
-        place = self.place
-        self._in_plan = [group for group in self._in_plan if self._is_there(group.planned)]
-        known = {id(one): one for one in self._left.values()}.values()
-        left = [one for one in known if self._is_there(one.sequences)]
-        self._left = {sequence: one for one in left for sequence in one.sequences}
+        """Store a plan of all closed groups whose parts may still be in the source queue."""
+        context = self.context
+        self._planned_groups = [
+            group for group in self._planned_groups if self._any_in_queue(group.sequences)
+        ]
+        known = {id(one): one for one in self._inherited_groups.values()}.values()
+        still_queued = [one for one in known if self._any_in_queue(one.sequences)]
+        self._inherited_groups = {
+            sequence: one for one in still_queued for sequence in one.sequences
+        }
         plan = [
-            *left,
+            *still_queued,
             *(
-                Planned(place.uid, group.key, group.planned, group.incomplete)
-                for group in (*self._in_plan, *self._ended)
+                PlannedGroup(
+                    context.source_uid, group.key, group.sequences, group.incomplete_reason
+                )
+                for group in (*self._planned_groups, *self._closed_groups)
             ),
         ]
         body = msgspec.json.encode(plan)
-        run = PublishRun(
+        batch = PublishBatch(
             connection=self.ref,
             channel=0,
-            epoch=PLAN,
+            epoch=PLAN_BATCH_ID,
             exchange="",
-            routing_key=place.plan_queue,
+            routing_key=context.plan_queue,
             mandatory=False,
             first_confirm=0,
         )
-        header = Properties(content_type=JSON).encode(len(body))
-        run.records = [encode_record(encode_route("", place.plan_queue), header, body)]
-        run.size_bytes = len(run.records[0])
-        run.is_told = True
-        self._is_writing = True
-        self._writing, self._ended = self._ended, []
-        exchange = place.directory.exchange(place.vhost, "")
-        if exchange is None or not tell(exchange, run):
-            run.lose()
+        header = Properties(content_type=JSON_CONTENT_TYPE).encode(len(body))
+        batch.records = [encode_record(encode_route("", context.plan_queue), header, body)]
+        batch.size_bytes = len(batch.records[0])
+        batch.is_sent = True
+        self._is_storing_plan = True
+        self._groups_being_stored, self._closed_groups = self._closed_groups, []
+        exchange = context.directory.exchange(context.vhost, "")
+        if exchange is None or not tell(exchange, batch):
+            batch.reject()
 
-    def _is_there(self, sequences: Sequence[int]) -> bool:
-        """Say whether the source queue still has one of these messages."""
-        state = self.place.directory.state(self.place.uid)
+    def _any_in_queue(self, sequences: Sequence[int]) -> bool:
+        """Return whether the source queue still has any of these messages."""
+        state = self.context.directory.queue_state(self.context.source_uid)
         return state is not None and any(state.locate(one) is not None for one in sequences)
 
-    def _planned(self, *, is_taken: bool) -> None:
-        """Make what is written down now, unless another node has it meanwhile."""
-        self._is_writing = False
-        written, self._writing = self._writing, []
-        if not is_taken or self.place.is_blocked():
-            self._ended = [*written, *self._ended]
-            self._is_writing = bool(self._ended)
-            self.place.timers.after(AGAIN_S, self.ref, _WriteAgain())
+    def _on_plan_written(self, *, is_stored: bool) -> None:
+        """Publish the groups of a stored plan, unless this node has lost the leadership."""
+        self._is_storing_plan = False
+        written, self._groups_being_stored = self._groups_being_stored, []
+        if not is_stored or self.context.is_blocked():
+            self._closed_groups = [*written, *self._closed_groups]
+            self._is_storing_plan = bool(self._closed_groups)
+            self.context.timers.send_after(RETRY_DELAY_S, self.ref, _RetryPlanWrite())
             return
-        queue = self.place.directory.catalog.model.queue_by_uid(self.place.uid)
-        if queue is None or not self.place.directory.logs.leads(queue):
-            # Others may have the parts by now; if not, they come again here.
-            self.start_anew()
+        queue = self.context.directory.catalog.model.queue_by_uid(self.context.source_uid)
+        if queue is None or not self.context.directory.logs.is_leader_of(queue):
+            # This node no longer leads the queue, so another node may have the parts now. If not,
+            # restarting the consumer redelivers them here.
+            self.restart_consumer()
             return
-        self._in_plan += written
+        self._planned_groups += written
         for group in written:
-            self._make(group)
+            self._publish_group(group)
 
-    def _make(self, group: Group) -> None:
-        parts = sorted(group.parts.items(), key=lambda one: _order(one[0], one[1]))
-        taken = [part for _, part in parts]
+    def _publish_group(self, group: PartGroup) -> None:
+        parts = sorted(group.parts.items(), key=lambda one: _part_sort_key(one[0], one[1]))
+        sorted_parts = [part for _, part in parts]
         try:
-            joined = self._joined(group, taken)
-        except Exception as error:  # noqa: BLE001 - told there
-            failure = self.failure_of(error)
-            for one in group.all:
-                self.fail(one, failure)
+            joined = self._join_parts(group, sorted_parts)
+        except Exception as error:  # noqa: BLE001 - `to_processing_failure` logs unexpected errors
+            failure = self.to_processing_failure(error)
+            for one in group.messages:
+                self.fail_message(one, failure)
             return
-        self.publish(group.all, [joined], first=group.planned[0])
+        self.publish_output(group.messages, [joined], first_sequence=group.sequences[0])
 
-    def _joined(self, group: Group, parts: Sequence[Taken]) -> Outgoing:
-        """Return the message that parts make.
+    def _join_parts(self, group: PartGroup, parts: Sequence[InputMessage]) -> OutputMessage:
+        """Join parts into one message.
 
         Raises:
-            ProcessingFailed, ExpressionError: they make none.
+            ProcessingFailed, ExpressionError: the parts can't be joined.
         """
         definition = self._definition
         properties = parts[0].properties.copy()
         headers = dict(properties.headers or {})
-        for name in (NUMBER, COUNT, WHOLE):
+        for name in (PART_NUMBER_HEADER, PART_COUNT_HEADER, PART_OF_HEADER):
             headers.pop(name, None)
-        headers[JOINED] = Long(len(parts))
-        if group.incomplete:
-            headers[INCOMPLETE] = group.incomplete
+        headers[PARTS_HEADER] = Long(len(parts))
+        if group.incomplete_reason:
+            headers[INCOMPLETE_HEADER] = group.incomplete_reason
         properties.headers = headers
         bodies = [part.record.body for part in parts]
         if definition.format == "lines":
@@ -375,55 +420,57 @@ class AggregateActor(ProcessorActor):
         elif all(is_msgpack(part.properties.content_type) for part in parts):
             body = bytes(msgpack.Packer().pack_array_header(len(bodies))) + b"".join(bodies)
         else:
-            body = b"[" + b",".join(_as_json(part) for part in parts) + b"]"
-            properties.content_type, properties.content_encoding = JSON, None
-        if group.incomplete and definition.incomplete_queue is not None:
-            header = header_of(properties, len(body))
-            return outgoing("", definition.incomplete_queue, header, body)
-        return self._to.outgoing(parts[0], properties, body)
+            body = b"[" + b",".join(_part_as_json(part) for part in parts) + b"]"
+            properties.content_type, properties.content_encoding = JSON_CONTENT_TYPE, None
+        if group.incomplete_reason and definition.incomplete_queue is not None:
+            header = encode_output_header(properties, len(body))
+            return build_output("", definition.incomplete_queue, header, body)
+        return self._destination.build_message(parts[0], properties, body)
 
-    def forget(self) -> None:
-        """See `ProcessorActor`."""
-        super().forget()
-        self._groups.clear()
-        self._ended.clear()
-        self._in_plan.clear()
-        self._writing.clear()
-        self._left, self._awaited = {}, {}
-        self._waiting = self._waiting_bytes = 0
+    def reset(self) -> None:
+        super().reset()
+        self._open_groups.clear()
+        self._closed_groups.clear()
+        self._planned_groups.clear()
+        self._groups_being_stored.clear()
+        self._inherited_groups, self._missing_inherited_parts = {}, {}
+        self._waiting_count = self._waiting_bytes = 0
 
 
-def _as_json(part: Taken) -> bytes:
+def _part_as_json(part: InputMessage) -> bytes:
     body = part.record.body
     if is_json(body) and not body.startswith((b"\xef\xbb\xbf", b"\xff\xfe", b"\xfe\xff")):
         return body
-    if (text := text_of(body)) is None and part.body is None:
+    if (text := decode_text(body)) is None and part.body is None:
         raise ProcessingFailed(
             "cannot add the message to a JSON array, because the message's body is neither JSON "
             "nor text"
         )
-    return encoded(part.body if part.body is not None else text)
+    return encode_json(part.body if part.body is not None else text)
 
 
-def _single(value: object) -> int | str | None:
-    """Return what a key or a number may be: two that look alike are the same.
+def _normalize_key(value: object) -> int | str | None:
+    """Normalize a key or part number, so that 7 and "7" are equal.
 
-    It can be written in a plan, whatever octets a client sent.
+    The result can always be stored in a plan, whatever bytes the client sent.
     """
     if value is None or isinstance(value, list | dict):
         return None
     if isinstance(value, str):
         text = value.strip()
-        if text.isdecimal() and len(text) < len(str(NUMBER_MAX)):
+        if text.isdecimal() and len(text) < len(str(INTEGER_KEY_MAX)):
             return int(text)
         return value.encode(errors="backslashreplace").decode()
-    if isinstance(value, int) and not isinstance(value, bool) and abs(value) < NUMBER_MAX:
+    if isinstance(value, int) and not isinstance(value, bool) and abs(value) < INTEGER_KEY_MAX:
         return value
     return str(value)
 
 
-def _order(number: int | str, part: Taken) -> tuple[int, int, str]:
-    """Return what parts are sorted by: numbers first, then texts, then places in the queue."""
+def _part_sort_key(number: int | str, part: InputMessage) -> tuple[int, int, str]:
+    """Return a sort key: integer part numbers first, then string ones, then unnumbered parts.
+
+    Unnumbered parts keep their order in the queue.
+    """
     if isinstance(number, int):
         return 0, number, ""
     return (2, part.sequence, "") if number.startswith(" ") else (1, 0, number)

@@ -1,8 +1,7 @@
-"""Which hosts a node's processors may call: those that its administrator lists. Pure.
+"""The allow-list of hosts that a node's processors may call.
 
-A name that is listed may lead to any public address.  An address that is not public (of this
-machine, a private network, a link) must be listed itself, whatever name leads to it: names are
-answered by somebody else.
+A listed name may resolve to any public address. A non-public address (loopback, private or
+link-local) must be listed itself, because DNS may be controlled by someone else.
 """
 
 from __future__ import annotations
@@ -15,26 +14,26 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
     from ipaddress import IPv4Network
 
-    AnAddress = IPv4Address | IPv6Address
+    IpAddress = IPv4Address | IPv6Address
 
-PORTS: Final = (80, 443)
-"""Of an entry that names none."""
-EXPECTED: Final = (
+DEFAULT_PORTS: Final = (80, 443)
+"""The ports that an allow-list entry permits if it doesn't name a port."""
+SYNTAX_HINT: Final = (
     'expected hosts such as "api.example.com", "*.example.com", "10.1.0.0/16:8080" or "[::1]:8080"'
 )
-_NAME: Final = re.compile(
+_HOST_NAME_PATTERN: Final = re.compile(
     r"(\*\.)?([a-z0-9_]([a-z0-9_-]*[a-z0-9_])?\.)*[a-z0-9_]([a-z0-9_-]*[a-z0-9_])?"
 )
-_BEHIND_GATEWAY: Final = IPv6Network("64:ff9b::/96")
-"""Where gateways have the addresses of IPv4 (RFC 6052)."""
+_NAT64_PREFIX: Final = IPv6Network("64:ff9b::/96")
+"""The NAT64 prefix, which embeds IPv4 addresses (RFC 6052)."""
 
 
 class HostRefused(Exception):
-    """The host may not be called; the text says what would allow it."""
+    """The host may not be called; the message says how to allow it."""
 
 
-class Listed(NamedTuple):
-    """An entry: a name, or a network; and a port."""
+class AllowedHost(NamedTuple):
+    """An allow-list entry: a host name or a network, with an optional port."""
 
     text: str
     name: str
@@ -44,120 +43,126 @@ class Listed(NamedTuple):
     def __str__(self) -> str:
         return self.text
 
-    def has_port(self, port: int) -> bool:
-        """Say whether it is for a port."""
-        return port in PORTS if self.port is None else port == self.port
+    def allows_port(self, port: int) -> bool:
+        """Return whether this entry covers a port."""
+        return port in DEFAULT_PORTS if self.port is None else port == self.port
 
-    def has_name(self, host: str) -> bool:
-        """Say whether it is for a name."""
+    def allows_name(self, host: str) -> bool:
+        """Return whether this entry covers a host name."""
         if self.name.startswith("*."):
             return host.endswith(self.name[1:])
         return bool(self.name) and host == self.name
 
 
-def parse_host(text: str) -> Listed:
-    """Read an entry.
+def parse_allowed_host(text: str) -> AllowedHost:
+    """Parse an allow-list entry.
 
     Raises:
-        ValueError: it is none; the text says what was expected.
+        ValueError: the entry is invalid; the message says what was expected.
     """
     host, port = text.strip().lower(), None
-    if found := re.fullmatch(r"\[([^\]]*)\](?::([0-9]{1,5}))?", host):
-        host, digits = found.groups()
+    if bracket_match := re.fullmatch(r"\[([^\]]*)\](?::([0-9]{1,5}))?", host):
+        host, digits = bracket_match.groups()
         port = digits and int(digits)
     elif host.count(":") == 1:
         host, _, digits = host.partition(":")
         if not re.fullmatch("[0-9]{1,5}", digits):
-            raise ValueError(EXPECTED)
+            raise ValueError(SYNTAX_HINT)
         port = int(digits)
     port = None if port is None else int(port)
     if port is not None and not 0 < port < 65_536:
-        raise ValueError(EXPECTED)
+        raise ValueError(SYNTAX_HINT)
     try:
-        return Listed(text.strip(), "", ip_network(host, strict=False), port)
+        return AllowedHost(text.strip(), "", ip_network(host, strict=False), port)
     except ValueError:
         host = host.removesuffix(".")
-        if found or not _NAME.fullmatch(host) or re.fullmatch(r"[0-9.]*", host):
-            raise ValueError(EXPECTED) from None
-        return Listed(text.strip(), host, None, port)
+        if (
+            bracket_match
+            or not _HOST_NAME_PATTERN.fullmatch(host)
+            or re.fullmatch(r"[0-9.]*", host)
+        ):
+            raise ValueError(SYNTAX_HINT) from None
+        return AllowedHost(text.strip(), host, None, port)
 
 
-def check_name(host: str, port: int, listed: Iterable[Listed]) -> None:
-    """Accept or refuse a host as a URL names it, before anybody is asked where it is.
+def check_host_allowed(host: str, port: int, allow_list: Iterable[AllowedHost]) -> None:
+    """Check a URL's host against the allow-list, before any DNS lookup.
 
     Raises:
-        HostRefused: it is not listed.
+        HostRefused: the host isn't listed.
     """
-    for_port = [one for one in listed if one.has_port(port)]
-    address = _address(host)
+    for_port = [one for one in allow_list if one.allows_port(port)]
+    address = _parse_ip(host)
     if address is None:
-        if not any(one.has_name(host.lower().removesuffix(".")) for one in for_port):
-            raise _refusal(host, port)
-    elif not _is_in(address, for_port):
-        raise _refusal(host, port)
+        if not any(one.allows_name(host.lower().removesuffix(".")) for one in for_port):
+            raise _host_refused_error(host, port)
+    elif not _in_listed_network(address, for_port):
+        raise _host_refused_error(host, port)
 
 
-def allowed(host: str, port: int, found: Sequence[str], listed: Iterable[Listed]) -> list[str]:
-    """Return those of the addresses `found` for a host to which one may connect.
+def allowed_addresses(
+    host: str, port: int, resolved: Sequence[str], allow_list: Iterable[AllowedHost]
+) -> list[str]:
+    """Return the resolved addresses of a host that may be connected to.
 
     Raises:
-        HostRefused: there is none.
+        HostRefused: none of the addresses is allowed.
     """
-    listed = list(listed)
-    check_name(host, port, listed)
-    for_port = [one for one in listed if one.has_port(port)]
-    is_name = _address(host) is None
-    good = [
+    allow_list = list(allow_list)
+    check_host_allowed(host, port, allow_list)
+    for_port = [one for one in allow_list if one.allows_port(port)]
+    is_name = _parse_ip(host) is None
+    allowed = [
         text
-        for text in found
-        if (address := _address(text)) is not None
-        and (_is_in(address, for_port) or (is_name and is_public(address)))
+        for text in resolved
+        if (address := _parse_ip(text)) is not None
+        and (_in_listed_network(address, for_port) or (is_name and is_public(address)))
     ]
-    if not good:
-        addresses = ", ".join(found) or "(none)"
+    if not allowed:
+        addresses = ", ".join(resolved) or "(none)"
         raise HostRefused(
             f"processors may call only public addresses, but the host {host} resolves to "
             f"{addresses}. To allow the call, add that IP address to the setting "
             "processors.web_hosts"
         )
-    return good
+    return allowed
 
 
-def is_public(address: AnAddress) -> bool:
-    """Say whether an address is one of the Internet, and of one host."""
-    inner = _within(address)
+def is_public(address: IpAddress) -> bool:
+    """Return whether an address is a public unicast address."""
+    inner = _embedded_ipv4(address)
     if inner is not None:
         return is_public(inner)
     is_local = isinstance(address, IPv6Address) and address.is_site_local
     return address.is_global and not (address.is_multicast or address.is_reserved or is_local)
 
 
-def _within(address: AnAddress) -> IPv4Address | None:
-    """Return the address of IPv4 to which one of IPv6 leads, if it is such a one."""
+def _embedded_ipv4(address: IpAddress) -> IPv4Address | None:
+    """Return the IPv4 address embedded in an IPv6 address, if there is one."""
     if isinstance(address, IPv4Address):
         return None
-    if address in _BEHIND_GATEWAY:
+    if address in _NAT64_PREFIX:
         return IPv4Address(int(address) & 0xFFFFFFFF)
     return address.ipv4_mapped or address.sixtofour or (address.teredo or (None, None))[1]
 
 
-def _is_in(address: AnAddress, listed: Iterable[Listed]) -> bool:
-    addresses = [address, _within(address)]
+def _in_listed_network(address: IpAddress, allow_list: Iterable[AllowedHost]) -> bool:
+    addresses = [address, _embedded_ipv4(address)]
     return any(
         one.network is not None and other is not None and other in one.network
-        for one in listed
+        for one in allow_list
         for other in addresses
     )
 
 
-def _address(host: str) -> AnAddress | None:
+def _parse_ip(host: str) -> IpAddress | None:
     try:
         return ip_address(host.partition("%")[0])
     except ValueError:
         return None
 
 
-def _refusal(host: str, port: int) -> HostRefused:
+def _host_refused_error(host: str, port: int) -> HostRefused:
     entry = f"{f'[{host}]' if ':' in host else host}:{port}"
     return HostRefused(
         f"processors must not call {entry}: to allow it, an administrator can add it to "

@@ -1,6 +1,6 @@
-"""What a processor's definition may say: a JSON object, checked when it is set. Pure.
+"""The schema and validation of processor definitions, which users write as JSON objects.
 
-The names of source and destination are those of RabbitMQ's shovels.
+The source and destination fields have the same names as in RabbitMQ's shovels.
 """
 
 from __future__ import annotations
@@ -23,44 +23,46 @@ from leveret.catalog.model import Exchange, Queue
 
 from .expressions import Expression, ExpressionError, Template
 
-PREFETCH: Final = 100
-PARTS: Final = 1_000
-AT_ONCE: Final = 10
-"""Calls of a web service."""
-DELAY_MAX_S: Final = 60.0
-KEY_GROWTH_MAX: Final = 16
-"""Of the expressions of an aggregate, which are done for each part between other things."""
+DEFAULT_PREFETCH: Final = 100
+AGGREGATE_PREFETCH: Final = 1_000
+WEB_PREFETCH: Final = 10
+"""The default number of concurrent calls to a web service."""
+RETRY_DELAY_MAX_S: Final = 60.0
+AGGREGATE_GROWTH_MAX: Final = 16
+"""The maximum growth factor (result size over input size) of an aggregate's expressions.
 
-URL: Final = re.compile(
+The limit is low because these expressions run on the event loop for every message."""
+
+URL_PATTERN: Final = re.compile(
     r"(?P<scheme>https?)://(?:\[(?P<address>[0-9a-fA-F:.]+)\]|(?P<name>[^\s/?#{}@:\[\]\\]+))"
     r"(?::(?P<port>[0-9]{1,5}))?(?P<target>(?:[/?#].*)?)",
     re.IGNORECASE,
 )
-HEADER_NAME: Final = re.compile(r"[A-Za-z0-9!#$%&'*+.^_`|~-]+")
-OWN_HEADERS: Final = frozenset(
+HEADER_NAME_PATTERN: Final = re.compile(r"[A-Za-z0-9!#$%&'*+.^_`|~-]+")
+RESERVED_HEADERS: Final = frozenset(
     {"host", "connection", "content-length", "transfer-encoding", "upgrade", "expect", "te"}
 )
-"""What says where a request goes, and where it ends."""
+"""Headers that control a request's target or framing, so users can't set them."""
 
-ELSEWHERE: Final = frozenset(
+NON_OUTPUT_SETTINGS: Final = frozenset(
     {
         *("src-queue", "src-exchange", "src-exchange-key", "src-prefetch-count", "failed-queue"),
         *("within-s", "timeout-s", "attempts", "retry-delay-s"),
         *("breaker-failures", "breaker-pause-s"),
     }
 )
-"""Settings that change nothing in what is made of a message."""
+"""The settings that don't affect which output a processor produces for a message."""
 
-Name = Annotated[str, msgspec.Meta(min_length=1, max_length=255)]
-Key = Annotated[str, msgspec.Meta(max_length=4096)]
-Prefetch = Annotated[int, msgspec.Meta(ge=1, le=10_000)]
+NameString = Annotated[str, msgspec.Meta(min_length=1, max_length=255)]
+RoutingKeyTemplate = Annotated[str, msgspec.Meta(max_length=4096)]
+PrefetchCount = Annotated[int, msgspec.Meta(ge=1, le=10_000)]
 
 
 class DefinitionError(ValueError):
-    """It is no definition of a processor; the text says why."""
+    """A processor definition is invalid; the message says why."""
 
 
-class Definition(
+class ProcessorDefinition(
     msgspec.Struct,
     frozen=True,
     kw_only=True,
@@ -69,30 +71,30 @@ class Definition(
     omit_defaults=True,
     tag_field="type",
 ):
-    """What all processors have."""
+    """The settings that all processor types share."""
 
-    src_queue: Name | None = None
-    src_exchange: Name | None = None
-    src_exchange_key: Name | None = None
-    """From an exchange it takes by a queue of its own."""
-    src_prefetch_count: Prefetch = PREFETCH
-    dest_queue: Name | None = None
-    dest_exchange: Name | None = None
-    dest_exchange_key: Key | None = None
-    """A template; None: the message's own key."""
-    failed_queue: Name | None = None
-    """None: one with the processor's name, see `Names`."""
+    src_queue: NameString | None = None
+    src_exchange: NameString | None = None
+    src_exchange_key: NameString | None = None
+    """The key that binds the processor's input queue to `src_exchange`, if that is set."""
+    src_prefetch_count: PrefetchCount = DEFAULT_PREFETCH
+    dest_queue: NameString | None = None
+    dest_exchange: NameString | None = None
+    dest_exchange_key: RoutingKeyTemplate | None = None
+    """A template for the routing key; None keeps the message's own key."""
+    failed_queue: NameString | None = None
+    """The queue for failed messages; by default, `processor.NAME.failed`."""
 
     @property
     def needs_destination(self) -> bool:
-        """Whether it always publishes."""
+        """Whether this type of processor requires a destination."""
         return True
 
-    def check(self) -> None:
-        """Accept or refuse what the types alone do not tell.
+    def validate(self) -> None:
+        """Validate the rules that the field types can't express.
 
         Raises:
-            DefinitionError, ExpressionError: it cannot be.
+            DefinitionError, ExpressionError: the definition is invalid.
         """
         if (self.src_queue is None) == (self.src_exchange is None):
             raise DefinitionError(
@@ -120,58 +122,61 @@ class Definition(
             Template(self.dest_exchange_key)
 
 
-class Transform(Definition, frozen=True, kw_only=True, tag="transform"):
-    """Chooses, renames and sets what a message has."""
+class TransformDefinition(ProcessorDefinition, frozen=True, kw_only=True, tag="transform"):
+    """The definition of a processor that rewrites a message's body or headers."""
 
     body: str | None = None
-    """An expression; None: the body stays."""
+    """An expression for the new body; None keeps the body."""
     headers: str | None = None
-    """An expression that gives an object: these are set, and those that are null taken away."""
+    """An expression that returns the headers to set. A null value removes that header."""
 
-    def check(self) -> None:
-        """See `Definition`."""
-        super().check()
+    def validate(self) -> None:
+        super().validate()
         for text in (self.body, self.headers):
             if text is not None:
                 Expression(text)
 
 
-class Split(Definition, frozen=True, kw_only=True, tag="split"):
-    """Makes a message of each element."""
+class SplitDefinition(ProcessorDefinition, frozen=True, kw_only=True, tag="split"):
+    """The definition of a processor that publishes each element of a message separately."""
 
     elements: str | None = None
-    """An expression that gives an array; None: the body is one, or has lines."""
+    """An expression that returns the array to split.
 
-    def check(self) -> None:
-        """See `Definition`."""
-        super().check()
+    If None, the body itself is split: by element if it is an array, and otherwise by line."""
+
+    def validate(self) -> None:
+        super().validate()
         if self.elements is not None:
             Expression(self.elements)
 
 
-class Aggregate(Definition, frozen=True, kw_only=True, tag="aggregate"):
-    """Makes one message of parts that belong together."""
+class AggregateDefinition(ProcessorDefinition, frozen=True, kw_only=True, tag="aggregate"):
+    """The definition of a processor that joins related messages into one."""
 
-    src_prefetch_count: Prefetch = PARTS
-    """Parts that wait for others."""
+    src_prefetch_count: PrefetchCount = AGGREGATE_PREFETCH
+    """The maximum number of messages that may wait to be joined."""
     by: str = 'headers."x-part-of"'
-    """Expressions: what the parts of one message have in common, the number of a part, and how many
-    there are. Those of what a split made."""
+    """The expression for the key that groups the parts.
+
+    `number` and `total` are expressions for a part's number and the number of parts. The
+    defaults match the output of a split processor."""
     number: str = 'headers."x-part-number"'
     total: str = 'headers."x-part-count"'
     count: Annotated[int, msgspec.Meta(ge=1)] | None = None
     size_bytes: Annotated[int, msgspec.Meta(ge=1)] | None = None
     within_s: Annotated[float, msgspec.Meta(gt=0, le=86_400)] = 600.0
-    """From the first part on."""
-    incomplete_queue: Name | None = None
-    """Where goes what is not complete by then; None: where all goes."""
+    """How long a group waits for its parts, counted from the first one."""
+    incomplete_queue: NameString | None = None
+    """The queue for groups that are still incomplete after `within_s`.
+
+    If None, they go to the normal destination."""
     format: Literal["json", "lines"] = "json"
 
-    def check(self) -> None:
-        """See `Definition`."""
-        super().check()
+    def validate(self) -> None:
+        super().validate()
         for text in (self.by, self.number, self.total):
-            if Expression(text).growth > KEY_GROWTH_MAX:
+            if Expression(text).growth_factor > AGGREGATE_GROWTH_MAX:
                 raise DefinitionError(
                     f"the expression {text!r} is too complex for an aggregate processor; use a "
                     "simpler expression"
@@ -183,50 +188,50 @@ class Aggregate(Definition, frozen=True, kw_only=True, tag="aggregate"):
             )
 
 
-class Web(Definition, frozen=True, kw_only=True):
-    """What has to do with a web service."""
+class WebDefinition(ProcessorDefinition, frozen=True, kw_only=True):
+    """The settings shared by processors that call a web service."""
 
-    src_prefetch_count: Prefetch = AT_ONCE
-    """Calls at once."""
+    src_prefetch_count: PrefetchCount = WEB_PREFETCH
+    """The maximum number of concurrent calls to the web service."""
     url: str
-    """A template behind the host."""
+    """The URL. Its path and query may contain placeholders, but its host may not."""
     method: Literal["GET", "POST", "PUT", "PATCH", "DELETE"] = "POST"
     request_headers: dict[str, str] = {}
-    """Templates."""
+    """Extra request headers, whose values are templates."""
     request_body: str | None = None
-    """An expression, sent as JSON; None: the message's body as it is."""
+    """An expression whose result is sent as JSON; None sends the message's body unchanged."""
     timeout_s: Annotated[float, msgspec.Meta(ge=0.01, le=600)] = 10.0
-    """Of a whole call."""
+    """The timeout for one request, including reading the response."""
     attempts: Annotated[int, msgspec.Meta(ge=1, le=1000)] = 5
     retry_delay_s: Annotated[float, msgspec.Meta(ge=0, le=3600)] = 1.0
-    """Before the second attempt; it doubles with each further one, up to `DELAY_MAX_S`."""
+    """The delay before the first retry. It doubles each time, up to `RETRY_DELAY_MAX_S`."""
     breaker_failures: Annotated[int, msgspec.Meta(ge=1, le=1000)] = 5
-    """So many failures in a row, and nothing is called for a while."""
+    """After this many consecutive failures, calls pause for `breaker_pause_s`."""
     breaker_pause_s: Annotated[float, msgspec.Meta(ge=0, le=3600)] = 30.0
 
-    def check(self) -> None:
-        """See `Definition`."""
-        super().check()
+    def validate(self) -> None:
+        super().validate()
         split_url(self.url)
         for name, text in self.request_headers.items():
-            if not HEADER_NAME.fullmatch(name) or name.lower() in OWN_HEADERS:
+            if not HEADER_NAME_PATTERN.fullmatch(name) or name.lower() in RESERVED_HEADERS:
                 raise DefinitionError(f"a processor cannot set the request header {name!r}")
             Template(text)
         if self.request_body is not None:
             Expression(self.request_body)
 
 
-class WebCall(Web, frozen=True, kw_only=True, tag="web-call"):
-    """Asks a web service, and publishes what it answers."""
+class WebCallDefinition(WebDefinition, frozen=True, kw_only=True, tag="web-call"):
+    """The definition of a processor that calls a web service and publishes the response."""
 
-    answer_field: Name | None = None
-    """The answer becomes this field of the message's body; None: it becomes the body."""
-    status_queues: dict[str, Name] = {}
-    """Where answers with other statuses than 2xx go: "404", or "4xx"."""
+    answer_field: NameString | None = None
+    """The field of the message's JSON body in which to put the response.
 
-    def check(self) -> None:
-        """See `Definition`."""
-        super().check()
+    If None, the response replaces the whole body."""
+    status_queues: dict[str, NameString] = {}
+    """The queues for responses that aren't 2xx, by status such as "404" or "4xx"."""
+
+    def validate(self) -> None:
+        super().validate()
         for status in self.status_queues:
             if not re.fullmatch("[1-5]([0-9]{2}|xx)", status):
                 raise DefinitionError(
@@ -234,33 +239,41 @@ class WebCall(Web, frozen=True, kw_only=True, tag="web-call"):
                 )
 
 
-class WebHook(Web, frozen=True, kw_only=True, tag="web-hook"):
-    """Tells a web service of each message."""
+class WebHookDefinition(WebDefinition, frozen=True, kw_only=True, tag="web-hook"):
+    """The definition of a processor that sends each message to a web service.
+
+    The processor publishes no output.
+    """
 
     secret: str | None = None
-    """By which what is sent is signed."""
+    """The secret for signing requests."""
 
     @property
     def needs_destination(self) -> bool:
         return False
 
-    def check(self) -> None:
-        """See `Definition`."""
-        super().check()
+    def validate(self) -> None:
+        super().validate()
         if self.dest_queue is not None or self.dest_exchange is not None:
             raise DefinitionError(
                 "a web-hook processor cannot have dest-queue or dest-exchange. If you need a "
                 "destination, use the type web-call"
             )
         if self.secret is not None:
-            key_of(self.secret)
+            webhook_signing_key(self.secret)
 
 
-AnyDefinition = Transform | Split | Aggregate | WebCall | WebHook
+AnyDefinition = (
+    TransformDefinition
+    | SplitDefinition
+    | AggregateDefinition
+    | WebCallDefinition
+    | WebHookDefinition
+)
 
 
 class Url(NamedTuple):
-    """The parts of a web call's URL; the last one is a template."""
+    """The parts of a processor's URL. `target` (path and query) is a template."""
 
     scheme: str
     host: str
@@ -269,45 +282,46 @@ class Url(NamedTuple):
 
     @property
     def authority(self) -> str:
-        """Host and port as a request names them."""
+        """The host and port, as sent in the Host header."""
         host = f"[{self.host}]" if ":" in self.host else self.host
         default = {"http": 80, "https": 443}[self.scheme]
         return host if self.port == default else f"{host}:{self.port}"
 
 
 def split_url(url: str) -> Url:
-    """Return the parts of a URL, in which all up to the path is fixed.
+    """Split a URL into its parts. Only the path and query may have placeholders.
 
     Raises:
-        DefinitionError, ExpressionError: it is none.
+        DefinitionError, ExpressionError: the URL is invalid.
     """
-    found = URL.fullmatch(url.strip())
-    shown = "this" if "@" in url else repr(url)  # a password stands before an @
-    if found is None:
+    url_match = URL_PATTERN.fullmatch(url.strip())
+    url_for_error = "this" if "@" in url else repr(url)  # don't reveal a password in the error
+    if url_match is None:
         raise DefinitionError(
-            f"{shown} is not a valid URL. Write a URL such as https://api.example.com/items, "
-            "without a password and without placeholders in the host name"
+            f"{url_for_error} is not a valid URL. Write a URL such as "
+            "https://api.example.com/items, without a password and without placeholders in the "
+            "host name"
         )
-    scheme = found["scheme"].lower()
-    port = int(found["port"] or (443 if scheme == "https" else 80))
+    scheme = url_match["scheme"].lower()
+    port = int(url_match["port"] or (443 if scheme == "https" else 80))
     try:
-        host = (found["name"] or found["address"]).encode("idna").decode().lower()
+        host = (url_match["name"] or url_match["address"]).encode("idna").decode().lower()
     except UnicodeError:
         host = ""
     if not host or not 0 < port < 65_536:
         raise DefinitionError(
-            f"{shown} has an invalid host name, or a port outside the range 1 to 65535"
+            f"{url_for_error} has an invalid host name, or a port outside the range 1 to 65535"
         )
-    target = found["target"].partition("#")[0]
+    target = url_match["target"].partition("#")[0]
     Template(target)
     return Url(scheme, host, port, target if target.startswith("/") else f"/{target}")
 
 
-def key_of(secret: str) -> bytes:
-    """Return the key that a secret of the Standard Webhooks stands for.
+def webhook_signing_key(secret: str) -> bytes:
+    """Decode a Standard Webhooks secret to its signing key.
 
     Raises:
-        DefinitionError: it is none.
+        DefinitionError: the secret is invalid.
     """
     try:
         key = base64.b64decode(secret.removeprefix("whsec_"), validate=True)
@@ -321,11 +335,11 @@ def key_of(secret: str) -> bytes:
     return key
 
 
-def read_definition(value: object) -> AnyDefinition:
-    """Return the definition that a JSON value is, or the JSON text of one.
+def parse_definition(value: object) -> AnyDefinition:
+    """Parse and validate a definition, given as a JSON value or as JSON text.
 
     Raises:
-        DefinitionError: it is none; the text says why.
+        DefinitionError: the definition is invalid; the message says why.
     """
     if isinstance(value, str):
         try:
@@ -335,51 +349,55 @@ def read_definition(value: object) -> AnyDefinition:
     if not isinstance(value, dict):
         raise DefinitionError('a definition must be a JSON object, such as {"type": "split", …}')
     try:
-        # Not strict: a number may be quoted.
+        # Use non-strict conversion, so that numbers may be given as strings.
         definition: AnyDefinition = msgspec.convert(value, type=AnyDefinition, strict=False)
-        definition.check()
+        definition.validate()
     except msgspec.ValidationError as error:
-        raise DefinitionError(_in_words(str(error), value)) from None
+        raise DefinitionError(_explain_validation_error(str(error), value)) from None
     except ExpressionError as error:
         raise DefinitionError(str(error)) from None
     return definition
 
 
-def check_name(name: str) -> None:
-    """Accept or refuse the name of a processor.
+def check_processor_name(name: str) -> None:
+    """Validate a processor's name.
 
     Raises:
-        DefinitionError: it cannot be one.
+        DefinitionError: the name is empty or too long.
     """
-    if not name.strip() or len(failed_queue(name, Definition()).encode()) > SHORTSTR_MAX:
+    if (
+        not name.strip()
+        or len(failed_queue_name(name, ProcessorDefinition()).encode()) > SHORTSTR_MAX
+    ):
         raise DefinitionError("a processor's name must be 1 to 238 bytes long")
 
 
-def write_definition(definition: AnyDefinition) -> bytes:
-    """Return a definition for the catalog; equal ones give equal octets."""
+def encode_definition(definition: AnyDefinition) -> bytes:
+    """Encode a definition for the catalog. Equal definitions give equal bytes."""
     return msgspec.json.encode(definition, order="sorted")
 
 
-def what_is_made(octets: bytes) -> bytes:
-    """Return what a stored definition says of the messages that are published."""
-    plain = msgspec.json.decode(octets, type=dict[str, Any])
+def encode_output_settings(data: bytes) -> bytes:
+    """Return only those settings of a stored definition that affect the output, as JSON."""
+    plain = msgspec.json.decode(data, type=dict[str, Any])
     return msgspec.json.encode(
-        {name: one for name, one in plain.items() if name not in ELSEWHERE}, order="sorted"
+        {name: one for name, one in plain.items() if name not in NON_OUTPUT_SETTINGS},
+        order="sorted",
     )
 
 
 @lru_cache(maxsize=1024)
-def stored_definition(octets: bytes) -> AnyDefinition:
-    """Return the definition that the catalog keeps as `octets`.
+def decode_stored_definition(data: bytes) -> AnyDefinition:
+    """Decode a definition stored in the catalog.
 
     Raises:
-        DefinitionError: a later program wrote it, or another one.
+        DefinitionError: it is invalid, for example because a newer version wrote it.
     """
-    return read_definition(octets.decode())
+    return parse_definition(data.decode())
 
 
-def unfit(queue: Queue) -> str | None:
-    """Return why no processor can take from a queue; None: one can."""
+def source_queue_problem(queue: Queue) -> str | None:
+    """Return why a queue can't be a processor's source, or None if it can."""
     if queue.exclusive:
         return (
             f"queue {queue.name!r} is exclusive, so only the connection that declared it can use it"
@@ -389,42 +407,44 @@ def unfit(queue: Queue) -> str | None:
     return None
 
 
-def unbindable(exchange: Exchange, definition: Definition) -> str | None:
-    """Return why an exchange takes no binding with the key of a definition; None: it does."""
+def source_binding_problem(exchange: Exchange, definition: ProcessorDefinition) -> str | None:
+    """Return why the source exchange rejects the binding key, or None if it accepts it."""
     try:
-        check_binding(exchange.type, decode_arguments(exchange.arguments), key_from(definition), {})
+        check_binding(
+            exchange.type, decode_arguments(exchange.arguments), source_binding_key(definition), {}
+        )
     except AmqpError as error:
         return f"exchange {exchange.name!r} does not accept src-exchange-key: {error}"
     return None
 
 
-def key_from(definition: Definition) -> str:
-    """Return the key by which the exchange is bound that a processor takes from."""
+def source_binding_key(definition: ProcessorDefinition) -> str:
+    """Return the key that binds a processor's input queue to its source exchange."""
     return "#" if definition.src_exchange_key is None else definition.src_exchange_key
 
 
-def own_queue(name: str) -> str:
-    """Return the queue by which a processor takes from an exchange."""
+def input_queue_name(name: str) -> str:
+    """Return the name of the queue through which a processor consumes from an exchange."""
     return f"processor.{name}"
 
 
-def plan_queue(name: str) -> str:
-    """Return the queue where an aggregate writes down what it is about to do."""
+def plan_queue_name(name: str) -> str:
+    """Return the name of the queue in which an aggregate processor saves its grouping."""
     return f"processor.{name}.plan"
 
 
-def failed_queue(name: str, definition: Definition) -> str:
-    """Return the queue where the messages go of which a processor can make nothing."""
+def failed_queue_name(name: str, definition: ProcessorDefinition) -> str:
+    """Return the name of the queue for messages that a processor can't process."""
     return definition.failed_queue or f"processor.{name}.failed"
 
 
-def source_queue(name: str, definition: Definition) -> str:
-    """Return the queue from which a processor takes."""
-    return definition.src_queue or own_queue(name)
+def source_queue_name(name: str, definition: ProcessorDefinition) -> str:
+    """Return the name of the queue that a processor consumes from."""
+    return definition.src_queue or input_queue_name(name)
 
 
-def _in_words(text: str, value: dict[str, Any]) -> str:
-    """Return what msgspec says, with what there is to choose from."""
+def _explain_validation_error(text: str, value: dict[str, Any]) -> str:
+    """Reword a msgspec error, listing the valid choices where that helps."""
     kinds = {kind.__struct_config__.tag: kind for kind in AnyDefinition.__args__}
     if value.get("type") not in kinds:
         return f"type must be one of {', '.join(sorted(map(str, kinds)))}"

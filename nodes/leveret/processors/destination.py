@@ -1,48 +1,60 @@
-"""Where a processor publishes to. Pure."""
+"""The destination of a processor's output."""
 
 from __future__ import annotations
 
 from leveret.amqp.fields import SHORTSTR_MAX
 from leveret.amqp.properties import Properties
 
-from .content import Outgoing, ProcessingFailed, Taken, header_of, outgoing
-from .definition import Definition
+from .definition import ProcessorDefinition
 from .expressions import Template
+from .messages import (
+    InputMessage,
+    OutputMessage,
+    ProcessingFailed,
+    build_output,
+    encode_output_header,
+)
 
 
 class Destination:
-    """A queue, or an exchange with a key that may come from the message."""
+    """A queue, or an exchange with a routing key that may depend on the message."""
 
-    def __init__(self, definition: Definition) -> None:
+    def __init__(self, definition: ProcessorDefinition) -> None:
         self.exchange = definition.dest_exchange or ""
         self._queue = definition.dest_queue
         key = definition.dest_exchange_key
-        self._key = None if key is None else Template(key)
+        self._routing_key_template = None if key is None else Template(key)
 
-    def outgoing(
-        self, taken: Taken, properties: Properties, body: bytes, queue: str | None = None
-    ) -> Outgoing:
-        """Return what is published for a message; `queue`: to that one instead.
+    def build_message(
+        self,
+        input_message: InputMessage,
+        properties: Properties,
+        body: bytes,
+        queue: str | None = None,
+    ) -> OutputMessage:
+        """Build an output message for this destination, or for `queue` if that is given.
 
         Raises:
-            ProcessingFailed, ExpressionError: it cannot be.
+            ProcessingFailed, ExpressionError: the header or routing key can't be built.
         """
         if queue is not None:
-            return outgoing("", queue, header_of(properties, len(body)), body)
-        key = self.key(taken)
-        return outgoing(self.exchange, key, header_of(properties, len(body)), body)
+            return build_output("", queue, encode_output_header(properties, len(body)), body)
+        key = self.routing_key_for(input_message)
+        return build_output(self.exchange, key, encode_output_header(properties, len(body)), body)
 
-    def key(self, taken: Taken) -> str:
+    def routing_key_for(self, input_message: InputMessage) -> str:
         """Return the routing key for a message.
 
         Raises:
-            ProcessingFailed, ExpressionError: it has none.
+            ProcessingFailed, ExpressionError: no valid key can be built.
         """
         if self._queue is not None:
             return self._queue
-        if self._key is None:
-            return taken.record.routing_key
-        key = self._key.of(*taken.given(self._key))
+        if self._routing_key_template is None:
+            return input_message.record.routing_key
+        key = self._routing_key_template.evaluate(
+            *input_message.expression_input(self._routing_key_template)
+        )
         if len(key.encode("utf-8", "surrogateescape")) > SHORTSTR_MAX:
             raise ProcessingFailed(
                 f"the routing key of the new message has more than {SHORTSTR_MAX} bytes"

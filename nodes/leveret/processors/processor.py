@@ -1,9 +1,9 @@
-"""The actor of a processor: it takes from its queue, and publishes what is made of each message.
+"""The base actor of a processor, which consumes from a queue and publishes the results.
 
-It is a consumer like any other, on the node that leads the queue, and the only one there.  What it
-has taken stays in the queue until all that came of it is confirmed.  Should its node die between
-the two, the next one does it all again under the same numbers (decision 0011), so that the queues
-that have it already store nothing twice.
+The actor is an exclusive consumer on the node that leads the queue. A message is acknowledged only
+after all its output is confirmed. If the node fails in between, the next leader publishes the
+output again with the same sequence numbers (decision 0011), so that the destination queues drop the
+duplicates.
 """
 
 from __future__ import annotations
@@ -16,236 +16,259 @@ from typing import TYPE_CHECKING, Final, cast
 import trio
 
 from leveret.actors import Actor, ActorStopped, tell
-from leveret.broker.publishing.run import Origin, PublishRun
+from leveret.broker.publishing.batch import ChannelIdentity, PublishBatch
 from leveret.broker.queues.messages import (
     Attach,
     ConsumerCancelled,
     ConsumerFailed,
     Deliver,
+    DeliveriesWritten,
     Detach,
-    ExclusiveUse,
+    ExclusiveUseConflict,
     LeaderChanged,
     LocalConsumer,
     QueueFailed,
     QueueGone,
     Settle,
-    Written,
 )
 
-from .content import ProcessingFailed, Taken, failed
 from .expressions import ExpressionError
-from .parcels import Parcel
+from .messages import InputMessage, ProcessingFailed, build_failed_output
+from .output_batch import OutputBatch
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from leveret.broker.queues.queue import QueueMessage
 
-    from .content import Outgoing
-    from .place import Place, Tally
+    from .context import ProcessorContext, ProcessorStats
+    from .messages import OutputMessage
 
 
 log = logging.getLogger(__name__)
 
-STOP_WITHIN_S: Final = 3.0
-"""How long a processor that is to end may still take for what it has begun."""
-AGAIN_S: Final = 1.0
-"""Rest before what could not be done is tried again: a queue was full, or had another consumer."""
-IN_HAND_BYTES_MAX: Final = 16 << 20
-"""Of messages that are taken and of what was made of them: beyond, no more are asked for."""
+STOP_TIMEOUT_S: Final = 3.0
+"""How long a stopping processor may take to finish its work in progress."""
+RETRY_DELAY_S: Final = 1.0
+"""The delay before a retry, for example after a queue was full or had another consumer."""
+BUFFERED_BYTES_MAX: Final = 16 << 20
+"""The maximum total size of a processor's unacknowledged input and unconfirmed output.
+
+Above this size, deliveries to the processor are paused."""
 
 
-class Stop:
-    """To a processor: end, and give back what is not done."""
+class StopProcessor:
+    """Asks a processor to stop, and to requeue its unfinished messages."""
 
 
-class _End:
-    """To itself: whatever is not done by now is given back."""
+class _StopTimeout:
+    """A timer message that stops the processor even if it has unfinished work."""
 
 
-class _Again:
-    """To itself: publish once more what was not taken for some place."""
+class _RetryPublish:
+    """A timer message that retries the postponed output for one destination."""
 
     def __init__(self, destination: str) -> None:
         self.destination = destination
 
 
-class _Attached:
-    """To itself: how it went to become the queue's consumer."""
+class _AttachResult:
+    """The result of an attempt to become the queue's consumer."""
 
-    def __init__(self, consumer: LocalConsumer, refusal: str | None) -> None:
+    def __init__(self, consumer: LocalConsumer, refusal_reason: str | None) -> None:
         self.consumer = consumer
-        self.refusal = refusal
+        self.refusal_reason = refusal_reason
 
 
-class _TryToAttach:
-    """To itself: the queue may take a consumer now."""
+class _RetryAttach:
+    """A timer message that retries becoming the queue's consumer."""
 
 
 class ProcessorActor(Actor[object]):
-    """See the module."""
+    """The base class of all processors. Subclasses implement `process`."""
 
-    in_hand_bytes_max = IN_HAND_BYTES_MAX
+    buffered_bytes_max = BUFFERED_BYTES_MAX
 
-    def __init__(self, place: Place, tally: Tally, nursery: trio.Nursery, *, prefetch: int) -> None:
-        """Take from the queue of `place`.
+    def __init__(
+        self,
+        context: ProcessorContext,
+        stats: ProcessorStats,
+        nursery: trio.Nursery,
+        *,
+        prefetch: int,
+    ) -> None:
+        """Create a processor for the source queue in `context`.
 
-        nursery: for what must be waited for; it is cancelled when the processor has ended.
+        nursery: runs the processor's async work, and is cancelled when the processor stops.
         """
-        self.place = place
-        self.tally = tally
-        self._recorder = place.directory.recorder
-        self._origin = Origin(place.vhost, f'processor "{place.name}"', 0, "")
+        self.context = context
+        self.stats = stats
+        self._trace_recorder = context.directory.recorder
+        self._trace_origin = ChannelIdentity(context.vhost, f'processor "{context.name}"', 0, "")
         self._nursery = nursery
         self.prefetch = prefetch
-        """Messages that it may hold; `prepare` may still change it."""
+        """The consumer's prefetch limit, which `prepare` may still change."""
         self._consumer: LocalConsumer | None = None
-        self.held: dict[int, Taken] = {}
-        """What is not settled, by its place in the queue."""
-        self._parcels: dict[int, Parcel] = {}
-        self._numbers = 0
-        self._late: dict[str, list[Parcel]] = {}
-        """Those that are tried again soon, in their order, by where they go."""
-        self._held_bytes = 0
-        """Of all in `held`."""
-        self.made_bytes = 0
-        """Of all that is published and not confirmed."""
-        self._untold: list[Written] = []
-        """What the queue gets to know when it may send more."""
+        self.unacked: dict[int, InputMessage] = {}
+        """The unacknowledged messages, by sequence number."""
+        self._unconfirmed_batches: dict[int, OutputBatch] = {}
+        self._last_batch_id = 0
+        self._postponed_batches: dict[str, list[OutputBatch]] = {}
+        """The output batches waiting for a retry, in order, by destination."""
+        self._unacked_bytes = 0
+        """The total size of the messages in `unacked`."""
+        self.output_bytes = 0
+        """The total size of the unconfirmed output."""
+        self._pending_credits: list[DeliveriesWritten] = []
+        """The messages that return delivery credit to the source queue.
+
+        They are held back while the processor's buffer is full."""
         self.is_stopping = False
 
     async def start(self) -> None:
         """Become the queue's consumer."""
-        # Of an instance before this one, which crashed.
-        self.place.directory.forget_connection(self.ref)
-        self._attach()
+        # If this actor is restarting after a crash, detach the consumer that it left behind.
+        self.context.directory.forget_connection(self.ref)
+        self._attach_consumer()
 
     def receive(self, message: object) -> None:
-        """Handle one message."""
+        """Handle one message from the actor's mailbox."""
         match message:
             case Deliver():
-                self._deliver(message)
-            case PublishRun():
-                self._came_home(message)
-            case _Again():
-                for parcel in self._late.pop(message.destination, ()):
-                    self._send(parcel)
+                self._on_deliver(message)
+            case PublishBatch():
+                self._on_publish_complete(message)
+            case _RetryPublish():
+                for output in self._postponed_batches.pop(message.destination, ()):
+                    self._send_batch(output)
             case LeaderChanged():
                 if message.consumer is self._consumer:
-                    held = list(self.held)
-                    self._tell_queue(Attach(message.consumer, held, again=True))
+                    held = list(self.unacked)
+                    self._tell_queue(Attach(message.consumer, held, is_reattach=True))
             case ConsumerCancelled() | ConsumerFailed():
-                # What it held is given to others, or to this one again.
+                # The unacknowledged messages will be redelivered, here or to another consumer.
                 if message.consumer is self._consumer:
-                    self.start_anew()
-            case _TryToAttach():
+                    self.restart_consumer()
+            case _RetryAttach():
                 if self._consumer is None:
-                    self._attach()
-            case _Attached():
-                self._attached(message)
-            case Stop():
+                    self._attach_consumer()
+            case _AttachResult():
+                self._on_attach_result(message)
+            case StopProcessor():
                 self.is_stopping = True
-                self.place.timers.after(STOP_WITHIN_S, self.ref, _End())
-                self._end_if_done()
-            case _End():
-                self._leave()
+                self.context.timers.send_after(STOP_TIMEOUT_S, self.ref, _StopTimeout())
+                self._stop_if_idle()
+            case _StopTimeout():
+                self._stop_now()
 
     def flush(self) -> None:
-        """Let the queue send more, unless there is much in hand."""
-        if self._untold and not self.has_much:
-            untold, self._untold = self._untold, []
-            for written in untold:
+        """Let the queue deliver more, unless too much data is buffered."""
+        if self._pending_credits and not self.is_buffer_full:
+            pending, self._pending_credits = self._pending_credits, []
+            for written in pending:
                 self._tell_queue(written)
 
-    # Taking
+    # The following methods consume from the source queue.
 
     @property
-    def has_much(self) -> bool:
-        """Whether it takes no more for now: an alarm for memory could never end otherwise."""
-        return self._held_bytes + self.made_bytes >= self.in_hand_bytes_max
+    def is_buffer_full(self) -> bool:
+        """Whether so much data is buffered that deliveries must pause.
 
-    def _attach(self) -> None:
+        Without this limit, a processor could hold so much memory that a memory alarm never clears.
+        """
+        return self._unacked_bytes + self.output_bytes >= self.buffered_bytes_max
+
+    def _attach_consumer(self) -> None:
         if self.is_stopping:
             return
         consumer = self._consumer = LocalConsumer(
-            number=self.place.directory.next_consumer_number(),
+            number=self.context.directory.next_consumer_number(),
             connection=self.ref,
             channel=0,
-            tag=f"processor {self.place.name}",
+            tag=f"processor {self.context.name}",
             no_ack=False,
-            # Else two of them would share the parts of one message between them.
+            # Consume exclusively, because a second consumer would take some of the messages that
+            # must be joined.
             exclusive=True,
             prefetch=self.prefetch,
             priority=0,
         )
         consumer.timeout_ms = 0
-        self._nursery.start_soon(self._ask, consumer)
+        self._nursery.start_soon(self._request_attach, consumer)
 
-    async def _ask(self, consumer: LocalConsumer) -> None:
+    async def _request_attach(self, consumer: LocalConsumer) -> None:
         await self.prepare()
         consumer.prefetch = self.prefetch
-        queue = self.place.directory.queue(self.place.uid)
+        queue = self.context.directory.queue(self.context.source_uid)
         refusal = None
         try:
             if queue is None:
-                raise QueueGone  # noqa: TRY301 - as the queue's actor says it
+                raise QueueGone  # noqa: TRY301 - the same error as from the queue's actor
             await queue.ask(Attach(consumer), within_s=math.inf)
-        except ExclusiveUse:
+        except ExclusiveUseConflict:
             refusal = "the processor's queue has another consumer"
         except QueueGone:
             refusal = "the processor's queue was deleted"
         except (QueueFailed, ActorStopped) as error:
             refusal = str(error)
-        tell(self.ref, _Attached(consumer, refusal))
+        tell(self.ref, _AttachResult(consumer, refusal))
 
-    def _attached(self, message: _Attached) -> None:
+    def _on_attach_result(self, message: _AttachResult) -> None:
         if message.consumer is not self._consumer:
             return
-        self.tally.waits_for = message.refusal
-        if message.refusal is not None:
+        self.stats.waits_for = message.refusal_reason
+        if message.refusal_reason is not None:
             self._consumer = None
-            self._later(_TryToAttach())
+            self._retry_later(_RetryAttach())
 
-    def _deliver(self, message: Deliver) -> None:
+    def _on_deliver(self, message: Deliver) -> None:
         consumer = message.consumer
         size_bytes = sum(map(len, message.records))
-        self._untold.append(Written(consumer, message.attachment, len(message.records), size_bytes))
+        self._pending_credits.append(
+            DeliveriesWritten(consumer, message.attachment, len(message.records), size_bytes)
+        )
         if consumer is not self._consumer or self.is_stopping:
-            return  # it is detached, or about to be, which gives them back
-        if message.uid not in self._recorder.quiet:
+            return  # detaching the consumer requeues these messages
+        if message.uid not in self._trace_recorder.untraced_queues:
             batch = message.sequences, message.records, message.redelivered
-            self._recorder.delivered(message.uid, self._origin, "", *batch, no_ack=False)
+            self._trace_recorder.on_delivered(
+                message.uid, self._trace_origin, "", *batch, no_ack=False
+            )
         for sequence, record in zip(message.sequences, message.records, strict=True):
-            self._let_go(sequence)
-            taken = self.held[sequence] = Taken(message.uid, sequence, record)
-            self._held_bytes += taken.size_bytes
-            self.take(taken)
+            self._drop_unacked(sequence)
+            input_message = self.unacked[sequence] = InputMessage(message.uid, sequence, record)
+            self._unacked_bytes += input_message.size_bytes
+            self.process(input_message)
 
-    def _let_go(self, sequence: int) -> None:
-        taken = self.held.pop(sequence, None)
-        if taken is not None:
-            self._held_bytes -= taken.size_bytes
+    def _drop_unacked(self, sequence: int) -> None:
+        input_message = self.unacked.pop(sequence, None)
+        if input_message is not None:
+            self._unacked_bytes -= input_message.size_bytes
 
-    def take(self, taken: Taken) -> None:
-        """Begin to do what is to be done with a message."""
+    def process(self, input_message: InputMessage) -> None:
+        """Start processing a message."""
         raise NotImplementedError
 
     async def prepare(self) -> None:
-        """Find out what must be known before the first message."""
+        """Load any state that is needed before the first message."""
 
-    # Publishing
+    # The following methods publish the output.
 
-    def fail(self, taken: Taken, failure: ProcessingFailed) -> None:
-        """Put a message where those go of which nothing can be made."""
-        self.tally.failed += 1
-        self.tally.last_error = str(failure)
-        place = self.place
-        self.publish([taken], [failed(taken, place.name, failure, place.failed_queue)])
+    def fail_message(self, input_message: InputMessage, failure: ProcessingFailed) -> None:
+        """Send a message that can't be processed to the queue for failed messages."""
+        self.stats.failed += 1
+        self.stats.last_error = str(failure)
+        context = self.context
+        self.publish_output(
+            [input_message],
+            [build_failed_output(input_message, context.name, failure, context.failed_queue)],
+        )
 
-    def failure_of(self, error: Exception) -> ProcessingFailed:
-        """Return why nothing came of a message; a bug goes to the log with its stack.
+    def to_processing_failure(self, error: Exception) -> ProcessingFailed:
+        """Convert an error to a `ProcessingFailed`, logging it if it is a bug.
 
-        The message would meet the bug wherever it is taken next.
+        A message that triggers a bug counts as failed, because a redelivery would only trigger the
+        bug again.
         """
         if isinstance(error, ProcessingFailed):
             return error
@@ -255,125 +278,148 @@ class ProcessorActor(Actor[object]):
             "a processor could not handle a message because of an error in Leveret; please report "
             "the stack trace",
             exc_info=error,
-            extra=self.place.told,
+            extra=self.context.log_fields,
         )
         return ProcessingFailed(f"an error in Leveret: {error!r}")
 
-    def publish(
-        self, source: Sequence[Taken], outgoing: Sequence[Outgoing], *, first: int | None = None
+    def publish_output(
+        self,
+        source_messages: Sequence[InputMessage],
+        output_messages: Sequence[OutputMessage],
+        *,
+        first_sequence: int | None = None,
     ) -> None:
-        """Publish what came of messages; they are settled when their queues have it.
+        """Publish the output, and acknowledge the source messages once it is confirmed.
 
-        first: the place in the queue that numbers it; None: that of the first message.
+        first_sequence: the position in the source queue from which the output's sequence numbers
+            are derived. The default is the position of the first source message.
         """
-        self._numbers += 1
-        first = source[0].sequence if first is None else first
-        parcel = Parcel(self._numbers, source, outgoing, first=first, place=self.place)
-        self._parcels[parcel.number] = parcel
-        self.made_bytes += parcel.size_bytes
-        for taken in source:
-            if self.held.get(taken.sequence) is taken:
-                self._held_bytes -= taken.size_bytes
-            taken.empty()
-        if parcel.destination in self._late:
-            self._put_off(parcel)
+        self._last_batch_id += 1
+        first_sequence = source_messages[0].sequence if first_sequence is None else first_sequence
+        output = OutputBatch(
+            self._last_batch_id,
+            source_messages,
+            output_messages,
+            first_sequence=first_sequence,
+            context=self.context,
+        )
+        self._unconfirmed_batches[output.batch_id] = output
+        self.output_bytes += output.size_bytes
+        for input_message in source_messages:
+            if self.unacked.get(input_message.sequence) is input_message:
+                self._unacked_bytes -= input_message.size_bytes
+            input_message.release_content()
+        if output.destination in self._postponed_batches:
+            self._postpone_batch(output)
         else:
-            self._send(parcel)
+            self._send_batch(output)
 
-    def _put_off(self, parcel: Parcel) -> None:
-        """Publish it later, and behind it what comes for the same place meanwhile."""
-        if parcel.destination not in self._late:
-            self._late[parcel.destination] = []
-            self._later(_Again(parcel.destination))
-        insort(self._late[parcel.destination], parcel, key=lambda one: one.number)
+    def _postpone_batch(self, output: OutputBatch) -> None:
+        """Schedule a batch for a retry.
 
-    def _send(self, parcel: Parcel) -> None:
-        if parcel.number not in self._parcels:
-            return  # the one before it was the last to wait for
-        if self.place.is_blocked():
-            self.tally.waits_for = "an alarm blocks all publishers"
-            self._put_off(parcel)
+        Later batches for the same destination queue up after it.
+        """
+        if output.destination not in self._postponed_batches:
+            self._postponed_batches[output.destination] = []
+            self._retry_later(_RetryPublish(output.destination))
+        insort(self._postponed_batches[output.destination], output, key=lambda one: one.batch_id)
+
+    def _send_batch(self, output: OutputBatch) -> None:
+        if output.batch_id not in self._unconfirmed_batches:
+            return  # the processor stopped while handling an earlier batch
+        if self.context.is_blocked():
+            self.stats.waits_for = "an alarm blocks all publishers"
+            self._postpone_batch(output)
             return
-        for run in parcel.take_runs(self.ref):
-            exchange = self.place.exchange(run.exchange)
-            run.is_told, run.sender = True, self._origin
-            run.is_recorded = self._recorder.is_loud(self.place.uid, run.records[0])
+        for publish_batch in output.take_publish_batches(self.ref):
+            exchange = self.context.exchange_actor(publish_batch.exchange)
+            publish_batch.is_sent, publish_batch.sender = True, self._trace_origin
+            publish_batch.is_always_traced = self._trace_recorder.should_record_output(
+                self.context.source_uid, publish_batch.records[0]
+            )
             if exchange is None:
-                self.tally.waits_for = f"there is no exchange {run.exchange!r} to publish to"
-                run.taken = 0
-                tell(self.ref, run)
-            elif not tell(exchange, run):
-                run.lose()
-        if not parcel.under_way:  # nothing came of it
-            self._done(parcel)
+                self.stats.waits_for = (
+                    f"there is no exchange {publish_batch.exchange!r} to publish to"
+                )
+                publish_batch.accepted_count = 0
+                tell(self.ref, publish_batch)
+            elif not tell(exchange, publish_batch):
+                publish_batch.reject()
+        if not output.in_flight_count:  # there was no output
+            self._finish_output(output)
 
-    def _came_home(self, run: PublishRun) -> None:
-        parcel = self._parcels.get(run.epoch)
-        if parcel is None:
+    def _on_publish_complete(self, publish_batch: PublishBatch) -> None:
+        output = self._unconfirmed_batches.get(publish_batch.epoch)
+        if output is None:
             return
-        if run.is_dropped and not run.exchange:
-            # A queue that is missing is a mistake, an exchange without a binding may be meant.
-            self.tally.waits_for = f"there is no queue {run.routing_key!r}"
-            self.place.declare_if_failed_queue(run.routing_key)
-            run.taken = 0
-        parcel.came_home(run)
-        if parcel.under_way:
+        if publish_batch.is_dropped and not publish_batch.exchange:
+            # A missing queue is an error, but an exchange without bindings may be intentional.
+            self.stats.waits_for = f"there is no queue {publish_batch.routing_key!r}"
+            self.context.declare_if_failed_queue(publish_batch.routing_key)
+            publish_batch.accepted_count = 0
+        output.on_complete(publish_batch)
+        if output.in_flight_count:
             return
-        if parcel.has_rest:
-            self._put_off(parcel)
+        if output.has_unsent:
+            self._postpone_batch(output)
         else:
-            self.tally.waits_for = None
-            self._done(parcel)
+            self.stats.waits_for = None
+            self._finish_output(output)
 
-    def _done(self, parcel: Parcel) -> None:
-        del self._parcels[parcel.number]
-        self.made_bytes -= parcel.size_bytes
-        sequences = [one.sequence for one in parcel.source]
+    def _finish_output(self, output: OutputBatch) -> None:
+        del self._unconfirmed_batches[output.batch_id]
+        self.output_bytes -= output.size_bytes
+        sequences = [one.sequence for one in output.source_messages]
         for sequence in sequences:
-            self._let_go(sequence)
-        self.tally.processed += len(sequences)
-        self.tally.published += len(parcel.outgoing)
-        if self.place.uid not in self._recorder.quiet:
-            made = str(len(parcel.outgoing)), parcel.destination
-            self._recorder.settled(self.place.uid, self._origin, "processed", sequences, *made)
+            self._drop_unacked(sequence)
+        self.stats.processed += len(sequences)
+        self.stats.published += len(output.output_messages)
+        if self.context.source_uid not in self._trace_recorder.untraced_queues:
+            trace_details = str(len(output.output_messages)), output.destination
+            self._trace_recorder.on_settled(
+                self.context.source_uid, self._trace_origin, "processed", sequences, *trace_details
+            )
         self._tell_queue(Settle(sequences))
-        self._end_if_done()
+        self._stop_if_idle()
 
-    # Ends
+    # The following methods stop the processor.
 
     @property
     def is_busy(self) -> bool:
-        """Whether something has been begun that is better done than done again."""
-        return any(one.under_way or one.is_begun for one in self._parcels.values())
+        """Whether there is work in progress that should finish before the processor stops."""
+        return any(
+            one.in_flight_count or one.is_partly_stored
+            for one in self._unconfirmed_batches.values()
+        )
 
-    def _end_if_done(self) -> None:
+    def _stop_if_idle(self) -> None:
         if self.is_stopping and not self.is_busy:
-            self._leave()
+            self._stop_now()
 
-    def _leave(self) -> None:
-        self.forget()
+    def _stop_now(self) -> None:
+        self.reset()
         self.ref.close()
 
-    def start_anew(self) -> None:
-        """Give all back, and become the queue's consumer again."""
-        self.forget()
-        self._later(_TryToAttach())
+    def restart_consumer(self) -> None:
+        """Requeue all unfinished messages, and attach to the queue again after a delay."""
+        self.reset()
+        self._retry_later(_RetryAttach())
 
-    def forget(self) -> None:
-        """Give back all that is not done."""
+    def reset(self) -> None:
+        """Discard all work in progress and detach, which requeues the unfinished messages."""
         consumer, self._consumer = self._consumer, None
-        self.held.clear()
-        self._parcels.clear()
-        self._late.clear()
-        self._untold.clear()
-        self._held_bytes = self.made_bytes = 0
+        self.unacked.clear()
+        self._unconfirmed_batches.clear()
+        self._postponed_batches.clear()
+        self._pending_credits.clear()
+        self._unacked_bytes = self.output_bytes = 0
         if consumer is not None:
             self._tell_queue(Detach(consumer))
 
     def _tell_queue(self, message: QueueMessage) -> None:
-        queue = self.place.directory.queue(self.place.uid)
+        queue = self.context.directory.queue(self.context.source_uid)
         if queue is not None:
             tell(queue, message)
 
-    def _later(self, message: object) -> None:
-        self.place.timers.after(AGAIN_S, cast("object", self.ref), message)  # type: ignore[arg-type]
+    def _retry_later(self, message: object) -> None:
+        self.context.timers.send_after(RETRY_DELAY_S, cast("object", self.ref), message)  # type: ignore[arg-type]

@@ -1,4 +1,4 @@
-"""What processors make of one message by themselves: transformed ones, and elements. Pure."""
+"""The transform and split processors, which are pure functions of one message."""
 
 from __future__ import annotations
 
@@ -11,151 +11,176 @@ import msgpack
 from leveret.amqp.delivery import encode_record, encode_route
 from leveret.amqp.fields import Long, encode_shortstr, encode_value
 from leveret.amqp.properties import Properties, with_body_size, with_table_entry
-from leveret.broker.queues.replicated.message_life import has_life
+from leveret.broker.queues.replicated.message_attributes import has_ttl_or_delay
 
-from .content import (
-    JSON,
-    Outgoing,
-    ProcessingFailed,
-    Taken,
-    encoded,
-    header_of,
-    is_msgpack,
-    kind_of,
-    text_of,
-)
-from .definition import Split, Transform
+from .definition import SplitDefinition, TransformDefinition
 from .destination import Destination
 from .expressions import Expression
+from .messages import (
+    JSON_CONTENT_TYPE,
+    InputMessage,
+    OutputMessage,
+    ProcessingFailed,
+    decode_text,
+    encode_json,
+    encode_output_header,
+    is_msgpack,
+    media_type_of,
+)
 
-ELEMENTS_MAX: Final = 100_000
-"""Of one message: each becomes one with headers of its own."""
+PARTS_MAX: Final = 100_000
+"""The maximum number of parts that one message may be split into."""
 PARTS_BYTES_MAX: Final = 64 << 20
-"""Of all these together, since each repeats the headers of the whole."""
+"""The maximum total size of the parts of one message, including each part's copy of the headers."""
 
-NUMBER: Final = "x-part-number"
-"""From 1."""
-COUNT: Final = "x-part-count"
-WHOLE: Final = "x-part-of"
-"""Which message the parts were: the same for all of them."""
+PART_NUMBER_HEADER: Final = "x-part-number"
+"""The header with a part's number, counted from 1."""
+PART_COUNT_HEADER: Final = "x-part-count"
+PART_OF_HEADER: Final = "x-part-of"
+"""The header with the ID of the message that was split."""
 
-_NUMBER_NAME: Final = encode_shortstr(NUMBER)
+_ENCODED_PART_NUMBER_NAME: Final = encode_shortstr(PART_NUMBER_HEADER)
 _END_OF_LINE: Final = re.compile("\r\n|\n|\r")
 
 
-class Transforming:
-    """See `Transform`."""
+class Transformer:
+    """Rewrites a message's body and headers, according to a `TransformDefinition`."""
 
-    def __init__(self, definition: Transform) -> None:
-        self._to = Destination(definition)
-        self._body = None if definition.body is None else Expression(definition.body)
-        self._headers = None if definition.headers is None else Expression(definition.headers)
-        self.growth = sum(one.growth for one in (self._body, self._headers) if one) + 1
-        """How much work a message is, by its size."""
+    def __init__(self, definition: TransformDefinition) -> None:
+        self._destination = Destination(definition)
+        self._body_expression = None if definition.body is None else Expression(definition.body)
+        self._headers_expression = (
+            None if definition.headers is None else Expression(definition.headers)
+        )
+        self.growth_factor = (
+            sum(
+                one.growth_factor
+                for one in (self._body_expression, self._headers_expression)
+                if one
+            )
+            + 1
+        )
+        """An estimate of the processing cost per byte of input."""
 
-    def make(self, taken: Taken) -> Sequence[Outgoing]:
-        """Return the message that comes of one.
+    def apply(self, input_message: InputMessage) -> Sequence[OutputMessage]:
+        """Return the transformed message.
 
         Raises:
-            ProcessingFailed, ExpressionError: nothing can be made of it.
+            ProcessingFailed, ExpressionError: the message can't be transformed.
         """
-        properties, body = taken.properties, taken.record.body
-        if self._body is not None:
-            value = self._body.of(*taken.given(self._body))
+        properties, body = input_message.properties, input_message.record.body
+        if self._body_expression is not None:
+            value = self._body_expression.evaluate(
+                *input_message.expression_input(self._body_expression)
+            )
             if value is None:
                 raise ProcessingFailed(
-                    f"the expression {self._body.text!r} returned null, so there is no body for "
-                    "the new message"
+                    f"the expression {self._body_expression.text!r} returned null, so there is no "
+                    "body for the new message"
                 )
-            body = encoded(value)
-            properties.content_type, properties.content_encoding = JSON, None
-        if self._headers is not None:
-            changes = self._headers.of(*taken.given(self._headers))
+            body = encode_json(value)
+            properties.content_type, properties.content_encoding = JSON_CONTENT_TYPE, None
+        if self._headers_expression is not None:
+            changes = self._headers_expression.evaluate(
+                *input_message.expression_input(self._headers_expression)
+            )
             if not isinstance(changes, dict):
                 raise ProcessingFailed(
-                    f"the expression {self._headers.text!r} must return a JSON object with the "
-                    "new headers"
+                    f"the expression {self._headers_expression.text!r} must return a JSON object "
+                    "with the new headers"
                 )
             table = {**(properties.headers or {}), **changes}
             properties.headers = {name: one for name, one in table.items() if one is not None}
-        return [self._to.outgoing(taken, properties, body)]
+        return [self._destination.build_message(input_message, properties, body)]
 
 
-class Splitting:
-    """See `Split`."""
+class Splitter:
+    """Splits a message into parts, according to a `SplitDefinition`."""
 
-    def __init__(self, definition: Split) -> None:
-        self._to = Destination(definition)
-        self._elements = None if definition.elements is None else Expression(definition.elements)
-        self.growth = 8 + (0 if self._elements is None else self._elements.growth)
-        """As that of `Transforming`; each element has headers of its own."""
+    def __init__(self, definition: SplitDefinition) -> None:
+        self._destination = Destination(definition)
+        self._elements_expression = (
+            None if definition.elements is None else Expression(definition.elements)
+        )
+        self.growth_factor = 8 + (
+            0 if self._elements_expression is None else self._elements_expression.growth_factor
+        )
+        """An estimate of the processing cost per byte of input, including each part's headers."""
 
-    def make(self, taken: Taken) -> Sequence[Outgoing]:
-        """Return a message for each element; none for an array that is empty.
+    def apply(self, input_message: InputMessage) -> Sequence[OutputMessage]:
+        """Return one message per element, and none for an empty array.
 
         Raises:
-            ProcessingFailed, ExpressionError: there are no elements in it.
+            ProcessingFailed, ExpressionError: the message can't be split.
         """
-        bodies, properties = self._bodies(taken)
-        if len(bodies) > ELEMENTS_MAX:
+        bodies, properties = self._split_body(input_message)
+        if len(bodies) > PARTS_MAX:
             raise ProcessingFailed(
-                f"the message would be split into {len(bodies)} parts, but the limit is"
-                f" {ELEMENTS_MAX}"
+                f"the message would be split into {len(bodies)} parts, but the limit is {PARTS_MAX}"
             )
         headers = dict(properties.headers or {})
-        headers.pop(NUMBER, None)
-        properties.headers = {**headers, WHOLE: taken.id, COUNT: Long(len(bodies))}
-        exchange, key = self._to.exchange, self._to.key(taken)
-        # All but number and size is the same for each, and there may be very many.
-        common, route = header_of(properties, 0), encode_route(exchange, key)
+        headers.pop(PART_NUMBER_HEADER, None)
+        properties.headers = {
+            **headers,
+            PART_OF_HEADER: input_message.id,
+            PART_COUNT_HEADER: Long(len(bodies)),
+        }
+        exchange, key = self._destination.exchange, self._destination.routing_key_for(input_message)
+        # Encode the header only once, because there may be many parts whose headers differ only in
+        # part number and body size.
+        common, route = encode_output_header(properties, 0), encode_route(exchange, key)
         size_bytes = len(common) * len(bodies) + sum(map(len, bodies))
         if size_bytes > PARTS_BYTES_MAX:
             raise ProcessingFailed(
                 f"splitting the message would produce {size_bytes} bytes including headers, but "
                 f"the limit is {PARTS_BYTES_MAX}"
             )
-        lives = has_life(common)
+        has_ttl = has_ttl_or_delay(common)
         records = (
-            encode_record(route, _numbered(common, number, len(body)), body)
+            encode_record(route, _part_header(common, number, len(body)), body)
             for number, body in enumerate(bodies, 1)
         )
-        return [Outgoing(exchange, key, record, lives) for record in records]
+        return [OutputMessage(exchange, key, record, has_ttl) for record in records]
 
-    def _bodies(self, taken: Taken) -> tuple[list[bytes], Properties]:
-        properties, value = taken.properties.copy(), taken.body
-        if self._elements is not None:
-            value = self._elements.of(*taken.given(self._elements))
+    def _split_body(self, input_message: InputMessage) -> tuple[list[bytes], Properties]:
+        properties, value = input_message.properties.copy(), input_message.body
+        if self._elements_expression is not None:
+            value = self._elements_expression.evaluate(
+                *input_message.expression_input(self._elements_expression)
+            )
             if not isinstance(value, list):
                 raise ProcessingFailed(
-                    f"the expression {self._elements.text!r} did not return an array, so the "
-                    "message cannot be split"
+                    f"the expression {self._elements_expression.text!r} did not return an array, "
+                    "so the message cannot be split"
                 )
         elif is_msgpack(properties.content_type):
-            # Unpacked and packed again as they are: what JSON has no word for stays.
+            # Repack the elements directly, to keep the types that JSON lacks.
             try:
-                elements = msgpack.unpackb(taken.record.body, strict_map_key=False, timestamp=0)
+                elements = msgpack.unpackb(
+                    input_message.record.body, strict_map_key=False, timestamp=0
+                )
             except (ValueError, msgpack.UnpackException, RecursionError):
                 elements = None
             if not isinstance(elements, list):
                 raise ProcessingFailed("the message's body is not a MessagePack array")
             return [cast("bytes", msgpack.packb(one)) for one in elements], properties
-        kind = kind_of(properties.content_type)
+        kind = media_type_of(properties.content_type)
         has_lines = kind.startswith("text/") or kind.endswith(("ndjson", "jsonl", "json-lines"))
-        if isinstance(value, list) and not (has_lines and self._elements is None):
-            properties.content_type, properties.content_encoding = JSON, None
-            return [encoded(one) for one in value], properties
-        if kind == JSON:
+        if isinstance(value, list) and not (has_lines and self._elements_expression is None):
+            properties.content_type, properties.content_encoding = JSON_CONTENT_TYPE, None
+            return [encode_json(one) for one in value], properties
+        if kind == JSON_CONTENT_TYPE:
             raise ProcessingFailed("the message's body is not a JSON array")
-        text = text_of(taken.record.body)
+        text = decode_text(input_message.record.body)
         if text is None:
             raise ProcessingFailed(
                 "cannot split the message, because its body is neither an array nor text"
             )
-        # Not all that Python takes for the end of a line: JSON may have such characters in texts.
+        # Don't use `splitlines`, which also splits at characters that JSON strings may contain.
         return [line.encode() for line in _END_OF_LINE.split(text) if line.strip()], properties
 
 
-def _numbered(header: bytes, number: int, size_bytes: int) -> bytes:
-    """Return the content header of a part."""
-    header = with_table_entry(header, _NUMBER_NAME + encode_value(Long(number)))
+def _part_header(header: bytes, number: int, size_bytes: int) -> bytes:
+    """Return the content header for one part, with its number and body size."""
+    header = with_table_entry(header, _ENCODED_PART_NUMBER_NAME + encode_value(Long(number)))
     return with_body_size(header, size_bytes)

@@ -1,8 +1,7 @@
-"""The pytest plug-in: fixtures for brokers under test. pytest loads it by itself.
+"""The pytest plugin with Leveret's fixtures, which pytest loads automatically.
 
-It stands outside of `leveret.testing`, and imports that only where a fixture is used: each pytest
-run of an environment that has Leveret loads this module, also those that have nothing to do with
-it.
+Every pytest run in the environment loads this module. So it imports `leveret.testing` only when a
+fixture is used.
 """
 
 from __future__ import annotations
@@ -26,25 +25,25 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-_ON_TRIO: Final = frozenset({"leveret_broker", "leveret_cluster", "leveret_worker"})
+_TRIO_FIXTURES: Final = frozenset({"leveret_broker", "leveret_cluster", "leveret_worker"})
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Have pytest-trio run the tests that use a broker in memory, also without `trio_mode`."""
+    """Mark async tests that use an in-memory broker as trio tests, even without `trio_mode`."""
     for item in items if pytest_trio is not None else ():
         if (
             isinstance(item, pytest.Function)
-            and not _ON_TRIO.isdisjoint(item.fixturenames)
+            and not _TRIO_FIXTURES.isdisjoint(item.fixturenames)
             and iscoroutinefunction(item.function)
             and item.get_closest_marker("trio") is None
         ):
             item.add_marker(pytest.mark.trio)
 
 
-def _trio_fixture(make: Callable[[Mapping[str, object]], AsyncIterator[T]]) -> object:
-    """Return a fixture for tests on trio; without pytest-trio, one that says what is missing."""
+def _trio_fixture(fixture_function: Callable[[Mapping[str, object]], AsyncIterator[T]]) -> object:
+    """Return a trio fixture or, without pytest-trio, a fixture that explains what is missing."""
     if pytest_trio is not None:
-        return pytest_trio.trio_fixture(make)
+        return pytest_trio.trio_fixture(fixture_function)
 
     def missing() -> None:
         pytest.fail("this fixture needs pytest-trio: pip install pytest-trio", pytrace=False)
@@ -63,8 +62,8 @@ async def leveret_broker(leveret_settings: Mapping[str, object]) -> AsyncIterato
     """A broker in memory, for a test on trio; works with `autojump_clock`."""
     from leveret.testing import broker  # noqa: PLC0415 - see above
 
-    async with broker(settings=leveret_settings) as found:
-        yield found
+    async with broker(settings=leveret_settings) as node_set:
+        yield node_set
 
 
 @_trio_fixture
@@ -72,8 +71,8 @@ async def leveret_cluster(leveret_settings: Mapping[str, object]) -> AsyncIterat
     """Three nodes in memory, for a test on trio; works with `autojump_clock`."""
     from leveret.testing import cluster  # noqa: PLC0415 - see above
 
-    async with cluster(3, settings=leveret_settings) as found:
-        yield found
+    async with cluster(3, settings=leveret_settings) as node_set:
+        yield node_set
 
 
 @_trio_fixture
@@ -84,8 +83,8 @@ async def leveret_worker(
     from leveret.testing import broker  # noqa: PLC0415 - see above
     from leveret.testing.tasks import worker  # noqa: PLC0415 - see above
 
-    async with broker(settings=leveret_settings) as found:
-        yield lambda app, **options: worker(app, found.url, **options)
+    async with broker(settings=leveret_settings) as node_set:
+        yield lambda app, **options: worker(app, node_set.url, **options)
 
 
 @pytest.fixture
@@ -95,8 +94,8 @@ def leveret_blocking_broker(
     """A broker in a thread, on a free port: for pika, Celery, `leveret.client.blocking`."""
     from leveret.testing import blocking  # noqa: PLC0415 - see above
 
-    with blocking.broker(settings=leveret_settings) as found:
-        yield found
+    with blocking.broker(settings=leveret_settings) as node_set:
+        yield node_set
 
 
 @pytest.fixture
@@ -106,5 +105,5 @@ def leveret_blocking_cluster(
     """Three nodes in a thread, on free ports."""
     from leveret.testing import blocking  # noqa: PLC0415 - see above
 
-    with blocking.cluster(3, settings=leveret_settings) as found:
-        yield found
+    with blocking.cluster(3, settings=leveret_settings) as node_set:
+        yield node_set

@@ -1,7 +1,7 @@
-"""A node's process: it serves until it is told to end, and rests while an operator has it stopped.
+"""The main loop of a node's process, which handles `stop_app` and `start_app`.
 
-`stop_app` ends everything but the process, its hold on the data folder and its control socket, as
-RabbitMQ's verb of that name does; `start_app` is a start like any other.
+As in RabbitMQ, `stop_app` stops everything except the process, its lock on the data folder and its
+control socket. `start_app` then starts the node in the normal way.
 """
 
 from __future__ import annotations
@@ -13,61 +13,66 @@ from functools import partial
 import trio
 
 from leveret.management.control_socket import ControlServer
-from leveret.management.operations.application import resting_controls
+from leveret.management.operations.application import stopped_node_operations
 from leveret.node.configuration.sections import NodeConfig
 from leveret.node.endpoints import Endpoints
 
 from .boot import serve_until
-from .environment import REAL, Outside
+from .environment import SYSTEM_ENVIRONMENT, Environment
 
 log = logging.getLogger(__name__)
 
 
 async def run_node(
-    config: NodeConfig, *, on_ready: Callable[[Endpoints], None], outside: Outside = REAL
+    config: NodeConfig,
+    *,
+    on_ready: Callable[[Endpoints], None],
+    environment: Environment = SYSTEM_ENVIRONMENT,
 ) -> None:
-    """Run a node until cancelled; then end it in order, within its stop timeout.
+    """Run a node until cancelled, then shut it down gracefully within its stop timeout.
 
-    on_ready: called when clients are served, after each start.
+    on_ready: called after each start, once the node serves clients.
 
     Raises:
-        StorageError, TransportError, OSError: it cannot start, or not go on.
+        StorageError, TransportError, OSError: the node can't start or can't continue.
     """
     stop = trio.Event()
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(_serve_and_rest, stop, config, on_ready, outside, nursery.cancel_scope)
+        nursery.start_soon(
+            _run_until_shutdown, stop, config, on_ready, environment, nursery.cancel_scope
+        )
         try:
             await trio.sleep_forever()
         finally:
             stop.set()
 
 
-async def _serve_and_rest(
+async def _run_until_shutdown(
     stop: trio.Event,
     config: NodeConfig,
     on_ready: Callable[[Endpoints], None],
-    outside: Outside,
-    done: trio.CancelScope,
+    environment: Environment,
+    caller_scope: trio.CancelScope,
 ) -> None:
-    """Serve and rest in turn until `stop`, shielded from the cancellation that causes it."""
+    """Handle `stop_app` and `start_app` until `stop` is set; shielded from cancellation."""
     with trio.CancelScope(shield=True):
-        while await _serve(stop, config, on_ready, outside):
+        while await _serve_until_stopped(stop, config, on_ready, environment):
             log.info(
                 "the node has stopped serving clients. To start it again, run `leveret ctl "
                 "start_app`"
             )
-            if not await _rest(stop, config):
+            if not await _wait_for_start_app(stop, config):
                 break
-    done.cancel()
+    caller_scope.cancel()
 
 
-async def _serve(
+async def _serve_until_stopped(
     stop: trio.Event,
     config: NodeConfig,
     on_ready: Callable[[Endpoints], None],
-    outside: Outside,
+    environment: Environment,
 ) -> bool:
-    """Run the node; return whether an operator stopped it, and it may be started again."""
+    """Run the node. Return True if it was stopped by `stop_app` and may be restarted."""
     end = trio.Event()
     is_stopped_by_operator = False
 
@@ -76,7 +81,7 @@ async def _serve(
         is_stopped_by_operator = True
         end.set()
 
-    async def follow_stop() -> None:
+    async def watch_stop_event() -> None:
         await stop.wait()
         end.set()
 
@@ -87,9 +92,9 @@ async def _serve(
                 await end.wait()
                 scope.deadline = trio.current_time() + config.node.stop_timeout_s
 
-            nursery.start_soon(follow_stop)
+            nursery.start_soon(watch_stop_event)
             nursery.start_soon(set_deadline)
-            serve = partial(serve_until, end, config, on_ready=on_ready, outside=outside)
+            serve = partial(serve_until, end, config, on_ready=on_ready, environment=environment)
             await serve(stop_app=stop_app)
             nursery.cancel_scope.cancel()
     if scope.cancelled_caught:
@@ -101,17 +106,19 @@ async def _serve(
     return is_stopped_by_operator and not stop.is_set()
 
 
-async def _rest(stop: trio.Event, config: NodeConfig) -> bool:
-    """Wait until an operator starts the node again; False if the process is to end instead."""
+async def _wait_for_start_app(stop: trio.Event, config: NodeConfig) -> bool:
+    """Wait for `start_app`. Return False if the process must exit instead."""
     start = trio.Event()
     async with trio.open_nursery() as nursery:
 
-        async def follow_stop() -> None:
+        async def watch_stop_event() -> None:
             await stop.wait()
             nursery.cancel_scope.cancel()
 
-        nursery.start_soon(follow_stop)
-        await nursery.start(ControlServer(config.node.data_dir, resting_controls(start.set)).run)
+        nursery.start_soon(watch_stop_event)
+        await nursery.start(
+            ControlServer(config.node.data_dir, stopped_node_operations(start.set)).run
+        )
         await start.wait()
         nursery.cancel_scope.cancel()
     return start.is_set() and not stop.is_set()

@@ -1,8 +1,8 @@
-"""A back-up of a cluster that runs: the data folder of a node that has everything.
+"""Backs up a running cluster into a single data folder.
 
-All groups are copied from where they are led, and cut at one moment: what was confirmed before it
-is in the copy.  Whoever starts a node on the folder has the cluster again, with that node alone
-(`survival`); others join it as they join any.
+Each Raft group is copied from its leader, and all logs are cut at the same time: every message
+confirmed before that time is in the back-up. A node started on the folder forms a one-node cluster
+with all the data. Other nodes can then join it as usual.
 """
 
 from __future__ import annotations
@@ -15,74 +15,85 @@ from typing import Final, NamedTuple, Protocol, TypeVar
 import msgpack
 import trio
 
-from leveret.consensus import GroupCopy, Lent
-from leveret.consensus.messages import EntriesPart, FetchEntries, FetchState, StatePart, parse
-from leveret.management.operations.cluster.copying import Fetched
+from leveret.consensus import FetchResult, GroupBackup
+from leveret.consensus.messages import (
+    EntriesChunk,
+    FetchEntries,
+    FetchSnapshot,
+    SnapshotChunk,
+    parse,
+)
+from leveret.management.operations.cluster.backup import FetchReply
 from leveret.management.operations.replies import ClusterStatus
-from leveret.node.members.membership import write_restored
-from leveret.node.members.survival import say_survivor
-from leveret.storage import Disk, Journal, JournalConfig, Snapshots, SyncFailed
+from leveret.node.members.force_new_cluster import request_force_new_cluster
+from leveret.node.members.membership import write_backup_membership
+from leveret.storage import Disk, Journal, JournalConfig, SnapshotFiles, SyncFailed
 
 R = TypeVar("R")
 
-HOLD_S: Final = 10.0
-"""How often the log behind a finished copy is asked for, so that it is kept until all are."""
+LOG_PIN_INTERVAL_S: Final = 10.0
+"""How often to ask each group's leader to keep its log, so that the entries after the copied
+snapshot aren't compacted away."""
 
-STAMP_S: Final = 0.002
-"""More than the millisecond to which entries are stamped."""
-
-
-class Asked(Protocol):
-    """A node, asked as an operator asks it."""
-
-    async def ask(self, do: str, kind: type[R], **arguments: object) -> R:
-        """Have it do something; return its answer."""
+TIMESTAMP_MARGIN_S: Final = 0.002
+"""A short pause that exceeds the 1 ms resolution of log entry timestamps, so that later entries get
+later timestamps."""
 
 
-class BackedUp(NamedTuple):
-    """What a back-up has."""
+class OperationClient(Protocol):
+    """A client that runs management operations on a node."""
+
+    async def call(self, operation_name: str, reply_type: type[R], **arguments: object) -> R:
+        """Run an operation on the node and return its reply."""
+
+
+class BackupResult(NamedTuple):
+    """The cluster ID and size of a finished back-up."""
 
     cluster: str
     size_bytes: int
 
 
 async def back_up(
-    disk: Disk, node: Asked, *, now_ms: int, told: Callable[[int, int, int], None]
-) -> BackedUp:
+    disk: Disk, node: OperationClient, *, now_ms: int, on_progress: Callable[[int, int, int], None]
+) -> BackupResult:
     """Copy the cluster of `node` to an empty disk.
 
-    told: called as it goes on, with the groups that are done, of how many, and the bytes so far.
+    on_progress: called with the numbers of finished groups, total groups and bytes copied.
 
     Raises:
-        NoCopy: a group had no leader for long.
+        NoCopy: a group had no leader for too long.
         OSError: the disk is full.
-        SyncFailed: it failed.
-        Exception: what `node` raises.
+        SyncFailed: the data couldn't be synced to disk.
+        Exception: any error raised by `node`.
     """
     journal = await Journal.open(disk, JournalConfig())
-    snapshots = Snapshots(disk)
-    copying = _Copying(journal, snapshots, node, told)
+    snapshots = SnapshotFiles(disk)
+    copier = _ClusterCopier(journal, snapshots, node, on_progress)
     try:
-        status = await _beside(journal, copying.run)
+        status = await _run_with_journal(journal, copier.run)
     finally:
         snapshots.close()
         journal.close()
-    asked = next(one for one in status.nodes if one.node == status.asked)
-    await say_survivor(disk, is_restored=True)
-    # Last: without it the folder is nobody's.
-    await write_restored(
+    source = next(one for one in status.nodes if one.node == status.asked)
+    await request_force_new_cluster(disk, is_restored=True)
+    # Write the membership file last, so that an incomplete back-up can't be used.
+    await write_backup_membership(
         disk,
         cluster=status.cluster,
-        node=asked.node,
-        name=asked.name,
-        boot=asked.boot,
+        node=source.node,
+        name=source.name,
+        boot=source.boot,
         now_ms=now_ms,
     )
-    return BackedUp(status.cluster, copying.size_bytes)
+    return BackupResult(status.cluster, copier.size_bytes)
 
 
-async def _beside(journal: Journal, work: Callable[[], Awaitable[R]]) -> R:
-    """Return what `work` returns, while the journal writes; raises what either does, as it is."""
+async def _run_with_journal(journal: Journal, work: Callable[[], Awaitable[R]]) -> R:
+    """Run `work` while the journal's writer task runs, and return its result.
+
+    The first error is raised directly, not inside an exception group.
+    """
     done: list[R] = []
     failures: list[Exception] = []
     async with trio.open_nursery() as nursery:
@@ -97,7 +108,7 @@ async def _beside(journal: Journal, work: Callable[[], Awaitable[R]]) -> R:
             except SyncFailed as error:
                 fail(error)
 
-        # A node would wait for room.
+        # A node would wait for free disk space, but a back-up should fail.
         journal.on_blocked(lambda _: fail(OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))))
         nursery.start_soon(write)
         try:
@@ -110,76 +121,79 @@ async def _beside(journal: Journal, work: Callable[[], Awaitable[R]]) -> R:
     return done[0]
 
 
-class _Copying:
+class _ClusterCopier:
     def __init__(
         self,
         journal: Journal,
-        snapshots: Snapshots,
-        node: Asked,
-        told: Callable[[int, int, int], None],
+        snapshots: SnapshotFiles,
+        client: OperationClient,
+        on_progress: Callable[[int, int, int], None],
     ) -> None:
         self._journal = journal
         self._snapshots = snapshots
-        self._node = node
-        self._told = told
-        self._count = 0
-        self._done: list[GroupCopy] = []
-        """Those whose log is not here yet."""
-        self._held_s = 0.0
+        self._client = client
+        self._on_progress = on_progress
+        self._group_count = 0
+        self._group_copies: list[GroupBackup] = []
+        """The groups whose snapshots have been copied; their logs are fetched afterwards."""
+        self._last_log_pin_s = 0.0
         self.size_bytes = 0
 
     async def run(self) -> ClusterStatus:
-        """Copy all groups; return what the cluster was at the end."""
-        status = await self._node.ask("cluster status", ClusterStatus)
-        self._count = len(status.groups)
+        """Copy all groups, and return the cluster's status."""
+        status = await self._client.call("cluster status", ClusterStatus)
+        self._group_count = len(status.groups)
         for group in status.groups:
-            copy = GroupCopy(group.group, self._journal, self._snapshots, self._fetch)
+            copy = GroupBackup(group.group, self._journal, self._snapshots, self._fetch)
             await copy.fetch_snapshot()
-            self._done.append(copy)
+            self._group_copies.append(copy)
         while not await self._fetch_logs():
             pass
-        for copy in self._done:
-            copy.end()
-        await self._journal.wait_durable(self._journal.appended)
+        for copy in self._group_copies:
+            copy.commit_fetched_entries()
+        await self._journal.wait_durable(self._journal.appended_count)
         return status
 
     async def _fetch_logs(self) -> bool:
-        """Have all groups as they were at one moment; False if another one is to be chosen."""
-        for copy in self._done:
-            await copy.mark_least()
-        await trio.sleep(STAMP_S)
-        # The metadata ends last: should the nodes' clocks differ, a queue without its last messages
-        # is one, messages without a queue are none.
-        until_ms = min([await copy.mark_most() for copy in reversed(self._done)])
-        for copy in self._done:
+        """Fetch every group's log up to the same timestamp.
+
+        Return False if this must be retried.
+        """
+        for copy in self._group_copies:
+            await copy.record_min_end_index()
+        await trio.sleep(TIMESTAMP_MARGIN_S)
+        # Cut the catalog last, in case the nodes' clocks differ. A queue without its latest
+        # messages is still usable, but messages without their queue are not.
+        until_ms = min([await copy.record_max_end_index() for copy in reversed(self._group_copies)])
+        for copy in self._group_copies:
             if not await copy.fetch_log(until_ms):
                 return False
         return True
 
-    async def _fetch(self, group: int, request: FetchState | FetchEntries) -> Lent | None:
-        if trio.current_time() - self._held_s > HOLD_S:
-            self._held_s = trio.current_time()
-            for copy in self._done:
-                await copy.hold()
-        octets, checksum = bytearray(), 0
+    async def _fetch(self, group: int, request: FetchSnapshot | FetchEntries) -> FetchResult | None:
+        if trio.current_time() - self._last_log_pin_s > LOG_PIN_INTERVAL_S:
+            self._last_log_pin_s = trio.current_time()
+            for copy in self._group_copies:
+                await copy.extend_leader_log_retention()
+        data, checksum = bytearray(), 0
         while True:
-            fetched = await self._node.ask(
+            fetched = await self._client.call(
                 "fetch",
-                Fetched | None,  # type: ignore[arg-type] # what msgspec takes for a type
+                FetchReply | None,  # type: ignore[arg-type] # msgspec accepts a union as a type
                 group=group,
-                at=len(octets),
+                at=len(data),
                 **request._asdict(),
             )
             if fetched is None:
                 return None
-            if octets and fetched.checksum != checksum:
-                octets.clear()  # the parts of another answer
+            if data and fetched.checksum != checksum:
+                data.clear()  # the reply has changed, so start again
                 continue
-            octets, checksum = octets + fetched.part, fetched.checksum
-            if len(octets) == fetched.size:
+            data, checksum = data + fetched.part, fetched.checksum
+            if len(data) == fetched.size:
                 break
-        _, answer = parse(msgpack.unpackb(bytes(octets), use_list=False))
-        assert isinstance(answer, StatePart | EntriesPart)
-        self.size_bytes += len(octets)
-        self._told(len(self._done), self._count, self.size_bytes)
-        return Lent(answer, fetched.applied_index, fetched.now_ms)
+        _, answer = parse(msgpack.unpackb(bytes(data), use_list=False))
+        assert isinstance(answer, SnapshotChunk | EntriesChunk)
+        self.size_bytes += len(data)
+        self._on_progress(len(self._group_copies), self._group_count, self.size_bytes)
+        return FetchResult(answer, fetched.applied_index, fetched.now_ms)

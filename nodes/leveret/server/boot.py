@@ -1,15 +1,16 @@
-"""The composition root, with `consensus_stack.py` and `listeners.py`.
+"""Creates and connects the parts of a node, and runs them until the node stops.
 
-Nobody else knows concrete classes on both sides of a seam.
+Together with `consensus_stack.py` and `listeners.py`, this is the only code that knows the concrete
+classes on both sides of an interface.
 
-The tree of a running node, from the ground up; what is above may use what is below:
+A running node has these layers, from top to bottom. Each layer may use the ones below it.
 
-    listener          accepts clients; an actor a connection
-    directory         an actor an exchange and queue
-    catalog, shards   the machines of the Raft groups
-    replicas          an actor a group; the clock of elections
-    peers             the links to the other nodes
-    journal           the one writer to disk
+- listener: accepts clients, and has one actor per connection
+- directory: has one actor per exchange and queue
+- catalog and shards: the state machines of the Raft groups
+- replicas: one actor per Raft group, and the election timers
+- peers: the links to the other nodes
+- journal: the only writer to the disk
 """
 
 from __future__ import annotations
@@ -23,70 +24,82 @@ from typing import Final
 
 import trio
 
-from leveret.actors import Supervisor, Timers, supervise
-from leveret.broker.access import Access
+from leveret.actors import Supervisor, TimerWheel, supervise
+from leveret.broker.access import AccessControl
 from leveret.broker.arguments import decode_arguments
 from leveret.broker.catalog_follower import CatalogFollower
-from leveret.broker.clients.services import Services
-from leveret.broker.directory import Directory
-from leveret.broker.passwords import hash_as_rabbitmq, hash_slowly
-from leveret.broker.policies.in_force import Policies
-from leveret.broker.routing.router import Routers
-from leveret.broker.tracing.spans import Spans
+from leveret.broker.clients.services import BrokerServices
+from leveret.broker.directory import ActorDirectory
+from leveret.broker.passwords import hash_as_rabbitmq, hash_without_quick_digest
+from leveret.broker.policies.resolver import PolicyResolver
+from leveret.broker.routing.router import RouterRegistry
+from leveret.broker.tracing.spans import SpanCollector
 from leveret.consensus import Replicas
-from leveret.management.amqp10_management import respond
+from leveret.management.amqp10_management import handle_management_request
 from leveret.management.control_socket import ControlServer
-from leveret.management.operations.admin import Admin
-from leveret.management.operations.application import add_application_verbs
-from leveret.management.operations.controls import Controls
-from leveret.management.operations.operation import serve
-from leveret.management.operations.parts import NodeParts
-from leveret.management.operations.queue_pasts import QueuePasts
-from leveret.management.operations.rates import Flows, RateMeter
+from leveret.management.operations.application import add_app_operations
+from leveret.management.operations.cluster_rpc import ClusterRpc
+from leveret.management.operations.context import NodeContext
+from leveret.management.operations.operation import register_operations
+from leveret.management.operations.queue_history import QueueStatsHistory
+from leveret.management.operations.rates import NodeRateMeter, RateTracker
 from leveret.management.operations.registry import OPERATIONS
+from leveret.management.operations.table import OperationTable
 from leveret.node.alarms import Alarms
 from leveret.node.configuration.sections import NodeConfig
 from leveret.node.endpoints import Endpoints
-from leveret.node.machine.boots import last_boot_of, next_boot
-from leveret.node.machine.memory import MemoryWatch
-from leveret.node.machine.space import give_space_back
-from leveret.node.members.admission import Admissions
-from leveret.node.members.founding import found_if_new, has_history, note_history
-from leveret.node.members.introductions import Introductions
-from leveret.node.members.lost_nodes import LostNodes
-from leveret.node.members.majority import Majority
-from leveret.node.members.membership import Membership, become_member, renew_incarnation, settled
-from leveret.node.members.placing import Placing
+from leveret.node.machine.boot_counter import allocate_boot_number, read_last_boot_number
+from leveret.node.machine.disk_space import reclaim_disk_space
+from leveret.node.machine.memory import MemoryMonitor
+from leveret.node.members.admission import JoinHandler
+from leveret.node.members.bootstrap import bootstrap_if_new, has_held_data, mark_has_held_data
+from leveret.node.members.lost_nodes import LostNodeDetector
+from leveret.node.members.membership import (
+    Membership,
+    apply_membership,
+    load_or_create_membership,
+    renew_incarnation,
+)
+from leveret.node.members.peer_metadata import PeerMetadataExchange
+from leveret.node.members.placement import ReplicaPlacer
+from leveret.node.members.quorum import QuorumMonitor
 from leveret.node.members.roster import Roster
-from leveret.node.members.upgrades import Upgrades
-from leveret.node.repair.catalog_copy import save_after_changes
+from leveret.node.members.upgrades import FormatUpgrader
+from leveret.node.repair.catalog_copy import snapshot_catalog_after_changes
 from leveret.node.repair.folder import (
     DamagedFolder,
-    opened,
-    put_aside,
-    recover_alone,
+    open_for_recovery,
+    quarantine_damaged_files,
     recover_in_cluster,
+    recover_standalone,
 )
 from leveret.node.span_export import export_spans
-from leveret.processors.here import Processors
-from leveret.processors.place import Surroundings
+from leveret.processors.context import NodeServices
+from leveret.processors.manager import ProcessorManager
 from leveret.protocols.amqp10.filters import compile_selector
-from leveret.protocols.stream.messages import record_of
+from leveret.protocols.stream.messages import to_stored_record
 from leveret.storage import CorruptJournal, Disk, Journal, JournalConfig, Scrubber
 from leveret.transport import Address
 
-from .consensus_stack import SOFTWARE, Ground, lay_ground, make_links
-from .environment import REAL, Outside
-from .listeners import ClientPorts, with_ports
-from .startup import GUEST, forget_others, merge_later, register, unless_stopped, until_voters
+from .consensus_stack import SOFTWARE, ConsensusStack, build_consensus_stack, build_transport
+from .environment import SYSTEM_ENVIRONMENT, Environment
+from .listeners import ClientListeners, with_bound_ports
+from .startup import (
+    GUEST,
+    import_when_supported,
+    register_node,
+    remove_other_nodes,
+    run_unless_stopped,
+    wait_until_voters,
+)
 
 log = logging.getLogger(__name__)
 
 SHUTDOWN_REASON: Final = "broker forced connection closure with reason 'shutdown'"
-HAND_OVER_S: Final = 2.0
-"""How long a stopping node waits for others to lead what it leads."""
-LAST_WRITES_S: Final = 1.0
-"""How long a stopping node waits for the log to take its last submissions."""
+LEADER_TRANSFER_TIMEOUT_S: Final = 2.0
+"""The timeout for a stopping node to transfer the leadership of its Raft groups to other nodes."""
+FINAL_WRITES_TIMEOUT_S: Final = 1.0
+"""How long a stopping node waits for its pending proposals to reach the log."""
 
 
 async def serve_until(
@@ -94,45 +107,49 @@ async def serve_until(
     config: NodeConfig,
     *,
     on_ready: Callable[[Endpoints], None],
-    outside: Outside = REAL,
+    environment: Environment = SYSTEM_ENVIRONMENT,
     stop_app: Callable[[], None] | None = None,
 ) -> None:
-    """Run a node until `stop`, then end it in order; cancelled, it ends at once, as if killed.
+    """Run a node until `stop` is set, then shut it down gracefully.
 
-    on_ready: called once, when clients are served. stop_app: sets `stop` for an operator, if one
-    may; see `application`.
+    If cancelled, the node stops immediately, as if it had been killed.
+
+    on_ready: called once, when the node serves clients.
+    stop_app: implements `leveret ctl stop_app` by setting `stop`; None disables that command.
 
     Raises:
-        StorageError, TransportError, OSError: it cannot start, or not go on.
+        StorageError, TransportError, OSError: the node can't start or can't continue.
     """
-    if config.node.password_hash == "rabbitmq":  # noqa: S105 - no password
-        outside = replace(outside, hash_password=hash_as_rabbitmq)
-    elif config.node.password_hash == "slow_scrypt":  # noqa: S105 - likewise
-        outside = replace(outside, hash_password=hash_slowly)
-    disk = outside.open_disk(config)
+    if config.node.password_hash == "rabbitmq":  # noqa: S105 - not a password
+        environment = replace(environment, hash_password=hash_as_rabbitmq)
+    elif config.node.password_hash == "slow_scrypt":  # noqa: S105 - not a password
+        environment = replace(environment, hash_password=hash_without_quick_digest)
+    disk = environment.open_disk(config)
     try:
-        become = partial(
-            become_member,
+        load_membership = partial(
+            load_or_create_membership,
             config,
             disk,
             software=SOFTWARE,
-            newest_format=outside.newest_format,
-            now_ms=outside.wall_clock_ms(),
-            random_bytes=outside.secret_bytes,
+            newest_format=environment.newest_format,
+            now_ms=environment.wall_clock_ms(),
+            random_bytes=environment.secure_random_bytes,
         )
-        member = await unless_stopped(stop, become)
-        if member is None:
+        membership = await run_unless_stopped(stop, load_membership)
+        if membership is None:
             return
-        config = settled(config, member)
+        config = apply_membership(config, membership)
         try:
-            await _open_and_run(stop, config, member, disk, on_ready, outside, stop_app)
+            await _open_and_run(stop, config, membership, disk, on_ready, environment, stop_app)
         except DamagedFolder as damage:
-            recover = partial(_recover, config, member, disk, outside, damage)
-            member = await unless_stopped(stop, recover)
-            if member is None:
+            recover = partial(
+                _recover_damaged_folder, config, membership, disk, environment, damage
+            )
+            membership = await run_unless_stopped(stop, recover)
+            if membership is None:
                 return
             try:
-                await _open_and_run(stop, config, member, disk, on_ready, outside, stop_app)
+                await _open_and_run(stop, config, membership, disk, on_ready, environment, stop_app)
             except DamagedFolder as again:
                 raise again.reason from None
     finally:
@@ -142,34 +159,39 @@ async def serve_until(
 async def _open_and_run(
     stop: trio.Event,
     config: NodeConfig,
-    member: Membership,
+    membership: Membership,
     disk: Disk,
     on_ready: Callable[[Endpoints], None],
-    outside: Outside,
+    environment: Environment,
     stop_app: Callable[[], None] | None,
 ) -> None:
-    """Read what the disk holds, and run a node on it.
+    """Open the journal and run a node on its data.
 
     Raises:
-        DamagedFolder: before anything of the node runs.
+        DamagedFolder: the data is damaged; raised before any part of the node has started.
     """
-    last_boot = last_boot_of(disk)
-    boot = await next_boot(disk, outside.wall_clock_ms())
+    last_boot = read_last_boot_number(disk)
+    boot = await allocate_boot_number(disk, environment.wall_clock_ms())
     try:
         journal = await Journal.open(disk, _journal_config(config))
     except CorruptJournal as error:
         raise DamagedFolder(error) from error
-    with ExitStack() as held:
-        held.callback(journal.close)
+    with ExitStack() as exit_stack:
+        exit_stack.callback(journal.close)
         if journal.is_incomplete:
             raise DamagedFolder(CorruptJournal("segments", 0, "the end of the journal is lost"))
-        if journal.is_empty and has_history(disk) and len(member.members) < 2:
+        if journal.is_empty and has_held_data(disk) and len(membership.members) < 2:
             raise CorruptJournal("segments", 0, "the journal is missing")
-        if last_boot and journal.is_empty and not member.is_founding:
-            # It keeps no promise that an earlier journal may have given.
-            member = await renew_incarnation(disk, member, now_ms=outside.wall_clock_ms())
-        ground = lay_ground(config, member, outside, disk, journal, boot, held)
-        await _run(stop, ground, held, on_ready, stop_app)
+        if last_boot and journal.is_empty and not membership.is_founding:
+            # The journal of an earlier boot is gone, and with it the node's Raft votes and
+            # acknowledgements. So the node must rejoin as a new incarnation.
+            membership = await renew_incarnation(
+                disk, membership, now_ms=environment.wall_clock_ms()
+            )
+        stack = build_consensus_stack(
+            config, membership, environment, disk, journal, boot, exit_stack
+        )
+        await _run_broker(stop, stack, exit_stack, on_ready, stop_app)
 
 
 def _journal_config(config: NodeConfig) -> JournalConfig:
@@ -180,333 +202,360 @@ def _journal_config(config: NodeConfig) -> JournalConfig:
     )
 
 
-async def _recover(
-    config: NodeConfig, member: Membership, disk: Disk, outside: Outside, damage: DamagedFolder
+async def _recover_damaged_folder(
+    config: NodeConfig,
+    membership: Membership,
+    disk: Disk,
+    environment: Environment,
+    damage: DamagedFolder,
 ) -> Membership:
-    """Repair a damaged folder so that the node can start; return what the folder is afterwards.
+    """Repair a damaged data folder so that the node can start; return the new membership.
 
     Raises:
-        DataLost, CorruptJournal: a node without others can't.
+        DataLost, CorruptJournal: the node has no peers to restore the data from.
     """
-    groups, is_alone = 1 + config.consensus.shards, len(member.members) < 2
-    await note_history(disk)
+    groups, is_alone = 1 + config.consensus.shards, len(membership.members) < 2
+    await mark_has_held_data(disk)
     try:
-        async with opened(disk, member, _journal_config(config), groups=groups) as folder:
+        async with open_for_recovery(
+            disk, membership, _journal_config(config), groups=groups
+        ) as folder:
             if is_alone:
-                await recover_alone(folder)
-                return member
-            boot = await next_boot(disk, outside.wall_clock_ms())
-            _, peers, _, _ = make_links(config, member, outside, boot, is_recovering=True)
-            peers.take_unknown(lambda: True)
+                await recover_standalone(folder)
+                return membership
+            boot = await allocate_boot_number(disk, environment.wall_clock_ms())
+            _, peers, _, _ = build_transport(
+                config, membership, environment, boot, is_recovering=True
+            )
+            peers.accept_unknown_nodes(lambda: True)
             if await recover_in_cluster(folder, disk, peers):
-                return member
+                return membership
     except CorruptJournal:
         if is_alone:
             raise
-    # First the new incarnation, which nobody counts on; then the old promises may go.
-    member = await renew_incarnation(disk, member, now_ms=outside.wall_clock_ms())
-    put_aside(disk, damage.reason)
-    return member
+    # Take a new incarnation first. Only then is it safe to discard the old votes and log.
+    membership = await renew_incarnation(disk, membership, now_ms=environment.wall_clock_ms())
+    quarantine_damaged_files(disk, damage.reason)
+    return membership
 
 
-async def _run(
+async def _run_broker(
     stop: trio.Event,
-    ground: Ground,
-    held: ExitStack,
+    stack: ConsensusStack,
+    exit_stack: ExitStack,
     on_ready: Callable[[Endpoints], None],
     stop_app: Callable[[], None] | None,
 ) -> None:
-    """Build the upper half of the tree on the lower one, and run both until `stop`.
+    """Build the broker on the consensus stack, and run both until `stop` is set.
 
-    held: takes what is to be closed at the end.
+    exit_stack: collects the resources to close at shutdown.
     """
-    config, member, replicas = ground.config, ground.member, ground.replicas
-    controls = Controls(gate=ground.journal.gate)
-    admin = Admin(ground.node, ground.peers, controls)
-    introductions = Introductions(
-        ground.peers,
-        name=member.name,
-        peer=str(member.members[ground.node]),
-        is_fresh=lambda: replicas.is_fresh and not has_history(ground.disk),
+    config, membership, replicas = stack.config, stack.membership, stack.replicas
+    operations = OperationTable(sync_barrier=stack.journal.sync_barrier)
+    rpc = ClusterRpc(stack.node, stack.peers, operations)
+    introductions = PeerMetadataExchange(
+        stack.peers,
+        name=membership.name,
+        peer_address=str(membership.members[stack.node]),
+        is_fresh=lambda: replicas.is_fresh and not has_held_data(stack.disk),
     )
     roster = Roster(
-        member,
-        disk=ground.disk,
-        catalog=ground.catalog,
-        links=ground.peers,
-        introductions=introductions,
-        removed=partial(_removed, stop),
+        membership,
+        disk=stack.disk,
+        catalog=stack.catalog,
+        links=stack.peers,
+        peer_metadata=introductions,
+        on_removed=partial(_on_removed, stop),
     )
-    timers = Timers()
+    timers = TimerWheel()
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(ground.journal.run)
-        peers_at = None
-        if member.listen is not None:
-            admissions = Admissions(ground.catalog, member.members)
-            ground.peers.on_join(admissions.admit, now=ground.now)
-            peers_at = await nursery.start(ground.peers.run)
+        nursery.start_soon(stack.journal.run)
+        peer_address = None
+        if membership.listen is not None:
+            admissions = JoinHandler(stack.catalog, membership.members)
+            stack.peers.on_join(admissions.admit, now=stack.now)
+            peer_address = await nursery.start(stack.peers.run)
         async with supervise() as supervisor:
-            services = _services(ground, supervisor, timers)
-            ports = ClientPorts(ground, services, nursery, partial(respond, controls))
-            await ports.bind(held)
-            parts = _parts(ground, services, ports, supervisor, peers_at, admin)
-            serve(controls, parts, OPERATIONS.values())
+            services = _build_services(stack, supervisor, timers)
+            listeners = ClientListeners(
+                stack, services, nursery, partial(handle_management_request, operations)
+            )
+            await listeners.bind(exit_stack)
+            context = _build_context(stack, services, listeners, supervisor, peer_address, rpc)
+            register_operations(operations, context, OPERATIONS.values())
             if stop_app is not None:
-                add_application_verbs(controls, parts, stop_app)
+                add_app_operations(operations, context, stop_app)
             nursery.start_soon(timers.run)
-            nursery.start_soon(parts.alarms.run)
-            if ports.certificates is not None:
-                nursery.start_soon(ports.certificates.follow)
+            nursery.start_soon(context.alarms.run)
+            if listeners.certificates is not None:
+                nursery.start_soon(listeners.certificates.watch_files)
             directory = services.directory
-            nursery.start_soon(parts.rates.run, directory.now_ms, directory.depth)
-            nursery.start_soon(parts.pasts.run)
+            nursery.start_soon(context.rates.run, directory.now_ms, directory.message_counts)
+            nursery.start_soon(context.queue_history.run)
             nursery.start_soon(directory.recorder.run)
             if directory.recorder.spans is not None:
                 nursery.start_soon(export_spans, directory.recorder.spans, config)
-            nursery.start_soon(admin.run)
+            nursery.start_soon(rpc.run)
             await nursery.start(replicas.run)
-            if member.listen is not None:  # alone, there is nobody to come or go
+            if membership.listen is not None:  # a standalone node has no peers to track
                 nursery.start_soon(introductions.run)
                 nursery.start_soon(roster.run)
-                nursery.start_soon(parts.placing.run)
-                nursery.start_soon(_lost_nodes(ground).run)
-            nursery.start_soon(_upgrades(ground).run)
-            nursery.start_soon(parts.scrubber.run, config.storage.scrub_interval_s)
-            if len(member.members) < 2:
-                nursery.start_soon(save_after_changes, ground.catalog, replicas)
-            if ground.outside.has_control_socket:
-                await nursery.start(ControlServer(config.node.data_dir, controls).run)
-            if ground.outside.management is not None:
-                urls = await nursery.start(ground.outside.management, parts, controls)
-                parts.endpoints = replace(parts.endpoints, management=tuple(urls))
+                nursery.start_soon(context.placer.run)
+                nursery.start_soon(_build_lost_node_detector(stack).run)
+            nursery.start_soon(_build_format_upgrader(stack).run)
+            nursery.start_soon(context.scrubber.run, config.storage.scrub_interval_s)
+            if len(membership.members) < 2:
+                nursery.start_soon(snapshot_catalog_after_changes, stack.catalog, replicas)
+            if stack.environment.has_control_socket:
+                await nursery.start(ControlServer(config.node.data_dir, operations).run)
+            if stack.environment.management is not None:
+                urls = await nursery.start(stack.environment.management, context, operations)
+                context.endpoints = replace(context.endpoints, management=tuple(urls))
             nursery.start_soon(
                 partial(
-                    give_space_back,
-                    ground.journal,
+                    reclaim_disk_space,
+                    stack.journal,
                     replicas,
-                    is_low=lambda: parts.alarms.is_disk_low,
+                    is_disk_low=lambda: context.alarms.is_disk_low,
                 )
             )
-            if await unless_stopped(stop, partial(_begin, parts, ground, introductions, nursery)):
-                ground.outside.tune_memory()
-                directory.news.open(ground.leads_catalog)
-                await ports.serve(nursery)
-                nursery.start_soon(parts.processors.run)
-                parts.phase = "serving"
-                has_guest = ground.catalog.model.user(GUEST) is not None
-                on_ready(replace(parts.endpoints, has_guest=has_guest))
+            if await run_unless_stopped(
+                stop, partial(_join_cluster, context, stack, introductions, nursery)
+            ):
+                stack.environment.tune_gc()
+                directory.events.start(stack.leads_catalog)
+                await listeners.serve(nursery)
+                nursery.start_soon(context.processors.run)
+                context.phase = "serving"
+                has_guest = stack.catalog.model.user(GUEST) is not None
+                on_ready(replace(context.endpoints, has_guest=has_guest))
                 log.info(
                     "the node now serves clients",
-                    extra={"node": ground.node, "boot": ground.identity.boot},
+                    extra={"node": stack.node, "boot": stack.identity.boot},
                 )
                 await stop.wait()
-            parts.phase = "stopping"
-            # While clients are still served: those of the other nodes do not notice then.
-            await replicas.hand_over(HAND_OVER_S)
-            ports.close()
-            await ports.listener.close_all(SHUTDOWN_REASON)
+            context.phase = "stopping"
+            # Transfer leadership while still serving, so that other nodes' clients notice nothing.
+            await replicas.transfer_all_leadership(LEADER_TRANSFER_TIMEOUT_S)
+            listeners.close()
+            await listeners.listener.close_all(SHUTDOWN_REASON)
             directory.recorder.flush()
-        await _write_last(replicas)
-        ground.journal.checkpoint()
+        await _flush_logs(replicas)
+        stack.journal.write_checkpoint()
         nursery.cancel_scope.cancel()
 
 
-async def _begin(
-    parts: NodeParts, ground: Ground, introductions: Introductions, nursery: trio.Nursery
+async def _join_cluster(
+    context: NodeContext,
+    stack: ConsensusStack,
+    introductions: PeerMetadataExchange,
+    nursery: trio.Nursery,
 ) -> bool:
-    """Take the node's place in its cluster; True when it may serve clients."""
-    member, replicas, catalog = ground.member, ground.replicas, ground.catalog
-    if ground.survival.is_restored:
-        await forget_others(parts.config, member, catalog)
-    # First of all: who went on alone once more would part from those that have joined since.
-    await ground.survival.finish(ground.journal)
-    is_founder = await found_if_new(
-        member,
-        disk=ground.disk,
-        journal=ground.journal,
+    """Found or rejoin the cluster. Return True once the node may serve clients."""
+    membership, replicas, catalog = stack.membership, stack.replicas, stack.catalog
+    if stack.force_new_cluster.is_restored:
+        await remove_other_nodes(context.config, membership, catalog)
+    # Finish a forced new cluster first. If a restart forced it a second time, nodes that had joined
+    # in between would be cut off.
+    await stack.force_new_cluster.finish(stack.journal)
+    is_founder = await bootstrap_if_new(
+        membership,
+        disk=stack.disk,
+        journal=stack.journal,
         replicas=replicas,
-        introductions=introductions,
+        peer_metadata=introductions,
     )
-    later = await register(parts.config, member, catalog, ground.identity, ground.outside)
-    nursery.start_soon(merge_later, catalog, later)
-    ground.desired.is_known = True
-    # What is confirmed from now on is on a majority of the cluster as it is meant. A folder that
-    # was new a moment ago, and is no longer, may not vote yet either.
-    await until_voters(replicas, member.members if is_founder else [ground.node])
+    later = await register_node(
+        context.config, membership, catalog, stack.identity, stack.environment
+    )
+    nursery.start_soon(import_when_supported, catalog, later)
+    stack.desired_members.is_known = True
+    # Wait until the nodes are voters, so that messages are confirmed by a majority of the intended
+    # cluster. A node that didn't found the cluster waits for itself, because it may have joined
+    # recently and still be a learner.
+    await wait_until_voters(replicas, membership.members if is_founder else [stack.node])
     if is_founder:
-        await parts.placing.until_done()
+        await context.placer.wait_until_placed()
     return True
 
 
-def _services(ground: Ground, supervisor: Supervisor, timers: Timers) -> Services:
-    """Make the broker: exchanges and queues, and what connections need besides."""
-    config, catalog, outside = ground.config, ground.catalog, ground.outside
-    policies = Policies(catalog.model)
-    directory = Directory(
-        node=ground.node,
-        boot=ground.identity.boot,
+def _build_services(
+    stack: ConsensusStack, supervisor: Supervisor, timers: TimerWheel
+) -> BrokerServices:
+    """Create the broker's exchanges and queues, and the services that connections use."""
+    config, catalog, environment = stack.config, stack.catalog, stack.environment
+    policies = PolicyResolver(catalog.model)
+    directory = ActorDirectory(
+        node=stack.node,
+        boot=stack.identity.boot,
         catalog=catalog,
-        routers=Routers(catalog.model, decode=decode_arguments, alternate=policies.alternate),
+        routers=RouterRegistry(
+            catalog.model, decode=decode_arguments, alternate=policies.alternate_exchange
+        ),
         policies=policies,
-        links=ground.peers,
+        links=stack.peers,
         supervisor=supervisor,
         timers=timers,
-        wall_clock_ms=ground.clock.now_ms,
+        wall_clock_ms=stack.clock.now_ms,
         compile_selector=compile_selector,
-        record_of=record_of,
+        record_of=to_stored_record,
         parks_dead_letters=config.node.park_dead_letters,
         durability=config.storage.durability,
         trace_bytes=config.tracing.memory_bytes,
-        spans=Spans(outside.secret_bytes) if config.tracing.otlp_url else None,
+        spans=SpanCollector(environment.secure_random_bytes) if config.tracing.otlp_url else None,
     )
     CatalogFollower(directory)
-    for number, machine in enumerate(ground.shards, 1):
-        directory.logs.add_shard(number, ground.replicas.groups[number], machine)
-    return Services(
+    for number, machine in enumerate(stack.shards, 1):
+        directory.logs.add_shard(number, stack.replicas.groups[number], machine)
+    return BrokerServices(
         catalog=catalog,
         directory=directory,
-        access=Access(
+        access=AccessControl(
             catalog.model,
-            cache_key=outside.secret_bytes(32),
-            in_thread=outside.in_thread,
-            hash_password=outside.hash_password,
+            cache_key=environment.secure_random_bytes(32),
+            in_thread=environment.in_thread,
+            hash_password=environment.hash_password,
             catalog=catalog,
         ),
         timers=timers,
-        random_bytes=outside.secret_bytes,
+        random_bytes=environment.secure_random_bytes,
         consumer_timeout_ms=int(config.limits.consumer_timeout_s * 1000),
-        gate=ground.journal.gate,
+        sync_barrier=stack.journal.sync_barrier,
     )
 
 
-def _parts(
-    ground: Ground,
-    services: Services,
-    ports: ClientPorts,
+def _build_context(
+    stack: ConsensusStack,
+    services: BrokerServices,
+    listeners: ClientListeners,
     supervisor: Supervisor,
-    peers_at: Address | None,
-    admin: Admin,
-) -> NodeParts:
-    """Make what looks after the node, and put it together for the operators' verbs."""
-    endpoints = replace(ports.endpoints, peers=peers_at, member=ground.member, token=ground.token)
-    alarms = _alarms(ground, services, ports)
-    parts = NodeParts(
-        config=with_ports(ground.config, endpoints),
-        identity=ground.identity,
+    peer_address: Address | None,
+    rpc: ClusterRpc,
+) -> NodeContext:
+    """Create the node's maintenance services and the context for management operations."""
+    endpoints = replace(
+        listeners.endpoints, peers=peer_address, member=stack.membership, token=stack.token
+    )
+    alarms = _build_alarms(stack, services, listeners)
+    context = NodeContext(
+        config=with_bound_ports(stack.config, endpoints),
+        identity=stack.identity,
         started_s=trio.current_time(),
-        disk=ground.disk,
-        journal=ground.journal,
+        disk=stack.disk,
+        journal=stack.journal,
         scrubber=Scrubber(
-            ground.journal,
-            ground.snapshots,
-            bytes_per_s=ground.config.storage.scrub_bytes_per_s,
-            on_bad_snapshot=ground.replicas.repairer.note_bad_snapshot,
+            stack.journal,
+            stack.snapshots,
+            bytes_per_s=stack.config.storage.scrub_bytes_per_s,
+            on_bad_snapshot=stack.replicas.repairer.on_snapshot_damaged,
         ),
         alarms=alarms,
-        aside=ground.aside,
-        peers=ground.peers,
-        admin=admin,
-        replicas=ground.replicas,
-        placing=_placing(ground, alarms),
-        machines=[ground.catalog_machine, *ground.shards],
-        catalog=ground.catalog,
+        poison_store=stack.poison_store,
+        peers=stack.peers,
+        rpc=rpc,
+        replicas=stack.replicas,
+        placer=_build_replica_placer(stack, alarms),
+        machines=[stack.catalog_machine, *stack.shards],
+        catalog=stack.catalog,
         services=services,
         access=services.access,
-        random_bytes=ground.outside.secret_bytes,
-        in_thread=ground.outside.in_thread,
+        random_bytes=stack.environment.secure_random_bytes,
+        in_thread=stack.environment.in_thread,
         directory=services.directory,
-        listener=ports.listener,
-        mqtt=ports.by_websocket("mqtt"),
-        stomp=ports.by_websocket("stomp"),
-        certificates=ports.certificates,
-        processors=Processors(
-            Surroundings(
+        listener=listeners.listener,
+        mqtt=listeners.websocket_handler("mqtt"),
+        stomp=listeners.websocket_handler("stomp"),
+        certificates=listeners.certificates,
+        processors=ProcessorManager(
+            NodeServices(
                 directory=services.directory,
                 supervisor=supervisor,
                 timers=services.timers,
-                in_thread=ground.outside.in_thread,
+                in_thread=stack.environment.in_thread,
                 is_blocked=lambda: alarms.reason is not None,
-                leads_catalog=ground.leads_catalog,
-                web_hosts=ground.config.processors.web_hosts,
-                gate=ground.journal.gate,
+                leads_catalog=stack.leads_catalog,
+                web_hosts=stack.config.processors.web_hosts,
+                sync_barrier=stack.journal.sync_barrier,
             )
         ),
         counters=services.counters,
-        rates=RateMeter(
+        rates=NodeRateMeter(
             services.counters,
-            ground.catalog,
-            ground.journal,
-            # What it reads of its own log at the start is no news.
-            is_leader=lambda: parts.phase == "serving" and ground.leads_catalog(),
+            stack.catalog,
+            stack.journal,
+            # Changes replayed from the log during start-up must not count towards the rates.
+            is_leader=lambda: context.phase == "serving" and stack.leads_catalog(),
         ),
-        flows=Flows(),
-        client_flows=Flows(),
-        pasts=QueuePasts(services.directory, services.counters),
+        exchange_rates=RateTracker(),
+        client_rates=RateTracker(),
+        queue_history=QueueStatsHistory(services.directory, services.counters),
         endpoints=endpoints,
     )
-    return parts
+    return context
 
 
-def _alarms(ground: Ground, services: Services, ports: ClientPorts) -> Alarms:
-    config, catalog_group = ground.config, ground.replicas.groups[0]
+def _build_alarms(
+    stack: ConsensusStack, services: BrokerServices, listeners: ClientListeners
+) -> Alarms:
+    config, catalog_group = stack.config, stack.replicas.groups[0]
     return Alarms(
-        ground.disk,
-        ground.journal,
-        ground.peers,
-        node=ground.node,
+        stack.disk,
+        stack.journal,
+        stack.peers,
+        node=stack.node,
         free_limit_bytes=config.storage.disk_free_limit_bytes,
-        memory=MemoryWatch(ground.outside.memory, config.node.memory_watermark),
-        majority=Majority(
-            node=ground.node,
-            links=ground.peers,
+        memory=MemoryMonitor(stack.environment.memory, config.node.memory_watermark),
+        quorum_monitor=QuorumMonitor(
+            node=stack.node,
+            links=stack.peers,
             group=catalog_group,
             voters=lambda: catalog_group.configuration.voters,
-            # What a change of leader takes: the old one steps down, another is elected.
+            # Allow for one leader change: the old leader steps down, then a new one is elected.
             timeout_s=config.consensus.quorum_timeout_s + config.consensus.election_timeout_max_s,
         ),
-        in_thread=ground.outside.in_thread,
-        changed=ports.listener.block,
-        told=services.directory.news.tell_of_node,
+        in_thread=stack.environment.in_thread,
+        on_change=listeners.listener.set_blocked,
+        on_event=services.directory.events.publish_with_node,
     )
 
 
-def _placing(ground: Ground, alarms: Alarms) -> Placing:
-    config = ground.config
-    return Placing(
-        ground.node,
-        catalog=ground.catalog,
-        replicas=ground.replicas,
-        up=lambda: ground.peers.up,
-        full=lambda: alarms.low_on_disk,
-        copies=config.consensus.copies,
+def _build_replica_placer(stack: ConsensusStack, alarms: Alarms) -> ReplicaPlacer:
+    config = stack.config
+    return ReplicaPlacer(
+        stack.node,
+        catalog=stack.catalog,
+        replicas=stack.replicas,
+        connected_peers=lambda: stack.peers.up_nodes,
+        low_disk_nodes=lambda: alarms.nodes_low_on_disk,
+        replica_count=config.consensus.copies,
         replace_after_s=config.consensus.replace_after_s,
         host=config.node.host,
         zone=config.node.zone,
     )
 
 
-def _lost_nodes(ground: Ground) -> LostNodes:
-    return LostNodes(
-        node=ground.node,
-        links=ground.peers,
-        catalog=ground.catalog,
-        is_leader=ground.leads_catalog,
-        lost_after_s=ground.config.node.lost_after_s,
+def _build_lost_node_detector(stack: ConsensusStack) -> LostNodeDetector:
+    return LostNodeDetector(
+        node=stack.node,
+        links=stack.peers,
+        catalog=stack.catalog,
+        is_leader=stack.leads_catalog,
+        lost_after_s=stack.config.node.lost_after_s,
     )
 
 
-def _upgrades(ground: Ground) -> Upgrades:
-    return Upgrades(
-        ground.identity,
-        links=ground.peers,
-        catalog=ground.catalog,
-        is_leader=ground.leads_catalog,
-        members=ground.all_members,
+def _build_format_upgrader(stack: ConsensusStack) -> FormatUpgrader:
+    return FormatUpgrader(
+        stack.identity,
+        links=stack.peers,
+        catalog=stack.catalog,
+        is_leader=stack.leads_catalog,
+        members=stack.all_members,
     )
 
 
-def _removed(stop: trio.Event) -> None:
-    """End a node that the cluster has removed."""
+def _on_removed(stop: trio.Event) -> None:
+    """Stop this node because it was removed from the cluster."""
     if not stop.is_set():
         log.warning(
             "this node is stopping, because it was removed from the cluster; you may delete its "
@@ -515,15 +564,15 @@ def _removed(stop: trio.Event) -> None:
     stop.set()
 
 
-async def _write_last(replicas: Replicas) -> None:
-    """Let what was submitted last, and waits for company, reach the log before the end.
+async def _flush_logs(replicas: Replicas) -> None:
+    """Wait until proposals that are still being batched have reached the log.
 
-    Then save snapshots, so that the next start has nothing to apply again.
+    Then save snapshots, so that the next start has no entries to replay.
     """
-    with trio.move_on_after(LAST_WRITES_S):
+    with trio.move_on_after(FINAL_WRITES_TIMEOUT_S):
         for group in replicas.groups:
             written = trio.Event()
-            group.submitted(written.set)
+            group.call_after_pending_applied(written.set)
             await written.wait()
-    with trio.move_on_after(LAST_WRITES_S):
+    with trio.move_on_after(FINAL_WRITES_TIMEOUT_S):
         await replicas.save_snapshots()

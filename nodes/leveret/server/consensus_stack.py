@@ -1,4 +1,4 @@
-"""The lower half of a node, without its broker: links, Raft groups and the catalog."""
+"""The layers of a node below the broker: peer links, Raft groups and the catalog."""
 
 from __future__ import annotations
 
@@ -15,45 +15,45 @@ from leveret.catalog import Catalog, CatalogMachine
 from leveret.consensus import (
     BadSnapshot,
     EngineConfig,
-    Formats,
+    FormatVersions,
     GroupConfig,
     Replicas,
     ReplicasConfig,
 )
 from leveret.node.configuration.sections import NodeConfig
-from leveret.node.machine.aside import Aside
+from leveret.node.machine.poison_commands import PoisonCommandStore
 from leveret.node.machine.steady_clock import SteadyClock
-from leveret.node.members.membership import Membership, provide_credentials
-from leveret.node.members.roster import Desired
-from leveret.node.members.survival import Survival
+from leveret.node.members.force_new_cluster import ForceNewCluster
+from leveret.node.members.membership import Membership, load_or_create_credentials
+from leveret.node.members.roster import DesiredMembers
 from leveret.node.repair.folder import DamagedFolder
 from leveret.node.version import version
-from leveret.storage import CorruptSnapshot, DamagedEntry, Disk, Journal, Snapshots
+from leveret.storage import CorruptSnapshot, DamagedEntry, Disk, Journal, SnapshotFiles
 from leveret.transport import Identity, NodeId, Peers
 
-from .environment import Outside
+from .environment import Environment
 
 SOFTWARE: Final = f"leveret {version()}"
 
 
 @dataclass(frozen=True, kw_only=True)
-class Ground:
-    """What a broker stands on, and what it was made of."""
+class ConsensusStack:
+    """The storage, transport and Raft components that the broker runs on."""
 
     config: NodeConfig
-    member: Membership
-    outside: Outside
+    membership: Membership
+    environment: Environment
     disk: Disk
     journal: Journal
-    snapshots: Snapshots
+    snapshots: SnapshotFiles
     identity: Identity
     token: bytes | None
-    """What another node needs to join."""
+    """The token that another node needs to join the cluster."""
     peers: Peers
-    aside: Aside
-    survival: Survival
+    poison_store: PoisonCommandStore
+    force_new_cluster: ForceNewCluster
     clock: SteadyClock
-    desired: Desired
+    desired_members: DesiredMembers
     shards: list[ShardMachine]
     catalog_machine: CatalogMachine
     replicas: Replicas
@@ -61,102 +61,110 @@ class Ground:
 
     @property
     def node(self) -> NodeId:
-        """The number of this node."""
-        return self.member.node
+        """This node's ID."""
+        return self.membership.node
 
     def leads_catalog(self) -> bool:
-        """Say whether this node speaks for the cluster just now."""
+        """Return whether this node currently leads the catalog's Raft group."""
         return self.replicas.groups[0].is_leader
 
     def now(self) -> datetime:
-        """Return the time of the wall clock."""
-        return datetime.fromtimestamp(self.outside.wall_clock_ms() / 1000, UTC)
+        """Return the current wall-clock time."""
+        return datetime.fromtimestamp(self.environment.wall_clock_ms() / 1000, UTC)
 
     def all_members(self) -> set[NodeId]:
-        """Return who is in the cluster, is to be, or is still in one of its groups."""
+        """Return the IDs of all nodes that count as cluster members.
+
+        These are the nodes in the catalog or the membership file that haven't been removed, and any
+        node that is still in a Raft group.
+        """
         model = self.catalog.model
-        known = {*self.member.members, *(NodeId(node.id) for node in model.nodes())}
+        known = {*self.membership.members, *(NodeId(node.id) for node in model.nodes())}
         in_groups = (group.configuration.nodes for group in self.replicas.groups)
         return known.difference(model.removed_nodes).union(*in_groups)
 
 
-def make_links(
+def build_transport(
     config: NodeConfig,
-    member: Membership,
-    outside: Outside,
+    membership: Membership,
+    environment: Environment,
     boot: int,
     *,
     is_recovering: bool = False,
 ) -> tuple[Identity, Peers, bytes | None, Random]:
-    """Return who this node is, its links, the cluster's token, and a source of chance."""
-    credentials = provide_credentials(
-        config, member, now_ms=outside.wall_clock_ms(), random_bytes=outside.secret_bytes
+    """Return this node's identity, peer links, cluster token and random generator."""
+    credentials = load_or_create_credentials(
+        config,
+        membership,
+        now_ms=environment.wall_clock_ms(),
+        random_bytes=environment.secure_random_bytes,
     )
-    rng = Random(int.from_bytes(outside.secret_bytes(8)))  # noqa: S311 - back-off and elections
+    rng = Random(int.from_bytes(environment.secure_random_bytes(8)))  # noqa: S311 - back-off and elections
     identity = Identity(
-        cluster=member.cluster,
-        node=member.node,
-        name=member.name,
-        incarnation=member.incarnation,
+        cluster=membership.cluster,
+        node=membership.node,
+        name=membership.name,
+        incarnation=membership.incarnation,
         boot=boot,
         software=SOFTWARE,
-        newest_format=outside.newest_format,
-        restored=member.restored,
+        newest_format=environment.newest_format,
+        restored_at_ms=membership.restored,
         is_recovering=is_recovering,
-        instance=outside.secret_bytes(16),
+        instance_id=environment.secure_random_bytes(16),
     )
     peers = Peers(
         identity,
         credentials,
         listen=config.peers.listen,
-        members=member.members,
+        members=membership.members,
         rng=rng,
-        config=outside.links,
-        make_nonce=outside.secret_bytes,
-        sockets=outside.peer_sockets,
+        config=environment.transport_config,
+        make_nonce=environment.secure_random_bytes,
+        sockets=environment.peer_sockets,
     )
     return identity, peers, credentials.token, rng
 
 
-def lay_ground(
+def build_consensus_stack(
     config: NodeConfig,
-    member: Membership,
-    outside: Outside,
+    membership: Membership,
+    environment: Environment,
     disk: Disk,
     journal: Journal,
     boot: int,
-    held: ExitStack,
-) -> Ground:
-    """Make all of it from what the disk holds; nothing of it runs yet.
+    exit_stack: ExitStack,
+) -> ConsensusStack:
+    """Build the consensus stack from the data on disk, without starting it.
 
-    held: takes what is to be closed at the end.
+    exit_stack: collects the resources to close at shutdown.
 
     Raises:
-        DamagedFolder: a snapshot or an entry cannot be used.
+        DamagedFolder: a snapshot or a log entry is unusable.
     """
-    identity, peers, token, rng = make_links(config, member, outside, boot)
-    # With others, what they hear of is on this node's disk first.
-    journal.gate.runs_ahead = member.members.keys() <= {member.node}
-    peers.before_link(journal.stay_behind)
-    snapshots = Snapshots(
+    identity, peers, token, rng = build_transport(config, membership, environment, boot)
+    # Only a standalone node may apply entries before they are synced. In a cluster, data must be on
+    # this node's disk before other nodes learn of it.
+    journal.sync_barrier.applies_before_sync = membership.members.keys() <= {membership.node}
+    peers.set_before_link_hook(journal.stop_applying_before_sync)
+    snapshots = SnapshotFiles(
         disk,
         reserve_bytes=config.storage.reserve_bytes // 4,
-        copied=(0,) if len(member.members) < 2 else (),
+        duplicated_groups=(0,) if len(membership.members) < 2 else (),
     )
-    held.callback(snapshots.close)
-    aside = Aside(disk)
+    exit_stack.callback(snapshots.close)
+    poison_store = PoisonCommandStore(disk)
     catalog_machine = CatalogMachine()
-    desired = Desired(catalog_machine, config.consensus.copies)
+    desired = DesiredMembers(catalog_machine, config.consensus.copies)
     shards = [ShardMachine() for _ in range(config.consensus.shards)]
-    clock = SteadyClock(outside.wall_clock_ms)
-    survival = Survival(disk)
+    clock = SteadyClock(environment.wall_clock_ms)
+    force_new_cluster = ForceNewCluster(disk)
     try:
-        survival.begin(member, journal, snapshots, groups=1 + len(shards))
+        force_new_cluster.apply(membership, journal, snapshots, groups=1 + len(shards))
         replicas = Replicas(
-            node=member.node,
-            incarnation=member.incarnation,
-            desired=desired,
-            placed=desired.placed,
+            node=membership.node,
+            incarnation=membership.incarnation,
+            cluster_members=desired,
+            placement=desired.placement,
             boot=boot,
             journal=journal,
             snapshots=snapshots,
@@ -165,32 +173,33 @@ def lay_ground(
             wall_clock_ms=clock.now_ms,
             rng=rng,
             config=_replicas_config(config),
-            put_aside=aside.keep,
-            formats=Formats(
-                outside.newest_format, partial(attrgetter("model.format"), catalog_machine)
+            quarantine=poison_store.save,
+            formats=FormatVersions(
+                environment.newest_format, partial(attrgetter("model.format"), catalog_machine)
             ),
         )
     except (CorruptSnapshot, BadSnapshot, DamagedEntry) as error:
         raise DamagedFolder(error) from error
-    # Who leads the catalog may have joined while this node was away; only from there it learns so.
-    peers.take_unknown(
-        lambda: replicas.groups[0].leader is None or not _is_admitted(catalog_machine, member)
+    # The catalog's leader may have joined while this node was down. This node can only learn that
+    # from the leader itself, so it must accept links from unknown nodes.
+    peers.accept_unknown_nodes(
+        lambda: replicas.groups[0].leader is None or not _is_admitted(catalog_machine, membership)
     )
     peers.require_format(lambda: catalog_machine.model.format)
-    return Ground(
+    return ConsensusStack(
         config=config,
-        member=member,
-        outside=outside,
+        membership=membership,
+        environment=environment,
         disk=disk,
         journal=journal,
         snapshots=snapshots,
         identity=identity,
         token=token,
         peers=peers,
-        aside=aside,
-        survival=survival,
+        poison_store=poison_store,
+        force_new_cluster=force_new_cluster,
         clock=clock,
-        desired=desired,
+        desired_members=desired,
         shards=shards,
         catalog_machine=catalog_machine,
         replicas=replicas,
@@ -198,10 +207,10 @@ def lay_ground(
     )
 
 
-def _is_admitted(catalog: CatalogMachine, member: Membership) -> bool:
-    """Say whether the catalog, as it is known here, has this node with the folder that it has."""
-    known = catalog.model.node(member.node)
-    return known is not None and known.incarnation == member.incarnation
+def _is_admitted(catalog: CatalogMachine, membership: Membership) -> bool:
+    """Return whether the local catalog lists this node with its current incarnation."""
+    known = catalog.model.node(membership.node)
+    return known is not None and known.incarnation == membership.incarnation
 
 
 def _replicas_config(config: NodeConfig) -> ReplicasConfig:

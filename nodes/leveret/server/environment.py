@@ -1,7 +1,6 @@
-"""What a node takes from the machine that it runs on.
+"""The interface between a node and the machine that it runs on.
 
-The seam for the simulator of whole nodes and for `leveret.testing`: they give another outside, and
-run the same node.
+The simulator and `leveret.testing` run the real node code with a different `Environment`.
 """
 
 from __future__ import annotations
@@ -17,8 +16,8 @@ import trio
 
 from leveret.broker.passwords import hash_password
 from leveret.consensus import NEWEST_FORMAT
-from leveret.node.machine.descriptor_limit import make_room
-from leveret.node.machine.memory import Memory, UnknownMemory, real_memory
+from leveret.node.machine.descriptor_limit import raise_descriptor_limit
+from leveret.node.machine.memory import ProcessMemory, UnknownMemory, make_process_memory
 from leveret.node.machine.stalls import watch_stalls
 from leveret.storage import Disk, KernelSyncer, RealDisk, ThreadSyncer, pick_syncer
 from leveret.transport import TransportConfig
@@ -26,88 +25,93 @@ from leveret.transport import TransportConfig
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
 
-    from leveret.broker.access import InThread
+    from leveret.broker.access import ThreadRunner
     from leveret.catalog.model import PasswordHash
-    from leveret.management.operations.controls import Controls
-    from leveret.management.operations.parts import NodeParts
+    from leveret.management.operations.context import NodeContext
+    from leveret.management.operations.table import OperationTable
     from leveret.node.configuration.sections import NodeConfig
     from leveret.storage.syncers import Syncer
-    from leveret.transport import Sockets
+    from leveret.transport import SocketFactory
 
 T = TypeVar("T")
 
-GARBAGE_THRESHOLDS: Final = (10_000, 3, 30)
-"""The path of a message makes no cycles, and the default of 700 would search for them all the time.
-A connection that has ended is some hundred objects in cycles, of 50 KB together."""
+GC_THRESHOLDS: Final = (10_000, 3, 30)
+"""Thresholds for the garbage collector, raised from the default of 700.
+
+Handling a message creates no reference cycles, so frequent collections would be wasted. A closed
+connection leaves a few hundred objects (about 50 KB) in cycles."""
 
 
-class Management(Protocol):
+class ManagementServer(Protocol):
     """The HTTP server of a node."""
 
     async def __call__(
         self,
-        parts: NodeParts,
-        controls: Controls,
+        context: NodeContext,
+        operations: OperationTable,
         *,
         task_status: trio.TaskStatus[Sequence[str]],
     ) -> None:
-        """Serve until cancelled, whatever happens; tells the URLs at which it is reached."""
+        """Report the server's URLs through `task_status`, then serve until cancelled.
+
+        Errors in the server must not stop the node.
+        """
 
 
-class HeldDisk(Disk, Protocol):
-    """A disk that is ours until it is closed."""
+class LockedDisk(Disk, Protocol):
+    """A disk that this process has locked until it calls `close`."""
 
     def close(self) -> None:
-        """Let go of it."""
+        """Release the lock."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Outside:
-    """The machine as one node sees it.
+class Environment:
+    """The operating-system services that a node uses.
 
-    open_disk: the disk of a configuration; raises StorageError or OSError if it cannot be had.
+    open_disk: opens the configured data folder; raises StorageError or OSError on failure.
     wall_clock_ms: milliseconds since 1970; may jump.
-    secret_bytes: so many bytes that nobody can foretell.
-    in_thread: runs work that takes long away from the loop.
-    make_room: lets the process have descriptors for so many client connections, as far as it may;
-        returns for how many there are.
-    tune_memory: called once, when all that lives as long as the node is there.
-    client_sockets, peer_sockets: where those for clients and for other nodes come from.
-    links: how those to other nodes divide what they send, and their limits.
-    hash_password: makes the record of a password and a salt, in `in_thread`.
-    memory: of the node's process.
-    has_control_socket: whether an operator can reach the node through its data folder.
-    management: serves browsers and tools by HTTP; None: nobody does.
-    keeps_guest: a new cluster has `guest` even if its definitions have users.
-    watch_stalls: reports steps that hold up the loop, until cancelled; None: nobody does.
-    newest_format: what the node's program knows; a simulation has nodes of older programs too.
+    secure_random_bytes: returns the given number of unpredictable bytes.
+    in_thread: runs slow work outside the event loop.
+    raise_descriptor_limit: tries to allow enough open files for the given number of connections,
+        and returns the number that fits.
+    tune_gc: called once, after all long-lived objects have been created.
+    client_sockets, peer_sockets: socket factories for clients and for other nodes.
+    transport_config: chunk sizes and limits of the links to other nodes.
+    hash_password: hashes a password with a salt; called through `in_thread`.
+    memory: measures the memory of the node's process.
+    has_control_socket: whether to open a control socket in the data folder.
+    management: the HTTP server, or None to run without one.
+    keeps_guest: whether a new cluster keeps `guest` even if its definitions have users.
+    watch_stalls: reports event loop stalls until cancelled; None disables this.
+    newest_format: the newest data format that the node supports; simulations lower it.
     """
 
-    open_disk: Callable[[NodeConfig], HeldDisk]
+    open_disk: Callable[[NodeConfig], LockedDisk]
     wall_clock_ms: Callable[[], int]
-    secret_bytes: Callable[[int], bytes]
-    in_thread: InThread
-    tune_memory: Callable[[], None]
-    make_room: Callable[[int], int] = lambda connections: connections
-    client_sockets: Sockets = trio.socket
-    peer_sockets: Sockets = trio.socket
-    links: TransportConfig = field(default_factory=TransportConfig)
+    secure_random_bytes: Callable[[int], bytes]
+    in_thread: ThreadRunner
+    tune_gc: Callable[[], None]
+    raise_descriptor_limit: Callable[[int], int] = lambda connections: connections
+    client_sockets: SocketFactory = trio.socket
+    peer_sockets: SocketFactory = trio.socket
+    transport_config: TransportConfig = field(default_factory=TransportConfig)
     hash_password: Callable[[bytes, bytes], PasswordHash] = hash_password
-    memory: Memory = field(default_factory=UnknownMemory)
+    memory: ProcessMemory = field(default_factory=UnknownMemory)
     has_control_socket: bool = False
     keeps_guest: bool = False
-    management: Management | None = None
+    management: ManagementServer | None = None
     watch_stalls: Callable[[Callable[[], None]], Awaitable[None]] | None = None
     newest_format: int = NEWEST_FORMAT
 
 
 def open_real_disk(config: NodeConfig) -> RealDisk:
-    """Return the configuration's data folder, made if need be."""
+    """Open the configured data folder, creating it if necessary."""
     folder = config.node.data_dir
-    return RealDisk(folder, syncer=_syncer(config.storage.sync_method, folder))
+    return RealDisk(folder, syncer=_create_syncer(config.storage.sync_method, folder))
 
 
-def _syncer(method: str, folder: Path) -> Syncer:
+def _create_syncer(method: str, folder: Path) -> Syncer:
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     match method:
         case "kernel":
@@ -123,21 +127,21 @@ async def _in_thread(work: Callable[[], T], *, limiter: trio.CapacityLimiter | N
 
 
 def _tune_garbage_collection() -> None:
-    """Keep the collector from walking over what lives as long as the process."""
+    """Stop the garbage collector from scanning objects that live as long as the process."""
     gc.collect()
     gc.freeze()
-    gc.set_threshold(*GARBAGE_THRESHOLDS)
+    gc.set_threshold(*GC_THRESHOLDS)
 
 
-REAL: Final = Outside(
+SYSTEM_ENVIRONMENT: Final = Environment(
     open_disk=open_real_disk,
     wall_clock_ms=lambda: time.time_ns() // 1_000_000,
-    secret_bytes=secrets.token_bytes,
+    secure_random_bytes=secrets.token_bytes,
     in_thread=_in_thread,
-    tune_memory=_tune_garbage_collection,
-    make_room=make_room,
-    memory=real_memory(),
+    tune_gc=_tune_garbage_collection,
+    raise_descriptor_limit=raise_descriptor_limit,
+    memory=make_process_memory(),
     has_control_socket=True,
     watch_stalls=watch_stalls,
 )
-"""The machine itself."""
+"""The environment of a real node, which uses the operating system's disk, clock and sockets."""

@@ -1,4 +1,4 @@
-"""The ports for clients: a listener, and the sockets of each protocol that it serves."""
+"""The client listener and its sockets for each protocol."""
 
 from __future__ import annotations
 
@@ -8,23 +8,23 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
-from leveret.broker.connections.certificates import LoginFrom
-from leveret.broker.connections.dialect import Dialect
-from leveret.broker.connections.greeting import Greeting
+from leveret.broker.connections.certificates import UserNameSource
 from leveret.broker.connections.listener import Listener, ListenerConfig
-from leveret.node.configuration.sections import is_any
-from leveret.node.definitions.global_parameters import shown_cluster_name
+from leveret.broker.connections.protocol_handler import ProtocolHandler
+from leveret.broker.connections.server_info import ServerInfo
+from leveret.node.configuration.sections import is_wildcard_host
+from leveret.node.definitions.global_parameters import cluster_display_name
 from leveret.node.endpoints import Endpoints
-from leveret.node.machine.descriptor_limit import descriptors_for
-from leveret.node.members.membership import is_local
+from leveret.node.machine.descriptor_limit import descriptors_needed
+from leveret.node.members.membership import is_loopback_host
 from leveret.node.tls import ClientCertificates
 from leveret.node.version import version
 from leveret.protocols.amqp091.connection import AMQP
-from leveret.protocols.amqp10.door import BEGINNINGS, amqp10
-from leveret.protocols.mqtt.door import mqtt
-from leveret.protocols.stomp.connection import stomp
-from leveret.protocols.stream.connection import stream
-from leveret.protocols.stream.hub import Hub
+from leveret.protocols.amqp10.listener import PROTOCOL_PREFIXES, make_amqp10_handler
+from leveret.protocols.mqtt.listener import make_mqtt_handler
+from leveret.protocols.stomp.connection import make_stomp_handler
+from leveret.protocols.stream.connection import make_stream_handler
+from leveret.protocols.stream.hub import StreamHub
 from leveret.transport import Address
 
 if TYPE_CHECKING:
@@ -32,80 +32,91 @@ if TYPE_CHECKING:
 
     import trio
 
-    from leveret.broker.clients.services import Services
-    from leveret.catalog.model import Model
+    from leveret.broker.clients.services import BrokerServices
+    from leveret.catalog.model import CatalogModel
     from leveret.node.configuration.sections import NodeConfig
-    from leveret.protocols.amqp10.management import Respond
+    from leveret.protocols.amqp10.management import RequestHandler
 
-    from .consensus_stack import Ground
-    from .environment import Outside
+    from .consensus_stack import ConsensusStack
+    from .environment import Environment
 
 log = logging.getLogger(__name__)
 
 
-class _Port(NamedTuple):
+class _ProtocolSockets(NamedTuple):
     """The bound sockets of one protocol."""
 
-    dialect: Dialect
+    handler: ProtocolHandler
     plain: list[trio.socket.SocketType]
-    secured: list[trio.socket.SocketType]
+    tls: list[trio.socket.SocketType]
 
 
-class ClientPorts:
-    """All of a node; bound by `bind`, open from `serve` on."""
+class ClientListeners:
+    """A node's client ports. `bind` reserves them, and `serve` starts accepting clients."""
 
     def __init__(
-        self, ground: Ground, services: Services, nursery: trio.Nursery, respond: Respond
+        self,
+        stack: ConsensusStack,
+        services: BrokerServices,
+        nursery: trio.Nursery,
+        handle_management: RequestHandler,
     ) -> None:
-        """Make the listener.
+        """Create the listener.
 
-        nursery: for what goes on between connections.
-        respond: answers requests to the management node of AMQP 1.0.
+        nursery: runs background tasks that outlive single connections.
+        handle_management: handles AMQP 1.0 management requests.
         """
-        config = self._config = ground.config
-        self._ground = ground
+        config = self._config = stack.config
+        self._stack = stack
         self._counters = services.counters
-        # Every node needs it, because it may lead streams whose clients use other nodes.
-        self._streams = Hub(services.directory, ground.peers)
-        nursery.start_soon(self._streams.run)
-        self._dialects = {
+        # Every node needs the stream hub, because it may lead streams whose clients are connected
+        # to other nodes.
+        self._stream_hub = StreamHub(services.directory, stack.peers)
+        nursery.start_soon(self._stream_hub.run)
+        self._handlers = {
             "amqp": AMQP._replace(
-                others=dict.fromkeys(BEGINNINGS, amqp10(respond, ground.catalog))
+                alternatives_by_header=dict.fromkeys(
+                    PROTOCOL_PREFIXES, make_amqp10_handler(handle_management, stack.catalog)
+                )
             ),
-            "stomp": stomp(server=f"{config.amqp.server_product}/{config.amqp.server_version}"),
-            "stream": stream(self._streams, is_tls=False),
-            "stream_tls": stream(self._streams, is_tls=True),
+            "stomp": make_stomp_handler(
+                server=f"{config.amqp.server_product}/{config.amqp.server_version}"
+            ),
+            "stream": make_stream_handler(self._stream_hub, is_tls=False),
+            "stream_tls": make_stream_handler(self._stream_hub, is_tls=True),
         }
         if config.mqtt.listen or config.mqtt.tls_listen or config.mqtt.websocket:
-            self._dialects["mqtt"] = mqtt(
+            self._handlers["mqtt"] = make_mqtt_handler(
                 services.directory,
-                ground.peers,
+                stack.peers,
                 session_expiry_max_s=config.mqtt.session_expiry_max_s,
                 lost_after_s=config.node.lost_after_s,
                 nursery=nursery,
             )
         self.listener = Listener(
             services,
-            _greeting(config, ground.catalog.model),
-            _listener_config(config, connections_max=_connections_max(config, ground.outside)),
-            sockets=ground.outside.client_sockets,
+            _server_info(config, stack.catalog.model),
+            _listener_config(config, connections_max=_connection_limit(config, stack.environment)),
+            sockets=stack.environment.client_sockets,
         )
-        ground.catalog.on_change(self.listener.catalog_changed)
+        stack.catalog.on_change(self.listener.on_catalog_changed)
         self.certificates: ClientCertificates | None = None
-        """Of the sockets with TLS, if there are any."""
-        self._ports: dict[str, _Port] = {}
+        """The certificates for the TLS sockets, or None if there are no such sockets."""
+        self._sockets_by_protocol: dict[str, _ProtocolSockets] = {}
 
-    async def bind(self, held: ExitStack) -> None:
-        """Take the addresses; clients are refused there until `serve`.
+    async def bind(self, exit_stack: ExitStack) -> None:
+        """Bind all addresses. Connections are refused until `serve` is called.
 
-        held: closes them at the end.
+        exit_stack: closes the sockets at shutdown.
 
         Raises:
-            OSError: an address is in use or not ours, or a certificate cannot be used.
+            OSError: an address is in use or not local, or a certificate can't be used.
         """
 
         async def bound(addresses: Iterable[Address]) -> list[trio.socket.SocketType]:
-            return [held.enter_context(closing(await self.listener.bind(*at))) for at in addresses]
+            return [
+                exit_stack.enter_context(closing(await self.listener.bind(*at))) for at in addresses
+            ]
 
         config = self._config
         wanted = {
@@ -115,24 +126,28 @@ class ClientPorts:
             "stream": (config.stream.listen, ()),
             "stream_tls": ((), config.stream.tls_listen),
         }
-        for name, dialect in self._dialects.items():
+        for name, handler in self._handlers.items():
             plain, secured = wanted[name]
-            self._ports[name] = _Port(dialect, await bound(plain), await bound(secured))
-        if config.management.tls_listen or any(port.secured for port in self._ports.values()):
+            self._sockets_by_protocol[name] = _ProtocolSockets(
+                handler, await bound(plain), await bound(secured)
+            )
+        if config.management.tls_listen or any(
+            port.tls for port in self._sockets_by_protocol.values()
+        ):
             has_websockets = config.mqtt.websocket or config.stomp.websocket
             self.certificates = ClientCertificates(config.amqp, has_websockets=has_websockets)
 
-    def by_websocket(self, name: str) -> Dialect | None:
-        """Return what browsers speak when they name this protocol; None: they are not to."""
+    def websocket_handler(self, name: str) -> ProtocolHandler | None:
+        """Return the protocol's handler for WebSocket clients, or None if that is disabled."""
         wanted = {"mqtt": self._config.mqtt.websocket, "stomp": self._config.stomp.websocket}
-        return self._dialects[name] if wanted[name] else None
+        return self._handlers[name] if wanted[name] else None
 
     @property
     def endpoints(self) -> Endpoints:
-        """Where clients reach them, with the ports that the system chose for port 0."""
+        """The bound addresses, with port 0 replaced by the port that the system chose."""
         found = {
-            name: [tuple(map(_address, sockets)) for sockets in (port.plain, port.secured)]
-            for name, port in self._ports.items()
+            name: [tuple(map(_bound_address, sockets)) for sockets in (port.plain, port.tls)]
+            for name, port in self._sockets_by_protocol.items()
         }
         amqp, stomp, mqtt = (found.get(name, [(), ()]) for name in ("amqp", "stomp", "mqtt"))
         return Endpoints(
@@ -147,40 +162,41 @@ class ClientPorts:
         )
 
     async def serve(self, nursery: trio.Nursery) -> None:
-        """Let clients in, from now on."""
-        if (watch_stalls := self._ground.outside.watch_stalls) is not None:
+        """Start accepting clients."""
+        if (watch_stalls := self._stack.environment.watch_stalls) is not None:
             nursery.start_soon(watch_stalls, self._counters.count_stall)
         wanted, endpoints = self._config.stream, self.endpoints
-        self._streams.advertise(
-            plain=self._advertised(wanted.advertise or endpoints.stream),
-            secured=self._advertised(wanted.tls_advertise or endpoints.stream_tls),
+        self._stream_hub.advertise(
+            plain=self._advertised_address(wanted.advertise or endpoints.stream),
+            tls=self._advertised_address(wanted.tls_advertise or endpoints.stream_tls),
         )
-        for dialect, plain, secured in self._ports.values():
+        for handler, plain, secured in self._sockets_by_protocol.values():
             for bound in plain:
-                await nursery.start(partial(self.listener.serve, bound, dialect=dialect))
+                await nursery.start(partial(self.listener.serve, bound, handler=handler))
             for bound in secured:
                 assert self.certificates is not None, "made where a socket is for TLS"
                 tls = self.certificates.context
-                await nursery.start(partial(self.listener.serve, bound, dialect=dialect, tls=tls))
+                await nursery.start(partial(self.listener.serve, bound, handler=handler, tls=tls))
 
-    def _advertised(self, addresses: tuple[Address, ...]) -> Address | None:
-        """Return the address for `Hub.advertise`."""
-        if not addresses or not is_any(addresses[0].host):
+    def _advertised_address(self, addresses: tuple[Address, ...]) -> Address | None:
+        """Return the address to announce to stream clients, replacing a wildcard host."""
+        if not addresses or not is_wildcard_host(addresses[0].host):
             return next(iter(addresses), None)
-        member = self._ground.member
+        member = self._stack.membership
         host = member.members[member.node].host
-        # Without other machines, the host that a client has used is right for all nodes.
-        is_alone = member.listen is None or is_local(host)
+        # If all nodes are on this machine, advertise an empty host, which stands for the host that
+        # the client connected to.
+        is_alone = member.listen is None or is_loopback_host(host)
         return addresses[0]._replace(host="" if is_alone else host)
 
     def close(self) -> None:
-        """Let nobody in any more; who is there stays."""
-        for port in self._ports.values():
-            for bound in (*port.plain, *port.secured):
+        """Stop accepting clients. Existing connections stay open."""
+        for port in self._sockets_by_protocol.values():
+            for bound in (*port.plain, *port.tls):
                 bound.close()
 
 
-def with_ports(config: NodeConfig, endpoints: Endpoints) -> NodeConfig:
+def with_bound_ports(config: NodeConfig, endpoints: Endpoints) -> NodeConfig:
     """Return the configuration with the ports that the system chose for port 0."""
     amqp = config.amqp
     listen, tls_listen = (
@@ -193,15 +209,15 @@ def with_ports(config: NodeConfig, endpoints: Endpoints) -> NodeConfig:
     return replace(config, amqp=replace(amqp, listen=listen, tls_listen=tls_listen))
 
 
-def _address(bound: trio.socket.SocketType) -> Address:
-    host, port, *_ = bound.getsockname()
+def _bound_address(sock: trio.socket.SocketType) -> Address:
+    host, port, *_ = sock.getsockname()
     return Address(host, port)
 
 
-def _connections_max(config: NodeConfig, outside: Outside) -> int:
-    """Return how many clients the node takes: what is configured, or what there is room for."""
+def _connection_limit(config: NodeConfig, environment: Environment) -> int:
+    """Return the configured connection limit, reduced to fit the limit on open files."""
     wanted = config.limits.connections
-    room = outside.make_room(wanted)
+    room = environment.raise_descriptor_limit(wanted)
     if room < wanted:
         log.warning(
             "the limit on open files is too low, so the node accepts fewer clients than "
@@ -209,7 +225,7 @@ def _connections_max(config: NodeConfig, outside: Outside) -> int:
             extra={
                 "connections": room,
                 "configured": wanted,
-                "descriptors_needed": descriptors_for(wanted),
+                "descriptors_needed": descriptors_needed(wanted),
             },
         )
     return room
@@ -225,7 +241,7 @@ def _listener_config(config: NodeConfig, *, connections_max: int) -> ListenerCon
         in_flight_bytes_max=config.limits.in_flight_bytes,
         in_flight_bytes_total=config.limits.in_flight_bytes_total,
         backlog=config.amqp.backlog,
-        login_from=LoginFrom(
+        login_from=UserNameSource(
             config.amqp.tls_login_from,
             config.amqp.tls_login_san_type,
             config.amqp.tls_login_san_index,
@@ -233,13 +249,13 @@ def _listener_config(config: NodeConfig, *, connections_max: int) -> ListenerCon
     )
 
 
-def _greeting(config: NodeConfig, model: Model) -> Greeting:
-    return Greeting(
+def _server_info(config: NodeConfig, model: CatalogModel) -> ServerInfo:
+    return ServerInfo(
         product=config.amqp.server_product,
         version=config.amqp.server_version,
         own_version=version(),
-        cluster_name=partial(shown_cluster_name, model, config.node.cluster_name),
-        # Processes of one machine share theirs.
+        cluster_name=partial(cluster_display_name, model, config.node.cluster_name),
+        # The processes of one machine share an address, so remove duplicates.
         addresses=lambda: dict.fromkeys(
             address for node in model.nodes() for address in node.addresses
         ),

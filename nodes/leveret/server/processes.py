@@ -1,9 +1,9 @@
-"""Several processes for one node: each a member of the cluster with its share of the node.
+"""Splits a node into several processes, each of which is a member of the cluster.
 
-The first has the data folder itself, as a node alone has it, and the others have folders in it.
-They listen for clients at the same addresses, among which the kernel divides them, and for other
-nodes at the ports behind the first's. What is set for the node is divided here, in one place:
-parent and members read the same configuration.
+The first process uses the data folder itself, and the others use subfolders. All processes listen
+on the same client addresses, and the kernel distributes connections among them. Their peer ports
+follow the first process's port. The parent and its children read the same configuration; this
+module divides the node's limits among them.
 """
 
 from __future__ import annotations
@@ -15,120 +15,125 @@ from typing import Final
 import trio
 
 from leveret.node.configuration.sections import PROCESSES_MAX, NodeConfig, PeersSection
-from leveret.node.configuration.units import AUTO
-from leveret.node.machine.folder import folder_of, further
-from leveret.node.members.membership import CREDENTIALS_FOLDER, Membership, membership_in
+from leveret.node.configuration.units import AUTO_PROCESSES
+from leveret.node.machine.folder import extra_process_numbers, process_folder
+from leveret.node.members.membership import CREDENTIALS_FOLDER, Membership, read_membership_at
 from leveret.transport import Address, ClusterCredentials
 
-_ORIGIN: Final = "node.processes"
+_SETTING_ORIGIN: Final = "node.processes"
 
 
 class TooFewProcesses(Exception):
-    """The data folder has more members than are to run; the text says what to do."""
+    """The data folder has data for more processes than `node.processes` allows."""
 
 
-def numbers(config: NodeConfig, processors: int) -> list[int]:
-    """Return which processes are to run on the configuration's data folder.
+def process_numbers(config: NodeConfig, cpu_count: int) -> list[int]:
+    """Return the numbers of the processes to run on the configured data folder.
 
     Raises:
-        TooFewProcesses: some of those that it has would be left out, with what only they have.
+        TooFewProcesses: an existing process would be left out, and its data with it.
     """
     data_dir, wanted = config.node.data_dir, config.node.processes
-    there = further(data_dir)
-    if wanted == AUTO:
-        wanted = max(min(processors, PROCESSES_MAX), 1 + len(there))
-    if wanted <= len(there):
-        first = membership_in(data_dir)
+    existing = extra_process_numbers(data_dir)
+    if wanted == AUTO_PROCESSES:
+        wanted = max(min(cpu_count, PROCESSES_MAX), 1 + len(existing))
+    if wanted <= len(existing):
+        first = read_membership_at(data_dir)
         name = first.name if first else config.node.name
         removals = (
             f"leveret ctl cluster remove {name}.{number} --data-dir {data_dir}"
-            for number in reversed(there[wanted - 1 :])
+            for number in reversed(existing[wanted - 1 :])
         )
         raise TooFewProcesses(
-            f"the data folder {data_dir} has data for {1 + len(there)} processes, but "
-            f"node.processes is {wanted}; start the node with --processes {1 + len(there)}. "
+            f"the data folder {data_dir} has data for {1 + len(existing)} processes, but "
+            f"node.processes is {wanted}; start the node with --processes {1 + len(existing)}. "
             "If you want fewer processes, run this afterwards: " + "; ".join(removals)
         )
-    free = (number for number in range(2, 2 + wanted) if number not in there)
-    return sorted([1, *there, *(next(free) for _ in range(wanted - 1 - len(there)))])
+    free = (number for number in range(2, 2 + wanted) if number not in existing)
+    return sorted([1, *existing, *(next(free) for _ in range(wanted - 1 - len(existing)))])
 
 
-def member_config(config: NodeConfig, number: int, processes: int) -> NodeConfig:
+def process_config(config: NodeConfig, process_number: int, process_count: int) -> NodeConfig:
     """Return the configuration of one of a node's processes.
 
-    For a further one the first must have been a member of its cluster once.
+    For any process but the first, the first process must already have joined its cluster.
 
     Raises:
         CorruptJournal, OSError, TransportError: files of the data folder cannot be read.
     """
-    folder = folder_of(config.node.data_dir, number)
-    kept = membership_in(folder)
+    folder = process_folder(config.node.data_dir, process_number)
+    membership = read_membership_at(folder)
     origins = dict(config.origins)
     node = dataclasses.replace(
         config.node,
         data_dir=folder,
-        processes=processes,
-        memory_watermark=config.node.memory_watermark.share(processes),
+        processes=process_count,
+        memory_watermark=config.node.memory_watermark.split_among(process_count),
     )
     listen = config.peers.listen
     peers = config.peers
-    if number > 1:
-        first = membership_in(config.node.data_dir)
+    if process_number > 1:
+        first = read_membership_at(config.node.data_dir)
         assert first is not None, "it has served clients before"
         name = config.node.name if config.origin("node.name") != "default" else first.name
         node = dataclasses.replace(
             node,
             id=1,
-            name=f"{name}.{number}",
+            name=f"{name}.{process_number}",
             host=node.host or name,
             join=None,
             definitions=None,
         )
-        origins["node.name"] = _ORIGIN
+        origins["node.name"] = _SETTING_ORIGIN
         origins.pop("node.id", None)
-        if kept is None:
+        if membership is None:
             credentials = config.node.data_dir / CREDENTIALS_FOLDER
             token = node.token or ClusterCredentials.load(credentials).token
             node = dataclasses.replace(node, join=first.members[first.node], token=token)
         if config.origin("peers.listen") == "default":
             listen = first.listen or listen
-        listen = listen._replace(port=listen.port + number - 1)
-        # Those of the configuration certify the first; joining, this one gets its own.
+        listen = listen._replace(port=listen.port + process_number - 1)
+        # The configured certificate belongs to the first process. Each other process gets its own
+        # when it joins the cluster.
         peers = dataclasses.replace(peers, tls_ca=None, tls_certificate=None, tls_key=None)
     return dataclasses.replace(
         config,
         node=node,
-        peers=_listening(peers, listen, kept, origins),
-        stream=config.stream.of_process(number),
+        peers=_with_peer_address(peers, listen, membership, origins),
+        stream=config.stream.for_process(process_number),
         management=dataclasses.replace(
             config.management,
-            # Who reads metrics reads those of each process.
+            # Metrics are per process, so each process gets its own port.
             metrics_listen=tuple(
-                at._replace(port=at.port + number - 1) for at in config.management.metrics_listen
+                at._replace(port=at.port + process_number - 1)
+                for at in config.management.metrics_listen
             ),
         ),
         limits=dataclasses.replace(
             config.limits,
-            connections=-(-config.limits.connections // processes),
-            unauthenticated=-(-config.limits.unauthenticated // processes),
-            in_flight_bytes_total=config.limits.in_flight_bytes_total // processes,
+            connections=-(-config.limits.connections // process_count),
+            unauthenticated=-(-config.limits.unauthenticated // process_count),
+            in_flight_bytes_total=config.limits.in_flight_bytes_total // process_count,
         ),
         origins=origins,
     )
 
 
-def _listening(
-    peers: PeersSection, listen: Address, kept: Membership | None, origins: dict[str, str]
+def _with_peer_address(
+    peers: PeersSection, listen: Address, membership: Membership | None, origins: dict[str, str]
 ) -> PeersSection:
-    """Return where a process takes other nodes: as configured, else as its folder has it."""
-    if "peers.listen" not in origins and kept is not None and kept.listen is not None:
+    """Return `peers` with `listen` as its listen address.
+
+    If no address is configured and the data folder has a stored one, return `peers` unchanged.
+    """
+    if "peers.listen" not in origins and membership is not None and membership.listen is not None:
         return peers
-    origins.setdefault("peers.listen", _ORIGIN)
+    origins.setdefault("peers.listen", _SETTING_ORIGIN)
     return dataclasses.replace(peers, listen=listen)
 
 
-class SharedPorts:
-    """`transport.Sockets` whose addresses other processes of the same user may listen on, too."""
+class ReusePortSockets:
+    """A socket factory that sets SO_REUSEPORT, so that several processes can share a port."""
 
     def socket(self, family: int, type: int, proto: int) -> trio.socket.SocketType:  # noqa: A002
         """Return a new socket."""

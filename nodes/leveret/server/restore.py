@@ -1,4 +1,4 @@
-"""A back-up becomes the data folder of a node: copied, read to the end, then put in its place."""
+"""Restores a back-up: copies it, verifies the copy, then moves it into the data folder."""
 
 from __future__ import annotations
 
@@ -11,22 +11,25 @@ from typing import Final, NamedTuple
 
 import trio
 
+from leveret.node.members.force_new_cluster import FORCE_NEW_CLUSTER_FILE, ForceNewCluster
 from leveret.node.members.membership import MEMBER_FILE, read_membership
-from leveret.node.members.survival import SURVIVOR_FILE, Survival
-from leveret.storage import CorruptJournal, Disk, Journal, JournalConfig, RealDisk, Snapshots
+from leveret.storage import CorruptJournal, Disk, Journal, JournalConfig, RealDisk, SnapshotFiles
 from leveret.storage.segments import segment_name
 from leveret.transport.security import sync_folder
 
-OF_DISKS: Final = frozenset({"lost+found"})
-"""What an empty disk has."""
+EMPTY_DISK_ENTRIES: Final = frozenset({"lost+found"})
+"""Directory entries that exist even on a freshly formatted disk."""
 
 
 class CannotRestore(Exception):
-    """The back-up or the folder is not what it must be; the text says why."""
+    """The back-up or the target folder is unsuitable; the message says why."""
 
 
-class Restored(NamedTuple):
-    """What was restored; `made_ms` is when the back-up was made, in milliseconds since 1970."""
+class RestoreResult(NamedTuple):
+    """A description of a restored back-up.
+
+    `made_ms` is when the back-up was made, in milliseconds since 1970.
+    """
 
     cluster: str
     node: str
@@ -34,23 +37,24 @@ class Restored(NamedTuple):
     size_bytes: int
 
 
-def restore(back_up: Path, folder: Path) -> Restored:
-    """Make `folder`, which is new or empty, the data folder of a node that has the back-up.
+def restore(backup_folder: Path, folder: Path) -> RestoreResult:
+    """Restore a back-up into `folder`, which must be new or empty.
 
-    Nothing is in it before all of the copy was read. The back-up stays as it is.
+    The files are moved into place only after the whole copy has been verified. The back-up itself
+    isn't changed.
 
     Raises:
-        CannotRestore: see there; nothing was changed.
-        StorageError: the back-up is damaged, or of a newer version.
-        OSError, SyncFailed: a file cannot be read or written, or the disk is full.
+        CannotRestore: the back-up or the folder is unsuitable; nothing was changed.
+        StorageError: the back-up is damaged, or comes from a newer version.
+        OSError, SyncFailed: a file can't be read or written, or the disk is full.
     """
     for name, what in (
         (MEMBER_FILE, "it is not a back-up"),
-        (SURVIVOR_FILE, "a node has already used it as its data folder"),
+        (FORCE_NEW_CLUSTER_FILE, "a node has already used it as its data folder"),
     ):
-        if not (back_up / name).is_file():
-            raise CannotRestore(f"the folder {back_up} cannot be restored, because {what}")
-    if folder.exists() and {one.name for one in folder.iterdir()} - OF_DISKS:
+        if not (backup_folder / name).is_file():
+            raise CannotRestore(f"the folder {backup_folder} cannot be restored, because {what}")
+    if folder.exists() and {one.name for one in folder.iterdir()} - EMPTY_DISK_ENTRIES:
         raise CannotRestore(
             f"the folder {folder} is not empty. Choose a new folder, because restoring a back-up "
             "never overwrites existing data"
@@ -58,15 +62,15 @@ def restore(back_up: Path, folder: Path) -> Restored:
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     unfinished = Path(tempfile.mkdtemp(prefix=".restore.", dir=folder))
     try:
-        copy = partial(_copy, owner=folder.stat())
-        shutil.copytree(back_up, unfinished, copy_function=copy, dirs_exist_ok=True)
+        copy = partial(_copy_file, owner=folder.stat())
+        shutil.copytree(backup_folder, unfinished, copy_function=copy, dirs_exist_ok=True)
         disk = RealDisk(unfinished)
         try:
-            restored = trio.run(_checked, disk, back_up)
+            restored = trio.run(_verify_copy, disk, backup_folder)
         finally:
             disk.close()
         size_bytes = sum(one.stat().st_size for one in unfinished.rglob("*") if one.is_file())
-        # A folder without the file that says whose it is belongs to nobody.
+        # Move the membership file last, so that an incomplete folder can't be used.
         for one in sorted(unfinished.iterdir(), key=lambda one: one.name.startswith(MEMBER_FILE)):
             one.rename(folder / one.name)
         sync_folder(folder)
@@ -75,27 +79,30 @@ def restore(back_up: Path, folder: Path) -> Restored:
     return restored._replace(size_bytes=size_bytes)
 
 
-async def _checked(disk: Disk, back_up: Path) -> Restored:
-    """Read all that is there; return what it is."""
+async def _verify_copy(disk: Disk, backup_folder: Path) -> RestoreResult:
+    """Read the whole copy to check it for damage, and return its description."""
     member = read_membership(disk)
-    if member is None or not Survival(disk).is_restored:
+    if member is None or not ForceNewCluster(disk).is_restored:
         raise CannotRestore(
-            f"the folder {back_up} is not a back-up; it is the data folder of a node"
+            f"the folder {backup_folder} is not a back-up; it is the data folder of a node"
         )
-    journal, snapshots = await Journal.open(disk, JournalConfig()), Snapshots(disk)
+    journal, snapshots = await Journal.open(disk, JournalConfig()), SnapshotFiles(disk)
     try:
-        for number in sorted(journal.condemned):
+        for number in sorted(journal.damaged_segments):
             raise CorruptJournal(segment_name(number), 0, "the journal file is damaged or missing")
         for log in journal.logs:
-            snapshots.newest(log.number, log_first_index=log.first_index)
+            snapshots.newest(log.group_id, log_first_index=log.first_index)
     finally:
         snapshots.close()
         journal.close()
-    return Restored(member.cluster, member.name, member.incarnation, 0)
+    return RestoreResult(member.cluster, member.name, member.incarnation, 0)
 
 
-def _copy(source: str, target: str, *, owner: os.stat_result) -> str:
-    """Copy a file durably, for the user who has the folder."""
+def _copy_file(source: str, target: str, *, owner: os.stat_result) -> str:
+    """Copy a file and sync it to disk.
+
+    When running as root, also change the file's owner to `owner`.
+    """
     shutil.copy2(source, target)
     with Path(target).open("rb") as file:
         os.fsync(file.fileno())

@@ -1,4 +1,4 @@
-"""What a starting node waits for before it serves clients: a cluster, and its place in it."""
+"""Start-up steps that a node completes before it serves clients."""
 
 from __future__ import annotations
 
@@ -22,168 +22,182 @@ from leveret.catalog.commands import (
     Refusal,
     RegisterNode,
     RemoveNode,
+    ReportNodeVersion,
     SetPermission,
-    TellProgram,
 )
 from leveret.consensus import Replicas
-from leveret.management.operations.changes import refused
-from leveret.node.configuration.sections import AmqpSection, NodeConfig, is_any
-from leveret.node.definitions.contents import (
+from leveret.management.operations.catalog_access import refusal_to_error
+from leveret.node.configuration.sections import AmqpSection, NodeConfig, is_wildcard_host
+from leveret.node.definitions.files import read_definitions
+from leveret.node.definitions.merge import already_exists, is_supported_by_all, submit_all
+from leveret.node.definitions.schema import (
     Definitions,
     DefinitionsError,
-    Start,
-    command_of,
-    named,
+    ImportContext,
+    definition_to_command,
+    truncate_list,
 )
-from leveret.node.definitions.files import read_definitions
-from leveret.node.definitions.merging import is_known, is_there, submit_all
 from leveret.node.members.membership import Membership, MembershipError
-from leveret.node.members.upgrades import program_of
+from leveret.node.members.upgrades import node_version_of
 from leveret.transport import Identity, NodeId
 from leveret.transport.identity import Address
 
-from .environment import Outside
+from .environment import Environment
 
 T = TypeVar("T")
 
 log = logging.getLogger(__name__)
 
 GUEST: Final = "guest"
-WAIT_LOG_S: Final = 5.0
-"""How often a starting node says what it waits for."""
-LOOK_S: Final = 0.05
-"""How often it looks whether it has come."""
-MERGE_MAX: Final = 500
-"""Definitions under way to the log at once."""
+WAIT_LOG_INTERVAL_S: Final = 5.0
+"""How often a starting node logs what it is waiting for."""
+POLL_INTERVAL_S: Final = 0.05
+"""How often a starting node checks the condition that it is waiting for."""
+IMPORT_BATCH_MAX: Final = 500
+"""The maximum number of definitions to propose at once."""
 
-Wanted = tuple[str, AnyCommand]
-"""A definition's title, and what makes it so."""
+PendingDefinition = tuple[str, AnyCommand]
+"""A definition's title, and the catalog command that creates it."""
 
 
-async def unless_stopped(stop: trio.Event, work: Callable[[], Awaitable[T]]) -> T | None:
-    """Do what a start has to wait for, and return its result; None if stopped before."""
+async def run_unless_stopped(stop: trio.Event, work: Callable[[], Awaitable[T]]) -> T | None:
+    """Run `work` and return its result, or None if `stop` is set first."""
     found: T | None = None
     async with trio.open_nursery() as nursery:
 
-        async def give_up() -> None:
+        async def cancel_on_stop() -> None:
             await stop.wait()
             nursery.cancel_scope.cancel()
 
-        nursery.start_soon(give_up)
+        nursery.start_soon(cancel_on_stop)
         found = await work()
         nursery.cancel_scope.cancel()
     return found
 
 
-async def register(
-    config: NodeConfig, member: Membership, catalog: Catalog, me: Identity, outside: Outside
-) -> deque[Wanted]:
-    """Tell the cluster of this start, and fill its catalog if it is new.
+async def register_node(
+    config: NodeConfig,
+    membership: Membership,
+    catalog: Catalog,
+    identity: Identity,
+    environment: Environment,
+) -> deque[PendingDefinition]:
+    """Register this boot in the catalog, and initialize the catalog if it is new.
 
-    Return what some member does not know yet, for `merge_later`.
+    Return the definitions that some member doesn't support yet, for `import_when_supported`.
 
     Raises:
-        MembershipError: the cluster has another number of shards than is configured here.
+        MembershipError: the cluster has more shards than this node is configured for.
     """
-    definitions = _definitions(config)
-    start = Start(me.node, me.boot, outside.hash_password)
-    wanted = await outside.in_thread(partial(_wanted, definitions, start))
-    is_guest_replaced = _replaces_guest(wanted) and not outside.keeps_guest
+    definitions = _load_definitions(config)
+    import_context = ImportContext(identity.node, identity.boot, environment.hash_password)
+    pending = await environment.in_thread(partial(_commands_for, definitions, import_context))
+    is_guest_replaced = _replaces_guest(pending) and not environment.keeps_guest
     while True:
         try:
-            await catalog.barrier(WAIT_LOG_S)
+            await catalog.barrier(WAIT_LOG_INTERVAL_S)
             if catalog.model.cluster is None:
-                hasher = hasher_for(["administrator"], outside.hash_password)
-                password = await outside.in_thread(
-                    partial(hasher, b"guest", outside.secret_bytes(16))
+                hasher = hasher_for(["administrator"], environment.hash_password)
+                password = await environment.in_thread(
+                    partial(hasher, b"guest", environment.secure_random_bytes(16))
                 )
                 await catalog.change(
-                    Bootstrap(member.cluster, config.consensus.shards, GUEST, password),
-                    WAIT_LOG_S,
+                    Bootstrap(membership.cluster, config.consensus.shards, GUEST, password),
+                    WAIT_LOG_INTERVAL_S,
                 )
-            _check_shards(config, catalog)
-            # Only the nodes that a cluster begins with are unknown here. They register afterwards,
-            # so a crash in between can't leave `guest` behind.
-            if is_guest_replaced and catalog.model.node(member.node) is None:
-                await catalog.change(DeleteUser(GUEST), WAIT_LOG_S)
+            _check_shard_count(config, catalog)
+            # Only a cluster's initial members are not yet in the catalog at this point. `guest` is
+            # deleted before they register, so that a crash in between can't leave `guest` in place.
+            if is_guest_replaced and catalog.model.node(membership.node) is None:
+                await catalog.change(DeleteUser(GUEST), WAIT_LOG_INTERVAL_S)
             await catalog.change(
                 RegisterNode(
-                    member.node,
-                    member.name,
-                    client_urls(config.amqp, member.members[member.node]),
-                    me.boot,
-                    str(member.members[member.node]),
-                    member.incarnation,
+                    membership.node,
+                    membership.name,
+                    client_urls(config.amqp, membership.members[membership.node]),
+                    identity.boot,
+                    str(membership.members[membership.node]),
+                    membership.incarnation,
                 ),
-                WAIT_LOG_S,
+                WAIT_LOG_INTERVAL_S,
             )
-            program = program_of(me)
-            if catalog.model.format > 1 and catalog.model.program(me.node) != program:
-                await catalog.change(TellProgram(program), WAIT_LOG_S)
-            later = deque(one for one in wanted if not is_known(catalog.model, one[1]))
-            wanted = deque(one for one in wanted if one not in later)
-            await _merge(catalog, wanted)
+            program = node_version_of(identity)
+            if catalog.model.format > 1 and catalog.model.node_version(identity.node) != program:
+                await catalog.change(ReportNodeVersion(program), WAIT_LOG_INTERVAL_S)
+            deferred = deque(
+                one for one in pending if not is_supported_by_all(catalog.model, one[1])
+            )
+            pending = deque(one for one in pending if one not in deferred)
+            await _import_definitions(catalog, pending)
         except CatalogTimeout:
             log.warning("this node is waiting for a majority of the cluster's nodes")
         except ChangeRefused:
-            if member.node not in catalog.model.removed_nodes:
+            if membership.node not in catalog.model.removed_nodes:
                 raise
-            await trio.sleep_forever()  # removed in this moment: the start is about to be given up
+            # This node has just been removed from the cluster, so its start-up is about to be
+            # cancelled.
+            await trio.sleep_forever()
         else:
-            return later
+            return deferred
 
 
-async def forget_others(config: NodeConfig, member: Membership, catalog: Catalog) -> None:
-    """Take all other nodes out of the catalog: this one starts with a back-up of the cluster.
+async def remove_other_nodes(config: NodeConfig, membership: Membership, catalog: Catalog) -> None:
+    """Remove all other nodes from the catalog, after starting from a back-up.
 
     Raises:
-        MembershipError: as `register`. It must be the only member of all groups, not of some.
+        MembershipError: the cluster has more shards than this node is configured for. The node must
+            become the only member of every group.
     """
     is_known = False
     while not is_known:
         with suppress(CatalogTimeout):
-            await catalog.barrier(WAIT_LOG_S)
+            await catalog.barrier(WAIT_LOG_INTERVAL_S)
             is_known = True
-    _check_shards(config, catalog)
-    for node in [one.id for one in catalog.model.nodes() if one.id != member.node]:
+    _check_shard_count(config, catalog)
+    for node in [one.id for one in catalog.model.nodes() if one.id != membership.node]:
         while catalog.model.node(node) is not None:
             with suppress(CatalogTimeout):
-                await catalog.change(RemoveNode(node), WAIT_LOG_S)
+                await catalog.change(RemoveNode(node), WAIT_LOG_INTERVAL_S)
 
 
-async def merge_later(catalog: Catalog, wanted: deque[Wanted]) -> None:
-    """Have the catalog hold the rest of what is wanted, once all members know of such things."""
-    while wanted:
-        if all(is_known(catalog.model, command) for _, command in wanted):
+async def import_when_supported(catalog: Catalog, pending: deque[PendingDefinition]) -> None:
+    """Import the remaining definitions as soon as all members support them."""
+    while pending:
+        if all(is_supported_by_all(catalog.model, command) for _, command in pending):
             with suppress(CatalogTimeout):
-                await _merge(catalog, wanted)
+                await _import_definitions(catalog, pending)
         else:
-            await trio.sleep(LOOK_S)
+            await trio.sleep(POLL_INTERVAL_S)
 
 
-def client_urls(amqp: AmqpSection, peer: Address) -> tuple[str, ...]:
-    """Return the URLs at which clients reach a node that other nodes reach at `peer`.
+def client_urls(amqp: AmqpSection, peer_address: Address) -> tuple[str, ...]:
+    """Return the AMQP URLs at which clients can reach this node.
 
-    Where the configuration does not say, a node that listens on all its addresses is reached at
-    the host that the other nodes use.
+    If no address is advertised, a wildcard host is replaced with the host of `peer_address`.
     """
 
     def reached(listen: Collection[Address]) -> list[Address]:
-        return [Address(peer.host, at.port) if is_any(at.host) else at for at in listen]
+        return [
+            Address(peer_address.host, at.port) if is_wildcard_host(at.host) else at
+            for at in listen
+        ]
 
     plain = amqp.advertise or reached(amqp.listen)
     secured = amqp.tls_advertise or reached(amqp.tls_listen)
     return (*(f"amqp://{address}" for address in plain), *(f"amqps://{at}" for at in secured))
 
 
-def _replaces_guest(wanted: Collection[Wanted]) -> bool:
-    """Return whether definitions have users of their own, and don't mention `guest`."""
-    users = {command.name for _, command in wanted if isinstance(command, PutUser)}
-    permitted = {command.user for _, command in wanted if isinstance(command, SetPermission)}
+def _replaces_guest(pending: Collection[PendingDefinition]) -> bool:
+    """Return whether the definitions replace the default user `guest`.
+
+    They do if they define users and don't mention `guest`.
+    """
+    users = {command.name for _, command in pending if isinstance(command, PutUser)}
+    permitted = {command.user for _, command in pending if isinstance(command, SetPermission)}
     return bool(users) and GUEST not in users | permitted
 
 
-def _check_shards(config: NodeConfig, catalog: Catalog) -> None:
+def _check_shard_count(config: NodeConfig, catalog: Catalog) -> None:
     cluster = catalog.model.cluster
     if cluster is not None and cluster.shards > config.consensus.shards:
         raise MembershipError(
@@ -192,7 +206,7 @@ def _check_shards(config: NodeConfig, catalog: Catalog) -> None:
         )
 
 
-def _definitions(config: NodeConfig) -> Definitions:
+def _load_definitions(config: NodeConfig) -> Definitions:
     path = config.node.definitions
     if path is None:
         return Definitions()
@@ -200,63 +214,67 @@ def _definitions(config: NodeConfig) -> Definitions:
     if left_out:
         log.warning(
             "some definitions in the file were not imported, because Leveret does not support them",
-            extra={"file": str(path), "what": named(left_out)},
+            extra={"file": str(path), "what": truncate_list(left_out)},
         )
     return definitions
 
 
-def _wanted(definitions: Definitions, start: Start) -> deque[Wanted]:
-    """Return what is to be done for the definitions, but for mistakes, which are told."""
-    wanted: deque[Wanted] = deque()
+def _commands_for(
+    definitions: Definitions, import_context: ImportContext
+) -> deque[PendingDefinition]:
+    """Convert definitions to catalog commands. Log and skip invalid definitions."""
+    pending: deque[PendingDefinition] = deque()
     mistakes = []
     for definition in definitions:
         try:
-            wanted.append((definition.title, command_of(definition, start)))
+            pending.append((definition.title, definition_to_command(definition, import_context)))
         except DefinitionsError as error:
             mistakes.append(str(error))
     if mistakes:
         log.error(
             "some definitions were not imported, because they are invalid; correct them in the "
             "definitions file (setting node.definitions)",
-            extra={"what": named(mistakes)},
+            extra={"what": truncate_list(mistakes)},
         )
-    return wanted
+    return pending
 
 
-async def _merge(catalog: Catalog, wanted: deque[Wanted]) -> None:
-    """Have the catalog hold what is wanted, from which it takes what was done.
+async def _import_definitions(catalog: Catalog, pending: deque[PendingDefinition]) -> None:
+    """Apply the definitions to the catalog, removing each finished batch from `pending`.
 
     Raises:
-        CatalogTimeout: no majority answered; the rest is still in `wanted`.
+        CatalogTimeout: no majority replied; the rest is still in `pending`.
     """
     refusals = []
-    while wanted:
-        batch = list(islice(wanted, MERGE_MAX))
-        missing = [one for one in batch if not is_there(catalog.model, one[1])]
-        replies = await submit_all(catalog, [command for _, command in missing], WAIT_LOG_S)
+    while pending:
+        batch = list(islice(pending, IMPORT_BATCH_MAX))
+        missing = [one for one in batch if not already_exists(catalog.model, one[1])]
+        replies = await submit_all(
+            catalog, [command for _, command in missing], WAIT_LOG_INTERVAL_S
+        )
         refusals += [
-            f"{title}: {refused(reply)}"
+            f"{title}: {refusal_to_error(reply)}"
             for (title, _), reply in zip(missing, replies, strict=True)
             if isinstance(reply, Refusal)
         ]
         for _ in batch:
-            wanted.popleft()
+            pending.popleft()
     if refusals:
         log.error(
             "some definitions were not imported, because the cluster refused them; correct them "
             "in the definitions file (setting node.definitions)",
-            extra={"what": named(refusals)},
+            extra={"what": truncate_list(refusals)},
         )
 
 
-async def until_voters(replicas: Replicas, nodes: Collection[NodeId]) -> None:
+async def wait_until_voters(replicas: Replicas, nodes: Collection[NodeId]) -> None:
     """Wait until `nodes` vote in all groups."""
-    next_log_s = trio.current_time() + WAIT_LOG_S
+    next_log_s = trio.current_time() + WAIT_LOG_INTERVAL_S
     while not replicas.are_voters(nodes):
         if trio.current_time() >= next_log_s:
-            next_log_s += WAIT_LOG_S
+            next_log_s += WAIT_LOG_INTERVAL_S
             log.info(
                 "this node is waiting until it has received the cluster's data",
                 extra={"until_voters": sorted(nodes)},
             )
-        await trio.sleep(LOOK_S)
+        await trio.sleep(POLL_INTERVAL_S)

@@ -1,4 +1,4 @@
-"""Tasks: Celery's interface and wire format.
+"""A task queue that is compatible with Celery's API and message format.
 
     from leveret.tasks import Celery
 
@@ -15,7 +15,7 @@ A worker is started by `leveret worker -A proj`.
 
 from typing import Final, NamedTuple
 
-# Not in `__all__`: `import *` would replace a program's own `log`.
+# `log` is left out of `__all__`, because `import *` would replace a program's own `log`.
 from . import canvas, execute, local, log, messaging, registry, stamps  # noqa: F401
 from .app import App, bugreport, periodic_task, shared_task
 from .canvas import (
@@ -28,20 +28,20 @@ from .canvas import (
     xmap,
     xstarmap,
 )
-from .current import current_app, current_task
-from .ids import new_id as uuid
+from .compat.celery_alias import install_as_celery
+from .protocol.ids import new_id as uuid
 from .result import AsyncResult, EagerResult, GroupResult, ResultSet
+from .results.join_guard import allow_join_result
 from .routing import Broadcast, Exchange, Queue
+from .runtime.current import current_app, current_task
 from .signature import Signature, signature
-from .standing_in import install_as_celery
 from .task import Task
-from .within import allow_join_result
 
 Celery = App
 
 
 class version_info_t(NamedTuple):  # noqa: N801 - Celery's name
-    """A version in parts."""
+    """A version number, split into its components."""
 
     major: int
     minor: int
@@ -51,7 +51,7 @@ class version_info_t(NamedTuple):  # noqa: N801 - Celery's name
 
 
 VERSION: Final = version_info_t(5, 6, 3)
-"""The version of Celery whose interface this is: packages ask for it."""
+"""The version of Celery that this package is compatible with. Third-party packages check it."""
 version_info = VERSION
 __version__ = "5.6.3"
 VERSION_BANNER: Final = f"{__version__} (leveret)"
@@ -59,7 +59,10 @@ SERIES: Final = "leveret"
 
 
 def maybe_patch_concurrency(*_: object, **__: object) -> None:
-    """Do nothing: the pools "gevent" and "eventlet" are threads here, so they need no patches."""
+    """Do nothing, because Leveret needs no monkey patching.
+
+    The "gevent" and "eventlet" pools are implemented with threads.
+    """
 
 
 __all__ = [
@@ -101,5 +104,5 @@ __all__ = [
     "xstarmap",
 ]
 
-# Celery has it in `canvas`, which can't import it without a cycle.
+# Celery exports `StampingVisitor` from `canvas`. It is added from here to avoid an import cycle.
 vars(canvas)["StampingVisitor"] = stamps.StampingVisitor

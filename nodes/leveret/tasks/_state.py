@@ -1,11 +1,11 @@
-"""The current app and task, as packages import them from `celery._state`."""
+"""Provides the current app and task for packages that import `celery._state`."""
 
 from __future__ import annotations
 
 from typing import Any
 
-from . import current
-from .current import current_app, current_task, set_current
+from .runtime import current
+from .runtime.current import current_app, current_task, set_current
 
 __all__ = [
     "current_app",
@@ -22,5 +22,5 @@ get_current_task = get_current_worker_task = current_task._get_current_object
 
 
 def set_default_app(app: Any) -> None:
-    """Have an app be the current one as long as the program has made none."""
-    current._made.append(app)
+    """Use `app` as the current app until the program creates its own."""
+    current._fallback_apps.append(app)

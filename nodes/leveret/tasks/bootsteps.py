@@ -1,4 +1,4 @@
-"""Parts of a program that begin and end with its workers, as Celery's bootsteps.
+"""Celery's bootsteps: components that start and stop with a worker.
 
     class Thermometer(StartStopStep):
         def start(self, worker):
@@ -9,7 +9,7 @@
 
     app.steps["worker"].add(Thermometer)
 
-A `ConsumerStep` has a worker take messages that are no tasks.
+A `ConsumerStep` lets a worker consume messages that aren't tasks.
 """
 
 from __future__ import annotations
@@ -35,44 +35,45 @@ log = logging.getLogger("leveret.tasks.worker")
 
 
 class Step:
-    """Something that a worker has. It is made for each worker, which `parent` is.
+    """A worker component. Each worker creates its own instance and passes itself as `parent`.
 
-    requires: steps that begin before it, and end behind it: classes, or names as `module:Class`;
-    those of Celery's own worker mean nothing here.
+    requires: steps that start before this step and stop after it, as classes or as `module:Class`
+        names. Names of Celery's built-in steps are ignored.
     """
 
     requires: ClassVar[Sequence[type[Step] | str]] = ()
     enabled: bool = True
 
     def __init__(self, parent: Any, **_: Any) -> None:
-        """Look at the worker that is being made."""
+        """Initialize the step while the worker `parent` is being created."""
 
     def include_if(self, parent: Any) -> bool:
-        """Whether this worker has it."""
+        """Return whether the worker should use this step."""
         return self.enabled
 
     def create(self, parent: Any) -> Any:
-        """Make what it needs."""
+        """Create the resources that the step needs."""
 
 
 class StartStopStep(Step):
-    """Something that begins and ends.
+    """A step that is started and stopped with the worker.
 
-    Both run in the worker's loop: what takes long is for a thread.
+    Both methods run in the worker's event loop, so use a thread for slow work.
     """
 
     def start(self, parent: Any) -> None:
-        """Called when the worker has its connection, before it takes tasks."""
+        """Called after the worker has connected, before it consumes tasks."""
 
     def stop(self, parent: Any) -> None:
-        """Called when its tasks have ended."""
+        """Called after the worker's tasks have finished."""
 
 
 @dataclass
 class Consumer:
-    """What a `ConsumerStep` takes, as kombu's. callbacks: get the value and the `Delivery`.
+    """The queues and callbacks of a `ConsumerStep`, like kombu's `Consumer`.
 
-    accept: serializers that are read; None: as the app has it.
+    callbacks: called with the decoded body and the `Delivery`.
+    accept: the allowed serializers. None uses the app's setting.
     """
 
     channel: object
@@ -83,34 +84,37 @@ class Consumer:
 
 
 class ConsumerStep(StartStopStep):
-    """Has a worker take messages of other queues."""
+    """A step that lets a worker consume messages from additional queues."""
 
     def get_consumers(self, channel: object) -> Sequence[Consumer]:
-        """Return what is taken: `[Consumer(channel, queues=[…], callbacks=[self.handle])]`."""
+        """Return the consumers: `[Consumer(channel, queues=[…], callbacks=[self.handle])]`."""
         raise NotImplementedError("get_consumers")
 
 
 @dataclass
 class Delivery:
-    """A message in a callback, which runs in a thread; settle it once."""
+    """A message passed to a consumer callback. Acknowledge or reject it once.
+
+    The callback runs in a thread.
+    """
 
     _message: Message = field(repr=False)
     payload: Any
-    """Its value."""
+    """The decoded body."""
 
     @property
     def body(self) -> bytes:
-        """Its octets."""
+        """The raw body."""
         return self._message.body
 
     @property
     def headers(self) -> Mapping[str, Any]:
-        """What its sender wrote beside the value."""
+        """The message's headers."""
         return self._message.headers
 
     @property
     def delivery_info(self) -> dict[str, Any]:
-        """Which way it came."""
+        """The message's exchange, routing key and redelivered flag."""
         message = self._message
         return {
             "exchange": message.exchange,
@@ -120,27 +124,27 @@ class Delivery:
 
     @property
     def acknowledged(self) -> bool:
-        """Whether it was settled."""
+        """Whether the message has been acknowledged or rejected."""
         return self._message.is_settled
 
     def ack(self) -> None:
-        """Be done with it."""
+        """Acknowledge the message."""
         trio.from_thread.run(self._message.ack)
 
     def reject(self, *, requeue: bool = False) -> None:
-        """Refuse it, for a dead-letter exchange if its queue has one."""
+        """Reject the message. Unless requeued, it goes to the dead-letter exchange, if any."""
         trio.from_thread.run(lambda: self._message.reject(requeue=requeue))
 
     def requeue(self) -> None:
-        """Give it back."""
+        """Return the message to its queue."""
         self.reject(requeue=True)
 
 
 def in_order(steps: Iterable[type[Step]]) -> list[type[Step]]:
-    """Return steps behind those that they require.
+    """Sort the steps so that each comes after the steps that it requires.
 
     Raises:
-        ImproperlyConfigured: they require each other.
+        ImproperlyConfigured: the requirements form a cycle.
 
     Examples:
         >>> class First(Step): pass
@@ -148,11 +152,15 @@ def in_order(steps: Iterable[type[Step]]) -> list[type[Step]]:
         >>> [step.__name__ for step in in_order([Second, First])]
         ['First', 'Second']
     """
-    known = {f"{step.__module__}:{step.__qualname__}": step for step in steps}
+    steps_by_name = {f"{step.__module__}:{step.__qualname__}": step for step in steps}
     graph = TopologicalSorter[type[Step]]()
-    for step in sorted(known.values(), key=lambda one: one.__qualname__):
-        wanted = [known.get(one) if isinstance(one, str) else one for one in step.requires]
-        graph.add(step, *(one for one in wanted if one in known.values() and one is not None))
+    for step in sorted(steps_by_name.values(), key=lambda one: one.__qualname__):
+        required = [
+            steps_by_name.get(one) if isinstance(one, str) else one for one in step.requires
+        ]
+        graph.add(
+            step, *(one for one in required if one in steps_by_name.values() and one is not None)
+        )
     try:
         return list(graph.static_order())
     except CycleError as error:
@@ -163,10 +171,10 @@ def in_order(steps: Iterable[type[Step]]) -> list[type[Step]]:
 
 
 class Blueprint:
-    """Steps that begin and end together, for whatever `parent` is.
+    """A set of steps that start and stop together.
 
-    on_start: called before the first one begins. on_close, on_stopped: called before and after
-    they end.
+    on_start: called before the first step starts. on_close, on_stopped: called before and after
+    the steps stop.
 
     Examples:
         >>> class Lamp(StartStopStep):
@@ -188,34 +196,34 @@ class Blueprint:
         self.name = name or type(self).__name__
         self.types = {*steps, *self.default_steps}
         self.order: list[Step] = []
-        """The steps that `parent` has, in the order in which they begin."""
+        """The enabled steps, in start order."""
         self._started: list[StartStopStep] = []
-        self._calls = on_start, on_close, on_stopped
+        self._hooks = on_start, on_close, on_stopped
 
     def apply(self, parent: object, **options: Any) -> Blueprint:
-        """Make the steps that want to be there."""
-        for kind in in_order(self.types):
-            step = kind(parent, **options)
+        """Instantiate the steps, and keep those whose `include_if` returns true."""
+        for step_class in in_order(self.types):
+            step = step_class(parent, **options)
             if step.include_if(parent):
                 step.create(parent)
                 self.order.append(step)
         return self
 
     def start(self, parent: object) -> None:
-        """Begin all."""
-        self._calls[0]()
+        """Start all steps."""
+        self._hooks[0]()
         for step in self.order:
             if isinstance(step, StartStopStep):
                 self._started.append(step)
                 step.start(parent)
 
     def stop(self, parent: object) -> None:
-        """End those that have begun, the last one first."""
-        self._calls[1]()
+        """Stop the started steps, in reverse order."""
+        self._hooks[1]()
         while self._started:
             step = self._started.pop()
             try:
                 step.stop(parent)
             except (Exception, SystemExit):
                 log.exception("could not stop the bootstep %s", type(step).__name__)
-        self._calls[2]()
+        self._hooks[2]()

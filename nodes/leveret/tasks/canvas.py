@@ -1,7 +1,7 @@
-"""Signatures of several tasks: chains, groups and chords. See `planning` for how they are sent.
+"""Composite signatures: chains, groups and chords.
 
-Options of such a signature that are about its end (callbacks, its place in a chord) are given to
-its last task, the others to its first ones.
+`calls.planner` turns them into messages. Options that concern the end of a composite signature
+(callbacks, chord membership) apply to its last task. The other options apply to its first tasks.
 """
 
 from __future__ import annotations
@@ -11,22 +11,22 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
 from .exceptions import ImproperlyConfigured
-from .keywords import also_named
 from .signature import (
     Signature,
-    listed,
+    as_list,
     maybe_signature,
-    register_kind,
+    nested_item_property,
+    register_signature_type,
     signature,
-    signatures,
     subtask,
-    within,
+    to_signatures,
 )
+from .support.keyword_aliases import keyword_aliases
 
 if TYPE_CHECKING:
     from leveret.tasks import Task
 
-    from .signature import Caller
+    from .signature import SignatureApp
 
 __all__ = [
     "Signature",
@@ -41,40 +41,40 @@ __all__ = [
     "xstarmap",
 ]
 
-OF_THE_END: Final = frozenset({"link", "chord", "group_id", "group_index"})
-OF_ALL: Final = frozenset(
+LAST_STEP_OPTIONS: Final = frozenset({"link", "chord", "group_id", "group_index"})
+EVERY_STEP_OPTIONS: Final = frozenset(
     {"link_error", "reply_to", "root_id", "ignore_result", "replaced_task_nesting"}
 )
-OF_ITS_OWN: Final = frozenset({"task_id", "group_id"})
-"""Options of a group that its members don't get when they take its place."""
+GROUP_ONLY_OPTIONS: Final = frozenset({"task_id", "group_id"})
+"""Options that a nested group's members don't inherit when the group is flattened."""
 
 
-def split(
+def split_options(
     options: Mapping[str, Any], names: frozenset[str]
 ) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Return options of those names, and the others."""
-    inside = {name: value for name, value in options.items() if name in names}
-    return inside, {name: value for name, value in options.items() if name not in names}
+    """Split `options` into two dictionaries: the keys in `names`, and the rest."""
+    selected = {name: value for name, value in options.items() if name in names}
+    return selected, {name: value for name, value in options.items() if name not in names}
 
 
-def given(step: Signature, options: Mapping[str, Any]) -> Signature:
-    """Return a step with more options; callbacks are added to those that it has."""
+def add_options(step: Signature, options: Mapping[str, Any]) -> Signature:
+    """Add `options` to `step` and return it. Callbacks are appended, not replaced."""
     for name, value in options.items():
         if name == "link":
             step.extend_list_option(name, value)
         elif name == "link_error":
-            for errback in listed(value):
+            for errback in as_list(value):
                 step.link_error(errback)
         elif value is not None:
             step.options[name] = value
     return step
 
 
-class _Several(Signature):
-    """A signature of several tasks."""
+class _CompositeSignature(Signature):
+    """Base class for signatures that combine several tasks."""
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        """Call them; a signature of several is no function."""
+        """Send the tasks, because a composite signature can't run as a plain function."""
         return self.apply_async(args, kwargs)
 
     def apply(
@@ -86,8 +86,8 @@ class _Several(Signature):
         """Run the tasks in this process, one after the other. Return None if there are none."""
         return self.app.apply(self.clone(**options), args or (), kwargs)
 
-    def _runs_here(self) -> bool:
-        # For no tasks no worker is needed.
+    def _runs_eagerly(self) -> bool:
+        # An empty signature needs no worker.
         return bool(self.app.conf.task_always_eager) or self.kwargs.get("tasks") == []
 
     @property
@@ -95,7 +95,7 @@ class _Several(Signature):
         raise ImproperlyConfigured("chains, groups and chords have no attribute 'type'")
 
 
-class chain(_Several):  # noqa: N801 - Celery's name
+class chain(_CompositeSignature):  # noqa: N801 - Celery's name
     """Tasks that run one after the other. Each gets the return value of the previous one.
 
     `chain(a, b)` is the same as `a | b`. A group that is followed by a task becomes a chord.
@@ -106,59 +106,59 @@ class chain(_Several):  # noqa: N801 - Celery's name
     """
 
     subtask_type = "chain"
-    tasks: list[Signature] = within("kwargs", "tasks")
-    """The steps, as they were given."""
+    tasks: list[Signature] = nested_item_property("kwargs", "tasks")
+    """The chain's steps as the caller passed them, without normalization."""
 
     def __new__(cls, *tasks: Any, **options: Any) -> Any:
-        is_one = len(tasks) == 1 and isinstance(tasks[0], Signature)
-        if cls is not chain or options or is_one or not tasks:
+        is_single_signature = len(tasks) == 1 and isinstance(tasks[0], Signature)
+        if cls is not chain or options or is_single_signature or not tasks:
             return super().__new__(cls)
-        return cls.of(_several(tasks))
+        return cls.of(_to_signatures(tasks))
 
-    def __init__(self, *tasks: Any, app: Caller | None = None, **options: Any) -> None:
-        if not self:  # `__new__` may have made all of it
-            steps = _several(tasks)
-            app = app or _app_of(steps)
+    def __init__(self, *tasks: Any, app: SignatureApp | None = None, **options: Any) -> None:
+        if not self:  # `__new__` may have initialized it already
+            steps = _to_signatures(tasks)
+            app = app or _find_app(steps)
             super().__init__("celery.chain", (), {"tasks": steps}, options, app=app)
 
     @classmethod
     def of(cls, tasks: Iterable[Signature]) -> Signature:
-        """Return tasks one after the other: what `|` gives."""
-        steps = cls._just(list(tasks)).steps()
+        """Chain `tasks` together, as the `|` operator does."""
+        steps = cls._from_steps(list(tasks)).steps()
         if len(steps) == 1 and isinstance(steps[0], group | chord) and not steps[0].options:
             return steps[0]
-        return cls._just(steps)
+        return cls._from_steps(steps)
 
     @classmethod
-    def _just(cls, steps: list[Signature]) -> chain:
-        made: chain = super().__new__(cls)
-        Signature.__init__(made, "celery.chain", (), {"tasks": steps}, app=_app_of(steps))
-        return made
+    def _from_steps(cls, steps: list[Signature]) -> chain:
+        instance: chain = super().__new__(cls)
+        Signature.__init__(instance, "celery.chain", (), {"tasks": steps}, app=_find_app(steps))
+        return instance
 
     def unchained(self) -> list[Signature]:
-        """Return copies of the steps, with the options of the chain."""
+        """Return copies of the steps, with the chain's options and arguments applied to them."""
         steps = [task.clone() for task in self.tasks]
         if steps:
-            share(steps, self.options)
+            distribute_options(steps, self.options)
             steps[0].take(self.args, None)
         return steps
 
     def read_inner(self) -> None:
         """Convert nested dictionaries to signatures."""
-        self.tasks = signatures(self.tasks, self._app)
+        self.tasks = to_signatures(self.tasks, self._app)
 
     def steps(self) -> list[Signature]:
-        """The steps as they are sent: none is a chain, and only the last one may be a group."""
+        """Return the normalized steps: no nested chains, and a group only as the last step."""
         steps: list[Signature] = []
         for task in self.tasks:
-            _add(steps, task)
+            _append_step(steps, task)
         return steps
 
     def __repr__(self) -> str:
         return " | ".join(repr(task) for task in self.tasks)
 
 
-class group(_Several):  # noqa: N801 - Celery's name
+class group(_CompositeSignature):  # noqa: N801 - Celery's name
     """Tasks that run in parallel. The result is the list of their return values.
 
     - `group inside a group is merged into the outer one.
@@ -169,20 +169,20 @@ class group(_Several):  # noqa: N801 - Celery's name
     """
 
     subtask_type = "group"
-    tasks: list[Signature] = within("kwargs", "tasks")
-    """The members, as they were given."""
+    tasks: list[Signature] = nested_item_property("kwargs", "tasks")
+    """The group's members as the caller passed them, without flattening nested groups."""
 
-    def __init__(self, *tasks: Any, app: Caller | None = None, **options: Any) -> None:
+    def __init__(self, *tasks: Any, app: SignatureApp | None = None, **options: Any) -> None:
         if len(tasks) == 1 and isinstance(tasks[0], group):
             tasks = (tasks[0].tasks,)
-        members = _several(tasks)
+        members = _to_signatures(tasks)
         super().__init__(
-            "celery.group", (), {"tasks": members}, options, app=app or _app_of(members)
+            "celery.group", (), {"tasks": members}, options, app=app or _find_app(members)
         )
 
     def read_inner(self) -> None:
         """Convert nested dictionaries to signatures."""
-        self.tasks = signatures(self.tasks, self._app)
+        self.tasks = to_signatures(self.tasks, self._app)
 
     @property
     def id(self) -> str | None:
@@ -194,7 +194,7 @@ class group(_Several):  # noqa: N801 - Celery's name
         self.options["task_id"] = value
 
     def __call__(self, *args: Any, **options: Any) -> Any:
-        """Call all of them; named arguments are options, such as `countdown`."""
+        """Send all tasks of the group. Keyword arguments are options, such as `countdown`."""
         return self.apply_async(args, **options)
 
     def __or__(self, other: object) -> Signature:  # type: ignore[override]  # no dictionary
@@ -228,12 +228,15 @@ class group(_Several):  # noqa: N801 - Celery's name
             raise TypeError("Cannot add link to group: do that on individual tasks")
         return super().apply_async(args, kwargs, route_name, **options)
 
-    @also_named(sig="callback")
+    @keyword_aliases(sig="callback")
     def link(self, callback: Signature) -> Signature:
-        """Add a task that is called once, without a value, when the first member succeeds."""
+        """Add a callback that runs once, when the group's first member succeeds.
+
+        The callback doesn't receive the member's return value.
+        """
         return self.tasks[0].link(callback.clone().set(immutable=True))
 
-    @also_named(sig="errback")
+    @keyword_aliases(sig="errback")
     def link_error(self, errback: Signature) -> tuple[Signature, ...]:
         """Add a task that is called for each member that fails."""
         return tuple(task.link_error(maybe_signature(errback, clone=True)) for task in self.tasks)
@@ -244,7 +247,11 @@ class group(_Several):  # noqa: N801 - Celery's name
             task.set_immutable(immutable)
 
     def skew(self, start: float = 1.0, stop: float | None = None, step: float = 1.0) -> group:
-        """Delay the first member by `start` seconds, and each further one by `step` more."""
+        """Stagger the start times of the members.
+
+        The first member is delayed by `start` seconds, and each later member by `step` seconds
+        more. The delay returns to `start` when it reaches `stop`.
+        """
         countdown = start
         for task in self.tasks:
             task.options["countdown"] = countdown
@@ -257,7 +264,7 @@ class group(_Several):  # noqa: N801 - Celery's name
         return f"group({', '.join(repr(task) for task in self.tasks)})"
 
 
-class chord(_Several):  # noqa: N801 - Celery's name
+class chord(_CompositeSignature):  # noqa: N801 - Celery's name
     """A group (the header), followed by a task (the body) that gets the group's results.
 
     You can also pass the body in the call: `chord(header)(body)`.
@@ -268,7 +275,7 @@ class chord(_Several):  # noqa: N801 - Celery's name
     """
 
     subtask_type = "chord"
-    body: Signature = within("kwargs", "body")
+    body: Signature = nested_item_property("kwargs", "body")
     """The task that gets the header's results."""
 
     def __init__(
@@ -278,21 +285,21 @@ class chord(_Several):  # noqa: N801 - Celery's name
         task: str = "celery.chord",
         args: Sequence[Any] | None = None,
         kwargs: Mapping[str, Any] | None = None,
-        app: Caller | None = None,
+        app: SignatureApp | None = None,
         **options: Any,
     ) -> None:
-        is_coming = isinstance(header, Iterator)
+        is_lazy = isinstance(header, Iterator)
         if isinstance(header, group | chain):
             members = header.tasks
         else:
-            members = [] if is_coming else [one.clone() for one in _several((header,))]
+            members = [] if is_lazy else [one.clone() for one in _to_signatures((header,))]
         body = maybe_signature(body)
-        said = {"kwargs": {}, **(kwargs or {}), "header": members, "body": body}
-        app = app or _app_of([*members, *([] if body is None else [body])])
-        super().__init__(task, args, said, options, app=app)
-        if is_coming:
-            self._coming = header
-            self.__class__ = _ComingChord
+        task_kwargs = {"kwargs": {}, **(kwargs or {}), "header": members, "body": body}
+        app = app or _find_app([*members, *([] if body is None else [body])])
+        super().__init__(task, args, task_kwargs, options, app=app)
+        if is_lazy:
+            self._lazy_header = header
+            self.__class__ = _LazyChord
 
     @property
     def tasks(self) -> list[Signature]:
@@ -309,16 +316,16 @@ class chord(_Several):  # noqa: N801 - Celery's name
         header = self.kwargs["header"]
         if isinstance(header, Mapping):
             header = header["kwargs"]["tasks"]
-        self.kwargs["header"] = signatures(header, self._app)
+        self.kwargs["header"] = to_signatures(header, self._app)
         self.body = maybe_signature(self.body, self._app)
 
     def __call__(self, body: Any = None, **options: Any) -> Any:
-        """Call the header, and then the body: one that is given here, or that it has."""
+        """Send the chord. If `body` is given, it replaces the chord's own body."""
         if body is None:
             return self.apply_async(**options)
-        whole = self.clone()
-        whole.body = maybe_signature(body, clone=True)
-        return whole.apply_async(**options)
+        cloned = self.clone()
+        cloned.body = maybe_signature(body, clone=True)
+        return cloned.apply_async(**options)
 
     def link(self, callback: Signature) -> Signature:
         """Add a task that is called with the body's return value."""
@@ -329,9 +336,9 @@ class chord(_Several):  # noqa: N801 - Celery's name
 
         With `task_allow_error_cb_on_chord_header`, it is also called for each failed member.
         """
-        of_all = self.app.conf.task_allow_error_cb_on_chord_header
+        link_to_header = self.app.conf.task_allow_error_cb_on_chord_header
         for task in self.tasks:
-            if of_all or isinstance(task, chord):
+            if link_to_header or isinstance(task, chord):
                 task.link_error(maybe_signature(errback, clone=True))
         self.body.link_error(errback)
         return errback
@@ -345,37 +352,38 @@ class chord(_Several):  # noqa: N801 - Celery's name
         return f"chord([{', '.join(repr(task) for task in self.tasks)}], {self.body!r})"
 
 
-class _ComingChord(chord):
-    """A chord whose header is a generator that nobody has read; it is one like others once read.
+class _LazyChord(chord):
+    """A chord whose header is an unconsumed generator.
 
-    So the first tasks are called before the last ones are made.
+    This lets the first tasks be sent before the last ones are generated. Reading the header turns
+    the object into a normal chord.
     """
 
-    _coming: Iterator[Any]
+    _lazy_header: Iterator[Any]
 
-    def _read(self) -> chord:
+    def _materialize(self) -> chord:
         self.__class__ = chord  # type: ignore[assignment]  # it has no more than that
-        self.tasks.extend(signatures(self._coming))
-        self._app = self._app or _app_of(self.tasks)
+        self.tasks.extend(to_signatures(self._lazy_header))
+        self._app = self._app or _find_app(self.tasks)
         return self
 
     def __getitem__(self, key: str) -> Any:
-        return self._read()[key]
+        return self._materialize()[key]
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self._read())
+        return iter(self._materialize())
 
     def __eq__(self, other: object) -> bool:
-        return self._read() == other
+        return self._materialize() == other
 
     __hash__ = None  # type: ignore[assignment]
 
     def items(self) -> Any:
-        """Return what stands for it."""
-        return self._read().items()
+        """Consume the header and return the signature's items."""
+        return self._materialize().items()
 
     def __call__(self, body: Any = None, **options: Any) -> Any:
-        """Call the header as it comes, and then the body."""
+        """Send the chord, publishing the header's tasks as they are generated."""
         if body is not None:
             super(chord, self).__getitem__("kwargs")["body"] = maybe_signature(body, clone=True)
         return self.apply_async(**options)
@@ -387,70 +395,74 @@ class _ComingChord(chord):
         route_name: str | None = None,
         **options: Any,
     ) -> Any:
-        """Call the header as it comes, and then the body."""
-        said: Any = super(chord, self).__getitem__("kwargs")
-        app = self._app or said["body"].app
+        """Send the chord, publishing the header's tasks as they are generated."""
+        task_kwargs: Any = super(chord, self).__getitem__("kwargs")
+        app = self._app or task_kwargs["body"].app
         if app.conf.task_always_eager:
-            return self._read().apply_async(args, kwargs, route_name, **options)
-        own: Any = super(chord, self).__getitem__("options")
-        return app.call_coming(self._coming, said["body"], args, kwargs, {**own, **options})
+            return self._materialize().apply_async(args, kwargs, route_name, **options)
+        own_options: Any = super(chord, self).__getitem__("options")
+        return app.call_coming(
+            self._lazy_header, task_kwargs["body"], args, kwargs, {**own_options, **options}
+        )
 
 
-class _Values(list[Any]):
-    """What `task.map(values)()` returns: a list, as in Celery.
+class _MapResults(list[Any]):
+    """The list that `task.map(values)()` returns, as in Celery.
 
-    Earlier versions returned a result, so programs may still call `get`.
+    Earlier versions returned a result object, so programs may still call `get`.
     """
 
     def get(self, *_: object, **__: object) -> list[Any]:
         return list(self)
 
 
-class _Mapping(Signature):
-    """One task over many values, in one message."""
+class _MapSignature(Signature):
+    """Base class for signatures that apply one task to many values in a single message."""
 
-    _task = ""
+    _task_name = ""
 
     def __init__(self, task: Any, it: Iterable[Any], **options: Any) -> None:
         task = maybe_signature(task)
         options.setdefault("app", task._app)
-        super().__init__(self._task, (), {"task": task, "it": list(it)}, immutable=True, **options)
+        super().__init__(
+            self._task_name, (), {"task": task, "it": list(it)}, immutable=True, **options
+        )
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        """Run it here, and return the values."""
-        return _Values(super().__call__(*args, **kwargs))
+        """Run the task in this process, and return the list of results."""
+        return _MapResults(super().__call__(*args, **kwargs))
 
     def read_inner(self) -> None:
         """Convert nested dictionaries to signatures."""
         self.kwargs["task"] = maybe_signature(self.kwargs["task"], self._app)
 
 
-class xmap(_Mapping):  # noqa: N801 - Celery's name
-    """One task over many values, in one message. Made by `Task.map`."""
+class xmap(_MapSignature):  # noqa: N801 - Celery's name
+    """Applies a task to each of many values, in a single message. See `Task.map`."""
 
     subtask_type = "xmap"
-    _task = "celery.map"
+    _task_name = "celery.map"
 
 
-class xstarmap(_Mapping):  # noqa: N801 - Celery's name
-    """One task over many lists of arguments, in one message. Made by `Task.starmap`."""
+class xstarmap(_MapSignature):  # noqa: N801 - Celery's name
+    """Applies a task to many argument lists, in a single message. See `Task.starmap`."""
 
     subtask_type = "xstarmap"
-    _task = "celery.starmap"
+    _task_name = "celery.starmap"
 
 
-class chunks(_Several):  # noqa: N801 - Celery's name
-    """One task over many lists of arguments, `n` in a message. Made by `Task.chunks`."""
+class chunks(_CompositeSignature):  # noqa: N801 - Celery's name
+    """Applies a task to many argument lists, `n` per message. See `Task.chunks`."""
 
     subtask_type = "chunks"
 
     def __init__(self, task: Any, it: Iterable[Sequence[Any]], n: int, **options: Any) -> None:
         task = maybe_signature(task)
         options.setdefault("app", task._app)
-        said = {"task": task, "it": list(it), "n": n}
-        super().__init__("celery.chunks", (), said, immutable=True, **options)
+        task_kwargs = {"task": task, "it": list(it), "n": n}
+        super().__init__("celery.chunks", (), task_kwargs, immutable=True, **options)
 
-    read_inner = _Mapping.read_inner
+    read_inner = _MapSignature.read_inner
 
     def group(self) -> group:
         """Return the group that has a task for each chunk."""
@@ -461,152 +473,167 @@ class chunks(_Several):  # noqa: N801 - Celery's name
 
 
 for _kind in (chain, group, chord, xmap, xstarmap, chunks):
-    register_kind(_kind)
+    register_signature_type(_kind)
 
-# The classes under their names from when `chain`, `group` and `chord` were functions.
+# These aliases remain from Leveret versions in which `chain`, `group` and `chord` were functions.
 Chain = chain
 Group = group
 Chord = chord
 Chunks = chunks
-_chain, _chord = chain, chord  # by these names programs ask for Celery's instances
+_chain, _chord = chain, chord  # Celery programs use these names in isinstance checks
 Mapped = xmap
 Starmapped = xstarmap
 
 
-def _several(tasks: tuple[Any, ...]) -> list[Signature]:
-    """What was given one by one, or as one iterable."""
+def _to_signatures(tasks: tuple[Any, ...]) -> list[Signature]:
+    """Return a list of signatures, given either separate arguments or one iterable."""
     if len(tasks) == 1 and not isinstance(tasks[0], Mapping) and not hasattr(tasks[0], "name"):
-        return signatures(tasks[0])
-    return signatures(tasks)
+        return to_signatures(tasks[0])
+    return to_signatures(tasks)
 
 
-def _app_of(tasks: Iterable[Signature]) -> Caller | None:
+def _find_app(tasks: Iterable[Signature]) -> SignatureApp | None:
     return next((task._app for task in tasks if task._app is not None), None)
 
 
-def flat(tasks: Iterable[Signature]) -> Iterator[Signature]:
-    """Yield the members of a group as they are sent: those of a group within it, in its place."""
+def flatten_group(tasks: Iterable[Signature]) -> Iterator[Signature]:
+    """Yield a group's members, replacing each nested group with its own members."""
     for task in tasks:
         one = task.group() if isinstance(task, chunks) else task
         if isinstance(one, group):
-            _, options = split(one.options, OF_ITS_OWN)
-            yield from (given(member, options) for member in flat(one.tasks))
+            _, options = split_options(one.options, GROUP_ONLY_OPTIONS)
+            yield from (add_options(member, options) for member in flatten_group(one.tasks))
         else:
             yield one
 
 
-def _lone(task: Signature) -> Signature:
-    """The only member of a group, which is a step like any other; or what it is."""
+def _unwrap_single_member(task: Signature) -> Signature:
+    """Return the member of a one-member group. Return any other signature unchanged."""
     if not isinstance(task, group) or len(task) != 1:
         return task
-    _, options = split(task.options, OF_ITS_OWN)
-    return given(task.tasks[0].clone(), options)
+    _, options = split_options(task.options, GROUP_ONLY_OPTIONS)
+    return add_options(task.tasks[0].clone(), options)
 
 
-def _add(steps: list[Signature], task: Signature) -> None:
-    """Add a step to those of a chain; what follows a group or a chord becomes part of that."""
-    task = _lone(task.group() if isinstance(task, chunks) else task)
+def _append_step(steps: list[Signature], task: Signature) -> None:
+    """Append `task` to a chain's steps.
+
+    If the last step is a group or chord, `task` becomes part of a chord's body instead.
+    """
+    task = _unwrap_single_member(task.group() if isinstance(task, chunks) else task)
     last = steps[-1] if steps else None
     if isinstance(task, chain):
         for step in task.unchained():
-            _add(steps, step)
+            _append_step(steps, step)
     elif isinstance(last, chord) and not isinstance(task, chord):
         body = last.body
         if isinstance(body, chain) and not body.options:
-            _add(body.tasks, task)
+            _append_step(body.tasks, task)
         else:
             last.body = body | task
     elif isinstance(last, group):
-        steps[-1] = with_next(last, task)
+        steps[-1] = upgrade_to_chord(last, task)
     else:
         steps.append(task.clone() if isinstance(task, chord) else task)
 
 
-def args_of(task: Signature, args: Sequence[Any]) -> Sequence[Any]:
-    """Return what the first tasks of several get: further arguments, and those of the whole."""
+def merged_args(task: Signature, args: Sequence[Any]) -> Sequence[Any]:
+    """Return `args` followed by the signature's own arguments.
+
+    An immutable signature ignores `args`.
+    """
     return task.args if task.immutable else (*args, *task.args)
 
 
-def leaves(task: Signature) -> Iterator[Signature]:
-    """Yield each single task of a signature, in the order in which they would run."""
+def leaf_tasks(task: Signature) -> Iterator[Signature]:
+    """Yield the plain tasks inside a signature, in the order in which they would run."""
     if isinstance(task, chain | group):
         for one in task.tasks:
-            yield from leaves(one)
+            yield from leaf_tasks(one)
     elif isinstance(task, chord):
         for one in (*task.tasks, task.body):
-            yield from leaves(one)
+            yield from leaf_tasks(one)
     else:
         yield task
 
 
-def parts_of(task: Signature) -> Iterator[tuple[Mapping[str, Any], str | None]]:
-    """Yield the chords for which a signature's tasks are parts: the body, and the group's id."""
+def chord_memberships(task: Signature) -> Iterator[tuple[Mapping[str, Any], str | None]]:
+    """Yield (body, group ID) for each `chord` option in the signature or its nested tasks."""
     if task.options.get("chord") is not None:
         yield task.options["chord"], task.options.get("group_id")
-    inside = task.tasks if isinstance(task, chain | group | chord) else []
-    for one in (*inside, task.body) if isinstance(task, chord) else inside:
-        yield from parts_of(one)
+    members = task.tasks if isinstance(task, chain | group | chord) else []
+    for one in (*members, task.body) if isinstance(task, chord) else members:
+        yield from chord_memberships(one)
 
 
-def ends_of(task: Signature) -> Iterator[Signature]:
-    """Yield the tasks, with chains as one, whose values are the value of a signature."""
+def final_tasks(task: Signature) -> Iterator[Signature]:
+    """Yield the tasks whose results make up the signature's result.
+
+    A chain is yielded as a whole.
+    """
     if isinstance(task, group):
         for one in task.tasks:
-            yield from ends_of(one)
+            yield from final_tasks(one)
     elif isinstance(task, chord):
-        yield from ends_of(task.body)
+        yield from final_tasks(task.body)
     else:
         yield task
 
 
 def ends_in_group(task: Signature) -> bool:
-    """Whether the value of a signature is that of a group, which no single task returns."""
+    """Return whether the signature's result comes from a group, not from a single task."""
     if isinstance(task, chain):
         return ends_in_group(task.steps()[-1])
     return ends_in_group(task.body) if isinstance(task, chord) else isinstance(task, group | chunks)
 
 
 def errbacks_of(task: Signature) -> list[Any]:
-    """Return what is called when a task, or a chain, fails."""
-    return listed(task.options.get("link_error"))
+    """Return the error callbacks of a task or chain."""
+    return as_list(task.options.get("link_error"))
 
 
-def _result(task: Signature) -> tuple[Any, Any]:
-    """The result of a frozen signature, as plain values."""
+def _result_tuple(task: Signature) -> tuple[Any, Any]:
+    """Return the result handle of a frozen signature, in the format of `AsyncResult.as_tuple`."""
     if isinstance(task, chain):
-        return _result(task.steps()[-1])
+        return _result_tuple(task.steps()[-1])
     if isinstance(task, chord):
-        return _result(task.body)
-    members = [_result(one) for one in task.tasks] if isinstance(task, group) else None
+        return _result_tuple(task.body)
+    members = [_result_tuple(one) for one in task.tasks] if isinstance(task, group) else None
     return (task.id, None), members
 
 
-def first_results(task: Signature) -> list[Any]:
-    """Return the results of what a frozen signature begins with; of a chord also that of its body.
+def first_result_tuples(task: Signature) -> list[Any]:
+    """Return the result handles to store in the `children` of the task that calls `task`.
 
-    As plain values, as they stand among a task's children.
+    They cover the first tasks of the frozen signature and, for a chord, its body. They have the
+    format of `AsyncResult.as_tuple`.
     """
     if isinstance(task, chain):
-        return first_results(task.steps()[0])
+        return first_result_tuples(task.steps()[0])
     if isinstance(task, chord):
-        header = (task.kwargs["kwargs"].get("group_id"), None), [_result(one) for one in task.tasks]
-        return [header, _result(task.body)]
-    return [_result(task)]
+        header = (
+            (task.kwargs["kwargs"].get("group_id"), None),
+            [_result_tuple(one) for one in task.tasks],
+        )
+        return [header, _result_tuple(task.body)]
+    return [_result_tuple(task)]
 
 
-# Steps and their options
+# Helpers for a chain's steps and their options
 
 
-def share(steps: list[Signature], options: Mapping[str, Any]) -> None:
-    """Give the options of a chain to its steps."""
-    of_the_end, others = split(options, OF_THE_END | {"task_id"})
-    of_all, of_the_start = split(others, OF_ALL)
+def distribute_options(steps: list[Signature], options: Mapping[str, Any]) -> None:
+    """Distribute a chain's options among its steps."""
+    for_last, others = split_options(options, LAST_STEP_OPTIONS | {"task_id"})
+    for_all, for_first = split_options(others, EVERY_STEP_OPTIONS)
     for step in steps:
-        given(step, of_all)
-    given(steps[0], of_the_start)
-    given(steps[-1], of_the_end)
+        add_options(step, for_all)
+    add_options(steps[0], for_first)
+    add_options(steps[-1], for_last)
 
 
-def with_next(before: group, step: Signature) -> chord:
-    """Return a group with a step after it, which makes it a chord."""
-    return chord(before, step, args=before.args, **split(before.options, OF_ITS_OWN)[1])
+def upgrade_to_chord(header: group, step: Signature) -> chord:
+    """Convert `header | step` into a chord, with the group as header and `step` as body."""
+    return chord(
+        header, step, args=header.args, **split_options(header.options, GROUP_ONLY_OPTIONS)[1]
+    )

@@ -1,7 +1,7 @@
-"""Asking workers, and telling them what to do: `app.control`, as Celery's.
+"""Remote control and inspection of workers: Celery's `app.control`.
 
-Workers of Celery answer, too. What is asked goes to all at once, and who does not answer in time is
-not there.
+Celery's own workers reply too. A request is broadcast to all workers, and a worker that doesn't
+reply in time is left out of the result.
 """
 
 from __future__ import annotations
@@ -14,41 +14,42 @@ from uuid import uuid4
 
 from leveret.client import NotFound, Properties
 
-from . import content, states
-from .endpoint.keys import HEADER, free
+from . import states
+from .endpoint.unique_keys import KEY_HEADER, release_key
 from .exceptions import ImproperlyConfigured, TaskRevokedError
-from .running import told
-from .signature import listed
+from .execution.runner import exception_to_dict
+from .protocol import serialization
+from .signature import as_list
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from leveret.tasks import App
 
-    from .configuration import Configuration
-    from .signature import Caller
+    from .config.configuration import Configuration
+    from .signature import SignatureApp
 
-    Names = str | Sequence[str] | None
+    WorkerNames = str | Sequence[str] | None
 
-REQUESTS: Final = "celery.pidbox"
-REPLIES: Final = "reply.celery.pidbox"
-WITHIN_S: Final = 1.0
-"""How long workers may take to answer."""
-REVOKED: Final = "celery.revoked"
-"""The stream in which revoked tasks stand for workers that start later."""
-REVOKED_ARGUMENTS: Final = {"x-queue-type": "stream", "x-max-age": "1D"}
-"""A task that is older than a day runs, though it was revoked."""
+REQUEST_EXCHANGE: Final = "celery.pidbox"
+REPLY_EXCHANGE: Final = "reply.celery.pidbox"
+REPLY_TIMEOUT_S: Final = 1.0
+"""The default time to wait for the workers' replies."""
+REVOCATION_STREAM: Final = "celery.revoked"
+"""The stream that stores revoked task IDs for workers that start later."""
+REVOCATION_STREAM_ARGUMENTS: Final = {"x-queue-type": "stream", "x-max-age": "1D"}
+"""Revocations expire after a day, so a revoked task that is delivered later still runs."""
 
 
-STAMPS: Final = "stamps"
-"""The header of what stands there for stamps, as JSON."""
+STAMPS_HEADER: Final = "stamps"
+"""The message header that holds the JSON-encoded stamps for `revoke_by_stamped_headers`."""
 
 
 def stamps_of(written: Any) -> dict[str, Any]:
-    """Return stamps that stand as a dictionary, or as `name=value` one by one.
+    """Parse stamps given as a dictionary or as `name=value` strings.
 
     Raises:
-        ImproperlyConfigured: they stand otherwise.
+        ImproperlyConfigured: the format is invalid.
 
     Examples:
         >>> stamps_of(["customer=hare", "customer=fox"])
@@ -56,65 +57,65 @@ def stamps_of(written: Any) -> dict[str, Any]:
     """
     if isinstance(written, Mapping):
         return dict(written)
-    found: dict[str, Any] = {}
+    stamps: dict[str, Any] = {}
     for one in [written] if isinstance(written, str) else written or ():
         name, equals, value = str(one).partition("=")
         if not name or not equals:
             raise ImproperlyConfigured(f"a stamp must be written as NAME=VALUE, not {one!r}")
-        found.setdefault(name.strip(), []).append(value.strip())
-    if not found:
+        stamps.setdefault(name.strip(), []).append(value.strip())
+    if not stamps:
         raise ImproperlyConfigured(
             "give at least one stamp in the form NAME=VALUE, such as customer=17"
         )
-    return found
+    return stamps
 
 
 def requests_of(conf: Configuration) -> str:
-    """Return the exchange of requests to an app's workers."""
+    """Return the name of the exchange for control requests to the app's workers."""
     return f"{conf.control_exchange}.pidbox"
 
 
 def accepted(conf: Configuration) -> frozenset[str]:
-    """Return the content types in which requests and answers are read."""
-    found = content.accepted(conf.accept_content)
-    # Who signs messages wants no others.
-    return found if conf.task_serializer == "auth" else found | {"application/json"}
+    """Return the content types accepted in control requests and replies."""
+    types = serialization.content_types(conf.accept_content)
+    # An app that signs its messages must not accept unsigned JSON.
+    return types if conf.task_serializer == "auth" else types | {"application/json"}
 
 
 class Control:
-    """Tells the workers of an app what to do.
+    """Sends remote-control commands to an app's workers.
 
     Each method takes `destination` (names of workers), `pattern` (a glob), `reply` and `timeout`.
     """
 
-    def __init__(self, app: Caller) -> None:
+    def __init__(self, app: SignatureApp) -> None:
         self.app = cast("App", app)
 
     def inspect(
         self,
-        destination: Names = None,
-        timeout: float = WITHIN_S,
+        destination: WorkerNames = None,
+        timeout: float = REPLY_TIMEOUT_S,
         **options: Any,
     ) -> Inspect:
-        """Return what asks workers: `app.control.inspect().active()`."""
+        """Return an inspector for querying workers: `app.control.inspect().active()`."""
         return Inspect(self, destination=destination, timeout=timeout, **options)
 
     def broadcast(
         self,
         command: str,
         arguments: dict[str, Any] | None = None,
-        destination: Names = None,
+        destination: WorkerNames = None,
         *,
         pattern: str | None = None,
         matcher: str | None = None,
         reply: bool = False,
-        timeout: float = WITHIN_S,
+        timeout: float = REPLY_TIMEOUT_S,
         limit: int | None = None,
         **_: object,
     ) -> list[dict[str, Any]]:
-        """Have workers do something; return the answers, one a worker, if `reply`.
+        """Send a command to the workers. If `reply` is true, return one reply per worker.
 
-        limit: do not wait for more answers.
+        limit: stop waiting after this many replies.
         """
         names = [destination] if isinstance(destination, str) else destination
         request = {
@@ -124,10 +125,10 @@ class Control:
             "pattern": pattern,
             "matcher": matcher,
         }
-        most = limit or (len(names) if names else None)
-        return list(self._ask(request, reply=reply, timeout=timeout, limit=most))
+        max_replies = limit or (len(names) if names else None)
+        return list(self._send_request(request, reply=reply, timeout=timeout, limit=max_replies))
 
-    def _ask(
+    def _send_request(
         self, request: dict[str, Any], *, reply: bool, timeout: float, limit: int | None
     ) -> Iterator[dict[str, Any]]:
         with self.app.link.channel() as channel:
@@ -136,8 +137,10 @@ class Control:
             channel.declare_exchange(requests, "fanout", durable=False)
             headers: dict[str, Any] = {"clock": 1, "expires": time.time() + timeout}
             if not reply:
-                written = content.encode(request, conf.task_serializer)
-                channel.publish(written.body, exchange=requests, properties=written.headed(headers))
+                encoded = serialization.encode(request, conf.task_serializer)
+                channel.publish(
+                    encoded.body, exchange=requests, properties=encoded.to_properties(headers)
+                )
                 return
             ticket = str(uuid4())
             replies = f"reply.{requests}"
@@ -146,72 +149,83 @@ class Control:
                 f"{ticket}.{replies}", durable=False, exclusive=True, auto_delete=True
             )
             channel.bind_queue(queue, replies, ticket)
-            to = {"exchange": replies, "routing_key": ticket}
-            asked = {**request, "ticket": ticket, "reply_to": to}
-            written = content.encode(asked, conf.task_serializer)
+            reply_to = {"exchange": replies, "routing_key": ticket}
+            full_request = {**request, "ticket": ticket, "reply_to": reply_to}
+            encoded = serialization.encode(full_request, conf.task_serializer)
             accept = accepted(conf)
             deadline = time.monotonic() + timeout
             with channel.consume(queue, no_ack=True, timeout_s=timeout) as answers:
-                channel.publish(written.body, exchange=requests, properties=written.headed(headers))
+                channel.publish(
+                    encoded.body, exchange=requests, properties=encoded.to_properties(headers)
+                )
                 for count, answer in enumerate(answers, 1):
-                    yield content.decode(answer.properties.content_type, answer.body, accept)
+                    yield serialization.decode(answer.properties.content_type, answer.body, accept)
                     if count == limit or time.monotonic() > deadline:
                         break
 
-    # What workers are told
+    # Commands
 
     def revoke(
         self,
         task_id: str | Iterable[str],
-        destination: Names = None,
+        destination: WorkerNames = None,
         terminate: bool = False,  # noqa: FBT001, FBT002 - as in Celery
         signal: str = "SIGTERM",
         **options: Any,
     ) -> list[dict[str, Any]]:
-        """Have tasks not run, by later workers neither; end those that run, if `terminate`."""
+        """Revoke tasks on all workers, including workers that start later.
+
+        If `terminate` is true, tasks that are already running are stopped too.
+        """
         ids = [task_id] if isinstance(task_id, str) else list(task_id)
-        self._remember(ids)
-        if self.app.has_results:  # callers hear of it now, and not when the task is due
-            why = told(TaskRevokedError("revoked"))
+        self._persist_revocations(ids)
+        if self.app.has_results:  # so callers find out now, not when the task is due
+            error = exception_to_dict(TaskRevokedError("revoked"))
             for id_ in ids:
-                self.app.keep_result(id_, why, states.REVOKED)
-        said = {"task_id": ids, "terminate": terminate, "signal": signal}
-        return self.broadcast("revoke", said, destination=destination, **options)
+                self.app.keep_result(id_, error, states.REVOKED)
+        arguments = {"task_id": ids, "terminate": terminate, "signal": signal}
+        return self.broadcast("revoke", arguments, destination=destination, **options)
 
     def revoke_by_stamped_headers(
         self,
         headers: Mapping[str, Any] | Sequence[str],
-        destination: Names = None,
+        destination: WorkerNames = None,
         terminate: bool = False,  # noqa: FBT001, FBT002 - as in Celery
         **options: Any,
     ) -> list[dict[str, Any]]:
-        """Have tasks not run that have one of these stamps: `{"customer": ["hare", "fox"]}`.
+        """Revoke tasks with any of these stamps: `{"customer": ["hare", "fox"]}`.
 
         Raises:
-            ImproperlyConfigured: they are written otherwise.
+            ImproperlyConfigured: the stamps are malformed.
         """
         stamps = stamps_of(headers)
-        self._remember([""], {STAMPS: json.dumps(stamps)})
-        said = {"headers": stamps, "terminate": terminate}
-        return self.broadcast("revoke_by_stamped_headers", said, destination=destination, **options)
+        self._persist_revocations([""], {STAMPS_HEADER: json.dumps(stamps)})
+        arguments = {"headers": stamps, "terminate": terminate}
+        return self.broadcast(
+            "revoke_by_stamped_headers", arguments, destination=destination, **options
+        )
 
-    def _remember(self, ids: Iterable[str], headers: dict[str, Any] | None = None) -> None:
-        """Keep revoked tasks for workers that start later."""
+    def _persist_revocations(
+        self, ids: Iterable[str], headers: dict[str, Any] | None = None
+    ) -> None:
+        """Store revocations in the stream, for workers that start later."""
         with self.app.link.channel() as channel:
-            channel.declare_queue(REVOKED, arguments=REVOKED_ARGUMENTS)
+            channel.declare_queue(REVOCATION_STREAM, arguments=REVOCATION_STREAM_ARGUMENTS)
             for id_ in ids:
-                channel.publish(id_.encode(), REVOKED, properties=Properties(headers=headers))
+                channel.publish(
+                    id_.encode(), REVOCATION_STREAM, properties=Properties(headers=headers)
+                )
 
     def terminate(
-        self, task_id: str | Iterable[str], destination: Names = None, **options: Any
+        self, task_id: str | Iterable[str], destination: WorkerNames = None, **options: Any
     ) -> list[dict[str, Any]]:
-        """Have tasks not run, and end those that do."""
+        """Revoke tasks, and stop them if they are running."""
         return self.revoke(task_id, terminate=True, destination=destination, **options)
 
     def ping(
-        self, destination: Any = None, timeout: float = WITHIN_S, **options: Any
+        self, destination: Any = None, timeout: float = REPLY_TIMEOUT_S, **options: Any
     ) -> list[dict[str, Any]]:
-        """Ask which workers there are."""
+        """Ping the workers and return their replies."""
         if isinstance(destination, int | float):  # earlier versions took the timeout first
             destination, timeout = None, destination
         options |= {"destination": destination, "timeout": timeout}
@@ -221,24 +235,24 @@ class Control:
         self,
         task_name: str,
         rate_limit: str | float | None,
-        destination: Names = None,
+        destination: WorkerNames = None,
         **options: Any,
     ) -> list[dict[str, Any]]:
-        """Limit how many of a task a worker runs in a time: `10/m`."""
-        said = {"task_name": task_name, "rate_limit": rate_limit}
-        return self.broadcast("rate_limit", said, destination=destination, **options)
+        """Set a task's rate limit per worker, such as `10/m`."""
+        arguments = {"task_name": task_name, "rate_limit": rate_limit}
+        return self.broadcast("rate_limit", arguments, destination=destination, **options)
 
     def time_limit(
         self,
         task_name: str,
         soft: float | None = None,
         hard: float | None = None,
-        destination: Names = None,
+        destination: WorkerNames = None,
         **options: Any,
     ) -> list[dict[str, Any]]:
         """Limit how long a task may run, in seconds."""
-        said = {"task_name": task_name, "soft": soft, "hard": hard}
-        return self.broadcast("time_limit", said, destination=destination, **options)
+        arguments = {"task_name": task_name, "soft": soft, "hard": hard}
+        return self.broadcast("time_limit", arguments, destination=destination, **options)
 
     def add_consumer(
         self,
@@ -248,156 +262,167 @@ class Control:
         routing_key: str | None = None,
         **options: Any,
     ) -> list[dict[str, Any]]:
-        """Have workers consume one more queue."""
-        said = {
+        """Tell workers to start consuming from a queue."""
+        arguments = {
             "queue": queue,
             "exchange": exchange,
             "exchange_type": exchange_type,
             "routing_key": routing_key,
         }
-        return self.broadcast("add_consumer", said, **options)
+        return self.broadcast("add_consumer", arguments, **options)
 
     def cancel_consumer(
-        self, queue: str, destination: Names = None, **options: Any
+        self, queue: str, destination: WorkerNames = None, **options: Any
     ) -> list[dict[str, Any]]:
-        """Have workers consume a queue no longer."""
+        """Tell workers to stop consuming from a queue."""
         return self.broadcast(
             "cancel_consumer", {"queue": queue}, destination=destination, **options
         )
 
     def pool_grow(
-        self, n: int = 1, destination: Names = None, **options: Any
+        self, n: int = 1, destination: WorkerNames = None, **options: Any
     ) -> list[dict[str, Any]]:
-        """Have workers run more tasks at a time."""
+        """Increase the workers' concurrency by `n`."""
         return self.broadcast("pool_grow", {"n": n}, destination=destination, **options)
 
     def pool_shrink(
-        self, n: int = 1, destination: Names = None, **options: Any
+        self, n: int = 1, destination: WorkerNames = None, **options: Any
     ) -> list[dict[str, Any]]:
-        """Have workers run fewer tasks at a time."""
+        """Decrease the workers' concurrency by `n`."""
         return self.broadcast("pool_shrink", {"n": n}, destination=destination, **options)
 
     def autoscale(
         self,
         max: int,  # noqa: A002 - Celery's names
         min: int = 1,  # noqa: A002
-        destination: Names = None,
+        destination: WorkerNames = None,
         **options: Any,
     ) -> list[dict[str, Any]]:
-        """Have workers run as many tasks at a time as are needed, within bounds."""
+        """Let workers scale their concurrency between `min` and `max`."""
         return self.broadcast(
             "autoscale", {"max": max, "min": min}, destination=destination, **options
         )
 
-    def heartbeat(self, destination: Names = None, **options: Any) -> list[dict[str, Any]]:
-        """Have workers tell monitors that they live."""
+    def heartbeat(self, destination: WorkerNames = None, **options: Any) -> list[dict[str, Any]]:
+        """Tell workers to send a heartbeat event."""
         return self.broadcast("heartbeat", destination=destination, **options)
 
-    def enable_events(self, destination: Names = None, **options: Any) -> list[dict[str, Any]]:
-        """Have workers tell monitors of each task."""
+    def enable_events(
+        self, destination: WorkerNames = None, **options: Any
+    ) -> list[dict[str, Any]]:
+        """Tell workers to send task events to monitors."""
         return self.broadcast("enable_events", destination=destination, **options)
 
-    def disable_events(self, destination: Names = None, **options: Any) -> list[dict[str, Any]]:
-        """Have workers tell monitors nothing."""
+    def disable_events(
+        self, destination: WorkerNames = None, **options: Any
+    ) -> list[dict[str, Any]]:
+        """Tell workers to stop sending task events."""
         return self.broadcast("disable_events", destination=destination, **options)
 
-    def shutdown(self, destination: Names = None, **options: Any) -> list[dict[str, Any]]:
-        """Have workers stop, when their running tasks have ended."""
+    def shutdown(self, destination: WorkerNames = None, **options: Any) -> list[dict[str, Any]]:
+        """Tell workers to shut down after their running tasks have finished."""
         return self.broadcast("shutdown", destination=destination, **options)
 
     def purge(self, connection: object = None) -> int:
         """Drop all tasks that wait in the app's queues; return how many there were."""
         count, keys = 0, dict[str, str]()
-        has_keys = any(task.unique for task in self.app.tasks.values())
+        has_unique_tasks = any(task.unique for task in self.app.tasks.values())
         with self.app.link.channel() as channel:
             for queue in self.app.routes.queues.values():
-                if queue.alias:  # each worker has its own, which goes with it
+                # Skip broadcast queues. Each worker has its own copy, which is deleted when the
+                # worker stops.
+                if queue.alias:
                     continue
                 try:
-                    left = channel.declare_queue(queue.name, passive=True).message_count
-                except NotFound:  # no worker has consumed it, and nobody has called for it yet
+                    remaining = channel.declare_queue(queue.name, passive=True).message_count
+                except NotFound:  # no worker or caller has declared the queue yet
                     continue
-                if has_keys and left:
-                    with channel.consume(queue.name, timeout_s=WITHIN_S) as messages:
+                if has_unique_tasks and remaining:
+                    with channel.consume(queue.name, timeout_s=REPLY_TIMEOUT_S) as messages:
                         for message in messages:
                             message.ack()
-                            if HEADER in message.headers:
-                                keys[str(message.headers[HEADER])] = str(message.headers.get("id"))
-                            count, left = count + 1, left - 1
-                            if not left:
+                            if KEY_HEADER in message.headers:
+                                keys[str(message.headers[KEY_HEADER])] = str(
+                                    message.headers.get("id")
+                                )
+                            count, remaining = count + 1, remaining - 1
+                            if not remaining:
                                 break
                 count += channel.purge_queue(queue.name)
         for key, id_ in keys.items():
-            self.app.link.follow(free(key, id_))
+            self.app.link.run_operation(release_key(key, id_))
         return count
 
     discard_all = purge
 
 
 def flatten_reply(reply: Iterable[Mapping[str, Any]]) -> dict[str, Any]:
-    """Return the answers of workers as one dictionary, by the workers' names."""
+    """Merge the workers' replies into one dictionary, keyed by worker name."""
     return {name: value for one in reply for name, value in one.items()}
 
 
 class Inspect:
-    """Asks workers; each method returns the answers by worker, None if there are none."""
+    """Queries the state of workers.
+
+    Each method returns the replies keyed by worker name, or None if no worker replied.
+    """
 
     def __init__(self, control: Control, **options: Any) -> None:
         self._control = control
         self._options = options
 
     def ask(self, command: str, **arguments: Any) -> dict[str, Any] | None:
-        """Ask by the name of a command, which may be one that only the workers know."""
+        """Send an inspect command by name, including custom commands."""
         answers = self._control.broadcast(command, arguments, reply=True, **self._options)
         return flatten_reply(answers) or None
 
-    def ping(self, destination: Names = None) -> dict[str, Any] | None:
-        """Which workers there are."""
+    def ping(self, destination: WorkerNames = None) -> dict[str, Any] | None:
+        """Ping the workers."""
         only = {} if destination is None else {"destination": destination}
         return Inspect(self._control, **{**self._options, **only}).ask("ping")
 
     def active(self, safe: object = None) -> dict[str, Any] | None:
-        """The tasks that run."""
+        """Return the running tasks."""
         return self.ask("active")
 
     def reserved(self, safe: object = None) -> dict[str, Any] | None:
-        """The tasks that wait for a place in a worker."""
+        """Return the prefetched tasks that wait for a free slot."""
         return self.ask("reserved")
 
     def scheduled(self, safe: object = None) -> dict[str, Any] | None:
-        """The tasks that wait for their time in a worker."""
+        """Return the tasks that workers hold until their ETA."""
         return self.ask("scheduled")
 
     def revoked(self) -> dict[str, Any] | None:
-        """The tasks that are revoked."""
+        """Return the IDs of revoked tasks."""
         return self.ask("revoked")
 
     def registered(self, *taskinfoitems: str) -> dict[str, Any] | None:
-        """The tasks that workers know, with attributes."""
+        """Return the registered tasks, with the attributes named in `taskinfoitems`."""
         return self.ask("registered", taskinfoitems=taskinfoitems)
 
     registered_tasks = registered
 
     def active_queues(self) -> dict[str, Any] | None:
-        """The queues that workers consume."""
+        """Return the queues that each worker consumes from."""
         return self.ask("active_queues")
 
     def stats(self) -> dict[str, Any] | None:
-        """What workers have done, and what they use."""
+        """Return the workers' statistics and resource usage."""
         return self.ask("stats")
 
     def conf(self, with_defaults: bool = False) -> dict[str, Any] | None:  # noqa: FBT001, FBT002
-        """The configurations of workers."""
+        """Return each worker's configuration."""
         return self.ask("conf", with_defaults=with_defaults)
 
     def clock(self) -> dict[str, Any] | None:
-        """The logical clocks of workers."""
+        """Return each worker's logical clock."""
         return self.ask("clock")
 
     def report(self) -> dict[str, Any] | None:
-        """The versions and configurations of workers."""
+        """Return each worker's version and configuration."""
         return self.ask("report")
 
     def query_task(self, *ids: str | Sequence[str]) -> dict[str, Any] | None:
-        """Where tasks are."""
-        return self.ask("query_task", ids=[one for some in ids for one in listed(some)])
+        """Return the state of the given tasks on each worker."""
+        return self.ask("query_task", ids=[one for some in ids for one in as_list(some)])

@@ -1,4 +1,4 @@
-"""What tasks, callers and workers raise, by Celery's names."""
+"""Exceptions and warnings, with the same names as in Celery."""
 
 from __future__ import annotations
 
@@ -22,19 +22,19 @@ class CeleryWarning(UserWarning):
 
 
 class AlwaysEagerIgnored(CeleryWarning):
-    """`send_task` sends a task although `task_always_eager` is on."""
+    """Warns that `send_task` sent a task to the broker although `task_always_eager` is on."""
 
 
 class SecurityWarning(CeleryWarning):
-    """A setting lets others run code."""
+    """Warns that a setting allows untrusted senders to run code."""
 
 
 class NotConfigured(CeleryWarning):
-    """There is no configuration module."""
+    """Warns that no configuration module was found."""
 
 
 class FixupWarning(CeleryWarning):
-    """A framework's project isn't set up as it should be."""
+    """A framework's project, such as Django's, is misconfigured."""
 
 
 class DuplicateNodenameWarning(CeleryWarning):
@@ -42,11 +42,11 @@ class DuplicateNodenameWarning(CeleryWarning):
 
 
 class CPendingDeprecationWarning(PendingDeprecationWarning):
-    """Something will be deprecated."""
+    """Warns that a feature will be deprecated."""
 
 
 class CDeprecationWarning(DeprecationWarning):
-    """Something is deprecated."""
+    """Warns that a feature is deprecated."""
 
 
 class CeleryError(Exception):
@@ -66,7 +66,7 @@ class TimeoutError(CeleryError, builtins.TimeoutError):  # noqa: A001 - Celery's
 
 
 class SecurityError(CeleryError):
-    """A message has no signature of a trusted sender."""
+    """A message isn't signed by a trusted sender."""
 
 
 class TaskError(CeleryError):
@@ -74,7 +74,7 @@ class TaskError(CeleryError):
 
 
 class NotRegistered(KeyError, CeleryError):
-    """There is no task of that name here."""
+    """No task with that name is registered in this process."""
 
     def __str__(self) -> str:
         return f"task {self.args[0]!r} is not registered here" if self.args else "no such task"
@@ -88,7 +88,7 @@ class QueueNotFound(KeyError, CeleryError):
 
 
 class InvalidTaskError(TaskError):
-    """The message is no task, or its arguments do not fit."""
+    """The message isn't a valid task, or its arguments don't match the task's signature."""
 
 
 class ContentDisallowed(TaskError):
@@ -100,7 +100,7 @@ class AlreadyRegistered(TaskError):
 
 
 class IncompleteStream(TaskError):
-    """Data ended too early."""
+    """A stream of data ended earlier than expected."""
 
 
 class DuplicateTaskError(TaskError):
@@ -128,7 +128,7 @@ class TaskRevokedError(TaskError):
 
 
 class ChordError(TaskError):
-    """A part of the chord failed, so its body does not run."""
+    """A task in the chord's header failed, so the body doesn't run."""
 
 
 class BackendError(Exception):
@@ -160,7 +160,7 @@ class SoftTimeLimitExceeded(Exception):
 
 
 class TimeLimitExceeded(Exception):
-    """The task was ended at its hard time limit."""
+    """The task was killed because it reached its hard time limit."""
 
     def __str__(self) -> str:
         return f"TimeLimitExceeded{self.args!r}"
@@ -171,7 +171,7 @@ class WorkerLostError(Exception):
 
 
 class Terminated(Exception):
-    """The task was ended by a signal."""
+    """The task was terminated by a signal."""
 
 
 class WorkerShutdown(SystemExit):
@@ -183,7 +183,7 @@ class WorkerTerminate(SystemExit):
 
 
 class CeleryCommandException(click.ClickException):
-    """A command failed: the process ends with `exit_code`."""
+    """A command-line command failed. The process exits with `exit_code`."""
 
     def __init__(self, message: str, exit_code: int) -> None:
         super().__init__(message)
@@ -191,7 +191,7 @@ class CeleryCommandException(click.ClickException):
 
 
 class TaskPredicate(CeleryError):
-    """The base class of exceptions with which a task instructs its worker."""
+    """Base class for exceptions that a task raises to tell the worker what to do next."""
 
 
 class Ignore(TaskPredicate):
@@ -230,7 +230,7 @@ class Retry(TaskPredicate):
         self.options: dict[str, object] = {}
 
     def humanize(self) -> str:
-        """Return in words when the task is to run."""
+        """Describe when the retry will run, such as "in 5s"."""
         if isinstance(self.when, int | float):
             return f"in {self.when:g}s"
         return "now" if self.when is None else f"at {self.when}"
@@ -238,41 +238,45 @@ class Retry(TaskPredicate):
     def __str__(self) -> str:
         if self.message:
             return self.message
-        said = f"Retry {self.humanize()}"
-        return said if self.exc is None else f"{said}: {self.exc!r}"
+        text = f"Retry {self.humanize()}"
+        return text if self.exc is None else f"{text}: {self.exc!r}"
 
 
-_NO_NAME = re.compile(r"\W")
+_NON_WORD_CHARACTER = re.compile(r"\W")
 
 
 def rebuilt(kind: str, arguments: object, module: str | None = None) -> BaseException:
-    """Return the exception of a stored result, of its own class where that is to be had.
+    """Rebuild the exception of a stored result, using its original class if possible.
 
-    Only a class that is imported already, and is an Exception, is called: a stored result must
-    not choose code, nor a task's `sys.exit` end who asks for its result. Another one becomes a
-    class of that name, so that `type(error).__name__` and the text are right.
+    The class is used only if it is already imported and is a subclass of `Exception`. A stored
+    result must not be able to run arbitrary code, and a task's `sys.exit` must not exit the caller.
+    In other cases a placeholder class of the same name is created, so that `type(error).__name__`
+    and the message are still right.
     """
-    import sys  # noqa: PLC0415 - looked at only when something failed
+    import sys  # noqa: PLC0415 - needed only after a failure
 
     values = list(arguments) if isinstance(arguments, list | tuple) else [arguments]
-    found: object = sys.modules.get(module or "builtins")
+    error_class: object = sys.modules.get(module or "builtins")
     for part in kind.split("."):
-        found = getattr(found, part, None)
-    if isinstance(found, type) and issubclass(found, Exception):
+        error_class = getattr(error_class, part, None)
+    if isinstance(error_class, type) and issubclass(error_class, Exception):
         try:
-            return found(*values)
+            return error_class(*values)
         except Exception:  # noqa: BLE001 - its constructor wants something else
-            error = _stranger(kind, values, module)
-            # As Celery writes it: the text alone may say too little.
-            said = f"{type(error).__name__}({', '.join(map(repr, values))})"
-            type(error).__str__ = lambda _: said  # type: ignore[method-assign]
+            error = _placeholder_exception(kind, values, module)
+            # Use Celery's format, which includes the class name, because the arguments may not
+            # explain the error.
+            text = f"{type(error).__name__}({', '.join(map(repr, values))})"
+            type(error).__str__ = lambda _: text  # type: ignore[method-assign]
             return error
-    return _stranger(kind, values, module)
+    return _placeholder_exception(kind, values, module)
 
 
-def _stranger(kind: str, values: list[object], module: str | None) -> BaseException:
-    name = _NO_NAME.sub("_", kind.rpartition(".")[2]) or "Exception"
-    made = type(name, (Exception,), {"__module__": module or __name__})
-    error = made(*values)
+def _placeholder_exception(
+    class_name: str, values: list[object], module: str | None
+) -> BaseException:
+    name = _NON_WORD_CHARACTER.sub("_", class_name.rpartition(".")[2]) or "Exception"
+    error_class = type(name, (Exception,), {"__module__": module or __name__})
+    error = error_class(*values)
     assert isinstance(error, Exception)
     return error

@@ -1,8 +1,8 @@
-"""`send_task` of the current app, as programs import it from `celery.execute`."""
+"""Provides the current app's `send_task` for programs that import `celery.execute`."""
 
 from __future__ import annotations
 
-from .current import current_app
 from .local import Proxy
+from .runtime.current import current_app
 
 send_task = Proxy(lambda: current_app.send_task)

@@ -1,4 +1,4 @@
-"""Objects that stand for others, as programs import them from `celery.local`."""
+"""Lazy proxy objects, as in `celery.local`."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import cache, partial
 from typing import Any
 
-from .current import Current
+from .runtime.current import CurrentProxy
 
 
-class Proxy(Current):
-    """Stands for what a function returns, which it calls for each use.
+class Proxy(CurrentProxy):
+    """A proxy for a function's return value. The function is called on every use.
 
     Examples:
         >>> Proxy(str.upper, ("hare",)).lower()
@@ -30,7 +30,7 @@ class Proxy(Current):
 
 
 class PromiseProxy(Proxy):
-    """Stands for what a function returns, which it calls once, at the first use."""
+    """A proxy for a function's return value. The function is called once, on first use."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)

@@ -1,9 +1,9 @@
-"""Methods of the current app's `log`, as programs import them from `celery.log`."""
+"""Provides the current app's logging functions for programs that import `celery.log`."""
 
 from __future__ import annotations
 
-from .current import current_app
 from .local import Proxy
+from .runtime.current import current_app
 
 get_default_logger = Proxy(lambda: current_app.log.get_default_logger)
 setup_logging_subsystem = Proxy(lambda: current_app.log.setup_logging_subsystem)

@@ -1,8 +1,8 @@
-"""A connection of the current app, as programs import it from `celery.messaging`."""
+"""Provides `establish_connection` for programs that import `celery.messaging`."""
 
 from __future__ import annotations
 
-from .current import current_app
 from .local import Proxy
+from .runtime.current import current_app
 
 establish_connection = Proxy(lambda: current_app.connection)

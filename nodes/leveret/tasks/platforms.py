@@ -1,4 +1,4 @@
-"""What programs set or read in `celery.platforms`."""
+"""The constants of `celery.platforms`."""
 
 from __future__ import annotations
 
@@ -7,7 +7,8 @@ import platform
 from typing import Final
 
 C_FORCE_ROOT = False
-"""Programs set it so that Celery's worker runs as root. Leveret's worker does so anyway."""
+"""Allows Celery's worker to run as root. It has no effect here, because Leveret always allows
+that."""
 
 EX_OK: Final = getattr(os, "EX_OK", 0)
 EX_FAILURE: Final = 1

@@ -1,7 +1,7 @@
-"""The tasks of the current app, as programs import them from `celery.registry`."""
+"""Provides the current app's task registry for programs that import `celery.registry`."""
 
 from __future__ import annotations
 
-from .current import Current, current_app
+from .runtime.current import CurrentProxy, current_app
 
-tasks = Current(lambda: current_app.tasks)
+tasks = CurrentProxy(lambda: current_app.tasks)

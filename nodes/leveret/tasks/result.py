@@ -1,6 +1,6 @@
-"""What a call gives: a handle to the task's state and value, for one task or for many.
+"""Handles to the state and return value of a task or a group of tasks.
 
-A thread waits by `result.get(timeout=10)`, a task of trio or asyncio by `await result`.
+Threads wait with `result.get(timeout=10)`. Trio and asyncio code uses `await result`.
 """
 
 from __future__ import annotations
@@ -15,25 +15,25 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
 
 from . import endpoint, states
-from .current import current_app
-from .endpoint.awaiting import in_thread, until
-from .endpoint.postbox import STREAM
-from .endpoint.replies import EXTENDED, Meta, value_of
+from .endpoint.async_bridge import await_future, run_in_thread
+from .endpoint.result_cache import EXTENDED_FIELDS, TaskMeta, decoded_result
+from .endpoint.result_queue import RESULT_STREAM
 from .exceptions import (
     BackendGetMetaError,
     ImproperlyConfigured,
     TaskRevokedError,
     TimeoutError,  # noqa: A004
 )
-from .ids import process_mark
-from .keywords import also_named
-from .result_base import ResultBase, control_options
-from .within import (
-    allow_join_result,  # noqa: F401 - where Celery has it
-    check_may_wait,
-    end_of,
-    within_task,  # noqa: F401 - as before
+from .protocol.ids import process_tag
+from .results.base import ResultBase, control_options
+from .results.join_guard import (  # noqa: F401 - where Celery has it
+    allow_join_result,
+    check_join_allowed,
+    finishing_task_meta,
+    within_task,
 )
+from .runtime.current import current_app
+from .support.keyword_aliases import keyword_aliases
 
 if TYPE_CHECKING:
     from concurrent.futures import Future
@@ -46,8 +46,8 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
-INTERVAL_S: Final = 0.5
-"""How often `get` calls `on_interval`, unless it has an `interval`."""
+DEFAULT_INTERVAL_S: Final = 0.5
+"""The default number of seconds between calls of the `on_interval` callback of `get`."""
 
 
 class AsyncResult(ResultBase, Generic[T]):
@@ -57,7 +57,7 @@ class AsyncResult(ResultBase, Generic[T]):
     """
 
     ignored = False
-    """Whether the task ignores its result, so that none will arrive."""
+    """Whether the task has `ignore_result` set, in which case no result will arrive."""
 
     def __init__(
         self,
@@ -71,13 +71,13 @@ class AsyncResult(ResultBase, Generic[T]):
         if id is None:
             raise ValueError("AsyncResult needs the id of a task, not None")
         self.id = id
-        self.app = _app_of(self, app)
+        self.app = _resolve_app(self, app)
         self.parent = parent
-        self._hold = self.app.replies.hold(id)
+        self._cache_pin = self.app.replies.pin(id)
 
     @property
     def task_id(self) -> str:
-        """Another name of `id`."""
+        """An alias of `id`."""
         return self.id
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -100,13 +100,16 @@ class AsyncResult(ResultBase, Generic[T]):
     # State
 
     @property
-    def _meta(self) -> Meta:
-        return end_of(self.id) or self.app.look_up(self.id)
+    def _meta(self) -> TaskMeta:
+        return finishing_task_meta(self.id) or self.app.look_up(self.id)
 
     def _get_task_meta(self) -> dict[str, Any]:
-        """Return the state as a dictionary. It is private in Celery too, but projects use it."""
+        """Return the task's state and result as a dictionary.
+
+        This method is private in Celery too, but other projects call it.
+        """
         meta = self._meta
-        return {**meta.to_wire(), "result": value_of(meta), "date_done": meta.date_done}
+        return {**meta.to_wire(), "result": decoded_result(meta), "date_done": meta.date_done}
 
     def exists(self) -> bool:
         """Return whether a state is stored for the task.
@@ -124,7 +127,7 @@ class AsyncResult(ResultBase, Generic[T]):
 
     @property
     def history(self) -> list[tuple[str, datetime]]:
-        """Each state with its time."""
+        """The states that the task has gone through, each with its time."""
         return self._meta.history
 
     def ready(self) -> bool:
@@ -142,7 +145,7 @@ class AsyncResult(ResultBase, Generic[T]):
     @property
     def result(self) -> T | BaseException | None:
         """The return value, the exception, the `meta` of `update_state`, or None."""
-        return cast("T | BaseException | None", value_of(self._meta))
+        return cast("T | BaseException | None", decoded_result(self._meta))
 
     info = result
 
@@ -152,8 +155,8 @@ class AsyncResult(ResultBase, Generic[T]):
         return self._meta.traceback
 
     def __getattr__(self, name: str) -> Any:
-        """What the worker told of the call, if `result_extended` is on."""
-        if name in EXTENDED:
+        """Return extended metadata, which the worker stores if `result_extended` is on."""
+        if name in EXTENDED_FIELDS:
             return self._meta.extended.get(name)
         raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
 
@@ -197,32 +200,32 @@ class AsyncResult(ResultBase, Generic[T]):
         """
         if self.ignored:
             return cast("T", None)
-        check_may_wait(is_forbidden=disable_sync_subtasks)
-        self._check_comes()
-        if (own := end_of(self.id)) is not None:
-            return self._outcome(own, propagate=propagate)
+        check_join_allowed(is_forbidden=disable_sync_subtasks)
+        self._check_results_enabled()
+        if (own_meta := finishing_task_meta(self.id)) is not None:
+            return self._value_or_raise(own_meta, propagate=propagate)
         meta = self.app.replies.meta(self.id)
         if on_message is not None or not meta.is_ready:
-            meta = self._awaited(timeout, interval, on_message, on_interval)
-        value = self._outcome(meta, propagate=propagate)
+            meta = self._wait_blocking(timeout, interval, on_message, on_interval)
+        value = self._value_or_raise(meta, propagate=propagate)
         if callback is not None:
             callback(self.id, value)
         return value
 
     wait = get
 
-    def _awaited(
+    def _wait_blocking(
         self,
         timeout: float | None,
         interval: float | None,
         on_message: Callable[[dict[str, Any]], object] | None,
         on_interval: Callable[[], object] | None,
-    ) -> Meta:
+    ) -> TaskMeta:
         deadline = time.monotonic() + (math.inf if timeout is None else timeout)
-        future = self.app.replies.ready(self.id, on_message)
+        future = self.app.replies.when_ready(self.id, on_message)
         try:
             self.app.look_up(self.id, math.inf if timeout is None else timeout)
-            if self.app.replies.has_dropped(self.id) and self.app.reply_to() != STREAM:
+            if self.app.replies.was_evicted(self.id) and self.app.reply_to() != RESULT_STREAM:
                 raise BackendGetMetaError(
                     f"the result of task {self.id} was discarded, because your program did not "
                     "keep the AsyncResult that delay() returned. Keep that object, or use a "
@@ -230,7 +233,7 @@ class AsyncResult(ResultBase, Generic[T]):
                 )
             while on_interval is not None and not future.done() and time.monotonic() < deadline:
                 with suppress(builtins.TimeoutError):
-                    future.result(min(interval or INTERVAL_S, deadline - time.monotonic()))
+                    future.result(min(interval or DEFAULT_INTERVAL_S, deadline - time.monotonic()))
                 on_interval()
             return future.result(None if timeout is None else max(deadline - time.monotonic(), 0))
         except builtins.TimeoutError:
@@ -239,7 +242,7 @@ class AsyncResult(ResultBase, Generic[T]):
                 f"state is {self.state}"
             ) from None
         finally:
-            self.app.replies.leave(self.id, future)
+            self.app.replies.cancel_wait(self.id, future)
 
     def __await__(self) -> Generator[Any, None, T]:
         return self._wait().__await__()
@@ -247,29 +250,29 @@ class AsyncResult(ResultBase, Generic[T]):
     async def _wait(self) -> T:
         if self.ignored:
             return cast("T", None)
-        self._check_comes()
+        self._check_results_enabled()
         replies = self.app.replies
-        if not replies.has_ended(self.id) and (
-            self.id[-12:] != process_mark() or replies.may_have_missed(self.id)
+        if not replies.has_final_state(self.id) and (
+            self.id[-12:] != process_tag() or replies.may_have_missed(self.id)
         ):
-            return await in_thread(self.get)
-        future = replies.ready(self.id)
+            return await run_in_thread(self.get)
+        future = replies.when_ready(self.id)
         try:
-            meta = await until(future)
+            meta = await await_future(future)
         finally:
-            replies.leave(self.id, future)
-        return self._outcome(meta, propagate=True)
+            replies.cancel_wait(self.id, future)
+        return self._value_or_raise(meta, propagate=True)
 
-    def _check_comes(self) -> None:
+    def _check_results_enabled(self) -> None:
         if not self.app.has_results:
             raise ImproperlyConfigured(
                 "this app stores no results: create it with backend='rpc://', or set result_backend"
             )
 
-    def _outcome(self, meta: Meta, *, propagate: bool) -> T:
+    def _value_or_raise(self, meta: TaskMeta, *, propagate: bool) -> T:
         if propagate and self.parent is not None:
             self.parent.maybe_throw()
-        value = value_of(meta)
+        value = decoded_result(meta)
         if propagate and meta.status in states.PROPAGATE_STATES:
             assert isinstance(value, BaseException)
             if meta.traceback:
@@ -285,8 +288,8 @@ class AsyncResult(ResultBase, Generic[T]):
         """Raise the task's exception if it has failed. Otherwise, return its current result."""
         meta = self._meta
         if propagate and meta.status in states.PROPAGATE_STATES:
-            self._outcome(meta, propagate=True)
-        value = value_of(meta)
+            self._value_or_raise(meta, propagate=True)
+        value = decoded_result(meta)
         if callback is not None:
             callback(self.id, value)
         return value
@@ -299,7 +302,7 @@ class AsyncResult(ResultBase, Generic[T]):
         if self.parent is not None:
             self.parent.forget()
 
-    def _calls(self) -> str | list[str]:
+    def _task_ids(self) -> str | list[str]:
         return self.id
 
     def revoke_by_stamped_headers(
@@ -312,32 +315,33 @@ class AsyncResult(ResultBase, Generic[T]):
         timeout: float | None = None,
     ) -> None:
         """Revoke all tasks that have one of these stamps."""
-        said = control_options(connection, signal, timeout, wait=wait)
-        self.app.control.revoke_by_stamped_headers(headers, terminate=terminate, **said)
+        options = control_options(connection, signal, timeout, wait=wait)
+        self.app.control.revoke_by_stamped_headers(headers, terminate=terminate, **options)
 
     def then(
         self, callback: Callable[[AsyncResult[T]], object], *_: object, **__: object
     ) -> AsyncResult[T]:
         """Call `callback` with this result when the task has finished, in a background thread."""
 
-        def call(done: Future[Meta]) -> None:
+        def call(done: Future[TaskMeta]) -> None:
             if done.exception() is not None:
                 log.warning("the callback of task %s will not run: %s", self.id, done.exception())
                 return
-            # What tells us of results must not wait, and a callback may.
+            # Run the callback in a new thread, so that it can't block the thread that receives
+            # results.
             threading.Thread(target=callback, args=(self,), name="leveret.tasks callback").start()
 
-        self.app.replies.ready(self.id).add_done_callback(call)
+        self.app.replies.when_ready(self.id).add_done_callback(call)
         return self
 
-    # The tree
+    # Parent and child results
 
     def as_tuple(self) -> tuple[Any, None]:
         """Return the result and its parent as plain values that can be serialized."""
         return ((self.id, self.parent.as_tuple() if self.parent is not None else None), None)
 
     def as_list(self) -> list[str]:
-        """Return the ids of this task and of those before it."""
+        """Return the IDs of this task and of the earlier tasks in its chain."""
         return [self.id, *(self.parent.as_list() if self.parent is not None else ())]
 
     def iterdeps(self, *_: object, **__: object) -> Iterator[tuple[AnyResult | None, AnyResult]]:
@@ -354,11 +358,11 @@ class AsyncResult(ResultBase, Generic[T]):
 
 
 class ResultSet(ResultBase, Generic[T]):
-    """Several results; it behaves as a list of them."""
+    """A list-like collection of task results."""
 
     def __init__(self, results: Iterable[AnyResult], app: Endpoint | None = None) -> None:
         self.results = list(results)
-        self.app = _app_of(self, app)
+        self.app = _resolve_app(self, app)
 
     def __reduce__(self) -> tuple[Any, ...]:
         return result_from_tuple, (self.as_tuple(),)
@@ -424,7 +428,10 @@ class ResultSet(ResultBase, Generic[T]):
         return any(result.failed() for result in self.results)
 
     def _failed_join_report(self) -> Iterator[AnyResult]:
-        """Yield the results that have failed. It is private in Celery too, but backends use it."""
+        """Yield the results of the failed tasks.
+
+        This method is private in Celery too, but result backends call it.
+        """
         return (result for result in self.results if result.failed())
 
     def completed_count(self) -> int:
@@ -449,25 +456,26 @@ class ResultSet(ResultBase, Generic[T]):
             TimeoutError: they didn't all finish within `timeout` seconds.
             Exception: the exception of the first task that failed.
         """
-        check_may_wait(is_forbidden=disable_sync_subtasks)
+        check_join_allowed(is_forbidden=disable_sync_subtasks)
         deadline = None if timeout is None else time.monotonic() + timeout
         values = []
 
-        def meanwhile() -> None:
+        def raise_if_any_failed() -> None:
             if on_interval is not None:
                 on_interval()
-            for later in self.results if propagate else ():  # don't wait for slow ones first
+            # Fail fast, without waiting for slow tasks.
+            for later in self.results if propagate else ():
                 if self.app.replies.meta(later.id).status in states.PROPAGATE_STATES:
                     later.maybe_throw()
 
         for result in self.results:
-            left = None if deadline is None else max(deadline - time.monotonic(), 0)
+            remaining_s = None if deadline is None else max(deadline - time.monotonic(), 0)
             values.append(
                 result.get(
-                    left,
+                    remaining_s,
                     propagate=propagate,
                     interval=interval,
-                    on_interval=meanwhile,
+                    on_interval=raise_if_any_failed,
                     disable_sync_subtasks=disable_sync_subtasks,
                     callback=callback,
                     on_message=on_message,
@@ -491,7 +499,7 @@ class ResultSet(ResultBase, Generic[T]):
     def iter_native(
         self, timeout: float | None = None, *_: object, **__: object
     ) -> Iterator[tuple[str, Any]]:
-        """Yield the id of each with its state, as it is stored; a group has its results instead."""
+        """Yield (ID, stored state) for each task. For a nested group, yield its results."""
         for result in self.results:
             result.get(timeout, propagate=False)
             if isinstance(result, GroupResult):
@@ -517,12 +525,12 @@ class ResultSet(ResultBase, Generic[T]):
         for result in self.results:
             result.forget()
 
-    def _calls(self) -> str | list[str]:
+    def _task_ids(self) -> str | list[str]:
         return [node.id for result in self.results for _, node in result.iterdeps()]
 
 
 class GroupResult(ResultSet[T]):
-    """The results of a group, under one id."""
+    """The results of a group's tasks, identified by the group's ID."""
 
     def __init__(
         self,
@@ -554,7 +562,7 @@ class GroupResult(ResultSet[T]):
 
     @property
     def children(self) -> list[AnyResult]:
-        """The members."""
+        """The results of the group's members."""
         return self.results
 
     def iterdeps(self, *_: object, **__: object) -> Iterator[tuple[AnyResult | None, AnyResult]]:
@@ -575,15 +583,15 @@ class GroupResult(ResultSet[T]):
         backend: Any = None,
         app: Endpoint | None = None,
     ) -> GroupResult[Any] | None:
-        """Return the group that was saved under that id; None if there is none."""
+        """Return the group that was saved under this ID, or None."""
         if isinstance(backend, endpoint.Endpoint):
             backend, app = None, backend
-        store = backend or _app_of(cls, app).broker_backend
-        found: GroupResult[Any] | None = store.restore_group(id)
-        return found
+        store = backend or _resolve_app(cls, app).broker_backend
+        restored: GroupResult[Any] | None = store.restore_group(id)
+        return restored
 
     def delete(self, backend: Any = None) -> None:
-        """Undo `save`."""
+        """Delete the list of members that `save` stored in the broker."""
         (backend or self.app.broker_backend).delete_group(self.id)
 
     def as_tuple(self) -> tuple[Any, list[Any]]:
@@ -599,7 +607,7 @@ class GroupResult(ResultSet[T]):
 class EagerResult(AsyncResult[T]):
     """The result of a task that ran in the calling process."""
 
-    @also_named(value="ret_value")
+    @keyword_aliases(value="ret_value")
     def __init__(
         self,
         id: str,  # noqa: A002 - Celery's name
@@ -609,8 +617,8 @@ class EagerResult(AsyncResult[T]):
         name: str | None = None,
     ) -> None:
         self.id = id
-        told = {} if name is None else {"name": name}
-        self._told = Meta(id, state, ret_value, traceback, extended=told)
+        extended = {} if name is None else {"name": name}
+        self._stored_meta = TaskMeta(id, state, ret_value, traceback, extended=extended)
 
     @property
     def app(self) -> App:  # type: ignore[override]  # the others have it from the start
@@ -618,8 +626,8 @@ class EagerResult(AsyncResult[T]):
         return cast("App", current_app())
 
     @property
-    def _meta(self) -> Meta:
-        return self._told
+    def _meta(self) -> TaskMeta:
+        return self._stored_meta
 
     def get(  # type: ignore[override]  # there is nothing to wait for
         self,
@@ -627,7 +635,7 @@ class EagerResult(AsyncResult[T]):
         propagate: bool = True,  # noqa: FBT001, FBT002 - as in Celery
         **_: object,
     ) -> T:
-        """Return the value, or raise what the task raised."""
+        """Return the task's value, or raise its exception."""
         return cast("T", self.maybe_throw(propagate))
 
     wait = get  # type: ignore[assignment]  # likewise
@@ -640,8 +648,8 @@ class EagerResult(AsyncResult[T]):
         propagate: bool = True,  # noqa: FBT001, FBT002 - as in Celery
         callback: Callable[[str, Any], None] | None = None,
     ) -> Any:
-        """Raise what the task raised, if it has; return its value."""
-        value = self._told.result
+        """Raise the task's exception if it has failed. Otherwise, return its value."""
+        value = self._stored_meta.result
         if propagate and self.parent is not None:
             self.parent.maybe_throw()
         if propagate and self.state in states.PROPAGATE_STATES:
@@ -661,25 +669,25 @@ class EagerResult(AsyncResult[T]):
         """Do nothing, because the task has already run."""
 
     def __reduce__(self) -> tuple[Any, ...]:
-        told = self._told
-        return type(self), (self.id, told.result, told.status, told.traceback)
+        meta = self._stored_meta
+        return type(self), (self.id, meta.result, meta.status, meta.traceback)
 
 
 AnyResult = AsyncResult[Any] | GroupResult[Any]
 
 
-def _app_of(result: object, app: Endpoint | None) -> App:
-    """Return the given app, or that of a class such as `app.AsyncResult`, or the current one."""
+def _resolve_app(result: object, app: Endpoint | None) -> App:
+    """Return `app` if given, otherwise the result class's own app or the current app."""
     return cast("App", app or getattr(result, "app", None) or current_app())
 
 
 def result_from_tuple(r: Any, app: Endpoint | None = None) -> AnyResult:
-    """Return the result that `as_tuple` told."""
+    """Rebuild a result from the output of `as_tuple`."""
     if isinstance(r, ResultBase):
         return cast("AnyResult", r)
     (id_, parent), members = r if isinstance(r[0], list | tuple) else ((r[0], None), None)
-    before = result_from_tuple(parent, app) if parent is not None else None
+    parent_result = result_from_tuple(parent, app) if parent is not None else None
     if members is not None:
-        found = [result_from_tuple(member, app) for member in members]
-        return GroupResult(id_, found, app=app, parent=before)
-    return AsyncResult(id_, app=app, parent=before)
+        member_results = [result_from_tuple(member, app) for member in members]
+        return GroupResult(id_, member_results, app=app, parent=parent_result)
+    return AsyncResult(id_, app=app, parent=parent_result)

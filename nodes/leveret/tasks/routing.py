@@ -1,7 +1,7 @@
-"""Where the messages of a task go: queues with their exchanges, and routes by name. Pure.
+"""Task routing: queues, exchanges, and routes by task name.
 
-`Queue` and `Exchange` take what kombu's take, and kombu's own are taken, too, so `task_queues`
-stays as it is.
+`Queue` and `Exchange` take the same arguments as kombu's classes. Kombu's own objects are accepted
+too, so an existing `task_queues` setting works unchanged.
 """
 
 from __future__ import annotations
@@ -18,40 +18,43 @@ from uuid import uuid4
 from .exceptions import ImproperlyConfigured, QueueNotFound
 
 if TYPE_CHECKING:
-    from .configuration import Configuration
+    from .config.configuration import Configuration
 
 
 class _Entity:
-    """The base class of queues and exchanges, which work through a channel of `kombu`."""
+    """Base class for queues and exchanges, which can be bound to a kombu-style channel."""
 
     channel: Any = None
 
     def bind(self, channel: Any) -> Self:
-        """Return a copy whose methods use a channel, or a connection."""
+        """Return a copy that is bound to the given channel or connection."""
         bound = copy.copy(self)
         bound.channel = channel
         return bound
 
     __call__ = maybe_bind = bind
 
-    def _channel(self, given: Any = None) -> Any:
-        found = given or self.channel
-        if found is None:
+    def _resolve_channel(self, channel: Any = None) -> Any:
+        resolved = channel or self.channel
+        if resolved is None:
             raise ImproperlyConfigured(
                 "this queue or exchange has no channel. Pass one, as in queue(channel).declare()"
             )
-        return getattr(found, "default_channel", found)
+        return getattr(resolved, "default_channel", resolved)
 
     def declare(self, *_: object, channel: Any = None, **__: object) -> None:
-        """Create it in the broker. A queue is created with its exchanges and bindings."""
-        self._channel(channel).declare(self)
+        """Declare this queue or exchange in the broker.
+
+        A queue's exchanges and bindings are declared with it.
+        """
+        self._resolve_channel(channel).declare(self)
 
 
 @dataclass
 class Exchange(_Entity):
-    """An exchange, as kombu's.
+    """An exchange, like kombu's `Exchange`.
 
-    delivery_mode: taken, but a task's message is persistent unless the task or the setting
+    delivery_mode: accepted, but a task's message is persistent unless the task or the setting
     `task_default_delivery_mode` says otherwise.
 
     Examples:
@@ -72,27 +75,27 @@ class Exchange(_Entity):
 
     def delete(self, *_: object, **__: object) -> None:
         """Delete the exchange."""
-        self._channel().exchange_delete(self.name)
+        self._resolve_channel().exchange_delete(self.name)
 
 
-_LIMITS: Final = {
+_ARGUMENT_BY_ATTRIBUTE: Final = {
     "max_priority": ("x-max-priority", 1),
     "max_length": ("x-max-length", 1),
     "max_length_bytes": ("x-max-length-bytes", 1),
     "message_ttl": ("x-message-ttl", 1000),
     "expires": ("x-expires", 1000),
 }
-"""Attributes of kombu's queues, and the arguments that say the same: the broker counts in ms."""
+"""Maps each kombu queue attribute to its `x-` argument and a unit conversion factor."""
 
 
-def _declared_with(queue: Any) -> dict[str, Any]:
-    """Return the arguments of a queue, which may be one of kombu's."""
-    found = dict(queue.queue_arguments or {})
-    for name, (argument, factor) in _LIMITS.items():
+def _queue_arguments(queue: Any) -> dict[str, Any]:
+    """Return the `x-` arguments for declaring a Leveret or kombu queue."""
+    arguments = dict(queue.queue_arguments or {})
+    for name, (argument, factor) in _ARGUMENT_BY_ATTRIBUTE.items():
         value = getattr(queue, name, None)
         if value is not None:
-            found.setdefault(argument, int(value * factor))
-    return found
+            arguments.setdefault(argument, int(value * factor))
+    return arguments
 
 
 @dataclass(frozen=True)
@@ -106,9 +109,9 @@ class binding:  # noqa: N801 - kombu's name
 
 @dataclass
 class Queue(_Entity):
-    """A queue and what binds it, as kombu's.
+    """A queue with its bindings, like kombu's `Queue`.
 
-    exchange: may be given by its name. routing_key: of its binding, and of what is sent to it
+    exchange: may be given by its name. routing_key: used for the binding, and for tasks sent
     through a topic exchange. message_ttl, expires: in seconds.
 
     Examples:
@@ -125,7 +128,7 @@ class Queue(_Entity):
     queue_arguments: Mapping[str, Any] = field(default_factory=dict)
     max_priority: int | None = None
     alias: str = ""
-    """Of a `Broadcast`: the name by which tasks and workers choose it."""
+    """For a `Broadcast` queue: the name that tasks and workers use to refer to it."""
     max_length: int | None = None
     max_length_bytes: int | None = None
     message_ttl: float | None = None
@@ -134,9 +137,9 @@ class Queue(_Entity):
     binding_arguments: Mapping[str, Any] | None = None
     consumer_arguments: Mapping[str, Any] | None = None
     no_ack: bool = False
-    """Accepted, but workers always acknowledge tasks."""
+    """Accepted for compatibility with kombu. Workers ignore it and always acknowledge tasks."""
     no_declare: bool = False
-    """Accepted, but workers always declare their queues."""
+    """Accepted for compatibility with kombu. Workers ignore it and always declare their queues."""
 
     def __post_init__(self) -> None:
         given: object = self.exchange
@@ -150,19 +153,19 @@ class Queue(_Entity):
 
     @property
     def all_bindings(self) -> list[binding]:
-        """The bindings that are declared with it."""
+        """All bindings that are declared together with the queue."""
         if self.exchange is None or not self.exchange.name:
             return list(self.bindings)
         return [binding(self.exchange, self.routing_key, self.binding_arguments), *self.bindings]
 
     @property
     def arguments(self) -> dict[str, Any]:
-        """What it is declared with."""
-        return _declared_with(self)
+        """The arguments with which the queue is declared."""
+        return _queue_arguments(self)
 
     def queue_declare(self, *_: object, passive: bool = False, channel: Any = None) -> Any:
-        """Create the queue without its bindings, or only look at it; return its name and counts."""
-        return self._channel(channel).queue_declare(
+        """Declare the queue without its bindings, and return its name and counts."""
+        return self._resolve_channel(channel).queue_declare(
             self.name,
             passive=passive,
             durable=self.durable,
@@ -173,19 +176,21 @@ class Queue(_Entity):
 
     def get(self, no_ack: bool | None = None, **_: object) -> Any:  # noqa: FBT001 - as in kombu
         """Return the next message, or None if the queue is empty."""
-        return self._channel().basic_get(self.name, self.no_ack if no_ack is None else no_ack)
+        return self._resolve_channel().basic_get(
+            self.name, self.no_ack if no_ack is None else no_ack
+        )
 
     def purge(self, *_: object, **__: object) -> int:
         """Delete the waiting messages, and return how many there were."""
-        return int(self._channel().queue_purge(self.name))
+        return int(self._resolve_channel().queue_purge(self.name))
 
     def delete(self, *_: object, **options: bool) -> int:
         """Delete the queue, and return how many messages were in it."""
-        return int(self._channel().queue_delete(self.name, **options))
+        return int(self._resolve_channel().queue_delete(self.name, **options))
 
 
 class Broadcast(Queue):
-    """A queue of which every worker has its own: each of them runs the task.
+    """A fanout queue: each worker has its own instance, so every worker runs each task.
 
     Examples:
         >>> Broadcast("reload").exchange.type
@@ -201,9 +206,10 @@ class Broadcast(Queue):
 
 @dataclass(frozen=True)
 class Route:
-    """Where one message goes.
+    """The destination of one message.
 
-    queue: what is declared before, if it is known; of a `Broadcast` its exchange alone.
+    queue: the queue to declare before publishing, if known. For a `Broadcast`, only the exchange is
+        declared.
     """
 
     exchange: str
@@ -211,8 +217,8 @@ class Route:
     queue: Queue | None = None
 
 
-_PLACE: Final = ("queue", "exchange")
-"""Options of a call that say where it goes, whatever its route; a `routing_key` alone does not."""
+_DESTINATION_OPTIONS: Final = ("queue", "exchange")
+"""Options that override the task's route. A `routing_key` by itself doesn't."""
 Router = Callable[..., "Mapping[str, Any] | str | None"]
 
 
@@ -222,77 +228,79 @@ class Queues(dict[str, Queue]):
     added: tuple[Queue | str, ...] = ()
 
     def select_add(self, queue: Queue | str) -> None:
-        """Make the worker that is starting consume one more queue."""
+        """Add a queue to the queues that a starting worker will consume from."""
         self.added += (queue,)
 
 
 class Routes:
-    """The queues of an app, and the way to them."""
+    """An app's queues, and the rules that route tasks to them."""
 
     def __init__(self, conf: Configuration) -> None:
         self._conf = conf
-        self.default = self._made(
+        self.default = self._make_queue(
             conf.task_default_queue,
-            exchange=_name_of(conf.task_default_exchange),
-            kind=conf.task_default_exchange_type,
+            exchange=_exchange_name(conf.task_default_exchange),
+            exchange_type=conf.task_default_exchange_type,
             routing_key=conf.task_default_routing_key,
         )
-        configured = self._configured(conf.task_queues)
+        configured = self._parse_queues(conf.task_queues)
         by_name = {queue.alias or queue.name: queue for queue in configured}
         self.queues = Queues(by_name or {self.default.name: self.default})
         self.default = self.queues.get(self.default.name, self.default)
-        self._routers = [_router(one) for one in _listed(conf.task_routes)]
+        self._routers = [_make_router(one) for one in _as_list(conf.task_routes)]
 
-    def _configured(self, written: Any) -> Iterable[Queue]:
-        if written is None:
+    def _parse_queues(self, setting: Any) -> Iterable[Queue]:
+        if setting is None:
             return
-        if not isinstance(written, Iterable) or isinstance(written, str):
+        if not isinstance(setting, Iterable) or isinstance(setting, str):
             raise ImproperlyConfigured(
                 "task_queues must be a list of Queue(…), or a dictionary with queue names as "
-                f"keys, but it is {written!r}"
+                f"keys, but it is {setting!r}"
             )
-        if isinstance(written, Mapping):
-            for name, options in written.items():
+        if isinstance(setting, Mapping):
+            for name, options in setting.items():
                 if not isinstance(options, Mapping):
                     raise ImproperlyConfigured(
                         f"task_queues: {name!r} must be a dictionary, such as {{'exchange': "
                         f"'media', 'routing_key': 'image.#'}}, not {options!r}"
                     )
-                yield self._made(
+                yield self._make_queue(
                     name,
                     exchange=options.get("exchange"),
-                    kind=options.get("exchange_type"),
+                    exchange_type=options.get("exchange_type"),
                     routing_key=options.get("routing_key") or options.get("binding_key"),
                     arguments=options.get("queue_arguments"),
                 )
             return
-        for one in written:
-            yield self._made(one) if isinstance(one, str) else self._completed(one)
+        for one in setting:
+            yield self._make_queue(one) if isinstance(one, str) else self._with_defaults(one)
 
-    def _made(
+    def _make_queue(
         self,
         name: str,
         *,
         exchange: str | None = None,
-        kind: str | None = None,
+        exchange_type: str | None = None,
         routing_key: str | None = None,
         arguments: Mapping[str, Any] | None = None,
     ) -> Queue:
-        """Return a queue by what is said of it; the rest is as Celery makes it."""
+        """Build a queue from the given options, with Celery's defaults for the rest."""
         return Queue(
             name,
-            Exchange(exchange or name, type=kind or "direct"),
+            Exchange(exchange or name, type=exchange_type or "direct"),
             routing_key or name,
             queue_arguments=arguments or {},
             max_priority=self._conf.task_queue_max_priority,
         )
 
-    def _completed(self, queue: Any) -> Queue:
-        """Return a queue that somebody made, with what its exchange and key are by default."""
+    def _with_defaults(self, queue: Any) -> Queue:
+        """Return a copy of a user's queue, with the default exchange and routing key filled in."""
         name, exchange = queue.name, queue.exchange
         is_broadcast = any(base.__name__ == "Broadcast" for base in type(queue).__mro__)
         if exchange is None or not exchange.name:
-            default = _name_of(self._conf.task_default_exchange) or self._conf.task_default_queue
+            default = (
+                _exchange_name(self._conf.task_default_exchange) or self._conf.task_default_queue
+            )
             exchange = Exchange(default, type=self._conf.task_default_exchange_type)
         return Queue(
             name,
@@ -308,7 +316,7 @@ class Routes:
             durable=queue.durable,
             exclusive=queue.exclusive,
             auto_delete=queue.auto_delete,
-            queue_arguments=_declared_with(queue),
+            queue_arguments=_queue_arguments(queue),
             max_priority=getattr(queue, "max_priority", None) or self._conf.task_queue_max_priority,
             alias=queue.alias if is_broadcast else "",
             bindings=tuple(queue.bindings),
@@ -317,20 +325,20 @@ class Routes:
         )
 
     def queue(self, name: str | Queue) -> Queue:
-        """Return the queue of that name, made if it is not configured, or complete a queue.
+        """Return the named queue, creating it if needed. Given a `Queue`, fill in its defaults.
 
         Raises:
-            QueueNotFound: it is not, and `task_create_missing_queues` is off.
+            QueueNotFound: the queue isn't configured, and `task_create_missing_queues` is off.
         """
         if not isinstance(name, str):
-            return self._completed(name)
+            return self._with_defaults(name)
         found = self.queues.get(name)
         if found is None:
             if not self._conf.task_create_missing_queues:
                 raise QueueNotFound(
                     f"queue {name!r} is not in task_queues, and task_create_missing_queues is off"
                 )
-            found = self.queues[name] = self._made(name)
+            found = self.queues[name] = self._make_queue(name)
         return found
 
     def options(
@@ -342,9 +350,12 @@ class Routes:
         *,
         task: object = None,
     ) -> dict[str, Any]:
-        """Return the options of a call: the given ones, then the first route that fits."""
+        """Merge a call's options with those of the first matching route.
+
+        The call's own options take precedence.
+        """
         given = dict(given)  # a router may change them
-        if not self._routers or any(given.get(key) is not None for key in _PLACE):
+        if not self._routers or any(given.get(key) is not None for key in _DESTINATION_OPTIONS):
             return given
         for router in self._routers:
             found = router(name, args, kwargs, given, task=task)
@@ -360,13 +371,13 @@ class Routes:
         return given
 
     def route(self, options: Mapping[str, Any]) -> Route:
-        """Return where the options of a call send its message."""
-        wanted = options.get("queue")
+        """Return the exchange and routing key for a call with these options."""
+        requested_queue = options.get("queue")
         exchange = options.get("exchange")
         routing_key = options.get("routing_key")
-        if wanted is None and exchange is not None:
+        if requested_queue is None and exchange is not None:
             return Route(getattr(exchange, "name", exchange), routing_key or "")
-        queue = self.default if wanted is None else self.queue(wanted)
+        queue = self.default if requested_queue is None else self.queue(requested_queue)
         assert queue.exchange is not None, "queues are completed"
         if queue.exchange.type == "direct" and exchange is None:
             return Route("", queue.name, queue)
@@ -374,45 +385,45 @@ class Routes:
         return Route(target, routing_key or queue.routing_key, queue)
 
 
-def _name_of(exchange: Any) -> Any:
-    """Return the name of an exchange, which a setting may give as an object."""
+def _exchange_name(exchange: Any) -> Any:
+    """Return the name of an exchange, given either its name or an `Exchange` object."""
     return getattr(exchange, "name", exchange)
 
 
-def _listed(written: Any) -> list[Any]:
-    if written is None:
+def _as_list(setting: Any) -> list[Any]:
+    if setting is None:
         return []
-    return list(written) if isinstance(written, list | tuple) else [written]
+    return list(setting) if isinstance(setting, list | tuple) else [setting]
 
 
-def _router(written: Any) -> Router:
-    """Return the function that a route in `task_routes` stands for."""
-    if isinstance(written, str):
-        module, _, name = written.replace(":", ".").rpartition(".")
+def _make_router(setting: Any) -> Router:
+    """Convert an entry of `task_routes` to a router function."""
+    if isinstance(setting, str):
+        module, _, name = setting.replace(":", ".").rpartition(".")
         try:
             found = getattr(importlib.import_module(module), name)
         except (ImportError, AttributeError, ValueError) as error:
             raise ImproperlyConfigured(
-                f"task_routes: cannot import the router {written!r}: {error}"
+                f"task_routes: cannot import the router {setting!r}: {error}"
             ) from None
-        return _router(found)
-    if isinstance(written, Mapping):
-        return by_names(written.items())
-    if callable(written):
-        return written  # type: ignore[no-any-return]  # its signature is Celery's
-    if hasattr(written, "route_for_task"):
-        return written.route_for_task  # type: ignore[no-any-return]  # likewise
+        return _make_router(found)
+    if isinstance(setting, Mapping):
+        return router_by_task_name(setting.items())
+    if callable(setting):
+        return setting  # type: ignore[no-any-return]  # its signature is Celery's
+    if hasattr(setting, "route_for_task"):
+        return setting.route_for_task  # type: ignore[no-any-return]  # likewise
     try:
-        return by_names([(written[0], written[1])])
+        return router_by_task_name([(setting[0], setting[1])])
     except (TypeError, IndexError, KeyError):
         raise ImproperlyConfigured(
             "task_routes: a route must be a dictionary, a function or a (task name, options) "
-            f"pair, not {written!r}"
+            f"pair, not {setting!r}"
         ) from None
 
 
-def by_names(routes: Iterable[tuple[Any, Any]]) -> Router:
-    """Return the function that finds the first route whose name or pattern fits a task."""
+def router_by_task_name(routes: Iterable[tuple[Any, Any]]) -> Router:
+    """Return a router that finds a task's route by exact name, or else by pattern."""
     exact: dict[str, Any] = {}
     patterns: list[tuple[re.Pattern[str], Any]] = []
     for pattern, target in routes:

@@ -1,7 +1,7 @@
-"""When periodic tasks are due: intervals, crontabs, the sun, and schedules of a program's own.
+"""Schedules for periodic tasks: intervals, crontabs, solar events and custom schedules.
 
-A schedule names moments, and does not count from the last run: whoever looks finds the same ones,
-so several schedulers agree, and a tick has an identity.
+A schedule defines absolute times instead of counting from the last run. So all schedulers compute
+the same ticks, and each tick can be identified by its time.
 """
 
 from __future__ import annotations
@@ -12,19 +12,19 @@ from datetime import UTC, datetime, timedelta, tzinfo
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from zoneinfo import ZoneInfo, available_timezones
 
-from . import clock
-from .crontabs import (
-    Field,
+from .config import clock
+from .config.crontab_fields import (
+    CronField,
     InvalidSchedule,
     ParseException,
     crontab_parser,
-    numbers,
+    parse_field,
     weekday,
     yearmonth,
 )
-from .current import current_app
 from .exceptions import ImproperlyConfigured
-from .message import in_utc
+from .protocol.message import to_utc
+from .runtime.current import current_app
 from .utils.time import humanize_seconds
 
 if TYPE_CHECKING:
@@ -47,12 +47,13 @@ __all__ = [
 ]
 
 EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
-_YEARS_MAX: Final = 9
-"""How far a crontab is looked through: February 29 comes back within eight years."""
+_SEARCH_YEARS_MAX: Final = 9
+"""The maximum number of years to search for a crontab's next run. February 29 recurs within eight
+years."""
 
 
 class schedstate(NamedTuple):  # noqa: N801 - Celery's name
-    """What `is_due` returns: whether to run now, and in how many seconds to look again."""
+    """The result of `is_due`: whether to run now, and the seconds until the next check."""
 
     is_due: bool
     next: float
@@ -61,7 +62,7 @@ class schedstate(NamedTuple):  # noqa: N801 - Celery's name
 class BaseSchedule:
     """The base class of schedules. A subclass defines `next_after`, or Celery's `is_due`.
 
-    nowfun: the clock of this schedule; without it, the current time is used.
+    nowfun: a function that returns the current time. The default is the system clock.
 
     Examples:
         >>> class OnTheHour(BaseSchedule):
@@ -91,7 +92,7 @@ class BaseSchedule:
 
     @property
     def tz(self) -> tzinfo:
-        """The time zone: its own, or the app's."""
+        """The schedule's time zone, by default the app's."""
         return self.app.timezone if self._zone is None else self._zone
 
     @tz.setter
@@ -100,23 +101,23 @@ class BaseSchedule:
 
     def now(self) -> datetime:
         """Return the current time, with a time zone."""
-        return clock.now() if self.nowfun is None else in_utc(self.nowfun())
+        return clock.now() if self.nowfun is None else to_utc(self.nowfun())
 
     def maybe_make_aware(self, dt: datetime) -> datetime:
-        """Return a time with a zone; a time without one is in UTC."""
-        return in_utc(dt).astimezone(self.tz) if dt.tzinfo is None else dt
+        """Return `dt` as an aware datetime. A naive datetime is taken to be in UTC."""
+        return to_utc(dt).astimezone(self.tz) if dt.tzinfo is None else dt
 
     def to_local(self, dt: datetime) -> datetime:
-        """Return a time in the zone of this schedule."""
-        return in_utc(dt).astimezone(self.tz)
+        """Convert `dt` to this schedule's time zone."""
+        return to_utc(dt).astimezone(self.tz)
 
     def next_after(self, moment: datetime) -> datetime:
-        """Return the first time after `moment` at which it is due; both are in UTC."""
+        """Return the first due time after `moment`. Both times are in UTC."""
         _, wait_s = self.is_due(moment)
         return moment + timedelta(seconds=max(wait_s, 1.0))
 
     def is_due(self, last_run_at: datetime) -> schedstate:
-        """Return whether it is due again since its last run, and when to ask next."""
+        """Return whether a run is due since `last_run_at`, and when to check again."""
         wait_s = self.remaining_estimate(last_run_at).total_seconds()
         if wait_s > 0:
             return schedstate(is_due=False, next=wait_s)
@@ -124,27 +125,28 @@ class BaseSchedule:
 
     def remaining_estimate(self, last_run_at: datetime) -> timedelta:
         """Return the time until the first run after `last_run_at`; negative if it was missed."""
-        return self.next_after(in_utc(last_run_at)) - self.now()
+        return self.next_after(to_utc(last_run_at)) - self.now()
 
     def latest(self, since: datetime, now: datetime) -> datetime | None:
-        """Return the last time after `since` and up to `now` at which it was due."""
-        if type(self).next_after is BaseSchedule.next_after:  # it knows nothing of the past
+        """Return the last due time after `since` and up to `now`, or None."""
+        # A schedule with only `is_due` can't list past times.
+        if type(self).next_after is BaseSchedule.next_after:
             return now if self.is_due(since)[0] else None
         span = timedelta(minutes=1)
-        while True:  # looks back twice as far each time, so that there are few in between
-            begin = max(since, now - span)
-            due = self.next_after(begin)
+        while True:  # double the window each time, so that few ticks are scanned
+            window_start = max(since, now - span)
+            due = self.next_after(window_start)
             if due <= now:
                 while (following := self.next_after(due)) <= now:
                     due = following
                 return due
-            if begin == since:
+            if window_start == since:
                 return None
             span *= 2
 
 
 class schedule(BaseSchedule):  # noqa: N801 - Celery's name
-    """Every so many seconds, or a `timedelta`; the moments are multiples since 1970, in UTC.
+    """A fixed interval, in seconds or as a `timedelta`, aligned to the Unix epoch.
 
     Examples:
         >>> schedule(30).next_after(datetime(2030, 1, 1, 12, 0, 31, tzinfo=UTC)).second
@@ -170,7 +172,7 @@ class schedule(BaseSchedule):  # noqa: N801 - Celery's name
 
     @property
     def seconds(self) -> float:
-        """The interval."""
+        """The interval in seconds."""
         return self.run_every.total_seconds()
 
     @property
@@ -182,8 +184,8 @@ class schedule(BaseSchedule):  # noqa: N801 - Celery's name
         return EPOCH + ((moment - EPOCH) // self.run_every + 1) * self.run_every
 
     def remaining_estimate(self, last_run_at: datetime) -> timedelta:
-        # Whoever asks by the last run counts from there, as Celery's schedulers do.
-        return in_utc(last_run_at) + self.run_every - self.now()
+        # This method counts from the last run, as Celery's schedulers expect.
+        return to_utc(last_run_at) + self.run_every - self.now()
 
     def is_due(self, last_run_at: datetime) -> schedstate:
         wait_s = self.remaining_estimate(last_run_at).total_seconds()
@@ -202,11 +204,11 @@ class schedule(BaseSchedule):  # noqa: N801 - Celery's name
         return f"<every {self.seconds:g} s>"
 
 
-def _zone_of(moment: datetime) -> tzinfo:
-    """The zone that a program's own clock means."""
+def _nowfun_timezone(moment: datetime) -> tzinfo:
+    """Return the time zone of a datetime that a user's `nowfun` returned."""
     if moment.tzinfo is not None:
         return moment.tzinfo
-    if abs(in_utc(moment) - clock.now()) < timedelta(minutes=1):
+    if abs(to_utc(moment) - clock.now()) < timedelta(minutes=1):
         return UTC
     raise ImproperlyConfigured(
         "the crontab's `nowfun` function returns a naive datetime. Remove `nowfun`, and pass a "
@@ -215,10 +217,10 @@ def _zone_of(moment: datetime) -> tzinfo:
 
 
 class crontab(BaseSchedule):  # noqa: N801 - Celery's name
-    """At the minutes that fit all fields, in the app's time zone.
+    """A cron schedule: due at each minute that matches all fields, in the app's time zone.
 
-    A time that a change of the clocks leaves out comes when the clocks have changed, and one that
-    it repeats comes once, unless it is every hour.
+    A time that a daylight saving change skips is due after the change. A repeated time is due only
+    once, unless the schedule matches every hour.
 
     Examples:
         >>> nightly = crontab(hour=7, minute=30, day_of_week="mon-fri")
@@ -228,11 +230,11 @@ class crontab(BaseSchedule):  # noqa: N801 - Celery's name
 
     def __init__(
         self,
-        minute: Field = "*",
-        hour: Field = "*",
-        day_of_week: Field = "*",
-        day_of_month: Field = "*",
-        month_of_year: Field = "*",
+        minute: CronField = "*",
+        hour: CronField = "*",
+        day_of_week: CronField = "*",
+        day_of_month: CronField = "*",
+        month_of_year: CronField = "*",
         *,
         nowfun: Callable[[], datetime] | None = None,
         app: App | None = None,
@@ -242,23 +244,23 @@ class crontab(BaseSchedule):  # noqa: N801 - Celery's name
         if tz is not None:
             self.tz = tz
         elif nowfun is not None and self._zone is None:
-            self.tz = _zone_of(nowfun())
-        # Celery's names, by which packages store a crontab.
+            self.tz = _nowfun_timezone(nowfun())
+        # Third-party packages use these Celery attributes to store a crontab.
         self._orig_minute, self._orig_hour = minute, hour
         self._orig_day_of_week, self._orig_day_of_month = day_of_week, day_of_month
         self._orig_month_of_year = month_of_year
-        self.minute = numbers(minute, 0, 59, "minute")
-        self.hour = numbers(hour, 0, 23, "hour")
-        self.day_of_week = numbers(day_of_week, 0, 6, "day_of_week")
-        self.day_of_month = numbers(day_of_month, 1, 31, "day_of_month")
-        self.month_of_year = numbers(month_of_year, 1, 12, "month_of_year")
+        self.minute = parse_field(minute, 0, 59, "minute")
+        self.hour = parse_field(hour, 0, 23, "hour")
+        self.day_of_week = parse_field(day_of_week, 0, 6, "day_of_week")
+        self.day_of_month = parse_field(day_of_month, 1, 31, "day_of_month")
+        self.month_of_year = parse_field(month_of_year, 1, 12, "month_of_year")
 
     @classmethod
     def from_string(cls, text: str) -> crontab:
-        """Return what a line of cron says: minute, hour, day of month, month, day of week.
+        """Parse a cron expression: minute, hour, day of month, month, day of week.
 
         Raises:
-            ImproperlyConfigured: it has not five fields.
+            ImproperlyConfigured: it doesn't have five fields.
         """
         fields = text.split()
         if len(fields) != 5:
@@ -269,23 +271,29 @@ class crontab(BaseSchedule):  # noqa: N801 - Celery's name
         return cls(minute, hour, weekday, day, month)
 
     @property
-    def _written(self) -> tuple[Field, ...]:
-        """The fields in the order of cron."""
+    def _original_fields(self) -> tuple[CronField, ...]:
+        """The fields as they were given, in cron's order."""
         days = self._orig_day_of_month, self._orig_month_of_year, self._orig_day_of_week
         return self._orig_minute, self._orig_hour, *days
 
     def remaining_delta(self, last_run_at: datetime) -> tuple[datetime, timedelta, datetime]:
         """Return the last run, the time from it until the next run, and the current time."""
-        last_run_at = in_utc(last_run_at)
+        last_run_at = to_utc(last_run_at)
         return last_run_at, self.next_after(last_run_at) - last_run_at, self.now()
 
     def is_due(self, last_run_at: datetime) -> schedstate:
-        """Do as others, but skip a run that is later than `beat_cron_starting_deadline` allows."""
-        found, deadline_s = super().is_due(last_run_at), self.app.conf.beat_cron_starting_deadline
-        if not found.is_due or deadline_s is None:
-            return found
+        """Return whether a run is due, and when to check again.
+
+        A run that is overdue by more than `beat_cron_starting_deadline` is skipped.
+        """
+        due_state, deadline_s = (
+            super().is_due(last_run_at),
+            self.app.conf.beat_cron_starting_deadline,
+        )
+        if not due_state.is_due or deadline_s is None:
+            return due_state
         since = self.now() - timedelta(seconds=deadline_s)
-        return found._replace(is_due=self.latest(since, self.now()) is not None)
+        return due_state._replace(is_due=self.latest(since, self.now()) is not None)
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, crontab):
@@ -300,13 +308,13 @@ class crontab(BaseSchedule):  # noqa: N801 - Celery's name
         return self.minute, self.hour, *days, self._zone
 
     def __reduce__(self) -> tuple[Any, ...]:
-        minute, hour, day, month, weekday = self._written
+        minute, hour, day, month, weekday = self._original_fields
         return _crontab, (type(self), (minute, hour, weekday, day, month), self._zone)
 
     def __repr__(self) -> str:
-        return f"<crontab: {' '.join(str(one) for one in self._written)} (m/h/dM/MY/d)>"
+        return f"<crontab: {' '.join(str(one) for one in self._original_fields)} (m/h/dM/MY/d)>"
 
-    def _is_day(self, moment: datetime) -> bool:
+    def _matches_day(self, moment: datetime) -> bool:
         return (
             moment.month in self.month_of_year
             and moment.day in self.day_of_month
@@ -318,44 +326,47 @@ class crontab(BaseSchedule):  # noqa: N801 - Celery's name
         if len(self.hour) == 24:
             return self._next_in_any_hour(moment, zone)
         local = moment.astimezone(zone).replace(tzinfo=None, second=0, microsecond=0)
-        end = local.year + _YEARS_MAX
-        # An hour back: where clocks were set back, a time of before may be behind the moment.
+        end = local.year + _SEARCH_YEARS_MAX
+        # Start an hour earlier: around a clock change, an earlier local time can be later in UTC.
         day = (local - timedelta(hours=1)).replace(hour=0, minute=0)
         while day.year < end:
-            if self._is_day(day):
+            if self._matches_day(day):
                 for hour in sorted(self.hour):
                     for minute in sorted(self.minute):
                         due = day.replace(hour=hour, minute=minute, tzinfo=zone).astimezone(UTC)
                         if due > moment:
                             return due
             day += timedelta(days=1)
-        raise self._never()
+        raise self._never_due_error()
 
     def _next_in_any_hour(self, moment: datetime, zone: tzinfo) -> datetime:
-        """By the clock that is never changed: each hour that there is has its minutes."""
+        """Return the next due time of a crontab that matches every hour.
+
+        The search uses UTC, so that an hour that a clock change repeats matches both times.
+        """
         due = moment.replace(second=0, microsecond=0) + timedelta(minutes=1)
-        end = due + timedelta(days=366 * _YEARS_MAX)
+        end = due + timedelta(days=366 * _SEARCH_YEARS_MAX)
         while due < end:
             local = due.astimezone(zone)
-            if not self._is_day(local):
+            if not self._matches_day(local):
                 due += timedelta(minutes=60 - local.minute)
             elif local.minute not in self.minute:
                 due += timedelta(minutes=1)
             else:
                 return due
-        raise self._never()
+        raise self._never_due_error()
 
-    def _never(self) -> ImproperlyConfigured:
+    def _never_due_error(self) -> ImproperlyConfigured:
         return ImproperlyConfigured(
             f"the schedule {self!r} will never be due: there is no such day"
         )
 
 
-def _crontab(kind: type[crontab], fields: tuple[Field, ...], tz: tzinfo | None) -> crontab:
+def _crontab(kind: type[crontab], fields: tuple[CronField, ...], tz: tzinfo | None) -> crontab:
     return kind(*fields, tz=tz)
 
 
-_SUN: Final[dict[str, tuple[str, str]]] = {
+_SOLAR_EVENTS: Final[dict[str, tuple[str, str]]] = {
     "dawn_astronomical": ("next_rising", "-18"),
     "dawn_nautical": ("next_rising", "-12"),
     "dawn_civil": ("next_rising", "-6"),
@@ -366,16 +377,17 @@ _SUN: Final[dict[str, tuple[str, str]]] = {
     "dusk_nautical": ("next_setting", "-12"),
     "dusk_astronomical": ("next_setting", "-18"),
 }
-"""What the sun does, and where its horizon then is: refraction lifts it by 34 minutes of arc."""
+"""Maps each solar event to the `ephem` method that finds it and the sun's altitude in degrees.
+Sunrise and sunset use -0:34 because refraction lifts the sun by 34 arcminutes."""
 
 
 class solar(BaseSchedule):  # noqa: N801 - Celery's name
-    """When the sun does something at a place: `solar("sunset", -37.8, 144.9)`.
+    """A schedule that follows the sun at a location: `solar("sunset", -37.8, 144.9)`.
 
-    Near the poles it is not due on days on which the sun does not do it. Needs `ephem`.
+    Near the poles, days on which the event doesn't occur are skipped. Requires `ephem`.
     """
 
-    _all_events = frozenset(_SUN)  # packages offer them, by Celery's name
+    _all_events = frozenset(_SOLAR_EVENTS)  # Celery's attribute; packages list the events from it
 
     def __init__(
         self,
@@ -386,9 +398,9 @@ class solar(BaseSchedule):  # noqa: N801 - Celery's name
         app: App | None = None,
     ) -> None:
         super().__init__(nowfun, app)
-        if event not in _SUN:
+        if event not in _SOLAR_EVENTS:
             raise InvalidSchedule(
-                f"there is no solar event {event!r}. The events are: {', '.join(_SUN)}"
+                f"there is no solar event {event!r}. The events are: {', '.join(_SOLAR_EVENTS)}"
             )
         if not (-90 <= lat <= 90 and -180 <= lon <= 180):
             raise InvalidSchedule(
@@ -403,20 +415,20 @@ class solar(BaseSchedule):  # noqa: N801 - Celery's name
         self._ephem = ephem
 
     def next_after(self, moment: datetime) -> datetime:
-        ephem, (motion, horizon) = self._ephem, _SUN[self.event]
-        place = ephem.Observer()
-        place.lat, place.lon, place.horizon, place.pressure = (
+        ephem, (motion, horizon) = self._ephem, _SOLAR_EVENTS[self.event]
+        observer = ephem.Observer()
+        observer.lat, observer.lon, observer.horizon, observer.pressure = (
             str(self.lat),
             str(self.lon),
             horizon,
             0,
         )
         for day in range(370):
-            place.date = moment.astimezone(UTC).replace(tzinfo=None) + timedelta(days=day)
-            # At dawn the centre of the sun counts, at sunrise its edge.
+            observer.date = moment.astimezone(UTC).replace(tzinfo=None) + timedelta(days=day)
+            # Dawn and dusk use the sun's centre; sunrise and sunset use its edge.
             options = {"use_center": True} if "-" in horizon and ":" not in horizon else {}
             try:
-                found = getattr(place, motion)(ephem.Sun(), **options)
+                found = getattr(observer, motion)(ephem.Sun(), **options)
             except ephem.CircumpolarError:
                 continue
             due: datetime = found.datetime().replace(tzinfo=UTC, microsecond=0)
@@ -429,10 +441,10 @@ class solar(BaseSchedule):  # noqa: N801 - Celery's name
 
 
 def as_schedule(written: object, zone: tzinfo) -> BaseSchedule:
-    """Return the schedule that a setting means: seconds, a `timedelta`, or one of the above.
+    """Convert seconds, a `timedelta` or a schedule-like object to a schedule.
 
     Raises:
-        ImproperlyConfigured: it is none.
+        ImproperlyConfigured: the value isn't a schedule.
     """
     if isinstance(written, str):
         with suppress(ValueError):
@@ -444,7 +456,7 @@ def as_schedule(written: object, zone: tzinfo) -> BaseSchedule:
     if isinstance(written, BaseSchedule):
         return written
     if hasattr(written, "is_due"):
-        return _Foreign(written)
+        return _ThirdPartySchedule(written)
     raise ImproperlyConfigured(
         "a schedule must be a number of seconds, a timedelta, crontab(…) or solar(…), not "
         f"{written!r}"
@@ -456,7 +468,7 @@ def maybe_schedule(
     relative: bool = False,  # noqa: FBT001, FBT002 - as in Celery
     app: App | None = None,
 ) -> Any:
-    """Return the schedule for a number of seconds or a `timedelta`; another value as it is."""
+    """Convert seconds or a `timedelta` to a schedule. Return other values unchanged."""
     if isinstance(written, int | float | timedelta):
         return schedule(written, relative, app=app)
     if isinstance(written, BaseSchedule) and app is not None:
@@ -465,10 +477,10 @@ def maybe_schedule(
 
 
 def to_wire(written: BaseSchedule) -> dict[str, Any]:
-    """Return a schedule as plain values.
+    """Convert a schedule to a dictionary that can be serialized as JSON.
 
     Raises:
-        ImproperlyConfigured: it is one of the program's own.
+        ImproperlyConfigured: it is a custom schedule.
 
     Examples:
         >>> to_wire(crontab(minute=30))
@@ -479,7 +491,7 @@ def to_wire(written: BaseSchedule) -> dict[str, Any]:
     if isinstance(written, crontab):
         fields = [
             str(one) if isinstance(one, int | str) else ",".join(map(str, one))
-            for one in written._written
+            for one in written._original_fields
         ]
         zone = None if written._zone is None else str(written._zone)
         if zone is not None and zone not in available_timezones():
@@ -497,10 +509,10 @@ def to_wire(written: BaseSchedule) -> dict[str, Any]:
 
 
 def from_wire(told: Mapping[str, Any]) -> BaseSchedule:
-    """Return the schedule that `to_wire` gave.
+    """Rebuild a schedule from the output of `to_wire`.
 
     Raises:
-        KeyError, ValueError, ImproperlyConfigured: it is none.
+        KeyError, ValueError, ImproperlyConfigured: the data is invalid.
 
     Examples:
         >>> from_wire(to_wire(schedule(30)))
@@ -515,15 +527,15 @@ def from_wire(told: Mapping[str, Any]) -> BaseSchedule:
     return crontab(minute, hour, weekday, day, month, tz=zone)
 
 
-class _Foreign(BaseSchedule):
-    """A schedule of Celery's kind that is not one of ours."""
+class _ThirdPartySchedule(BaseSchedule):
+    """An adapter for a third-party schedule that has Celery's `is_due` method."""
 
-    def __init__(self, written: object) -> None:
+    def __init__(self, wrapped: object) -> None:
         super().__init__()
-        self._written = written
+        self._wrapped = wrapped
 
     def is_due(self, last_run_at: datetime) -> schedstate:
-        return schedstate(*self._written.is_due(last_run_at))  # type: ignore[attr-defined]
+        return schedstate(*self._wrapped.is_due(last_run_at))  # type: ignore[attr-defined]
 
     def __repr__(self) -> str:
-        return repr(self._written)
+        return repr(self._wrapped)

@@ -1,10 +1,10 @@
-"""Signed messages: workers run only what somebody has signed whose certificate they have.
+"""Message signing: workers run only tasks signed with a trusted certificate.
 
     app.conf.update(task_serializer="auth", accept_content=["auth"], …)
     app.setup_security()
 
-The wire is Celery's: signer, signature, how the value is written, and the value, in base64. What is
-signed are the octets of the value, so nothing is read before it is known to be genuine.
+The format is Celery's: signer, signature, content type, encoding and body, in base64. The signature
+covers the serialized body, so nothing is deserialized before it has been verified.
 """
 
 from __future__ import annotations
@@ -22,25 +22,27 @@ from cryptography.hazmat.primitives.asymmetric.rsa import RSAPrivateKey, RSAPubl
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 from cryptography.x509 import Certificate, load_pem_x509_certificate
 
-from . import clock, content
-from .configuration import Configuration
+from .config import clock
+from .config.configuration import Configuration
 from .exceptions import ImproperlyConfigured, SecurityError
+from .protocol import serialization
 
-NAME: Final = "auth"
-_BETWEEN: Final = b"\x00\x01"
-_CERTIFICATE: Final = b"-----BEGIN CERTIFICATE"
+SERIALIZER_NAME: Final = "auth"
+_SEPARATOR: Final = b"\x00\x01"
+_PEM_MARKER: Final = b"-----BEGIN CERTIFICATE"
 
 
-def name_of(certificate: Certificate) -> bytes:
-    """Return what messages call a signer: its issuer and its number."""
+def signer_id(certificate: Certificate) -> bytes:
+    """Return a certificate's signer ID: its issuer and serial number."""
     issuer = " ".join(str(part.value) for part in certificate.issuer)
     return f"{issuer} {certificate.serial_number}".encode()
 
 
-class Signing:
-    """Writes values with a signature, and reads those of known signers.
+class SigningSerializer:
+    """Signs values when encoding, and verifies their signature when decoding.
 
-    signers: certificates that are trusted. accept: content types that a signed value may have.
+    signers: the trusted certificates.
+    accept: the content types allowed inside a signed message.
     """
 
     def __init__(
@@ -54,34 +56,34 @@ class Signing:
         accept: frozenset[str],
     ) -> None:
         self._key = key
-        self._signer = name_of(certificate)
-        self._signers = {name_of(one): one for one in signers}
+        self._signer = signer_id(certificate)
+        self._signers = {signer_id(one): one for one in signers}
         self._digest = digest
         self._padding = PSS(MGF1(digest), PSS.MAX_LENGTH)
         self._serializer = serializer
         self._accept = accept
 
     def encode(self, value: object) -> bytes:
-        """Return a value with its signature."""
-        kind, encoding, body = content.encode(value, self._serializer)
+        """Serialize and sign `value`."""
+        content_type, encoding, body = serialization.encode(value, self._serializer)
         signature = self._key.sign(body, self._padding, self._digest)
         parts = (
             b64encode(self._signer),
             b64encode(signature),
-            kind.encode(),
+            content_type.encode(),
             encoding.encode(),
             body,
         )
-        return b64encode(_BETWEEN.join(parts))
+        return b64encode(_SEPARATOR.join(parts))
 
     def decode(self, message: bytes) -> Any:
-        """Return the value of a message.
+        """Verify a message and return its value.
 
         Raises:
-            SecurityError: it is not signed, or by nobody who is trusted.
+            SecurityError: the signature is missing, invalid or untrusted.
         """
         try:
-            signer, signature, kind, _, body = b64decode(message).split(_BETWEEN, 4)
+            signer, signature, content_type, _, body = b64decode(message).split(_SEPARATOR, 4)
             name, signature = b64decode(signer), b64decode(signature)
         except (ValueError, binascii.Error):
             raise SecurityError("the message is not signed") from None
@@ -91,23 +93,23 @@ class Signing:
                 f"the message was signed by {name.decode(errors='replace')!r}, but "
                 "security_cert_store has no certificate for this signer"
             )
-        check_time(certificate)
+        check_not_expired(certificate)
         public = certificate.public_key()
         assert isinstance(public, RSAPublicKey), "others are not read"
         try:
             public.verify(signature, body, self._padding, self._digest)
         except InvalidSignature:
             raise SecurityError("the message's digital signature is invalid") from None
-        return content.decode(kind.decode(errors="replace"), body, self._accept)
+        return serialization.decode(content_type.decode(errors="replace"), body, self._accept)
 
 
-def check_time(certificate: Certificate) -> None:
-    """Raise SecurityError if a certificate is over."""
+def check_not_expired(certificate: Certificate) -> None:
+    """Raise SecurityError if the certificate has expired."""
     if clock.now() >= certificate.not_valid_after_utc:
-        raise SecurityError(f"the certificate {name_of(certificate).decode()!r} has expired")
+        raise SecurityError(f"the certificate {signer_id(certificate).decode()!r} has expired")
 
 
-def set_up(
+def register_auth_serializer(
     conf: Configuration,
     *,
     key: str | None,
@@ -118,22 +120,22 @@ def set_up(
     serializer: str,
     allowed: Iterable[str],
 ) -> None:
-    """Make the serializer `auth` known, with the files that the settings name.
+    """Load the key and the certificates, and register the serializer `auth`.
 
     Raises:
-        ImproperlyConfigured: a setting or a file is missing, or not what it should be.
+        ImproperlyConfigured: a setting or a file is missing, or invalid.
     """
-    if conf.task_serializer != NAME or set(conf.accept_content) != {NAME}:
+    if conf.task_serializer != SERIALIZER_NAME or set(conf.accept_content) != {SERIALIZER_NAME}:
         raise ImproperlyConfigured(
             "setup_security() works only if the app signs every message and refuses unsigned "
             "ones. Set task_serializer='auth' and accept_content=['auth']"
         )
-    places = {
+    paths = {
         "security_key": key or conf.security_key,
         "security_certificate": cert or conf.security_certificate,
         "security_cert_store": store or conf.security_cert_store,
     }
-    missing = [name for name, place in places.items() if not place]
+    missing = [name for name, path in paths.items() if not path]
     if missing:
         raise ImproperlyConfigured(
             "setup_security() does not know where the key or the certificates are: set "
@@ -145,19 +147,21 @@ def set_up(
         raise ImproperlyConfigured(
             f"security_digest must be a name such as 'sha256', not {name.lower()!r}"
         )
-    signing = Signing(
-        _key(str(places["security_key"]), key_password or conf.security_key_password),
-        _certificate(Path(str(places["security_certificate"]))),
-        _certificates(str(places["security_cert_store"])),
+    signing = SigningSerializer(
+        _load_key(str(paths["security_key"]), key_password or conf.security_key_password),
+        _load_certificate(Path(str(paths["security_certificate"]))),
+        _load_certificates(str(paths["security_cert_store"])),
         digest=algorithm(),
         serializer=serializer,
-        accept=content.accepted([serializer, *allowed]),
+        accept=serialization.content_types([serializer, *allowed]),
     )
-    content.register(
-        content.Serializer(NAME, "application/data", "utf-8", signing.encode, signing.decode)
+    serialization.register(
+        serialization.Serializer(
+            SERIALIZER_NAME, "application/data", "utf-8", signing.encode, signing.decode
+        )
     )
     if not conf.is_set("result_serializer"):
-        conf.result_serializer = NAME  # callers read nothing else, either
+        conf.result_serializer = SERIALIZER_NAME  # callers accept only signed content too
     elif conf.result_serializer not in (conf.result_accept_content or conf.accept_content):
         raise ImproperlyConfigured(
             "the app accepts only signed results, but result_serializer is "
@@ -166,49 +170,53 @@ def set_up(
         )
 
 
-def _read(path: Path) -> bytes:
+def _read_file(path: Path) -> bytes:
     try:
         return path.read_bytes().removeprefix(b"\xef\xbb\xbf")
     except OSError as error:
         raise ImproperlyConfigured(f"{path} cannot be read: {error.strerror}") from None
 
 
-def _key(path: str, password: str | bytes | None) -> RSAPrivateKey:
+def _load_key(path: str, password: str | bytes | None) -> RSAPrivateKey:
     secret = password.encode() if isinstance(password, str) else password
     try:
-        found = load_pem_private_key(_read(Path(path)), secret or None)
+        private_key = load_pem_private_key(_read_file(Path(path)), secret or None)
     except (TypeError, ValueError) as error:
         raise ImproperlyConfigured(
             f"security_key: {path} is not a key in PEM format, or security_key_password is wrong: "
             f"{error}"
         ) from None
-    if not isinstance(found, RSAPrivateKey):
+    if not isinstance(private_key, RSAPrivateKey):
         raise ImproperlyConfigured(
             f"security_key: {path} is not an RSA key, but Celery's message format needs one"
         )
-    return found
+    return private_key
 
 
-def _certificate(path: Path) -> Certificate:
+def _load_certificate(path: Path) -> Certificate:
     try:
-        found = load_pem_x509_certificate(_read(path))
+        certificate = load_pem_x509_certificate(_read_file(path))
     except ValueError as error:
         raise ImproperlyConfigured(f"{path} is not a certificate in PEM format: {error}") from None
-    if not isinstance(found.public_key(), RSAPublicKey):
+    if not isinstance(certificate.public_key(), RSAPublicKey):
         raise ImproperlyConfigured(f"{path} is not a certificate for an RSA key")
-    return found
+    return certificate
 
 
-def _certificates(pattern: str) -> list[Certificate]:
-    """Those in a folder, or in the files of a pattern; other files there are let be."""
+def _load_certificates(pattern: str) -> list[Certificate]:
+    """Load the certificates in a folder or matching a glob pattern. Skip other files."""
     folder = Path(pattern)
     paths = folder.iterdir() if folder.is_dir() else folder.parent.glob(folder.name)
-    found = [_certificate(path) for path in paths if path.is_file() and _CERTIFICATE in _read(path)]
-    if not found:
+    certificates = [
+        _load_certificate(path)
+        for path in paths
+        if path.is_file() and _PEM_MARKER in _read_file(path)
+    ]
+    if not certificates:
         raise ImproperlyConfigured(f"security_cert_store: there is no certificate in {pattern}")
-    for one in found:
+    for one in certificates:
         try:
-            check_time(one)
+            check_not_expired(one)
         except SecurityError as error:
             raise ImproperlyConfigured(f"security_cert_store: {error}") from None
-    return found
+    return certificates

@@ -1,4 +1,4 @@
-"""Signals: functions of the program that are called when something happens to its tasks.
+"""Signals, which call your handlers on task and worker events.
 
     from leveret.tasks.signals import task_failure
 
@@ -6,9 +6,9 @@
     def alarm(sender, task_id, exception, **_):
         ...
 
-Names and arguments are Celery's. A handler runs where the thing happens, so what it takes its time
-for, its task waits for; one that raises is logged, and harms nothing. `sys.exit` is an error like
-any other, but in the handlers of a start, which may decide that there is none.
+Names and arguments are Celery's. Handlers run synchronously, so a slow handler delays its task. A
+handler's exceptions are logged and otherwise ignored. That includes `sys.exit`, except in the
+handlers of start-up signals, where it aborts the start.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from collections.abc import Callable, Hashable
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar, overload
 
-from .parameters import signature_of
+from .support.introspection import signature_of
 
 log = logging.getLogger(__name__)
 
@@ -28,24 +28,24 @@ Handler = Callable[..., object]
 F = TypeVar("F", bound=Handler)
 
 
-def _mark(target: object) -> Hashable:
-    """What tells whether two are the same: names by their letters, others by identity."""
+def _identity_key(target: object) -> Hashable:
+    """Return a key that compares strings by value, and other objects by identity."""
     if isinstance(target, str | bytes):
         return target
     bound = getattr(target, "__func__", None)
     return id(target) if bound is None else (id(getattr(target, "__self__", None)), id(bound))
 
 
-class _Connection(NamedTuple):
-    """A handler, and whose signals it is for. sender: None is anybody."""
+class _Receiver(NamedTuple):
+    """A connected handler and its sender filter. A `sender` of None matches all senders."""
 
     uid: Hashable
     sender: Hashable | None
-    find: Callable[[], Handler | None]
+    handler_ref: Callable[[], Handler | None]
 
 
 class Signal:
-    """Something that happens, and who wants to hear of it.
+    """An event that handlers can subscribe to.
 
     Examples:
         >>> moved = Signal("moved")
@@ -61,8 +61,8 @@ class Signal:
     def __init__(self, name: str = "", *, may_exit: bool = False, **_: object) -> None:
         self.name = name
         self._may_exit = may_exit
-        self.receivers: tuple[_Connection, ...] = ()
-        """Replaced whole: who sends needs no lock."""
+        self.receivers: tuple[_Receiver, ...] = ()
+        """The connected handlers. The tuple is replaced on each change, so `send` needs no lock."""
         self._lock = threading.Lock()
 
     def __repr__(self) -> str:
@@ -83,28 +83,28 @@ class Signal:
         dispatch_uid: Hashable = None,
         **_: object,
     ) -> Any:
-        """Have a function called; also as a decorator, with options or without.
+        """Connect a handler. This also works as a decorator, with or without options.
 
-        sender: only for this one, a task or its name. weak: it is forgotten with its last other
-        reference, so a function within another one needs `weak=False`. dispatch_uid: a name under
-        which a handler is connected once, however often its module is imported.
+        sender: call the handler only for this task or task name.
+        weak: keep only a weak reference. A nested function needs `weak=False`.
+        dispatch_uid: an ID that prevents duplicates if the handler's module is imported twice.
         """
         if handler is None:
             return partial(self.connect, sender=sender, weak=weak, dispatch_uid=dispatch_uid)
-        find: Callable[[], Handler | None]
+        handler_ref: Callable[[], Handler | None]
         if not weak:
-            find = lambda: handler  # noqa: E731 - as the references beside it are called
+            handler_ref = lambda: handler  # noqa: E731 - callable like the weak references below
         elif hasattr(handler, "__self__") and hasattr(handler, "__func__"):
-            find = weakref.WeakMethod(handler)
+            handler_ref = weakref.WeakMethod(handler)
         else:
-            find = weakref.ref(handler)
-        new = _Connection(
-            _mark(handler) if dispatch_uid is None else dispatch_uid,
-            None if sender is None else _mark(sender),
-            find,
+            handler_ref = weakref.ref(handler)
+        new = _Receiver(
+            _identity_key(handler) if dispatch_uid is None else dispatch_uid,
+            None if sender is None else _identity_key(sender),
+            handler_ref,
         )
         with self._lock:
-            alive = [one for one in self.receivers if one.find() is not None]
+            alive = [one for one in self.receivers if one.handler_ref() is not None]
             if not any(one[:2] == new[:2] for one in alive):
                 alive.append(new)
             self.receivers = tuple(alive)
@@ -118,29 +118,29 @@ class Signal:
         dispatch_uid: Hashable = None,
         **_: object,
     ) -> bool:
-        """Have a function called no longer; whether it was."""
-        uid = _mark(handler) if dispatch_uid is None else dispatch_uid
-        wanted = (uid, None if sender is None else _mark(sender))
+        """Disconnect a handler, and return whether it was connected."""
+        uid = _identity_key(handler) if dispatch_uid is None else dispatch_uid
+        wanted = (uid, None if sender is None else _identity_key(sender))
         with self._lock:
             before = self.receivers
             self.receivers = tuple(one for one in before if one[:2] != wanted)
             return len(before) != len(self.receivers)
 
     def has_listeners(self, sender: object = None) -> bool:
-        """Whether somebody hears what this sender sends."""
-        return bool(self._handlers(sender))
+        """Return whether any handler is connected for this sender."""
+        return bool(self._handlers_for(sender))
 
-    def _handlers(self, sender: object) -> list[Handler]:
-        mark = None if sender is None else _mark(sender)
-        found = [one.find() for one in self.receivers if one.sender in {None, mark}]
+    def _handlers_for(self, sender: object) -> list[Handler]:
+        sender_key = None if sender is None else _identity_key(sender)
+        found = [one.handler_ref() for one in self.receivers if one.sender in {None, sender_key}]
         return [handler for handler in found if handler is not None]
 
     def send(self, sender: object = None, **said: object) -> list[tuple[Handler, object]]:
-        """Call the handlers; return each with its answer, or with what it raised."""
-        answers: list[tuple[Handler, object]] = []
-        for handler in self._handlers(sender) if self.receivers else ():
+        """Call the handlers. Return each handler with its return value or exception."""
+        responses: list[tuple[Handler, object]] = []
+        for handler in self._handlers_for(sender) if self.receivers else ():
             try:
-                answer = handler(signal=self, sender=sender, **said)
+                response = handler(signal=self, sender=sender, **said)
             except (Exception, SystemExit) as error:
                 if self._may_exit and isinstance(error, SystemExit):
                     log.error(  # noqa: TRY400
@@ -155,15 +155,15 @@ class Signal:
                     self.name,
                     handler,
                 )
-                answer = error
-            answers.append((handler, answer))
-        return answers
+                response = error
+            responses.append((handler, response))
+        return responses
 
     send_robust = send
 
 
 class Once(Signal):
-    """A signal of an app's start: each handler is called once, and may end the start by raising.
+    """A start-up signal that calls each handler only once and propagates its exceptions.
 
     Examples:
         >>> ready = Once("ready")
@@ -179,92 +179,109 @@ class Once(Signal):
         return super().connect(handler, **options)
 
     def send(self, sender: object = None, **said: object) -> list[tuple[Handler, object]]:
-        handlers = self._handlers(sender)
+        handlers = self._handlers_for(sender)
         self.receivers = ()
-        return [(handler, self._call(handler, sender, said)) for handler in handlers]
+        return [(handler, self._call_handler(handler, sender, said)) for handler in handlers]
 
-    def _call(self, handler: Handler, sender: object, said: dict[str, object]) -> object:
-        """Pass Celery's keyword arguments, or only the sender if the handler doesn't take them."""
-        named = {"signal": self, "sender": sender, "source": getattr(sender, "conf", None), **said}
+    def _call_handler(self, handler: Handler, sender: object, kwargs: dict[str, object]) -> object:
+        """Call a handler with Celery's keyword arguments.
+
+        If the handler doesn't accept them, pass the sender as a positional argument instead.
+        """
+        all_kwargs = {
+            "signal": self,
+            "sender": sender,
+            "source": getattr(sender, "conf", None),
+            **kwargs,
+        }
         try:
-            signature_of(handler).bind(**named)
+            signature_of(handler).bind(**all_kwargs)
         except (TypeError, ValueError):
-            return handler(sender, **said)
-        return handler(**named)
+            return handler(sender, **kwargs)
+        return handler(**all_kwargs)
 
 
-# Of who calls. sender: the task's name.
+# These signals are sent in the process that calls a task. Their sender is the task's name.
 before_task_publish: Final = Signal("before_task_publish")
-"""A message is about to leave: body (args, kwargs, embed), exchange, routing_key, headers,
-properties, declare, retry_policy. Handlers may change `headers`, `properties` and the kwargs."""
+"""Sent before a task is published. Arguments: body (args, kwargs, embed), exchange, routing_key,
+headers, properties, declare, retry_policy. Handlers may change `headers`, `properties` and the
+kwargs."""
 after_task_publish: Final = Signal("after_task_publish")
-"""The broker has it: body, exchange, routing_key, headers."""
+"""Sent after the broker has received the task. Arguments: body, exchange, routing_key, headers."""
 
-# Of the place where a task runs. sender: the task.
+# These signals are sent in the process that runs a task. Their sender is the task.
 task_prerun: Final = Signal("task_prerun")
-"""It begins: task_id, task, args, kwargs."""
+"""Sent before a task runs. Arguments: task_id, task, args, kwargs."""
 task_postrun: Final = Signal("task_postrun")
-"""It has ended in any way: task_id, task, args, kwargs, retval, state."""
+"""Sent after a task has run, whatever the outcome. Arguments: task_id, task, args, kwargs, retval,
+state."""
 task_success: Final = Signal("task_success")
-"""It gave a value: result."""
+"""Sent when a task succeeds. Argument: result."""
 task_failure: Final = Signal("task_failure")
-"""It raised: task_id, exception, args, kwargs, traceback, einfo."""
+"""Sent when a task fails. Arguments: task_id, exception, args, kwargs, traceback, einfo."""
 task_retry: Final = Signal("task_retry")
-"""It is to run again: request, reason, einfo."""
+"""Sent when a task will be retried. Arguments: request, reason, einfo."""
 state_updated: Final = Signal("state_updated")
-"""It has called `update_state`: state, meta. Celery doesn't have this signal."""
+"""Sent when a task calls `update_state`. Arguments: state, meta. Not in Celery."""
 task_internal_error: Final = Signal("task_internal_error")
-"""A worker couldn't handle its message. sender: the task's name. task_id, request, exception."""
+"""Sent when a worker fails to handle a message.
 
-# Of a worker. sender: the task, or the worker for messages that are none.
+sender: the task's name. Arguments: task_id, request, exception."""
+
+# These signals are sent by a worker. Their sender is the task, or the worker if the message isn't a
+# known task.
 task_received: Final = Signal("task_received")
-"""A message has come: request."""
+"""Sent when a worker receives a task. Argument: request."""
 task_revoked: Final = Signal("task_revoked")
-"""It does not run, or was ended: request, terminated, signum, expired."""
+"""Sent when a task is revoked or terminated. Arguments: request, terminated, signum, expired."""
 task_unknown: Final = Signal("task_unknown")
-"""There is no such task here: name, id, message, exc."""
+"""Sent when a worker receives an unregistered task. Arguments: name, id, message, exc."""
 task_rejected: Final = Signal("task_rejected")
-"""A message that is no task, or may not be read: message, exc."""
+"""Sent when a message is invalid or its content type isn't allowed. Arguments: message, exc."""
 
-# The life of a worker. sender: the worker, but for the first two: its name.
+# These signals mark the worker's life cycle. Their sender is the worker, except that the first two
+# pass the worker's name.
 celeryd_init: Final = Signal("celeryd_init", may_exit=True)
-"""Before it is made, with the place to change its settings: instance, conf, options."""
+"""Sent at the very start of a worker, while settings can still be changed. Arguments: instance,
+conf, options."""
 celeryd_after_setup: Final = Signal("celeryd_after_setup", may_exit=True)
-"""It is made, and does not consume yet: instance, conf."""
+"""Sent after the worker is set up, before it consumes. Arguments: instance, conf."""
 worker_init: Final = Signal("worker_init", may_exit=True)
-"""It starts."""
+"""Sent when the worker starts."""
 worker_ready: Final = Signal("worker_ready")
-"""It takes tasks."""
+"""Sent when the worker is ready to receive tasks."""
 worker_shutting_down: Final = Signal("worker_shutting_down")
-"""It takes no more: sig, how, exitcode."""
+"""Sent when the worker stops accepting tasks. Arguments: sig, how, exitcode."""
 worker_shutdown: Final = Signal("worker_shutdown")
-"""It has ended."""
+"""Sent when the worker has stopped."""
 worker_process_init: Final = Signal("worker_process_init")
-"""In a process for tasks, before its first one."""
+"""Sent in a pool process, before its first task."""
 worker_before_create_process: Final = Signal("worker_before_create_process")
-"""A process for tasks is about to be started."""
+"""Sent before a pool process is started."""
 worker_process_shutdown: Final = Signal("worker_process_shutdown")
-"""In a process for tasks, before it ends: pid, exitcode."""
+"""Sent in a pool process before it exits. Arguments: pid, exitcode."""
 heartbeat_sent: Final = Signal("heartbeat_sent")
-"""Monitors were told that the worker lives."""
+"""Sent after the worker has sent a heartbeat event."""
 import_modules: Final = Signal("import_modules")
-"""A worker imports the modules with tasks. sender: the app."""
+"""Sent when a worker imports the task modules. sender: the app."""
 
-# Periodic tasks. sender: what sends them.
+# These signals concern periodic tasks. Their sender is the scheduler.
 beat_init: Final = Signal("beat_init", may_exit=True)
-"""`leveret beat` starts."""
+"""Sent when `leveret beat` starts."""
 beat_embedded_init: Final = Signal("beat_embedded_init")
-"""A worker with -B starts."""
+"""Sent when a worker starts its embedded scheduler (`leveret worker -B`)."""
 
-# The log of a worker.
+# Worker logging.
 setup_logging: Final = Signal("setup_logging")
-"""Who connects to it sets up the log, and we do not: loglevel, logfile, format, colorize."""
-after_setup_logger: Final = Signal("after_setup_logger")
-"""The log is set up: logger, loglevel, logfile, format, colorize."""
-after_setup_task_logger: Final = Signal("after_setup_task_logger")
-"""Likewise for the logger of tasks."""
+"""Connect to this signal to set up logging yourself, instead of Leveret.
 
-# Of Celery's pool for eventlet. Here `-P eventlet` runs functions in threads, so nobody sends them.
+Arguments: loglevel, logfile, format, colorize."""
+after_setup_logger: Final = Signal("after_setup_logger")
+"""Sent after logging is set up. Arguments: logger, loglevel, logfile, format, colorize."""
+after_setup_task_logger: Final = Signal("after_setup_task_logger")
+"""Sent after the task logger is set up. Arguments: logger, loglevel, logfile, format, colorize."""
+
+# Signals of Celery's eventlet pool. They are never sent, because `-P eventlet` uses threads here.
 eventlet_pool_started: Final = Signal("eventlet_pool_started")
 eventlet_pool_preshutdown: Final = Signal("eventlet_pool_preshutdown")
 eventlet_pool_postshutdown: Final = Signal("eventlet_pool_postshutdown")

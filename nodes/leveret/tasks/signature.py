@@ -1,7 +1,7 @@
-"""A call that has not been made yet: a task's name with arguments and options, as plain values.
+"""Signatures: a task's name, arguments and options, for a call that is made later.
 
-A signature is a dictionary as it stands on Celery's wire, so it can be an argument of a task, be
-stored, and come back by `signature`. Arguments that are given later go in front.
+A signature is a dictionary in Celery's wire format. It can be passed to a task or stored, and then
+restored with `signature`. Arguments that are added later go in front of the existing ones.
 """
 
 from __future__ import annotations
@@ -12,10 +12,10 @@ from copy import deepcopy
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final, Protocol, Self
 
-from .current import current_app
 from .endpoint import Endpoint
 from .exceptions import ImproperlyConfigured
-from .keywords import also_named
+from .runtime.current import current_app
+from .support.keyword_aliases import keyword_aliases
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -23,17 +23,17 @@ if TYPE_CHECKING:
     # What programs get is typed as they know it.
     from leveret.tasks import App, EagerResult, Task
 
-    from .endpoint.batch import Outgoing
+    from .endpoint.batch import OutgoingMessage
     from .result import AsyncResult
-    from .runnable import Tasks
+    from .runtime.runnable import TaskLookup
 
 
-class Caller(Endpoint):
-    """An app as signatures know it."""
+class SignatureApp(Endpoint):
+    """The interface that signatures need from an app."""
 
-    tasks: Tasks
+    tasks: TaskLookup
     AsyncResult: type[AsyncResult[Any]]
-    """`app.AsyncResult(id)` is the result of the task with that id."""
+    """The class of the app's result objects. `app.AsyncResult(id)` returns the result of a task."""
 
     @abstractmethod
     def call(
@@ -43,7 +43,7 @@ class Caller(Endpoint):
         kwargs: Mapping[str, Any] | None = None,
         **options: Any,
     ) -> Any:
-        """Call a signature, and return its result when the broker has the messages."""
+        """Send a signature, and return its result once the broker has confirmed the messages."""
 
     @abstractmethod
     async def call_async(
@@ -53,7 +53,7 @@ class Caller(Endpoint):
         kwargs: Mapping[str, Any] | None = None,
         **options: Any,
     ) -> Any:
-        """Do as `call`, in a task of trio or asyncio."""
+        """Send a signature from trio or asyncio code, and return its result once confirmed."""
 
     @abstractmethod
     def call_coming(
@@ -64,11 +64,11 @@ class Caller(Endpoint):
         kwargs: Mapping[str, Any] | None,
         options: Mapping[str, Any],
     ) -> Any:
-        """Call a chord while its header is made, and return its result."""
+        """Send a chord whose header is generated lazily, and return its result."""
 
     @abstractmethod
     def frozen(self, task: Signature) -> Any:
-        """Give all tasks in a signature their ids; return the result that it will have."""
+        """Assign IDs to a signature's tasks without sending it, and return its result object."""
 
     @abstractmethod
     def apply(
@@ -77,12 +77,12 @@ class Caller(Endpoint):
         """Run the call and its callbacks in this process."""
 
     @abstractmethod
-    def outgoing(self, task: Signature, *, chain: Sequence[Mapping[str, Any]]) -> Outgoing:
-        """Return the message of one task's call. chain: what comes behind it, the next one last."""
+    def outgoing(self, task: Signature, *, chain: Sequence[Mapping[str, Any]]) -> OutgoingMessage:
+        """Build the message for one task. `chain` has the following steps, in reverse order."""
 
 
 class Stamper(Protocol):
-    """Stamps a signature with all that are in it: `stamps.stamp`."""
+    """A function that adds stamps to a signature and to all signatures nested in it."""
 
     def __call__(
         self,
@@ -92,28 +92,28 @@ class Stamper(Protocol):
         *,
         append: bool,
     ) -> None:
-        """Do it. visitor: has the methods of a `StampingVisitor`, or is None."""
+        """Stamp `task`. `visitor` has the methods of a `StampingVisitor`, or is None."""
 
 
-def item(name: str, kept_as: Callable[[Any], Any] | None = None) -> Any:
-    """Return an attribute that stands in the signature's dictionary under a name."""
+def item_property(name: str, convert: Callable[[Any], Any] | None = None) -> Any:
+    """Return a property for the signature's dictionary item `name`."""
 
-    def put(task: Signature, value: Any) -> None:
-        task[name] = value if kept_as is None else kept_as(value)
+    def setter(task: Signature, value: Any) -> None:
+        task[name] = value if convert is None else convert(value)
 
-    return property(itemgetter(name), put)
+    return property(itemgetter(name), setter)
 
 
-def within(place: str, name: str) -> Any:
-    """Return an attribute that stands in one of the signature's dictionaries; None if it isn't."""
+def nested_item_property(outer_key: str, name: str) -> Any:
+    """Return a property for `signature[outer_key][name]`. A missing item reads as None."""
 
-    def find(task: Signature) -> Any:
-        return task[place].get(name)
+    def getter(task: Signature) -> Any:
+        return task[outer_key].get(name)
 
-    def put(task: Signature, value: Any) -> None:
-        task[place][name] = value
+    def setter(task: Signature, value: Any) -> None:
+        task[outer_key][name] = value
 
-    return property(find, put)
+    return property(getter, setter)
 
 
 class Signature(dict[str, Any]):
@@ -135,23 +135,24 @@ class Signature(dict[str, Any]):
 
     subtask_type: str | None = None
     is_through = False
-    """Whether the task's own `apply_async` has had this call already."""
+    """Whether this call came from the task's own `apply_async`, so it must not be passed there
+    again."""
 
-    task: str = item("task")
+    task: str = item_property("task")
     """The task's name."""
-    name: str = item("task")
-    args: tuple[Any, ...] = item("args", tuple)
+    name: str = item_property("task")
+    args: tuple[Any, ...] = item_property("args", tuple)
     """The positional arguments."""
-    kwargs: dict[str, Any] = item("kwargs")
+    kwargs: dict[str, Any] = item_property("kwargs")
     """The keyword arguments."""
-    options: dict[str, Any] = item("options")
+    options: dict[str, Any] = item_property("options")
     """The options of the call, as `apply_async` takes them."""
-    immutable: bool = item("immutable", bool)
-    """Whether it takes no further arguments."""
-    id: str | None = within("options", "task_id")
-    """The task's id, if it has one already."""
-    parent_id: str | None = within("options", "parent_id")
-    root_id: str | None = within("options", "root_id")
+    immutable: bool = item_property("immutable", bool)
+    """Whether the signature ignores further arguments."""
+    id: str | None = nested_item_property("options", "task_id")
+    """The task's ID, or None if none has been assigned yet."""
+    parent_id: str | None = nested_item_property("options", "parent_id")
+    root_id: str | None = nested_item_property("options", "root_id")
 
     def __init__(
         self,
@@ -162,10 +163,10 @@ class Signature(dict[str, Any]):
         type: object = None,  # noqa: A002 - Celery's name
         subtask_type: str | None = None,
         immutable: bool = False,  # noqa: FBT001, FBT002 - as in Celery
-        app: Caller | None = None,
+        app: SignatureApp | None = None,
         **more: Any,
     ) -> None:
-        del type, subtask_type  # the task's name, and this class, say as much
+        del type, subtask_type  # implied by the task's name and by this class
         size = None
         if not isinstance(task, str) and isinstance(task, Mapping):
             size = task.get("chord_size")
@@ -184,25 +185,28 @@ class Signature(dict[str, Any]):
         self._app: Any = app if app is not None else getattr(task, "_app", None)
 
     @classmethod
-    def from_dict(cls, told: Mapping[str, Any], app: Caller | None = None) -> Signature:
+    def from_dict(cls, told: Mapping[str, Any], app: SignatureApp | None = None) -> Signature:
         """Create a signature, chain, group or chord from its dictionary."""
         return signature(told, app=app)
 
     @classmethod
     def register_type(cls, name: str | None = None) -> Callable[[Any], Any]:
-        """Return a class decorator: signatures of the subclass keep it when they are sent."""
+        """Return a decorator that registers a subclass of `Signature`.
 
-        def register(kind: Any) -> Any:
-            kind.subtask_type = name or kind.__name__
-            register_kind(kind)
-            return kind
+        Signatures of a registered subclass are restored as that subclass after they are sent.
+        """
+
+        def register(signature_class: Any) -> Any:
+            signature_class.subtask_type = name or signature_class.__name__
+            register_signature_type(signature_class)
+            return signature_class
 
         return register
 
     def read_inner(self) -> None:
         """Convert nested dictionaries to signatures."""
 
-    # What it holds
+    # Accessors
 
     @property
     def app(self) -> App:
@@ -214,7 +218,7 @@ class Signature(dict[str, Any]):
 
     @property
     def type(self) -> Task[..., Any, Any]:
-        """The task, if it is registered here."""
+        """The task object. The task must be registered in this process."""
         return self.app.tasks[self.task]
 
     def AsyncResult(self, task_id: str) -> AsyncResult[Any]:  # noqa: N802 - Celery's name
@@ -222,15 +226,15 @@ class Signature(dict[str, Any]):
         return self.app.AsyncResult(task_id)
 
     def reprcall(self, *args: Any, **kwargs: Any) -> str:
-        """Return the call as it would be written, with further arguments."""
-        said = [repr(one) for one in (*args, *self.args)]
-        said += [f"{name}={value!r}" for name, value in {**self.kwargs, **kwargs}.items()]
-        return f"{self.task}({', '.join(said)})"
+        """Return the call as Python source text, with additional arguments."""
+        arguments = [repr(one) for one in (*args, *self.args)]
+        arguments += [f"{name}={value!r}" for name, value in {**self.kwargs, **kwargs}.items()]
+        return f"{self.task}({', '.join(arguments)})"
 
     def __repr__(self) -> str:
         return self.reprcall()
 
-    # Changing it
+    # Modifiers
 
     def clone(
         self,
@@ -238,7 +242,7 @@ class Signature(dict[str, Any]):
         kwargs: Mapping[str, Any] | None = None,
         **options: Any,
     ) -> Self:
-        """Return a copy with more arguments, in front of the others, and more options."""
+        """Return a copy with `args` prepended, and `kwargs` and `options` merged in."""
         copy = deepcopy(self)
         copy.take(args, kwargs)
         if options:
@@ -255,7 +259,7 @@ class Signature(dict[str, Any]):
 
     @property
     def stamps(self) -> dict[str, Any]:
-        """The options that are stamps, which no call changes, with their names."""
+        """The options that are stamps, including `stamped_headers`. `clone` can't override them."""
         names = self.options.get("stamped_headers") or ()
         return {name: self.options[name] for name in (*names, "stamped_headers") if names}
 
@@ -272,7 +276,7 @@ class Signature(dict[str, Any]):
         _stampers[-1](self, visitor, headers, append=append_stamps)
 
     def __deepcopy__(self, _: dict[int, Any]) -> Self:
-        copy = _copied(self)
+        copy = _deep_copy(self)
         assert isinstance(copy, type(self))
         return copy
 
@@ -280,7 +284,7 @@ class Signature(dict[str, Any]):
         return signature, (dict(self),)
 
     def set(self, immutable: bool | None = None, **options: Any) -> Self:  # noqa: FBT001 - as in Celery
-        """Set options; return it."""
+        """Set options, and return this signature."""
         if immutable is not None:
             self.set_immutable(immutable)
         self.options.update(options)
@@ -296,7 +300,7 @@ class Signature(dict[str, Any]):
         kwargs: Mapping[str, Any] | None = None,
         options: Mapping[str, Any] | None = None,
     ) -> Self:
-        """Return a copy with other arguments or options."""
+        """Return a copy in which the given arguments or options replace the existing ones."""
         copy = self.clone()
         if args is not None:
             copy["args"] = tuple(args)
@@ -316,18 +320,18 @@ class Signature(dict[str, Any]):
         return self.append_to_list_option("link_error", errback)
 
     def append_to_list_option(self, key: str, value: Any) -> Any:
-        """Add a value to an option that holds several, unless it is there; return it."""
+        """Append `value` to a list option unless it is already present, and return `value`."""
         self.extend_list_option(key, [value])
         return value
 
     def extend_list_option(self, key: str, value: Any) -> None:
-        """Add values to an option that holds several; one that is there stays once."""
-        old = listed(self.options.get(key))
-        self.options[key] = [*old, *(one for one in listed(value) if one not in old)]
+        """Extend a list option, skipping values that are already present."""
+        old = as_list(self.options.get(key))
+        self.options[key] = [*old, *(one for one in as_list(value) if one not in old)]
 
     def flatten_links(self) -> list[Signature]:
-        """Return this signature, and all that are called when it succeeds."""
-        links = signatures(listed(self.options.get("link")), self._app)
+        """Return this signature and all its success callbacks, recursively."""
+        links = to_signatures(as_list(self.options.get("link")), self._app)
         return [self, *(one for link in links for one in link.flatten_links())]
 
     def on_error(self, errback: Signature) -> Self:
@@ -336,7 +340,7 @@ class Signature(dict[str, Any]):
         return self
 
     def freeze(self, _id: str | None = None, **options: Any) -> Any:
-        """Assign IDs to all tasks now, and return the future result.
+        """Assign IDs to all tasks now, and return the result object that the call will have.
 
         `_id` becomes the ID of that result's task, unless it has one already.
         """
@@ -345,15 +349,15 @@ class Signature(dict[str, Any]):
             self.options.setdefault("task_id", _id)
         return self.app.frozen(self)
 
-    # Calling it
+    # Calling
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        """Run it here, as a function."""
-        whole = self.clone(args, kwargs)
-        return whole.type(*whole.args, **whole.kwargs)
+        """Call the task's function directly, in this process."""
+        call = self.clone(args, kwargs)
+        return call.type(*call.args, **call.kwargs)
 
     def delay(self, *args: Any, **kwargs: Any) -> Any:
-        """Send the call, with further arguments in front."""
+        """Send the call, with `args` prepended to the signature's arguments."""
         return self.apply_async(args, kwargs)
 
     def apply_async(
@@ -366,21 +370,24 @@ class Signature(dict[str, Any]):
         """Send the call, with further arguments and options. Options that are None are ignored."""
         del route_name  # Celery's: routes go by the task's name
         options = {name: value for name, value in options.items() if value is not None}
-        known = self.app.tasks.find(self.task)
-        if known is not None and known.calls_itself:
-            whole = self.clone(args, kwargs, **options)
-            return known.apply_async(whole.args, whole.kwargs, **whole.options)
-        if self._runs_here():
+        registered_task = self.app.tasks.find(self.task)
+        if registered_task is not None and registered_task.calls_itself:
+            call = self.clone(args, kwargs, **options)
+            return registered_task.apply_async(call.args, call.kwargs, **call.options)
+        if self._runs_eagerly():
             return self.apply(args, kwargs, **options)
         return self.app.call(self, args or (), kwargs, **options)
 
-    def _runs_here(self) -> bool:
-        """Whether calls run in place, and this one can: what is known elsewhere alone is sent."""
+    def _runs_eagerly(self) -> bool:
+        """Return whether the call runs in this process because `task_always_eager` is on.
+
+        A task that isn't registered in this process is always sent.
+        """
         return bool(self.app.conf.task_always_eager) and self.app.tasks.find(self.task) is not None
 
     async def send(self, *args: Any, **kwargs: Any) -> Any:
-        """Like `delay`, for trio or asyncio."""
-        if self._runs_here():
+        """Send the call from trio or asyncio code. This is the async version of `delay`."""
+        if self._runs_eagerly():
             return self.apply(args, kwargs)
         return await self.app.call_async(self, args, kwargs)
 
@@ -398,56 +405,59 @@ class Signature(dict[str, Any]):
     def __or__(self, other: object) -> Signature:  # type: ignore[override]  # no dictionary
         if not isinstance(other, Signature):
             return NotImplemented
-        return _KINDS["chain"].of([self, other])
+        return _SIGNATURE_TYPES["chain"].of([self, other])
 
-    __ior__ = __or__  # that of a dictionary would mix the two
+    __ior__ = __or__  # `dict.__ior__` would merge the two signatures
 
     @classmethod
     def of(cls, tasks: Iterable[Signature]) -> Signature:
-        """Return tasks one after the other; a chain knows how."""
+        """Chain `tasks` together. Only `chain` implements this."""
         raise NotImplementedError
 
     def __invert__(self) -> Any:
         return self.apply_async().get()
 
 
-def _copied(value: Any) -> Any:
-    """A signature with all that are in it, each for itself: one that stands twice is two calls."""
+def _deep_copy(value: Any) -> Any:
+    """Copy a signature recursively. A signature that appears twice becomes two copies."""
     if isinstance(value, Signature):
-        inside = {name: _copied(inner) for name, inner in value.items()}
+        copied_items = {name: _deep_copy(inner) for name, inner in value.items()}
         copy = type(value).__new__(type(value))
-        dict.__init__(copy, inside)
+        dict.__init__(copy, copied_items)
         copy._app = value._app
         copy.is_through = value.is_through
         return copy
     if type(value) is dict:
-        return {name: _copied(inner) for name, inner in value.items()}
+        return {name: _deep_copy(inner) for name, inner in value.items()}
     if type(value) in {list, tuple}:
-        return type(value)(_copied(inner) for inner in value)
+        return type(value)(_deep_copy(inner) for inner in value)
     return value
 
 
-def listed(value: Any) -> list[Any]:
-    """Return what an option holds that may be one signature or several."""
+def as_list(value: Any) -> list[Any]:
+    """Return an option's value as a list. The value may be None, one item or several."""
     if value is None:
         return []
     return list(value) if isinstance(value, list | tuple) else [value]
 
 
-_KINDS: Final[dict[str, type[Signature]]] = {}
-"""Signatures of several tasks, by their `subtask_type`; `canvas` enters them."""
+_SIGNATURE_TYPES: Final[dict[str, type[Signature]]] = {}
+"""The composite signature classes by `subtask_type`. `canvas` registers them."""
 _stampers: Final[list[Stamper]] = []
-"""The one that there is; `app` enters it."""
+"""The registered stamping functions. `Signature.stamp` calls the last one."""
 
 
-@also_named(task="varies")
-def signature(varies: Any, *args: Any, app: Caller | None = None, **options: Any) -> Signature:
-    """Return the signature of a task that is named, or the one that plain values tell; or a copy.
+@keyword_aliases(task="varies")
+def signature(
+    varies: Any, *args: Any, app: SignatureApp | None = None, **options: Any
+) -> Signature:
+    """Create a signature from a task, a task name or a dictionary, or copy a signature.
 
-    With a name the rest is as for `Signature`: `signature("add", (2, 2), {}, {"priority": 1})`.
+    With a name, the other arguments are those of `Signature`: `signature("add", (2, 2), {},
+    {"priority": 1})`.
 
     Raises:
-        ImproperlyConfigured: they tell none.
+        ImproperlyConfigured: `varies` is none of these.
     """
     if isinstance(varies, Signature):
         return varies.clone()
@@ -458,8 +468,8 @@ def signature(varies: Any, *args: Any, app: Caller | None = None, **options: Any
             f"{varies!r} is not a signature. Pass a signature such as add.s(), or a dictionary "
             "with the key 'task'"
         )
-    kind = _KINDS.get(varies.get("subtask_type") or "", Signature)
-    found = kind.__new__(kind)
+    signature_class = _SIGNATURE_TYPES.get(varies.get("subtask_type") or "", Signature)
+    found = signature_class.__new__(signature_class)
     Signature.__init__(found, varies, app=app)
     found.read_inner()
     return found
@@ -468,7 +478,7 @@ def signature(varies: Any, *args: Any, app: Caller | None = None, **options: Any
 subtask = signature
 
 
-def maybe_signature(d: Any, app: Caller | None = None, clone: bool = False) -> Any:  # noqa: FBT001, FBT002 - as in Celery
+def maybe_signature(d: Any, app: SignatureApp | None = None, clone: bool = False) -> Any:  # noqa: FBT001, FBT002 - as in Celery
     """Convert a dictionary to a signature, and leave None as it is. `clone` makes a copy."""
     if d is None or (
         not isinstance(d, Mapping | str) and not isinstance(getattr(d, "name", ""), str)
@@ -480,23 +490,23 @@ def maybe_signature(d: Any, app: Caller | None = None, clone: bool = False) -> A
     return found
 
 
-def register_kind(kind: type[Signature]) -> None:
-    """Have plain values of that `subtask_type` become signatures of a class."""
-    assert kind.subtask_type is not None
-    _KINDS[kind.subtask_type] = kind
+def register_signature_type(signature_class: type[Signature]) -> None:
+    """Register a signature class, so that dictionaries with its `subtask_type` use it."""
+    assert signature_class.subtask_type is not None
+    _SIGNATURE_TYPES[signature_class.subtask_type] = signature_class
 
 
 def register_stamper(stamper: Stamper) -> None:
-    """Have `Signature.stamp` stamp by it; it must know all kinds of signatures."""
+    """Register the function that implements `Signature.stamp` for all signature types."""
     _stampers.append(stamper)
 
 
-def signatures(values: Iterable[Any], app: Caller | None = None) -> list[Signature]:
-    """Return signatures for those that may stand as plain values.
+def to_signatures(values: Iterable[Any], app: SignatureApp | None = None) -> list[Signature]:
+    """Convert each of `values` to a signature.
 
     Raises:
-        ImproperlyConfigured: one of them is none.
+        ImproperlyConfigured: a value isn't a signature.
     """
     if not isinstance(values, Iterable):
-        values = [values]  # which is told
+        values = [values]  # `maybe_signature` reports the error
     return [maybe_signature(value, app) for value in values]

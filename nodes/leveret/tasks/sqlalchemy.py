@@ -1,4 +1,4 @@
-"""Calls within SQLAlchemy's transactions: a task is in the queue if, and only if, they commit.
+"""An outbox for SQLAlchemy: a task is sent if, and only if, the transaction commits.
 
 outbox = Outbox(app, Base.metadata)  # adds the table leveret_outbox
 
@@ -12,8 +12,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, cast
 
+from .calls.outbox import OUTBOX_TABLE_NAME, OutboxRelay, send_stored_call, serialize_call
 from .exceptions import ImproperlyConfigured
-from .outbox import TABLE, Relay, send, written
 
 try:
     from sqlalchemy import (
@@ -46,31 +46,31 @@ if TYPE_CHECKING:
 
 
 class Outbox:
-    """The table in which calls wait for their transaction.
+    """A table that stores task calls until their transaction has committed.
 
-    metadata: that of the program's tables, so that the table is made and migrated with them.
-    engine: where it is, for the thread that sends; None: where the first session is. A program
-    with asynchronous sessions gives one whose driver is not.
+    metadata: your tables' metadata, so that this table is created and migrated with them.
+    engine: the engine for the sending thread, by default that of the first session. If your
+        sessions are asynchronous, pass an engine with a synchronous driver.
     """
 
     def __init__(self, app: App, metadata: MetaData, *, engine: Engine | None = None) -> None:
         self.app = app
         self.engine = engine
         self.table = Table(
-            TABLE,
+            OUTBOX_TABLE_NAME,
             metadata,
             Column("id", BigInteger().with_variant(Integer, "sqlite"), primary_key=True),
             Column("call", Text, nullable=False),
             Column("error", Text),
         )
-        self._row: Any = type("OutboxCall", (), {})
-        registry(metadata=metadata).map_imperatively(self._row, self.table)
-        self._relay = Relay(self.send_one)
+        self._row_class: Any = type("OutboxCall", (), {})
+        registry(metadata=metadata).map_imperatively(self._row_class, self.table)
+        self._relay = OutboxRelay(self.send_one)
 
     def delay(
         self, session: Session | AsyncSession, task: Task[..., Any, Any], *args: Any, **kwargs: Any
     ) -> AsyncResult[Any]:
-        """Have a worker run a task when the session has committed.
+        """Send a task after the session commits.
 
         Raises:
             TypeError: the arguments do not fit.
@@ -86,23 +86,23 @@ class Outbox:
         kwargs: Mapping[str, Any] | None = None,
         **options: Any,
     ) -> Any:
-        """Have a signature called when the session has committed; return its result.
+        """Send a signature after the session commits, and return its result.
 
         options: as for `apply_async`.
         """
-        result, text = written(self.app, task, args, kwargs, options)
-        inner = cast("Session", getattr(session, "sync_session", session))
-        self._find_engine(inner)
-        row = self._row()
+        result, text = serialize_call(self.app, task, args, kwargs, options)
+        sync_session = cast("Session", getattr(session, "sync_session", session))
+        self._ensure_engine(sync_session)
+        row = self._row_class()
         row.call = text
         session.add(row)
-        if not event.contains(inner, "after_commit", self._committed):
-            event.listen(inner, "after_commit", self._committed)
+        if not event.contains(sync_session, "after_commit", self._on_commit):
+            event.listen(sync_session, "after_commit", self._on_commit)
         return result
 
-    def _find_engine(self, session: Session) -> None:
+    def _ensure_engine(self, session: Session) -> None:
         if self.engine is None:
-            engine = session.get_bind(self._row).engine
+            engine = session.get_bind(self._row_class).engine
             if engine.dialect.is_async:
                 raise ImproperlyConfigured(
                     "the outbox needs an engine with a synchronous driver, because it sends its "
@@ -111,11 +111,11 @@ class Outbox:
                 )
             self.engine = engine
 
-    def _committed(self, _session: Session) -> None:
+    def _on_commit(self, _session: Session) -> None:
         self._relay.wake()
 
     def start(self) -> None:
-        """Send what earlier processes have left, and from now on what there is."""
+        """Start the sending thread, which first sends any calls left by earlier processes."""
         if self.engine is None:
             raise ImproperlyConfigured(
                 "the outbox does not know which database to use: create it with Outbox(app, "
@@ -124,30 +124,28 @@ class Outbox:
         self._relay.wake()
 
     def close(self) -> None:
-        """Send no more; what waits is sent by the next process that uses the table."""
+        """Stop sending. The next process that uses the table sends any remaining calls."""
         self._relay.close()
 
     def send_one(self) -> bool:
-        """Send the call that has waited longest; False if there is none.
+        """Send the oldest pending call. Return False if there is none.
 
         Raises:
-            OperationalError: the broker did not take it.
+            OperationalError: the broker didn't confirm the call.
         """
         assert self.engine is not None, "known by the first call"
         table = self.table
         with self.engine.begin() as connection:
-            waiting = select(table.c.id, table.c.call).where(table.c.error.is_(None))
-            found = connection.execute(
-                waiting.order_by(table.c.id).limit(1).with_for_update(skip_locked=True)
+            pending_query = select(table.c.id, table.c.call).where(table.c.error.is_(None))
+            row = connection.execute(
+                pending_query.order_by(table.c.id).limit(1).with_for_update(skip_locked=True)
             ).first()
-            if found is None:
+            if row is None:
                 return False
-            mine = table.c.id == found.id
-            # Where rows cannot be locked, who deletes one has it.
-            if connection.execute(delete(table).where(mine)).rowcount:
-                error = send(self.app, found.call)
+            row_filter = table.c.id == row.id
+            # Deleting the row claims it, even in databases without row locks.
+            if connection.execute(delete(table).where(row_filter)).rowcount:
+                error = send_stored_call(self.app, row.call)
                 if error is not None:
-                    connection.execute(
-                        table.insert().values(id=found.id, call=found.call, error=error)
-                    )
+                    connection.execute(table.insert().values(id=row.id, call=row.call, error=error))
         return True

@@ -1,10 +1,10 @@
-"""Stamps: marks that travel with tasks, such as the customer for whom they run.
+"""Stamps: labels that travel with tasks, such as a customer ID.
 
     signature.stamp(customer="hare")
 
-They stand in the options of each task, `stamped_headers` naming them, and on the wire in the
-headers `stamps` and `stamped_headers`; a running task finds them in `self.request.stamps`. Tasks
-can be revoked by them.
+Stamps are stored in each task's options, where `stamped_headers` lists their names. Messages carry
+them in the headers `stamps` and `stamped_headers`. A running task finds them in
+`self.request.stamps`. Tasks can be revoked by stamp.
 """
 
 from __future__ import annotations
@@ -13,17 +13,17 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from .canvas import Chain, Chord, Group, group
-from .signature import Signature, listed, signature
+from .signature import Signature, as_list, signature
 
-NAMES: Final = "stamped_headers"
+STAMP_NAMES_OPTION: Final = "stamped_headers"
 Stamps = dict[str, Any]
 
 
 class StampingVisitor:
-    """Chooses the stamps of each task: write `on_signature`, and others where it matters.
+    """Chooses the stamps of each task. Override `on_signature`, and other methods as needed.
 
-    Each method gets the stamps so far, and returns further ones. If they name some of themselves
-    in `stamped_headers`, only those are stamps, and the rest are options of the call.
+    Each method gets the stamps so far, and returns further ones. If the result has the key
+    `stamped_headers`, only the keys listed there are stamps, and the rest are options of the call.
 
     Examples:
         >>> class Numbered(StampingVisitor):
@@ -42,25 +42,25 @@ class StampingVisitor:
         return {}
 
     def on_chain_start(self, chain: Chain, **headers: Any) -> Stamps:
-        """Return stamps for all of a chain."""
+        """Return stamps for all tasks of a chain."""
         return {}
 
     def on_chain_end(self, chain: Chain, **headers: Any) -> None:
-        """All of a chain is stamped."""
+        """Called after all tasks of a chain have been stamped."""
 
     def on_group_start(self, group: Group, **headers: Any) -> Stamps:
-        """Return stamps for all of a group."""
+        """Return stamps for all tasks of a group."""
         return {}
 
     def on_group_end(self, group: Group, **headers: Any) -> None:
-        """All of a group is stamped."""
+        """Called after all tasks of a group have been stamped."""
 
     def on_chord_header_start(self, sig: Chord, **header: Any) -> Stamps:
-        """Return stamps for the parts of a chord: those of a group."""
+        """Return stamps for a chord's header. By default, it is treated as a group."""
         return self.on_group_start(group(sig.tasks), **header)
 
     def on_chord_header_end(self, sig: Chord, **header: Any) -> None:
-        """The parts of a chord are stamped."""
+        """Called after a chord's header has been stamped."""
         self.on_group_end(group(sig.tasks), **header)
 
     def on_chord_body(self, sig: Chord, **header: Any) -> Stamps:
@@ -68,7 +68,7 @@ class StampingVisitor:
         return {}
 
     def on_callback(self, callback: Signature, **header: Any) -> Stamps:
-        """Return stamps for a task that is called behind another one."""
+        """Return stamps for a success callback."""
         return {}
 
     def on_errback(self, errback: Signature, **header: Any) -> Stamps:
@@ -76,19 +76,22 @@ class StampingVisitor:
         return {}
 
 
-def _named(stamps: Mapping[str, Any]) -> Stamps:
-    """Stamps that say which they are: all, unless they do already."""
-    return {NAMES: list(stamps), **stamps}
+def _with_stamp_names(stamps: Mapping[str, Any]) -> Stamps:
+    """Add `stamped_headers`, listing all keys, unless `stamps` already has it."""
+    return {STAMP_NAMES_OPTION: list(stamps), **stamps}
 
 
-def _merged(new: Mapping[str, Any], old: Mapping[str, Any], *, append: bool) -> Stamps:
-    """Both; of two by one name the new one, or all of them if `append`."""
-    found = {**old, **new}
+def _merge_stamps(new: Mapping[str, Any], old: Mapping[str, Any], *, append: bool) -> Stamps:
+    """Merge two sets of stamps.
+
+    If both have the same name, the new value wins. With `append`, both values are kept in a list.
+    """
+    merged = {**old, **new}
     for name in new.keys() & old.keys():
-        if append or name == NAMES:
-            found[name] = [*listed(new[name]), *listed(old[name])]
-    found[NAMES] = list(dict.fromkeys(found[NAMES]))
-    return found
+        if append or name == STAMP_NAMES_OPTION:
+            merged[name] = [*as_list(new[name]), *as_list(old[name])]
+    merged[STAMP_NAMES_OPTION] = list(dict.fromkeys(merged[STAMP_NAMES_OPTION]))
+    return merged
 
 
 def stamp(
@@ -98,22 +101,24 @@ def stamp(
     *,
     append: bool = False,
 ) -> None:
-    """Stamp a signature with all that are in it.
+    """Stamp a signature and all signatures nested in it.
 
-    append: a task that has a stamp of that name keeps it beside the new one.
+    append: keep an existing stamp of the same name in addition to the new one.
     """
-    _Stamping(visitor or StampingVisitor(), append=append).stamp(task, headers)
+    _StampWalker(visitor or StampingVisitor(), append=append).stamp(task, headers)
 
 
-class _Stamping:
+class _StampWalker:
     def __init__(self, visitor: StampingVisitor, *, append: bool) -> None:
         self._visitor = visitor
         self._append = append
 
-    def _with(self, headers: Mapping[str, Any], more: Stamps | None) -> Stamps:
-        return _merged(_named(headers), _named(more or {}), append=self._append)
+    def _merge_with(self, headers: Mapping[str, Any], more: Stamps | None) -> Stamps:
+        return _merge_stamps(
+            _with_stamp_names(headers), _with_stamp_names(more or {}), append=self._append
+        )
 
-    def _all(self, tasks: list[Signature], headers: Stamps) -> list[Signature]:
+    def _stamp_all(self, tasks: list[Signature], headers: Stamps) -> list[Signature]:
         for task in tasks:
             self.stamp(task, headers)
         return tasks
@@ -122,40 +127,42 @@ class _Stamping:
         visitor = self._visitor
         self._stamp_links(task, headers)
         if isinstance(task, Chain):
-            of_all = self._with(headers, visitor.on_chain_start(task, **headers))
-            task.kwargs["tasks"] = self._all(task.tasks, of_all)
+            inherited = self._merge_with(headers, visitor.on_chain_start(task, **headers))
+            task.kwargs["tasks"] = self._stamp_all(task.tasks, inherited)
             visitor.on_chain_end(task, **headers)
         elif isinstance(task, Group):
-            of_all = self._with(headers, visitor.on_group_start(task, **headers))
-            task.kwargs["tasks"] = self._all(task.tasks, of_all)
+            inherited = self._merge_with(headers, visitor.on_group_start(task, **headers))
+            task.kwargs["tasks"] = self._stamp_all(task.tasks, inherited)
             visitor.on_group_end(task, **headers)
         elif isinstance(task, Chord):
-            of_all = self._with(headers, visitor.on_chord_header_start(task, **headers))
-            task.kwargs["header"] = self._all(task.tasks, of_all)
+            inherited = self._merge_with(headers, visitor.on_chord_header_start(task, **headers))
+            task.kwargs["header"] = self._stamp_all(task.tasks, inherited)
             visitor.on_chord_header_end(task, **headers)
             body = task.body
-            self.stamp(body, self._with(headers, visitor.on_chord_body(task, **headers)))
+            self.stamp(body, self._merge_with(headers, visitor.on_chord_body(task, **headers)))
             task.kwargs["body"] = body
         else:
-            stamps = self._with(headers, visitor.on_signature(task, **headers))
-            names = [*stamps[NAMES], *task.options.get(NAMES, ())]
+            stamps = self._merge_with(headers, visitor.on_signature(task, **headers))
+            names = [*stamps[STAMP_NAMES_OPTION], *task.options.get(STAMP_NAMES_OPTION, ())]
             old = {name: task.options[name] for name in names if name in task.options}
-            task.options.update(_merged(stamps, {**old, NAMES: names}, append=self._append))
+            task.options.update(
+                _merge_stamps(stamps, {**old, STAMP_NAMES_OPTION: names}, append=self._append)
+            )
 
     def _stamp_links(self, task: Signature, headers: Mapping[str, Any]) -> None:
-        for option, ask in (
+        for option, visit in (
             ("link", self._visitor.on_callback),
             ("link_error", self._visitor.on_errback),
         ):
-            links = [signature(one, app=task._app) for one in listed(task.options.get(option))]
+            links = [signature(one, app=task._app) for one in as_list(task.options.get(option))]
             for link in links:
-                self.stamp(link, self._with(headers, ask(link, **headers)))
+                self.stamp(link, self._merge_with(headers, visit(link, **headers)))
             if links:
                 task.options[option] = links
 
 
 def are_revoked(stamps: Mapping[str, Any], revoked: Mapping[str, list[Any]]) -> bool:
-    """Whether a task is revoked by one of its stamps.
+    """Return whether any of a task's stamps matches a revoked stamp.
 
     Examples:
         >>> are_revoked({"customer": ["hare", "fox"]}, {"customer": ["fox"]})
@@ -166,5 +173,5 @@ def are_revoked(stamps: Mapping[str, Any], revoked: Mapping[str, list[Any]]) -> 
     return any(
         value in revoked[name]
         for name in stamps.keys() & revoked.keys()
-        for value in listed(stamps[name])
+        for value in as_list(stamps[name])
     )

@@ -1,7 +1,7 @@
-"""The states of a task, by Celery's names.
+"""Task states, with the same names as in Celery.
 
-PENDING → STARTED (if it is tracked) → SUCCESS, FAILURE or REVOKED; between two tries RETRY.
-A program may have states of its own, by `update_state`.
+A task goes from PENDING to STARTED (if tracked), and then to SUCCESS, FAILURE or REVOKED. Between
+attempts it is in RETRY. `update_state` can set custom states.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 PENDING: Final = "PENDING"
-"""Nothing has been heard of the task yet."""
+"""The task is waiting, or its ID is unknown."""
 RECEIVED: Final = "RECEIVED"
 STARTED: Final = "STARTED"
 SUCCESS: Final = "SUCCESS"
@@ -20,19 +20,19 @@ RETRY: Final = "RETRY"
 IGNORED: Final = "IGNORED"
 
 READY_STATES: Final = frozenset({SUCCESS, FAILURE, REVOKED})
-"""The task is over."""
+"""States in which the task has finished."""
 UNREADY_STATES: Final = frozenset({PENDING, RECEIVED, STARTED, REJECTED, RETRY})
 EXCEPTION_STATES: Final = frozenset({RETRY, FAILURE, REVOKED})
-"""The result is an exception."""
+"""States in which the result is an exception."""
 PROPAGATE_STATES: Final = frozenset({FAILURE, REVOKED})
-"""`get` raises it."""
+"""States in which `get` raises the result."""
 ALL_STATES: Final = READY_STATES | UNREADY_STATES
 
 _ORDER: Final = (SUCCESS, FAILURE, None, REVOKED, STARTED, RECEIVED, REJECTED, RETRY, PENDING)
 
 
 def precedence(state: str) -> int:
-    """Return a state's rank: the lower it is, the more the state says. Unknown states are third.
+    """Return a state's rank; lower takes precedence. Custom states rank after FAILURE.
 
     Examples:
         >>> precedence(SUCCESS) < precedence("PROGRESS") < precedence(STARTED)
@@ -42,7 +42,7 @@ def precedence(state: str) -> int:
 
 
 class state(str):  # noqa: N801 - Celery's name
-    """A state that can be compared: the greater one says more about the task.
+    """A state that compares by precedence: the greater state supersedes the lesser.
 
     Examples:
         >>> state(SUCCESS) > state("PROGRESS") > state(PENDING)

@@ -1,7 +1,8 @@
-"""What a function becomes: something that is called here, or somewhere else.
+"""`Task`, the class that `@app.task` turns a function into.
 
-`fetch(url)` runs it here, `fetch.delay(url)` in a worker, `await fetch.send(url)` is the same from
-trio or asyncio; an editor knows the arguments of all three.
+For a task `fetch`, `fetch(url)` runs the function directly, and `fetch.delay(url)` sends the call
+to a worker. In trio or asyncio code, use `await fetch.send(url)` instead of `delay`. Type checkers
+check the arguments of all three forms.
 """
 
 from __future__ import annotations
@@ -13,22 +14,22 @@ from types import MethodType
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, TypeVar, cast
 
 from .canvas import chain, chunks, ends_in_group, xmap, xstarmap
-from .context import Context, RequestStack
-from .current import current_app
-from .eager import as_received, run_here
 from .exceptions import ImproperlyConfigured
-from .keywords import also_named
-from .parameters import signature_of
-from .runnable import Runnable
-from .running import Replaced
+from .execution.eager import round_trip_arguments, run_eagerly
+from .execution.runner import Replaced
+from .runtime.context import Context, RequestStack
+from .runtime.current import current_app
+from .runtime.runnable import RunnableTask
+from .runtime.validation import with_pydantic_validation
 from .signature import Signature
-from .validation import validating
+from .support.introspection import signature_of
+from .support.keyword_aliases import keyword_aliases
 
 if TYPE_CHECKING:
     from leveret.tasks import App
 
     from .calls import Producer
-    from .message import Request
+    from .protocol.message import Request
     from .result import AnyResult, AsyncResult, EagerResult
 
 P = ParamSpec("P")
@@ -37,7 +38,7 @@ T = TypeVar("T")
 
 
 class Outbox(Protocol):
-    """Keeps a call with the running transaction, and makes it when that has committed."""
+    """Stores a call in the current transaction, and sends it after the commit."""
 
     def __call__(
         self,
@@ -52,15 +53,15 @@ class Outbox(Protocol):
 
 
 _outboxes: Final[list[Outbox]] = []
-"""That of Django's transactions; `leveret.tasks.django` enters it."""
+"""The registered outboxes. `leveret.tasks.django` adds one, and the last one is used."""
 
 
 def register_outbox(outbox: Outbox) -> None:
-    """Have calls on commit kept by an outbox."""
+    """Set the outbox that `apply_async_on_commit` uses."""
     _outboxes.append(outbox)
 
 
-class Task(Runnable[P, R, T]):
+class Task(RunnableTask[P, R, T]):
     """A function that workers can run. Create one with `App.task`.
 
     You can also subclass it with a method `run`, for `App.register_task` or the option `base`. Each
@@ -70,7 +71,8 @@ class Task(Runnable[P, R, T]):
 
     _app: App | None = None
     has_default_class = False
-    """Whether it was defined without `base`, so that its class follows `app.Task`."""
+    """Whether the task was defined without the `base` option, so that it inherits from
+    `app.Task`."""
 
     @property
     def app(self) -> App:
@@ -78,7 +80,7 @@ class Task(Runnable[P, R, T]):
         return self._app if self._app is not None else current_app()
 
     def _get_app(self) -> App:
-        """Return `app`: packages such as celery-once ask for it in this way."""
+        """Return the task's app. Packages such as celery-once call this private Celery method."""
         return self.app
 
     @property
@@ -88,23 +90,27 @@ class Task(Runnable[P, R, T]):
 
     @property
     def calls_itself(self) -> bool:
-        """Whether every call must go through `apply_async`, because a program has replaced it.
+        """Whether every call must go through this task's `apply_async` method.
 
-        That is also so if the program has replaced the app's `send_task`.
+        This is true if the program has overridden `apply_async` or the app's `send_task`.
         """
-        own = getattr(self.apply_async, "__func__", None)
-        return own is not _APPLY_ASYNC or self.app.has_own_send_task
+        current = getattr(self.apply_async, "__func__", None)
+        return current is not _ORIGINAL_APPLY_ASYNC or self.app.has_own_send_task
 
     def set_option(self, name: str, value: object) -> None:
-        """Set an attribute. A function that replaces a method (`on_failure`) gets `self`."""
+        """Set a task option as an attribute.
+
+        A function that replaces a method, such as `on_failure`, is bound to the task.
+        """
         method = getattr(Task, name, None)
         if inspect.isfunction(value) and inspect.isfunction(method):
-            own, wanted = (
+            parameters, method_parameters = (
                 list(signature_of(value).parameters),
                 signature_of(method).parameters,
             )
-            # Earlier versions passed no `self`, so a function without room for it gets none.
-            if own[:1] in (["self"], ["task"]) or len(own) >= len(wanted):
+            # Earlier Leveret versions didn't pass `self`, so bind the function only if it expects
+            # `self`.
+            if parameters[:1] in (["self"], ["task"]) or len(parameters) >= len(method_parameters):
                 value = MethodType(value, self)
         setattr(self, name, value)
 
@@ -118,7 +124,7 @@ class Task(Runnable[P, R, T]):
     def __reduce__(self) -> tuple[Any, ...]:
         return _task_named, (self.name,)
 
-    # Calling it
+    # Calling
 
     def delay(self, *args: P.args, **kwargs: P.kwargs) -> AsyncResult[T]:
         """Send the task to a worker, and return its `AsyncResult`.
@@ -140,7 +146,7 @@ class Task(Runnable[P, R, T]):
         shadow: str | None = None,
         **options: Any,
     ) -> AsyncResult[T]:
-        """Like `delay`, with options.
+        """Send the task to a worker with the given options, and return its `AsyncResult`.
 
         - `countdown`: wait this many seconds before the task runs.
         - `eta`: wait until this time.
@@ -153,13 +159,13 @@ class Task(Runnable[P, R, T]):
         `serializer`, `compression` and `headers`. If you override this method, calls through
         signatures, chains and groups use your version too.
         """
-        del producer  # Celery's: the app has its connection
+        del producer  # Celery's option; the app's own connection is used
         args, kwargs = tuple(args or ()), dict(kwargs or {})
         given = {"task_id": task_id, "link": link, "link_error": link_error, "shadow": shadow}
         options |= {name: value for name, value in given.items() if value is not None}
         self.check(args, kwargs)
         if self.app.conf.task_always_eager:
-            args, kwargs = as_received(self.app, self, args, kwargs, options)
+            args, kwargs = round_trip_arguments(self.app, self, args, kwargs, options)
             return cast("AsyncResult[T]", self.apply(args, kwargs, **options))
         if self.app.has_own_send_task:
             options.setdefault("ignore_result", self.ignores_result(self.app.conf))
@@ -169,7 +175,7 @@ class Task(Runnable[P, R, T]):
         return cast("AsyncResult[T]", self.app.call(call, **options))
 
     def delay_on_commit(self, *args: P.args, **kwargs: P.kwargs) -> AsyncResult[T] | None:
-        """Like `delay`, but only after Django's current transaction has committed."""
+        """Send the task to a worker after Django's current transaction has committed."""
         return self.apply_async_on_commit(args, kwargs)
 
     def apply_async_on_commit(
@@ -180,7 +186,7 @@ class Task(Runnable[P, R, T]):
         using: str | None = None,
         **options: Any,
     ) -> AsyncResult[T] | None:
-        """Like `apply_async`, but only after the transaction of the database `using` commits.
+        """Send the task with options after the transaction on the database `using` commits.
 
         With `leveret.tasks.django` in INSTALLED_APPS, the call is stored in the transaction, and
         returns its result object at once. Otherwise, a crash right after the commit loses the call.
@@ -196,7 +202,7 @@ class Task(Runnable[P, R, T]):
         return None
 
     async def send(self, *args: P.args, **kwargs: P.kwargs) -> AsyncResult[T]:
-        """Like `delay`, for trio or asyncio. It doesn't block the event loop."""
+        """Send the task to a worker from trio or asyncio code, without blocking the event loop."""
         self.check(args, kwargs)
         if self.app.conf.task_always_eager:
             return self.apply_async(args, kwargs)
@@ -220,7 +226,7 @@ class Task(Runnable[P, R, T]):
         options.update(link=link, link_error=link_error, task_id=task_id, retries=retries)
         propagates = self.app.conf.task_eager_propagates if throw is None else throw
         call = tuple(args or ()), dict(kwargs or {})
-        return run_here(self.app, self, *call, options, throw=propagates)
+        return run_eagerly(self.app, self, *call, options, throw=propagates)
 
     # Signatures
 
@@ -237,29 +243,29 @@ class Task(Runnable[P, R, T]):
     subtask = signature
 
     def s(self, *args: Any, **kwargs: Any) -> Signature:
-        """Return a signature with these arguments. Further arguments go in front of them."""
+        """Return a signature with these arguments. Arguments added later are prepended to them."""
         return self.signature(args, kwargs)
 
     def si(self, *args: Any, **kwargs: Any) -> Signature:
         """Return an immutable signature, which ignores further arguments."""
         return self.signature(args, kwargs, immutable=True)
 
-    @also_named(it="values")
+    @keyword_aliases(it="values")
     def map(self, values: Iterable[Any]) -> xmap:
         """Return a signature that calls the task for each value, all in one message."""
         return xmap(self.s(), values)
 
-    @also_named(it="values")
+    @keyword_aliases(it="values")
     def starmap(self, values: Iterable[Sequence[Any]]) -> xstarmap:
-        """Like `map`, but each item is a tuple of arguments."""
+        """Return a signature that calls the task for each argument tuple, in one message."""
         return xstarmap(self.s(), values)
 
-    @also_named(it="values")
+    @keyword_aliases(it="values")
     def chunks(self, values: Iterable[Sequence[Any]], n: int) -> chunks:
-        """Like `starmap`, but split into messages of `n` calls each."""
+        """Return a signature that calls the task for each argument tuple, `n` per message."""
         return chunks(self.s(), values, n)
 
-    # Within a call
+    # Methods for use inside a running task
 
     def AsyncResult(self, task_id: str) -> Any:  # noqa: N802 - Celery's name
         """Return the result of a call of this task."""
@@ -291,13 +297,13 @@ class Task(Runnable[P, R, T]):
     ) -> Signature:
         """Return a signature that repeats a request, by default the running one."""
         request = self.request if request is None else request
-        again = self.signature(
+        repeat = self.signature(
             request.args if args is None else args,
             request.kwargs if kwargs is None else kwargs,
             request.as_execution_options(),
         )
-        again.set(priority=request.priority, queue=queue or request.delivery_info.get("queue"))
-        return again.set(**options)
+        repeat.set(priority=request.priority, queue=queue or request.delivery_info.get("queue"))
+        return repeat.set(**options)
 
     subtask_from_request = signature_from_request
 
@@ -334,11 +340,11 @@ class Task(Runnable[P, R, T]):
         if not self.request.chord:
             raise ValueError("Current task is not member of any chord")
         sig = sig.clone()  # the program may use it again
-        self.request.added.append(sig)
+        self.request.added_to_chord.append(sig)
         return cast("AnyResult", sig.freeze())
 
     def add_trail(self, result: AnyResult) -> AnyResult:
-        """Add a result to the children of this call."""
+        """Record `result` as a child of the running call, and return it."""
         self.request.children.append(result.as_tuple())
         return result
 
@@ -356,30 +362,36 @@ class Task(Runnable[P, R, T]):
         self.request_stack.pop()
 
 
-_APPLY_ASYNC: Final = Task.apply_async
+_ORIGINAL_APPLY_ASYNC: Final = Task.apply_async
 
 
-def class_of(
+def make_task_class(
     function: Callable[..., Any], base: type[Task[..., Any, Any]], options: Mapping[str, Any]
 ) -> type[Task[..., Any, Any]]:
-    """Return a class for a function's task: programs name loggers by it, and keep things in it."""
-    of = {name: value for name, value in options.items() if not callable(value)}
-    of |= {"__module__": function.__module__, "__doc__": function.__doc__}
-    make: Callable[..., type[Task[..., Any, Any]]] = type(base)
-    return make(function.__name__, (base,), of)
+    """Create a subclass of `base` for one task function.
+
+    Each task needs its own class, because programs name loggers after the class and store state on
+    it.
+    """
+    attributes = {name: value for name, value in options.items() if not callable(value)}
+    attributes |= {"__module__": function.__module__, "__doc__": function.__doc__}
+    metaclass: Callable[..., type[Task[..., Any, Any]]] = type(base)
+    return metaclass(function.__name__, (base,), attributes)
 
 
-def made(function: Callable[..., Any], options: Mapping[str, Any]) -> Task[..., Any, Any]:
-    """Return the task that a function becomes.
+def task_from_function(
+    function: Callable[..., Any], options: Mapping[str, Any]
+) -> Task[..., Any, Any]:
+    """Create a task from a function.
 
-    options: `base` and `name`, which must be there, `bind`, and attributes of the task.
+    options: `base` and `name` (both required), `bind`, and attributes of the task.
     """
     options = dict(options)
     if options.get("pydantic"):
-        function = validating(function, options)
+        function = with_pydantic_validation(function, options)
     base: type[Task[..., Any, Any]] = options.pop("base")
-    kind = class_of(function, base, {n: v for n, v in options.items() if n != "bind"})
-    task = kind.__new__(kind)
+    task_class = make_task_class(function, base, {n: v for n, v in options.items() if n != "bind"})
+    task = task_class.__new__(task_class)
     task.name = options.pop("name")
     task.run = partial(function, task) if options.pop("bind", False) else function
     task.__doc__ = function.__doc__
@@ -388,7 +400,7 @@ def made(function: Callable[..., Any], options: Mapping[str, Any]) -> Task[..., 
     task.__wrapped__ = function
     for option, value in options.items():
         task.set_option(option, value)
-    task.__init__()  # type: ignore[misc]  # last, so that a constructor of its own finds all of it
+    task.__init__()  # type: ignore[misc]  # last, so that a custom constructor sees all attributes
     return task
 
 

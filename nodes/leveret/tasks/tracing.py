@@ -1,12 +1,12 @@
-"""OpenTelemetry spans of tasks, from the call to the end, over all workers and steps of a chain.
+"""OpenTelemetry tracing for tasks, across callers, workers and the steps of a chain.
 
     from leveret.tasks.tracing import instrument
 
     instrument()
 
-This stands where the app is made, so that callers and workers run it. Attributes have the names
-that OpenTelemetry's instrumentation of Celery gives them. Needs the package opentelemetry-api, and
-a tracer provider of the program, without which nothing is recorded.
+Call this where you create the app, so that it runs in both callers and workers. Attributes have the
+names that OpenTelemetry's instrumentation of Celery gives them. Needs the package
+opentelemetry-api, and a configured tracer provider; otherwise nothing is recorded.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from typing import TYPE_CHECKING, Any, Final
 
 from leveret.client import Properties
 from leveret.client import tracing as messages
-from leveret.histories.records import PREFIX as WORKFLOWS
+from leveret.histories.records import QUEUE_PREFIX as WORKFLOWS
 
 from . import signals, states
-from .current import running
-from .endpoint.postbox import REPLIES, STREAM
+from .endpoint.result_queue import DIRECT_REPLY_QUEUE, RESULT_STREAM
 from .events import EXCHANGE as EVENTS
 from .exceptions import ImproperlyConfigured
+from .runtime.current import current_call
 
 try:
     from opentelemetry import context, propagate, trace
@@ -37,58 +37,67 @@ if TYPE_CHECKING:
 
     from opentelemetry.context import Context
 
-_open: Final[ContextVar[tuple[Span, Token[Context]] | None]] = ContextVar("span", default=None)
-"""The span of the task that runs here."""
+_current_span: Final[ContextVar[tuple[Span, Token[Context]] | None]] = ContextVar(
+    "span", default=None
+)
+"""The span of the task that is running in this context."""
 
 
-class _Spans:
-    """Makes spans of what signals tell."""
+class _SpanRecorder:
+    """Signal handlers that create the spans for tasks."""
 
     def __init__(self, tracer: trace.Tracer) -> None:
         self._tracer = tracer
 
-    def called(self, sender: str, headers: dict[str, Any], routing_key: str, **_: object) -> None:
-        """A task's message is about to leave: its worker finds our span in the headers."""
+    def on_publish(
+        self, sender: str, headers: dict[str, Any], routing_key: str, **_: object
+    ) -> None:
+        """Record a producer span, and inject its context into the message's headers."""
         with self._tracer.start_as_current_span(
             f"apply_async/{sender}",
             kind=SpanKind.PRODUCER,
             attributes={
                 "celery.action": "apply_async",
                 "celery.task_name": sender,
-                **_messaging("send", headers["id"], routing_key),
+                **_messaging_attributes("send", headers["id"], routing_key),
             },
         ):
             propagate.inject(headers)
 
-    def begun(self, sender: Any, task_id: str, **_: object) -> None:
-        """A task begins."""
-        now = running.get()
-        headers = now[1].headers if now is not None else {}
-        delivery = now[1].delivery_info if now is not None else {}
+    def on_prerun(self, sender: Any, task_id: str, **_: object) -> None:
+        """Start the span for a run of a task."""
+        call = current_call.get()
+        headers = call[1].headers if call is not None else {}
+        delivery = call[1].delivery_info if call is not None else {}
         span = self._tracer.start_span(
             f"run/{sender.name}",
-            _told(headers),
+            _extract_context(headers),
             SpanKind.CONSUMER,
             {
                 "celery.action": "run",
                 "celery.task_name": sender.name,
-                **_messaging("process", task_id, str(delivery.get("routing_key") or "")),
-                "celery.retries": now[1].retries if now is not None else 0,
+                **_messaging_attributes("process", task_id, str(delivery.get("routing_key") or "")),
+                "celery.retries": call[1].retries if call is not None else 0,
             },
         )
-        _open.set((span, context.attach(trace.set_span_in_context(span))))
-        propagate.inject(headers)  # for what comes behind it: the next step of a chain, a retry
+        _current_span.set((span, context.attach(trace.set_span_in_context(span))))
+        # Update the headers, so that follow-up messages (a chain's next step, or a retry) continue
+        # this trace.
+        propagate.inject(headers)
 
-    def ended(self, sender: Any, task_id: str, retval: object, state: str, **_: object) -> None:
-        """A task has ended, or was taken from its place."""
-        found = _open.get()
-        if found is None:
-            # Its process is gone with the span.
-            self.begun(sender, task_id)
-            found = _open.get()
-        assert found is not None
-        span, token = found
-        _open.set(None)
+    def on_postrun(
+        self, sender: Any, task_id: str, retval: object, state: str, **_: object
+    ) -> None:
+        """End the span of a task that has finished or was killed."""
+        span_and_token = _current_span.get()
+        if span_and_token is None:
+            # The process that ran the task has died, and its span was lost. Start a replacement
+            # span.
+            self.on_prerun(sender, task_id)
+            span_and_token = _current_span.get()
+        assert span_and_token is not None
+        span, token = span_and_token
+        _current_span.set(None)
         span.set_attribute("celery.state", state)
         if isinstance(retval, BaseException) and state in states.EXCEPTION_STATES:
             span.record_exception(retval)
@@ -99,33 +108,33 @@ class _Spans:
         context.detach(token)
 
 
-def _messaging(operation: str, task_id: str, routing_key: str) -> dict[str, str]:
+def _messaging_attributes(operation: str, task_id: str, routing_key: str) -> dict[str, str]:
     return messages.attributes(operation, routing_key, routing_key, Properties(message_id=task_id))
 
 
-def _told(headers: dict[str, Any]) -> Context:
-    """The context that a message brings."""
+def _extract_context(headers: dict[str, Any]) -> Context:
+    """Return the trace context from a message's headers."""
     return propagate.extract({name: one for name, one in headers.items() if isinstance(one, str)})
 
 
 def instrument(provider: trace.TracerProvider | None = None) -> None:
     """Create a span for each call and each run of a task, and for messages of `leveret.client`.
 
-    provider: None stands for the global one.
+    provider: the tracer provider, by default the global one.
     """
     messages.instrument(provider)
-    messages.ignored.update((STREAM, REPLIES, EVENTS, WORKFLOWS))
-    spans = _Spans(trace.get_tracer("leveret.tasks", tracer_provider=provider))
+    messages.ignored_prefixes.update((RESULT_STREAM, DIRECT_REPLY_QUEUE, EVENTS, WORKFLOWS))
+    spans = _SpanRecorder(trace.get_tracer("leveret.tasks", tracer_provider=provider))
     for signal, handler in (
-        (signals.before_task_publish, spans.called),
-        (signals.task_prerun, spans.begun),
-        (signals.task_postrun, spans.ended),
+        (signals.before_task_publish, spans.on_publish),
+        (signals.task_prerun, spans.on_prerun),
+        (signals.task_postrun, spans.on_postrun),
     ):
         signal.connect(handler, weak=False, dispatch_uid="leveret.tasks.tracing")
 
 
 def uninstrument() -> None:
-    """Create no more spans."""
+    """Stop creating spans."""
     messages.uninstrument()
     for signal in (signals.before_task_publish, signals.task_prerun, signals.task_postrun):
         signal.disconnect(dispatch_uid="leveret.tasks.tracing")

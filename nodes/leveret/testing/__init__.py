@@ -1,4 +1,4 @@
-"""Testing: brokers in memory, within milliseconds and with a virtual clock.
+"""In-memory brokers for tests, which start in milliseconds and support a virtual clock.
 
     async def test_an_order_is_shipped(autojump_clock):
         async with broker() as b, connect(b.url) as connection:

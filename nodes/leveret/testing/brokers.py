@@ -1,4 +1,4 @@
-"""Brokers for tests, in the process and the trio run of the test itself."""
+"""Brokers for tests, which run in the test's own trio event loop."""
 
 from __future__ import annotations
 
@@ -6,14 +6,13 @@ import logging
 from collections.abc import Mapping
 from typing import Final
 
-from .group import Group
 from .node import NodeUnderTest
+from .node_set import NodeSet
 
 NODES_MAX: Final = 9
-"""Nodes of one cluster: more say no more of an application, and take long to agree."""
+"""The maximum number of nodes in a test cluster. More would only slow down the start."""
 
-# Without a handler Python prints warnings, and in a script those of nodes that it kills would stand
-# between its own lines.
+# Without a handler, Python would print the nodes' warnings amid a script's own output.
 for _part in ("broker", "consensus", "node", "storage", "transport"):
     logging.getLogger(f"leveret.{_part}").addHandler(logging.NullHandler())
 
@@ -69,11 +68,11 @@ def cluster(
     return Cluster(nodes, loopback=loopback, settings=settings, seed=seed)
 
 
-class Broker(Group):
-    """A single broker; make it with `broker`. Its `url` is where clients connect to."""
+class Broker(NodeSet):
+    """A single broker, created by `broker`. Clients connect to its `url`."""
 
     async def kill(self) -> None:
-        """Stop the broker at once, like SIGKILL. Its data stays for `start`."""
+        """Stop the broker at once, like SIGKILL. Its data is kept for the next `start`."""
         await self._nodes[1].kill()
 
     async def stop(self) -> None:
@@ -81,8 +80,8 @@ class Broker(Group):
         await self._nodes[1].stop()
 
     async def start(self) -> None:
-        """Start it after a `kill` or `stop`, and wait until it serves clients."""
-        await _start(self._nodes[1])
+        """Start the broker after `kill` or `stop`, and wait until it serves clients."""
+        await _start_and_wait(self._nodes[1])
 
     async def restart(self) -> None:
         """Kill the broker and start it again with its data, as after a crash."""
@@ -90,8 +89,8 @@ class Broker(Group):
         await self.start()
 
 
-class Cluster(Group):
-    """Nodes of one cluster, numbered from 1; make it with `cluster`."""
+class Cluster(NodeSet):
+    """A test cluster, created by `cluster`. Its nodes are numbered from 1."""
 
     @property
     def urls(self) -> list[str]:
@@ -100,33 +99,36 @@ class Cluster(Group):
 
     @property
     def running(self) -> list[int]:
-        """The numbers of the nodes that run."""
+        """The numbers of the running nodes."""
         return [number for number, node in self._nodes.items() if node.is_running]
 
     async def kill(self, number: int) -> None:
         """Stop a node at once, like SIGKILL, if it is running."""
-        await self._node(number).kill()
+        await self._get_node(number).kill()
 
     async def stop(self, number: int) -> None:
         """Shut a node down cleanly, if it is running, and wait until it has stopped."""
-        await self._node(number).stop()
+        await self._get_node(number).stop()
 
     async def start(self, number: int) -> None:
-        """Start a node with its data, and wait until it is ready. This needs a majority."""
-        await _start(self._node(number))
+        """Start a node with its data, and wait until it is ready.
+
+        The node becomes ready only if a majority of the nodes is running.
+        """
+        await _start_and_wait(self._get_node(number))
 
     async def restart(self, number: int) -> None:
         """Kill a node if it is running, and start it again with its data."""
         await self.kill(number)
         await self.start(number)
 
-    def _node(self, number: int) -> NodeUnderTest:
+    def _get_node(self, number: int) -> NodeUnderTest:
         node = self._nodes.get(number)
         if node is None:
             raise ValueError(f"there is no node {number}: the nodes are 1 to {self._size}")
         return node
 
 
-async def _start(node: NodeUnderTest) -> None:
+async def _start_and_wait(node: NodeUnderTest) -> None:
     node.start()
-    await node.until_ready()
+    await node.wait_ready()

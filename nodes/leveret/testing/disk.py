@@ -1,7 +1,6 @@
-"""A disk in memory that never fails: the data folder of a node in a test.
+"""An in-memory `Disk` that never fails, used as the data folder of a node in a test.
 
-What `leveret.storage.Disk` promises, without its price: a sync is a checkpoint. The files outlive a
-killed node, as those of a real disk would, and go with the object.
+Syncs take no time. The files survive when the node is killed, as on a real disk.
 """
 
 from __future__ import annotations
@@ -16,29 +15,27 @@ if TYPE_CHECKING:
 
     from leveret.storage import AppendFile, ReadFile
 
-ROOM_BYTES: Final = 1 << 40
-"""What the disk says that it has left; memory ends first."""
+FREE_BYTES: Final = 1 << 40
+"""The free space that the disk reports: more than would fit into memory."""
 
 
 class MemoryDisk:
-    """One data folder. Whoever starts a node on it again finds what was written."""
+    """A data folder in memory, which keeps its files across restarts of the node."""
 
     def __init__(self) -> None:
-        self.syncs = 0
-        """How many syncs there were, of files and of names."""
+        self.sync_count = 0
         self._files: dict[str, bytearray] = {}
 
-    def append_file(
-        self, name: str, *, preallocate_bytes: int = 0, must_hold: bool = False
+    def open_for_append(
+        self, name: str, *, preallocate_bytes: int = 0, force_allocation: bool = False
     ) -> AppendFile:
-        # Reserving takes no memory: what was not written is not there, rather than zeros, and a
-        # reader of the journal takes both for its end.
+        # Skip preallocation. The journal's reader treats the end of a file like zeros.
         return _MemoryAppendFile(self, self._files.setdefault(name, bytearray()))
 
-    def read_file(self, name: str) -> ReadFile:
-        return _MemoryReadFile(self._existing(name))
+    def open_for_read(self, name: str) -> ReadFile:
+        return _MemoryReadFile(self._get_file(name))
 
-    async def write_aside(self, name: str, buffers: Sequence[bytes]) -> None:
+    async def write_atomically(self, name: str, buffers: Sequence[bytes]) -> None:
         self._files[name] = bytearray().join(buffers)
         await self.sync()
 
@@ -47,33 +44,33 @@ class MemoryDisk:
         return sorted(name.removeprefix(prefix) for name in self._files if name.startswith(prefix))
 
     def remove(self, name: str) -> None:
-        self._existing(name)
+        self._get_file(name)
         del self._files[name]
 
     def rename(self, old: str, new: str) -> None:
-        self._files[new] = self._existing(old)
+        self._files[new] = self._get_file(old)
         del self._files[old]
 
     def free_bytes(self) -> int:
-        return ROOM_BYTES
+        return FREE_BYTES
 
     @property
     def blocked_s(self) -> float:
         return 0.0
 
     @property
-    def is_short_of_files(self) -> bool:
+    def is_low_on_descriptors(self) -> bool:
         return False
 
     async def sync(self) -> None:
-        """Count a sync, and let others run as during a real one."""
-        self.syncs += 1
+        """Count a sync, and yield to other tasks as a real sync would."""
+        self.sync_count += 1
         await trio.lowlevel.checkpoint()
 
     def close(self) -> None:
-        """Keep the files for the next start."""
+        """Do nothing, so that the files remain for the next start."""
 
-    def _existing(self, name: str) -> bytearray:
+    def _get_file(self, name: str) -> bytearray:
         file = self._files.get(name)
         if file is None:
             raise FileNotFoundError(errno.ENOENT, "No such file", name)
@@ -85,7 +82,7 @@ class _MemoryAppendFile:
         self._disk = disk
         self._file = file
         self._is_synced = False
-        self._waiting = trio.lowlevel.ParkingLot()
+        self._sync_waiters = trio.lowlevel.ParkingLot()
 
     @property
     def size(self) -> int:
@@ -98,34 +95,34 @@ class _MemoryAppendFile:
     async def sync(self) -> None:
         await self._disk.sync()
 
-    def begin_sync(self) -> bool:
-        self._disk.syncs += 1
+    def start_sync(self) -> bool:
+        self._disk.sync_count += 1
         self._is_synced = True
-        self._waiting.unpark_all()
+        self._sync_waiters.unpark_all()
         return True
 
-    async def synced(self) -> None:
+    async def wait_synced(self) -> None:
         if self._is_synced:
             await trio.lowlevel.checkpoint()
         while not self._is_synced:
-            await self._waiting.park()
+            await self._sync_waiters.park()
         self._is_synced = False
 
-    def has_synced(self) -> bool:
+    def poll_synced(self) -> bool:
         was_synced, self._is_synced = self._is_synced, False
         return was_synced
 
-    def write_again(self, offset: int, data: bytes) -> None:
+    def overwrite(self, offset: int, data: bytes) -> None:
         self._file[offset : offset + len(data)] = data
 
-    def write_zeros(self, size: int) -> None:
+    def prefill_zeros(self, size: int) -> None:
         pass
 
     def truncate(self, size: int) -> None:
         del self._file[size:]
 
     def close(self) -> None:
-        """Nothing is held."""
+        """Do nothing, since there is no descriptor."""
 
 
 class _MemoryReadFile:
@@ -135,8 +132,8 @@ class _MemoryReadFile:
     def read(self, offset: int, size: int) -> bytes:
         return bytes(self._file[offset : offset + size])
 
-    def evict(self, offset: int, size: int) -> None:
-        """There is no cache."""
+    def evict_from_page_cache(self, offset: int, size: int) -> None:
+        """Do nothing, since there is no page cache."""
 
     def close(self) -> None:
-        """Nothing is held."""
+        """Do nothing, since there is no descriptor."""

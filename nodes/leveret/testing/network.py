@@ -1,8 +1,7 @@
-"""A network in memory, between the nodes of one test and their clients.
+"""An in-memory network between the nodes of one test and their clients.
 
-A `Network` makes `Host`s, and a host makes sockets, as `trio.socket` makes those of the system; so
-a node runs on it unchanged, and everything else in the process keeps its own sockets. What TCP
-promises holds: order, back-pressure, an end that is seen. Nothing takes time.
+A `Host` creates sockets as `trio.socket` does, so a node runs on it unchanged. Connections have
+TCP's ordering, back-pressure and end of stream, but no latency.
 """
 
 from __future__ import annotations
@@ -22,15 +21,15 @@ if TYPE_CHECKING:
     from typing_extensions import Buffer
 
 WINDOW_BYTES: Final = 1 << 18
-"""What one direction of a connection holds until it is read; then senders wait."""
+"""The maximum number of unread bytes in one direction of a connection, before senders block."""
 LOOPBACK: Final = "127.0.0.1"
-"""Where every connection seems to come from: the nodes trust their own machine."""
+"""The source address of every connection, so that nodes treat clients as local."""
 
 Address = tuple[str, int]
 
 
 class Network:
-    """Who listens where."""
+    """The listening sockets and free ports of an in-memory network."""
 
     def __init__(self) -> None:
         self.listeners: dict[Address, _Backlog] = {}
@@ -38,7 +37,7 @@ class Network:
 
 
 class Host:
-    """One machine on the network: what `trio.socket` is for the real one."""
+    """One machine on the in-memory network, with the interface of `trio.socket`."""
 
     def __init__(self, network: Network) -> None:
         self._network = network
@@ -62,7 +61,7 @@ class Host:
         proto: int = 0,
         flags: int = 0,
     ) -> Sequence[tuple[int, int, int, str, Address]]:
-        """Return `host` as it is: names need no resolving here."""
+        """Return `host` unchanged, because this network needs no name resolution."""
         await trio.lowlevel.checkpoint()
         return [(std.AF_INET, std.SOCK_STREAM, 0, "", (host, port))]
 
@@ -70,7 +69,7 @@ class Host:
         """Return a socket connected to `address`.
 
         Raises:
-            OSError: nobody listens there.
+            OSError: no socket is listening at that address.
         """
         socket = self.socket()
         try:
@@ -90,50 +89,50 @@ class _Pipe:
     """One direction of a connection."""
 
     def __init__(self) -> None:
-        self.data = bytearray()
-        self.is_finished = False
-        """No more will come."""
+        self.unread_data = bytearray()
+        self.is_eof = False
+        """Whether the sender has closed this direction."""
         self.is_reset = False
-        self.changed = trio.lowlevel.ParkingLot()
+        self.waiters = trio.lowlevel.ParkingLot()
 
-    def finish(self) -> None:
-        self.is_finished = True
-        self.changed.unpark_all()
+    def send_eof(self) -> None:
+        self.is_eof = True
+        self.waiters.unpark_all()
 
     def reset(self) -> None:
         self.is_reset = True
-        self.data.clear()
-        self.changed.unpark_all()
+        self.unread_data.clear()
+        self.waiters.unpark_all()
 
 
 class _Backlog:
     """Connections to a listening socket that wait to be accepted."""
 
-    def __init__(self, siblings: set[MemorySocket]) -> None:
-        self.siblings = siblings
-        self.waiting: deque[MemorySocket] = deque()
-        self.arrived = trio.lowlevel.ParkingLot()
+    def __init__(self, host_sockets: set[MemorySocket]) -> None:
+        self.host_sockets = host_sockets
+        self.unaccepted_sockets: deque[MemorySocket] = deque()
+        self.accept_waiters = trio.lowlevel.ParkingLot()
 
     def put(self, socket: MemorySocket) -> None:
-        self.waiting.append(socket)
-        self.arrived.unpark_all()
+        self.unaccepted_sockets.append(socket)
+        self.accept_waiters.unpark_all()
 
 
 class MemorySocket(trio.socket.SocketType):
-    """As much of a trio socket as a node and its client use.
+    """An in-memory socket with the part of trio's interface that nodes and clients use.
 
-    siblings: all sockets of the same host.
+    host_sockets: all sockets of the same host.
     """
 
-    def __init__(self, network: Network, siblings: set[MemorySocket]) -> None:
+    def __init__(self, network: Network, host_sockets: set[MemorySocket]) -> None:
         self._network = network
-        self._siblings = siblings
-        self._own: Address = (LOOPBACK, 0)
-        self._peer: Address | None = None
+        self._host_sockets = host_sockets
+        self._local_address: Address = (LOOPBACK, 0)
+        self._peer_address: Address | None = None
         self._is_closed = False
         self._backlog: _Backlog | None = None
         self._incoming, self._outgoing = _Pipe(), _Pipe()
-        siblings.add(self)
+        host_sockets.add(self)
 
     @property
     def family(self) -> std.AddressFamily:
@@ -149,31 +148,31 @@ class MemorySocket(trio.socket.SocketType):
 
     @property
     def did_shutdown_SHUT_WR(self) -> bool:  # noqa: N802 - as trio names it
-        return self._outgoing.is_finished
+        return self._outgoing.is_eof
 
     def setsockopt(self, *args: object) -> None:
-        """There is nothing to tune."""
+        """Ignore the option."""
 
     def getsockname(self) -> Address:
-        return self._own
+        return self._local_address
 
     def getpeername(self) -> Address:
-        if self._peer is None or self._is_closed:
-            raise _error(errno.ENOTCONN)
-        return self._peer
+        if self._peer_address is None or self._is_closed:
+            raise _os_error(errno.ENOTCONN)
+        return self._peer_address
 
-    # Listening.
+    # The following methods are for listening sockets.
 
     async def bind(self, address: object) -> None:
         await trio.lowlevel.checkpoint()
         host, port = _host_and_port(address)
-        self._own = host, port or next(self._network.free_ports)
-        if self._own in self._network.listeners:
-            raise _error(errno.EADDRINUSE)
+        self._local_address = host, port or next(self._network.free_ports)
+        if self._local_address in self._network.listeners:
+            raise _os_error(errno.EADDRINUSE)
 
     def listen(self, backlog: int = 128) -> None:
-        self._backlog = _Backlog(self._siblings)
-        self._network.listeners[self._own] = self._backlog
+        self._backlog = _Backlog(self._host_sockets)
+        self._network.listeners[self._local_address] = self._backlog
 
     async def accept(self) -> tuple[MemorySocket, Address]:
         await trio.lowlevel.checkpoint()
@@ -181,101 +180,105 @@ class MemorySocket(trio.socket.SocketType):
         while True:
             if self._is_closed or backlog is None:
                 raise trio.ClosedResourceError("the socket was closed")
-            if backlog.waiting:
-                accepted = backlog.waiting.popleft()
+            if backlog.unaccepted_sockets:
+                accepted = backlog.unaccepted_sockets.popleft()
                 return accepted, accepted.getpeername()
-            await backlog.arrived.park()
+            await backlog.accept_waiters.park()
 
-    # Connecting.
+    # The following methods establish a connection.
 
     async def connect(self, address: object) -> None:
         await trio.lowlevel.checkpoint()
-        self._peer = _host_and_port(address)
-        backlog = self._network.listeners.get(self._peer)
+        self._peer_address = _host_and_port(address)
+        backlog = self._network.listeners.get(self._peer_address)
         if backlog is None:
-            raise _error(errno.ECONNREFUSED)
-        self._own = LOOPBACK, next(self._network.free_ports)
-        far = MemorySocket(self._network, backlog.siblings)
-        far._be_other_end(self._own, self._peer, self._outgoing, self._incoming)
-        # Accepted by the system; the program learns of it when it asks.
-        backlog.put(far)
+            raise _os_error(errno.ECONNREFUSED)
+        self._local_address = LOOPBACK, next(self._network.free_ports)
+        server_end = MemorySocket(self._network, backlog.host_sockets)
+        server_end._attach_to_peer(
+            self._local_address, self._peer_address, self._outgoing, self._incoming
+        )
+        # As with TCP, the connection is established before the server calls `accept`.
+        backlog.put(server_end)
 
-    def _be_other_end(self, peer: Address, own: Address, incoming: _Pipe, outgoing: _Pipe) -> None:
-        self._peer, self._own = peer, own
+    def _attach_to_peer(
+        self, peer: Address, local: Address, incoming: _Pipe, outgoing: _Pipe
+    ) -> None:
+        self._peer_address, self._local_address = peer, local
         self._incoming, self._outgoing = incoming, outgoing
 
-    # Conversing.
+    # The following methods send and receive data.
 
     async def send(self, data: Buffer, flags: int = 0) -> int:
         await trio.lowlevel.checkpoint()
         while not (sent := self.send_now(data)) and memoryview(data):
-            await self._outgoing.changed.park()
+            await self._outgoing.waiters.park()
         return sent
 
     def send_now(self, data: Buffer) -> int:
-        """Send what there is room for (see `transport.send_now`)."""
+        """Send as much as fits into the window, and return the number of bytes sent."""
         pipe = self._outgoing
-        self._check(pipe)
-        if pipe.is_finished:
-            raise _error(errno.EPIPE)
-        part = memoryview(data)[: WINDOW_BYTES - len(pipe.data)]
+        self._check_usable(pipe)
+        if pipe.is_eof:
+            raise _os_error(errno.EPIPE)
+        part = memoryview(data)[: WINDOW_BYTES - len(pipe.unread_data)]
         if part:
-            pipe.data += part
-            pipe.changed.unpark_all()
+            pipe.unread_data += part
+            pipe.waiters.unpark_all()
         return len(part)
 
     async def recv(self, buflen: int, flags: int = 0) -> bytes:
         await trio.lowlevel.checkpoint()
         pipe = self._incoming
         while True:
-            self._check(pipe)
-            if pipe.data:
-                part = bytes(pipe.data[:buflen])
+            self._check_usable(pipe)
+            if pipe.unread_data:
+                part = bytes(pipe.unread_data[:buflen])
                 if flags != std.MSG_PEEK:
-                    del pipe.data[:buflen]
-                    pipe.changed.unpark_all()
+                    del pipe.unread_data[:buflen]
+                    pipe.waiters.unpark_all()
                 return part
-            if pipe.is_finished:
+            if pipe.is_eof:
                 return b""
-            await pipe.changed.park()
+            await pipe.waiters.park()
 
     def shutdown(self, how: int) -> None:
-        if self._peer is None or self._is_closed:
-            raise _error(errno.ENOTCONN)
+        if self._peer_address is None or self._is_closed:
+            raise _os_error(errno.ENOTCONN)
         if how in {std.SHUT_WR, std.SHUT_RDWR}:
-            self._outgoing.finish()
+            self._outgoing.send_eof()
 
-    # Ending.
+    # The following methods close the socket.
 
     def close(self) -> None:
         if self._is_closed:
             return
         self._is_closed = True
-        self._outgoing.finish()
-        # Whoever goes on sending to us learns that nobody reads it.
+        self._outgoing.send_eof()
+        # Make the peer's further sends fail.
         self._incoming.reset()
         if self._backlog is not None:
-            self._backlog.arrived.unpark_all()
-        self._forget()
+            self._backlog.accept_waiters.unpark_all()
+        self._unregister()
 
     def reset(self) -> None:
-        """End its connection for both sides, as a crash does: what was not read is lost too."""
+        """Reset the connection for both sides and discard unread data, as after a crash."""
         self._outgoing.reset()
         self._incoming.reset()
-        self._forget()
+        self._unregister()
 
-    def _forget(self) -> None:
-        self._siblings.discard(self)
+    def _unregister(self) -> None:
+        self._host_sockets.discard(self)
         if self._backlog is not None:
-            self._network.listeners.pop(self._own, None)
+            self._network.listeners.pop(self._local_address, None)
 
-    def _check(self, pipe: _Pipe) -> None:
+    def _check_usable(self, pipe: _Pipe) -> None:
         if self._is_closed:
             raise trio.ClosedResourceError("the socket was closed")
-        if self._peer is None:
-            raise _error(errno.ENOTCONN)
+        if self._peer_address is None:
+            raise _os_error(errno.ENOTCONN)
         if pipe.is_reset:
-            raise _error(errno.ECONNRESET)
+            raise _os_error(errno.ECONNRESET)
 
 
 def _host_and_port(address: object) -> Address:
@@ -286,5 +289,5 @@ def _host_and_port(address: object) -> Address:
             raise ValueError(f"{address!r} is not an address of the form (host, port)")
 
 
-def _error(number: int) -> OSError:
-    return OSError(number, os.strerror(number))
+def _os_error(error_code: int) -> OSError:
+    return OSError(error_code, os.strerror(error_code))

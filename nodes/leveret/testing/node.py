@@ -1,4 +1,4 @@
-"""One node of a test, over all its lives."""
+"""One node of a test, which can be killed and restarted."""
 
 from __future__ import annotations
 
@@ -10,19 +10,19 @@ import trio
 from leveret.node.configuration.sections import NodeConfig
 from leveret.node.endpoints import Endpoints
 from leveret.server.boot import serve_until
-from leveret.server.environment import Management
-from leveret.transport import Address, Sockets
+from leveret.server.environment import ManagementServer
+from leveret.transport import Address, SocketFactory
 
 from .disk import MemoryDisk
+from .environment import WallClock, make_environment
 from .network import Host
-from .outside import WallClock, outside
 
 
 class NodeUnderTest:
-    """A node that is started, killed and started again on the same disk.
+    """A node that can be started, killed and restarted on the same in-memory disk.
 
-    clients: where its sockets for clients come from; None for its host's, in memory.
-    management: what serves HTTP; None: nothing.
+    client_sockets: the socket factory for client connections; None for in-memory sockets.
+    management: the HTTP server, or None for no HTTP.
     """
 
     def __init__(
@@ -31,98 +31,103 @@ class NodeUnderTest:
         *,
         nursery: trio.Nursery,
         host: Host,
-        clients: Sockets | None,
+        client_sockets: SocketFactory | None,
         clock: WallClock,
         rng: Random,
-        management: Management | None = None,
+        management: ManagementServer | None = None,
     ) -> None:
         self.disk = MemoryDisk()
         self._config = config
         self._nursery = nursery
         self._host = host
-        self._outside = outside(
+        self._environment = make_environment(
             self.disk,
             clock=clock,
             rng=rng,
-            client_sockets=host if clients is None else clients,
+            client_sockets=host if client_sockets is None else client_sockets,
             peer_sockets=host,
             management=management,
         )
         self.management_urls: tuple[str, ...] = ()
-        """Where tools reach it, if its settings have them do."""
+        """The URLs of the node's HTTP API, if it is enabled."""
         self.mqtt_addresses: tuple[Address, ...] = ()
-        """Likewise MQTT clients; another port after each start."""
+        """The node's MQTT addresses. The ports change with each start."""
         self.stomp_addresses: tuple[Address, ...] = ()
-        """Likewise STOMP clients."""
+        """The addresses on which the node listens for STOMP clients."""
         self.stream_addresses: tuple[Address, ...] = ()
-        """Likewise clients of the stream protocol."""
-        self._life: _Life | None = None
+        """The node's addresses for the stream protocol."""
+        self._current_run: _NodeRun | None = None
 
     @property
     def is_running(self) -> bool:
-        """Whether it was started, and neither killed nor stopped since."""
-        return self._life is not None
+        """Whether the node has been started and not killed or stopped since."""
+        return self._current_run is not None
 
     @property
     def address(self) -> Address:
-        """Where clients reach it; known from its first start on."""
+        """The node's AMQP address. The port is known after the first start."""
         return self._config.amqp.listen[0]
 
     def start(self) -> None:
-        """Start it; `until_ready` waits until it serves clients."""
-        if self._life is None:
-            self._life = _Life()
-            self._nursery.start_soon(self._live, self._life)
+        """Start the node in the background. Use `wait_ready` to wait for it."""
+        if self._current_run is None:
+            self._current_run = _NodeRun()
+            self._nursery.start_soon(self._serve, self._current_run)
 
-    async def until_ready(self) -> None:
-        """Wait until it serves clients."""
-        assert self._life is not None, "the node was not started"
-        await self._life.is_ready.wait()
+    async def wait_ready(self) -> None:
+        """Wait until the node serves clients."""
+        assert self._current_run is not None, "the node was not started"
+        await self._current_run.ready.wait()
 
     def crash(self) -> None:
-        """Have it end at once, as SIGKILL does: its disk keeps what was written, nobody is told."""
-        life, self._life = self._life, None
-        if life is not None:
-            life.scope.cancel()
+        """Kill the node like SIGKILL, without waiting. Its disk keeps what was written."""
+        run, self._current_run = self._current_run, None
+        if run is not None:
+            run.cancel_scope.cancel()
             self._host.crash()
 
     async def kill(self) -> None:
-        """Have it end as `crash` does, and wait until it has."""
-        life = self._life
+        """Kill the node like SIGKILL, and wait until it has stopped."""
+        run = self._current_run
         self.crash()
-        if life is not None:
-            await life.is_over.wait()
+        if run is not None:
+            await run.finished.wait()
 
     async def stop(self) -> None:
-        """End it in order: it hands over what it leads, and closes its connections."""
-        life, self._life = self._life, None
-        if life is not None:
-            life.stop.set()
-            await life.is_over.wait()
+        """Stop the node gracefully: hand over its leaderships and close its connections."""
+        run, self._current_run = self._current_run, None
+        if run is not None:
+            run.stop_requested.set()
+            await run.finished.wait()
 
-    async def _live(self, life: _Life) -> None:
-        def ready(endpoints: Endpoints) -> None:
-            # The port that the system chose stays the node's, so that its clients find it again.
+    async def _serve(self, run: _NodeRun) -> None:
+        def on_ready(endpoints: Endpoints) -> None:
+            # Keep the assigned port, so that clients can reconnect after a restart.
             amqp = replace(self._config.amqp, listen=endpoints.amqp)
             self._config = replace(self._config, amqp=amqp)
             self.management_urls = endpoints.management
             self.mqtt_addresses = endpoints.mqtt
             self.stomp_addresses = endpoints.stomp
             self.stream_addresses = endpoints.stream
-            life.is_ready.set()
+            run.ready.set()
 
         try:
-            with life.scope:
-                await serve_until(life.stop, self._config, on_ready=ready, outside=self._outside)
+            with run.cancel_scope:
+                await serve_until(
+                    run.stop_requested,
+                    self._config,
+                    on_ready=on_ready,
+                    environment=self._environment,
+                )
         finally:
-            life.is_over.set()
+            run.finished.set()
 
 
-class _Life:
-    """From a start to its end."""
+class _NodeRun:
+    """The state of one run of a node, from its start until it stops."""
 
     def __init__(self) -> None:
-        self.scope = trio.CancelScope()
-        self.stop = trio.Event()
-        self.is_ready = trio.Event()
-        self.is_over = trio.Event()
+        self.cancel_scope = trio.CancelScope()
+        self.stop_requested = trio.Event()
+        self.ready = trio.Event()
+        self.finished = trio.Event()

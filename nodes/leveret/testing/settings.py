@@ -1,4 +1,4 @@
-"""How a node under test is configured: small, quick to agree, and without a folder."""
+"""The configuration of nodes under test: one shard, fast elections and no data folder."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ from leveret.node.configuration.sections import (
     NodeConfig,
     PeersSection,
 )
-from leveret.node.configuration.units import Member
+from leveret.node.configuration.units import StaticMember
 from leveret.testing.network import LOOPBACK
 from leveret.transport import Address, NodeId
 
 AMQP_PORT: Final = 5672
 PEER_PORT: Final = 25_672
-TOKEN: Final = b"leveret.testing: no secret at all"
-"""The nodes of a test are linked in memory, where nobody else can be."""
-FOLDER: Final = Path("in-memory")
-"""Stands where texts name the data folder; there is none."""
+CLUSTER_TOKEN: Final = b"leveret.testing: no secret at all"
+"""The cluster's shared secret. A fixed value is safe, because test nodes connect only in memory."""
+PLACEHOLDER_DATA_DIR: Final = Path("in-memory")
+"""The path that log and error messages show as the data folder. No such folder exists."""
 
-FIXED: Final = frozenset(
+FIXED_SETTINGS: Final = frozenset(
     {
         "amqp.listen",
         "node.cluster",
@@ -38,23 +38,23 @@ FIXED: Final = frozenset(
         "peers.listen",
     }
 )
-"""What the test kit decides."""
+"""The settings that `leveret.testing` chooses, which tests can't override."""
 
 
 def node_configs(
     hosts: Sequence[Address], settings: Mapping[str, object]
 ) -> dict[NodeId, NodeConfig]:
-    """Return the configurations of nodes that take clients at `hosts` and form a cluster.
+    """Return the configurations of a cluster whose nodes serve clients at `hosts`.
 
-    settings: by their names in the reference (`amqp.heartbeat_s`), for all nodes.
+    settings: overrides for all nodes, with names such as `amqp.heartbeat_s`.
 
     Raises:
         ValueError: a setting is unknown, out of range, or not to be set in a test.
     """
     base = _with_settings(
         NodeConfig(
-            # One shard: a test has few queues, and each shard is a group to start and to keep.
-            # Quick elections: nothing here is far away or busy with anything else.
+            # One shard is enough for a test's few queues, and starts faster. Elections can be fast,
+            # because there is no network latency.
             consensus=ConsensusSection(
                 shards=1,
                 heartbeat_s=0.05,
@@ -62,13 +62,13 @@ def node_configs(
                 election_timeout_max_s=0.5,
                 quorum_timeout_s=0.5,
             ),
-            # Only where a test asks for it: the port is the machine's.
+            # The management API is off by default, because it would use a real port.
             management=ManagementSection(listen=()),
         ),
         settings,
     )
     members = tuple(
-        Member(NodeId(number), Address(LOOPBACK, PEER_PORT + number))
+        StaticMember(NodeId(number), Address(LOOPBACK, PEER_PORT + number))
         for number in range(1, len(hosts) + 1)
     )
     return {
@@ -78,8 +78,8 @@ def node_configs(
                 base.node,
                 id=member.id,
                 name=f"node-{member.id}",
-                data_dir=FOLDER,
-                token=TOKEN,
+                data_dir=PLACEHOLDER_DATA_DIR,
+                token=CLUSTER_TOKEN,
                 cluster=members if len(members) > 1 else (),
             ),
             amqp=replace(base.amqp, listen=(host,)),
@@ -94,7 +94,7 @@ def _with_settings(config: NodeConfig, settings: Mapping[str, object]) -> NodeCo
         setting = SETTINGS.get(name)
         if setting is None:
             raise ValueError(f"there is no setting {name!r}: see the configuration reference")
-        if name in FIXED:
+        if name in FIXED_SETTINGS:
             raise ValueError(f"leveret.testing sets {name} itself, so you cannot change it")
         try:
             value = setting.parse(raw)

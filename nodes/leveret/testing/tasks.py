@@ -1,4 +1,4 @@
-"""Workers under test: the real one, in the test's own loop, on a broker in memory."""
+"""Runs a real worker in the test's own event loop, against an in-memory broker."""
 
 from __future__ import annotations
 
@@ -11,20 +11,25 @@ from unittest.mock import patch
 import trio
 from trio.testing import wait_all_tasks_blocked
 
-from leveret.tasks import App, clock
-from leveret.tasks.endpoint.awaiting import on_asyncio
-from leveret.tasks.endpoint.beside import nursery_beside
+from leveret.tasks import App
+from leveret.tasks.config import clock
+from leveret.tasks.endpoint.async_bridge import run_on_asyncio
+from leveret.tasks.endpoint.background import background_nursery
 from leveret.tasks.worker import Worker
 
 from .workflows import Kill, killing, skip_to_timers
 
 HELD_S: Final = 0.2
-"""How long a virtual clock waits for a function in a thread, which may wait for the clock."""
+"""How many real seconds a virtual clock waits for a busy thread before it jumps ahead.
+
+The wait is limited because the thread may only be sleeping."""
 T = TypeVar("T")
 
 
-async def _in_thread(function: Callable[..., T], *args: object, **options: object) -> T:
-    """Run a function in a thread; a clock that jumps when nothing happens does not know of it."""
+async def _run_in_thread_holding_clock(
+    function: Callable[..., T], *args: object, **options: object
+) -> T:
+    """Run a function in a thread, and stop the virtual clock from jumping while it runs."""
     async with trio.open_nursery() as nursery:
         nursery.start_soon(wait_all_tasks_blocked, HELD_S)
         value = await trio.to_thread.run_sync(function, *args, **options)  # type: ignore[arg-type]
@@ -32,11 +37,11 @@ async def _in_thread(function: Callable[..., T], *args: object, **options: objec
     return value
 
 
-async def _on_asyncio(function: Callable[[], Awaitable[T]]) -> T:
-    """Run a coroutine on asyncio, whose thread a virtual clock doesn't know either."""
-    async with nursery_beside() as nursery:
+async def _run_on_asyncio_holding_clock(function: Callable[[], Awaitable[T]]) -> T:
+    """Run a coroutine on asyncio, and stop the virtual clock from jumping while it runs."""
+    async with background_nursery() as nursery:
         nursery.start_soon(wait_all_tasks_blocked, HELD_S)
-        value = await on_asyncio(function)
+        value = await run_on_asyncio(function)
         nursery.cancel_scope.cancel()
     return value
 
@@ -51,30 +56,32 @@ async def worker(
     tasks with `await task.send(…)`, or from other tasks.
 
     - `url`: the broker's URL, from `leveret.testing.broker`.
-    - `kill`: each workflow run loses its worker at every step, and is replayed.
-    - `skip_time`: when all runs are waiting, the virtual clock jumps to the next workflow timer.
+    - `kill`: simulate a worker crash at every step of a workflow, so that the workflow is replayed.
+    - `skip_time`: when all workflows are waiting, the virtual clock jumps to the next workflow
+      timer.
     """
-    # Of the loop's clock itself, which the threads of tasks may ask, too.
-    passes = trio.lowlevel.current_clock()
-    zero = clock.now() - timedelta(seconds=passes.current_time())
+    # Use the clock object directly, so that task threads can read it too.
+    loop_clock = trio.lowlevel.current_clock()
+    epoch = clock.now() - timedelta(seconds=loop_clock.current_time())
 
     def now() -> datetime:
-        return zero + timedelta(seconds=passes.current_time())
+        return epoch + timedelta(seconds=loop_clock.current_time())
 
     app.conf.broker_url = url
-    made = Worker(app, **{"concurrency": 4, "heartbeats": False, **options})  # type: ignore[arg-type]  # as Worker says
+    test_worker = Worker(app, **{"concurrency": 4, "heartbeats": False, **options})  # type: ignore[arg-type]  # as Worker says
     with (
-        patch("leveret.tasks.clock.now", now),
-        patch("leveret.tasks.worker.lanes.in_thread", _in_thread),
-        patch("leveret.tasks.workflows.flow.on_asyncio", _on_asyncio),
-        patch("leveret.tasks.worker.lanes.REST_S", 0),  # a virtual clock would not wait for them
+        patch("leveret.tasks.config.clock.now", now),
+        patch("leveret.tasks.worker.thread_pool.run_sync_in_thread", _run_in_thread_holding_clock),
+        patch("leveret.tasks.workflows.flow.run_on_asyncio", _run_on_asyncio_holding_clock),
+        # Make idle threads exit at once, because the virtual clock wouldn't wait for their timeout.
+        patch("leveret.tasks.worker.thread_pool.IDLE_TIMEOUT_S", 0),
         killing(kill),
     ):
-        async with nursery_beside() as nursery:
+        async with background_nursery() as nursery:
             skipping = trio.CancelScope()
             if skip_time:
-                await nursery.start(skip_to_timers, made, skipping)
-            await nursery.start(made.run)
-            yield made
+                await nursery.start(skip_to_timers, test_worker, skipping)
+            await nursery.start(test_worker.run)
+            yield test_worker
             skipping.cancel()
-            made.stop()
+            test_worker.stop()

@@ -1,4 +1,4 @@
-"""Workflows under test: workers that die at every step, and a clock that jumps to each timer."""
+"""Helpers to test workflows: kill the worker at every step, or skip ahead to timers."""
 
 from __future__ import annotations
 
@@ -12,30 +12,33 @@ import trio
 from trio.testing import MockClock
 
 from leveret.histories import records
-from leveret.tasks.endpoint.replies import Meta
+from leveret.tasks.endpoint.result_cache import TaskMeta
 from leveret.tasks.worker import Worker
 from leveret.tasks.workflows import messages
 from leveret.tasks.workflows.activation import Activation
-from leveret.tasks.workflows.reader import Delivered
+from leveret.tasks.workflows.reader import DeliveredRecord
 from leveret.tasks.workflows.scheduler import Step
-from leveret.tasks.workflows.steps import Steps
-from leveret.tasks.workflows.writer import Writer
+from leveret.tasks.workflows.steps import StepExecutor
+from leveret.tasks.workflows.writer import RunWriter
 
 Kill = Literal["after_step", "during_step"]
-"""during_step: also when a function has returned but isn't recorded yet, so it runs twice."""
+"""When to simulate a worker crash in a workflow.
+
+"after_step" crashes after each step. "during_step" also crashes before each step's result is
+recorded, so that each step runs twice."""
 QUIET_S: Final = 5.0
-"""The clock jumps when no run and no task has been active for so many virtual seconds."""
+"""How many virtual seconds all workflows and tasks must be idle before the clock jumps."""
 
 
 @contextmanager
 def killing(when: Kill | None) -> Iterator[None]:
-    """Make the worker lose all that it knows about a run at every step."""
+    """Make the worker forget a workflow run at every step, as if it had crashed."""
     if when is not None and when not in get_args(Kill):
         raise ValueError(f"kill must be 'after_step' or 'during_step', not {when!r}")
-    record, lost = Steps.settle, set[str]()
+    record, lost = StepExecutor.record_outcome, set[str]()
 
-    async def record_the_second_time(steps: Steps, step: Step, meta: Meta) -> None:
-        key = steps.reader.history.key(step.place)
+    async def record_on_second_attempt(steps: StepExecutor, step: Step, meta: TaskMeta) -> None:
+        key = steps.reader.history.step_key(step.step_id)
         if when != "during_step" or key in lost:
             await record(steps, step, meta)
         else:
@@ -44,8 +47,8 @@ def killing(when: Kill | None) -> Iterator[None]:
             steps.reader.stop.set()
 
     with (
-        patch.object(Activation, "forgets", when is not None),
-        patch.object(Steps, "settle", record_the_second_time),
+        patch.object(Activation, "replays_every_step", when is not None),
+        patch.object(StepExecutor, "record_outcome", record_on_second_attempt),
     ):
         yield
 
@@ -53,20 +56,23 @@ def killing(when: Kill | None) -> Iterator[None]:
 async def skip_to_timers(
     worker: Worker, scope: trio.CancelScope, *, task_status: trio.TaskStatus[None]
 ) -> None:
-    """Move a virtual clock to the next timer whenever nothing else happens, within `scope`."""
-    passes = trio.lowlevel.current_clock()
-    if not isinstance(passes, MockClock):
+    """Advance the virtual clock to the next workflow timer whenever the worker is idle.
+
+    Run until `scope` is cancelled.
+    """
+    loop_clock = trio.lowlevel.current_clock()
+    if not isinstance(loop_clock, MockClock):
         raise TypeError("skip_time needs a virtual clock: add the fixture autojump_clock")
     timers: list[int] = []
     running, ended = 0, 0
-    wake_at, run = Writer.wake_at, Activation.run
+    wake_at, run = RunWriter.wake_at, Activation.run
 
-    async def note_timer(writer: Writer, wakeup: records.Record, due_ms: int) -> None:
+    async def record_timer(writer: RunWriter, wakeup: records.Record, due_ms: int) -> None:
         if wakeup.kind == records.TIMER:
             heappush(timers, due_ms)
         await wake_at(writer, wakeup, due_ms)
 
-    async def count(activation: Activation) -> list[Delivered]:
+    async def run_and_count(activation: Activation) -> list[DeliveredRecord]:
         nonlocal running, ended
         running += 1
         try:
@@ -74,10 +80,14 @@ async def skip_to_timers(
         finally:
             running, ended = running - 1, ended + 1
 
-    with scope, patch.object(Writer, "wake_at", note_timer), patch.object(Activation, "run", count):
+    with (
+        scope,
+        patch.object(RunWriter, "wake_at", record_timer),
+        patch.object(Activation, "run", run_and_count),
+    ):
         task_status.started()
         while True:
             before = ended
             await trio.sleep(QUIET_S)
             if timers and not running and ended == before and not worker.registry.active:
-                passes.jump(max(heappop(timers) - messages.now_ms(), 0) / 1000)
+                loop_clock.jump(max(heappop(timers) - messages.now_ms(), 0) / 1000)

@@ -6,65 +6,65 @@ from random import Random
 
 import pytest
 
-from leveret.broker.channels.confirms import Confirms
+from leveret.broker.channels.confirms import ConfirmTracker
 
 
-def taken(confirms: Confirms) -> list[tuple[int, bool, bool]]:
-    return [confirm[:3] for confirm in confirms.take()]
+def taken(confirms: ConfirmTracker) -> list[tuple[int, bool, bool]]:
+    return [confirm[:3] for confirm in confirms.take_frames()]
 
 
 def test_consecutive_messages_become_one_frame() -> None:
-    confirms = Confirms()
-    confirms.done(1, 2, refused=False)
-    confirms.done(3, 3, refused=False)
+    confirms = ConfirmTracker()
+    confirms.record_outcome(1, 2, refused=False)
+    confirms.record_outcome(3, 3, refused=False)
 
     assert taken(confirms) == [(5, True, False)]
     assert taken(confirms) == []
 
 
 def test_a_single_message_is_not_multiple() -> None:
-    confirms = Confirms()
-    confirms.done(1, 1, refused=False)
+    confirms = ConfirmTracker()
+    confirms.record_outcome(1, 1, refused=False)
     assert taken(confirms) == [(1, False, False)]
-    confirms.done(2, 1, refused=False)
+    confirms.record_outcome(2, 1, refused=False)
     assert taken(confirms) == [(2, False, False)]
 
 
 def test_later_messages_wait_for_an_earlier_one() -> None:
-    confirms = Confirms()
-    confirms.done(3, 2, refused=False)
-    confirms.done(2, 1, refused=True)
+    confirms = ConfirmTracker()
+    confirms.record_outcome(3, 2, refused=False)
+    confirms.record_outcome(2, 1, refused=True)
     assert taken(confirms) == []
-    assert confirms.waiting
+    assert confirms.unsent_outcomes
 
-    confirms.done(1, 1, refused=False)
+    confirms.record_outcome(1, 1, refused=False)
 
     assert taken(confirms) == [(1, False, False), (2, False, True), (4, True, False)]
-    assert not confirms.waiting
+    assert not confirms.unsent_outcomes
 
 
 def test_a_late_message_is_not_waited_for_until_it_is_done() -> None:
-    confirms = Confirms()
-    confirms.done(2, 2, refused=False)
-    confirms.go_ahead()
+    confirms = ConfirmTracker()
+    confirms.record_outcome(2, 2, refused=False)
+    confirms.skip_oldest()
     assert taken(confirms) == [(2, False, False), (3, False, False)]
-    confirms.done(5, 1, refused=True)
+    confirms.record_outcome(5, 1, refused=True)
     assert taken(confirms) == [(5, False, True)]
 
-    confirms.done(1, 1, refused=False)
-    confirms.done(6, 1, refused=False)
+    confirms.record_outcome(1, 1, refused=False)
+    confirms.record_outcome(6, 1, refused=False)
     assert taken(confirms) == [(1, False, False)]
-    confirms.done(4, 1, refused=False)
+    confirms.record_outcome(4, 1, refused=False)
     assert taken(confirms) == [(6, True, False)]
 
 
 def test_each_returned_message_has_a_frame_in_its_turn() -> None:
-    confirms = Confirms()
-    confirms.done(2, 2, refused=False, returned=(b"two", b"three"))
-    confirms.done(1, 1, refused=False)
-    confirms.done(4, 1, refused=False)
+    confirms = ConfirmTracker()
+    confirms.record_outcome(2, 2, refused=False, returned=(b"two", b"three"))
+    confirms.record_outcome(1, 1, refused=False)
+    confirms.record_outcome(4, 1, refused=False)
 
-    frames = [(frame.tag, frame.multiple, frame.returned) for frame in confirms.take()]
+    frames = [(frame.tag, frame.multiple, frame.returned) for frame in confirms.take_frames()]
     assert frames == [(1, False, None), (2, False, b"two"), (3, False, b"three"), (4, False, None)]
 
 
@@ -78,11 +78,11 @@ def test_each_message_is_told_once_with_its_outcome_first(seed: int, is_hurried:
         runs.append((first, count, random.random() < 0.3))
         first += count
     random.shuffle(runs)
-    confirms, told = Confirms(), dict[int, bool]()
+    confirms, told = ConfirmTracker(), dict[int, bool]()
     for position, (start, count, refused) in enumerate(runs):
-        confirms.done(start, count, refused=refused)
+        confirms.record_outcome(start, count, refused=refused)
         if is_hurried and random.random() < 0.3:
-            confirms.go_ahead()
+            confirms.skip_oldest()
         if position % 3 == 0 or position == len(runs) - 1:
             for tag, multiple, is_refused in taken(confirms):
                 # As clients do: a multiple settles all that is still open up to the tag.

@@ -8,9 +8,9 @@ import trio
 from leveret.amqp import spec
 from leveret.amqp.events import ContentReceived
 from leveret.amqp.method import Method
-from leveret.broker.channels.operations.asking import WITHIN_S
+from leveret.broker.channels.operations.requests import REQUEST_TIMEOUT_S
+from leveret.catalog.apply_tracker import CHANNEL
 from leveret.catalog.commands import DeleteQueue
-from leveret.catalog.everywhere import CHANNEL
 from leveret.transport import NodeId
 from tests.broker.connections.test_connection import declared
 from tests.broker.node_lab import Client, Lab, lab
@@ -133,7 +133,7 @@ async def test_a_client_hears_why_nothing_can_be_declared(
         node.catalog_group.hold()
 
         client.says(1, asked)
-        await trio.sleep(WITHIN_S + 1)
+        await trio.sleep(REQUEST_TIMEOUT_S + 1)
 
         (closed,) = await client.hears_methods()
         assert isinstance(closed, spec.ConnectionClose)

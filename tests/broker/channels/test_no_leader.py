@@ -9,8 +9,8 @@ from trio.testing import MockClock
 from leveret.amqp import spec
 from leveret.amqp.events import ContentReceived, MethodReceived
 from leveret.amqp.method import Method
-from leveret.broker.channels.operations.asking import LED_WITHIN_S, WITHIN_S
-from leveret.broker.channels.operations.consumers import COMES_BACK
+from leveret.broker.channels.operations.consumers import RECONNECT_ARGUMENT
+from leveret.broker.channels.operations.requests import NO_LEADER_TIMEOUT_S, REQUEST_TIMEOUT_S
 from leveret.client import connect
 from leveret.testing import cluster
 from tests.broker.node_lab import Client, Lab, lab
@@ -43,7 +43,7 @@ async def test_a_declaration_is_answered_with_what_this_node_knows(
 
         client.says(1, spec.QueueDeclare(queue="q", durable=True, passive=passive))
         assert await client.hears() == []
-        await trio.sleep(LED_WITHIN_S + 0.1)
+        await trio.sleep(NO_LEADER_TIMEOUT_S + 0.1)
 
         answer = spec.QueueDeclareOk(queue="q", message_count=3, consumer_count=0)
         assert [answer] == await client.hears_methods()
@@ -55,7 +55,7 @@ async def test_a_declaration_waits_for_a_leader_that_is_slow(autojump_clock: Moc
         node.shard_group.hold()
         client.publishes("q")
         client.says(1, spec.QueueDeclare(queue="q", durable=True))
-        await trio.sleep(WITHIN_S / 2)
+        await trio.sleep(REQUEST_TIMEOUT_S / 2)
         assert await client.hears() == []
 
         node.shard_group.release()
@@ -71,7 +71,7 @@ async def test_a_consumer_gets_its_messages_from_the_next_leader(
         client = await with_messages(node, 2)
         node.shard_group.lose_leader()
         client.says(1, spec.BasicConsume(queue="q", consumer_tag="c"))
-        await trio.sleep(LED_WITHIN_S + 0.1)
+        await trio.sleep(NO_LEADER_TIMEOUT_S + 0.1)
         assert [spec.BasicConsumeOk(consumer_tag="c")] == await client.hears_methods()
 
         node.shard_group.find_leader()
@@ -87,7 +87,7 @@ async def test_of_two_that_wait_for_a_leader_one_may_have_the_queue_for_itself(
         node.shard_group.lose_leader()
         other.says(1, spec.BasicConsume(queue="q", consumer_tag="mine", exclusive=True))
         client.says(1, spec.BasicConsume(queue="q", consumer_tag="c"))
-        await trio.sleep(LED_WITHIN_S + 0.1)
+        await trio.sleep(NO_LEADER_TIMEOUT_S + 0.1)
         assert [spec.BasicConsumeOk(consumer_tag="c")] == await client.hears_methods()
         assert await other.hears() == []
 
@@ -111,10 +111,10 @@ async def test_who_comes_back_for_itself_is_told_if_another_one_has_the_queue(
         await other.hears()
         node.shard_group.lose_leader()
         mine = spec.BasicConsume(
-            queue="q", consumer_tag="mine", exclusive=True, arguments={COMES_BACK: True}
+            queue="q", consumer_tag="mine", exclusive=True, arguments={RECONNECT_ARGUMENT: True}
         )
         client.says(1, mine)
-        await trio.sleep(LED_WITHIN_S + 0.1)
+        await trio.sleep(NO_LEADER_TIMEOUT_S + 0.1)
         assert [spec.BasicConsumeOk(consumer_tag="mine")] == await client.hears_methods()
 
         node.shard_group.find_leader()
@@ -135,7 +135,7 @@ async def test_what_needs_a_leader_is_refused(asked: Method, autojump_clock: Moc
         node.shard_group.lose_leader()
 
         client.says(1, asked)
-        await trio.sleep(WITHIN_S + 1)
+        await trio.sleep(REQUEST_TIMEOUT_S + 1)
 
         assert f"NOT_FOUND - queue 'q' in vhost '/' {SAYS}" == await refused(client)
 
@@ -151,7 +151,7 @@ async def test_behind_a_publish_that_no_leader_takes_nothing_waits_for_ever(
 
         client.publishes("other")
         client.says(1, spec.BasicGet(queue="q"))
-        await trio.sleep(WITHIN_S + 1)
+        await trio.sleep(REQUEST_TIMEOUT_S + 1)
 
         text = f"NOT_FOUND - queue 'q' in vhost '/', or one that this channel published to, {SAYS}"
         assert text == await refused(client)

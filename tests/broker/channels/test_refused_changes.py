@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from leveret.amqp import spec
-from leveret.broker.channels.operations.asking import error_of_refusal
+from leveret.broker.channels.operations.requests import refusal_to_amqp_error
 from leveret.catalog.commands import (
     ARGUMENTS_BYTES_MAX,
     AnyCommand,
@@ -54,7 +54,7 @@ def test_a_declaration_that_is_too_large_for_the_catalog_is_refused_with_its_rea
     refusal = decode(encode(declaration))
     assert isinstance(refusal, Refusal)
 
-    error = error_of_refusal(refusal)
+    error = refusal_to_amqp_error(refusal)
 
     assert ("channel", 406) == (error.scope, error.reply_code)
     assert "invalid declaration: Expected `bytes` of length <= 131072" in error.reply_text

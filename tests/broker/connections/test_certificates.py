@@ -15,13 +15,13 @@ from leveret.broker.access import LoginRefused
 from leveret.broker.connections.certificates import (
     COMMON_NAME,
     SUBJECT_ALTERNATIVE_NAME,
-    LoginFrom,
-    user_of,
+    UserNameSource,
+    user_from_certificate,
 )
 
 Part = list[tuple[ObjectIdentifier, str]]
 
-DN, FROM_CN = LoginFrom(), LoginFrom(COMMON_NAME)
+DN, FROM_CN = UserNameSource(), UserNameSource(COMMON_NAME)
 CN, O = NameOID.COMMON_NAME, NameOID.ORGANIZATION_NAME  # noqa: E741 - the field's name
 
 
@@ -50,7 +50,7 @@ def certificate(*parts: Part, names: Sequence[x509.GeneralName] = ()) -> bytes:
 def test_a_distinguished_name_has_the_most_specific_part_first() -> None:
     shown = certificate([(O, "Hares")], [(NameOID.ORGANIZATIONAL_UNIT_NAME, "#1")], [(CN, "ann")])
 
-    assert user_of(shown, DN) == "CN=ann,OU=\\#1,O=Hares"
+    assert user_from_certificate(shown, DN) == "CN=ann,OU=\\#1,O=Hares"
 
 
 def test_what_is_special_in_a_distinguished_name_is_escaped() -> None:
@@ -61,7 +61,7 @@ def test_what_is_special_in_a_distinguished_name_is_escaped() -> None:
         [(CN, "Jürgen ~\x01")],
     )
 
-    assert user_of(shown, DN) == (
+    assert user_from_certificate(shown, DN) == (
         r"CN=J\C3\BCrgen \7E\01,OU=\ lead and trail\ "
         r",O=\#Acme\, \"Inc\" \+ \<x\>\; \\,C=DE"
     )
@@ -86,7 +86,7 @@ def test_parts_have_the_labels_of_rabbitmq_or_else_numbers() -> None:
         [(NameOID.STATE_OR_PROVINCE_NAME, "st")],
     )
 
-    assert user_of(shown, DN) == (
+    assert user_from_certificate(shown, DN) == (
         "ST=st,L=l,GENERATIONQUALIFIER=gq,INITIALS=i,2.5.4.17=12,2.5.4.46=dq,PSEUDONYM=ps,"
         "SERIALNUMBER=1,TITLE=t,GIVENNAME=gn,SN=sn,2.5.4.9=s,EMAILADDRESS=a@b.c,UID=u1,DC=org"
     )
@@ -95,8 +95,8 @@ def test_parts_have_the_labels_of_rabbitmq_or_else_numbers() -> None:
 def test_several_names_are_joined() -> None:
     shown = certificate([(CN, "one"), (O, "two")], [(CN, "three,x")])
 
-    assert user_of(shown, DN) == r"CN=three\,x,CN=one+O=two"
-    assert user_of(shown, FROM_CN) == "one,three,x"
+    assert user_from_certificate(shown, DN) == r"CN=three\,x,CN=one+O=two"
+    assert user_from_certificate(shown, FROM_CN) == "one,three,x"
 
 
 def test_a_certificate_without_a_common_name_names_nobody() -> None:
@@ -104,7 +104,7 @@ def test_a_certificate_without_a_common_name_names_nobody() -> None:
         LoginRefused,
         match="has no common name",
     ):
-        user_of(certificate([(O, "Hares")]), FROM_CN)
+        user_from_certificate(certificate([(O, "Hares")]), FROM_CN)
 
 
 @pytest.mark.parametrize(
@@ -129,7 +129,10 @@ def test_an_alternative_name_is_found_by_its_kind_and_place(
         ],
     )
 
-    assert user_of(shown, LoginFrom(SUBJECT_ALTERNATIVE_NAME, san_type, index)) == user
+    assert (
+        user_from_certificate(shown, UserNameSource(SUBJECT_ALTERNATIVE_NAME, san_type, index))
+        == user
+    )
 
 
 @pytest.mark.parametrize("names", [[], [x509.DNSName("one.example")]])
@@ -142,11 +145,11 @@ def test_a_certificate_without_such_an_alternative_name_names_nobody(
         LoginRefused,
         match=r"no user name in its subject alternative names .* amqp\.tls_login_san_type",
     ):
-        user_of(shown, LoginFrom(SUBJECT_ALTERNATIVE_NAME, "dns", 1))
+        user_from_certificate(shown, UserNameSource(SUBJECT_ALTERNATIVE_NAME, "dns", 1))
 
 
 def test_no_certificate_and_an_unreadable_one_are_refused() -> None:
     with pytest.raises(LoginRefused, match="the client did not present a TLS certificate"):
-        user_of(None, DN)
+        user_from_certificate(None, DN)
     with pytest.raises(LoginRefused, match="cannot be read"):
-        user_of(b"\x30\x00", DN)
+        user_from_certificate(b"\x30\x00", DN)

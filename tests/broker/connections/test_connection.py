@@ -12,11 +12,11 @@ from trio.testing import MockClock
 from leveret.actors import Ref
 from leveret.amqp import ConnectionState, spec
 from leveret.amqp.events import Ack, ContentReceived, MethodReceived
-from leveret.broker.clients.flow import IN_FLIGHT_BYTES_MAX
-from leveret.broker.connections.connection import CLOSE_WITHIN_S, REPORT
-from leveret.broker.connections.messages import Blocked, HungUp
-from leveret.broker.queues.leader.lead import Lead
-from leveret.broker.queues.messages import LeaderChanged, Written
+from leveret.broker.clients.flow_control import IN_FLIGHT_BYTES_MAX
+from leveret.broker.connections.connection import CLOSE_TIMEOUT_S, WRITTEN_REPORT_MESSAGES
+from leveret.broker.connections.messages import Blocked, ClientDisconnected
+from leveret.broker.queues.leader.queue_leader import QueueLeader
+from leveret.broker.queues.messages import DeliveriesWritten, LeaderChanged
 from leveret.broker.queues.queue import QueueActor, QueueMessage
 from leveret.catalog.commands import DeleteQueue
 from tests.broker.node_lab import HEADER, Client, Lab, lab
@@ -34,7 +34,7 @@ async def declared(client: Client, name: str = "q", *, exclusive: bool = False) 
 def held(node: Lab, name: str = "q") -> tuple[int, int]:
     """Ready and held messages of a queue that nobody asks about."""
     state = node.shard_machine.queues[node.queue(name).uid]
-    return state.live, state.next - 1
+    return state.live_count, state.next_sequence - 1
 
 
 async def counts(client: Client, name: str = "q") -> tuple[int, int]:
@@ -57,7 +57,7 @@ async def test_a_get_of_a_channel_that_closed_while_it_waited_takes_nothing() ->
         node.shard_group.lose_leader()
         client.says(1, spec.BasicGet(queue="q"))
         await client.hears()
-        client.ref.tell(HungUp())
+        client.ref.tell(ClientDisconnected())
         await trio.testing.wait_all_tasks_blocked()
 
         node.shard_group.find_leader()
@@ -72,7 +72,7 @@ async def test_a_consume_whose_connection_ended_while_it_waited_leaves_no_consum
         node.shard_group.lose_leader()
         client.says(1, spec.BasicConsume(queue="q", consumer_tag="c"))
         await client.hears()
-        client.ref.tell(HungUp())
+        client.ref.tell(ClientDisconnected())
         await trio.testing.wait_all_tasks_blocked()
 
         node.shard_group.find_leader()
@@ -91,7 +91,7 @@ async def test_a_consume_that_waits_for_the_catalog_ends_with_its_connection() -
         client.publishes("q")  # consume waits until the queue has this
         client.says(1, spec.BasicConsume(queue="q", consumer_tag="c"))
         await client.hears()
-        client.ref.tell(HungUp())
+        client.ref.tell(ClientDisconnected())
         await trio.testing.wait_all_tasks_blocked()
 
         node.shard_group.release()
@@ -107,7 +107,7 @@ async def test_a_closed_channel_does_not_wait_for_its_operation(
         await declared(client)
         node.shard_group.lose_leader()
         client.says(1, spec.BasicGet(queue="q"), CHANNEL_CLOSE)
-        await trio.sleep(CLOSE_WITHIN_S + 1)
+        await trio.sleep(CLOSE_TIMEOUT_S + 1)
 
         assert [spec.ChannelCloseOk] == [type(m) for m in await client.hears_methods()]
         client.says(1, spec.ChannelOpen())
@@ -122,7 +122,7 @@ async def test_an_exclusive_queue_goes_though_its_connection_ended_before_declar
         node.catalog_group.hold()
         client.says(1, spec.QueueDeclare(queue="mine", exclusive=True))
         await client.hears()
-        client.ref.tell(HungUp())
+        client.ref.tell(ClientDisconnected())
         await trio.testing.wait_all_tasks_blocked()
 
         node.catalog_group.release()
@@ -139,7 +139,7 @@ async def test_a_deleted_exclusive_queue_is_not_kept_by_its_connection() -> None
             client.says(1, spec.QueueDelete(queue="mine"))
             await client.hears()
 
-        client.ref.tell(HungUp())
+        client.ref.tell(ClientDisconnected())
         before = len(node.catalog_group.entries)
         await trio.testing.wait_all_tasks_blocked()
 
@@ -175,14 +175,14 @@ async def test_a_cancelled_consumer_is_let_go_when_its_last_message_is_settled()
         client.says(1, spec.BasicCancel(consumer_tag="c"))
         await client.hears()
         actor = node.queue_actor("q")
-        assert len(actor._desk.consumers) == 1
+        assert len(actor._actor_state.consumers) == 1
 
         client.says(1, spec.BasicAck(delivery_tag=1))
         await client.hears()
 
-        assert not actor._desk.consumers
-        assert isinstance(actor._lead, Lead)
-        assert not actor._lead.dispatcher.consumers
+        assert not actor._actor_state.consumers
+        assert isinstance(actor._leader, QueueLeader)
+        assert not actor._leader.dispatcher.consumers
 
 
 async def test_consumers_get_on_after_their_queue_has_crashed() -> None:
@@ -208,7 +208,7 @@ async def test_news_of_a_leader_that_comes_after_the_channel_attaches_nothing() 
         await declared(client)
         client.says(1, spec.BasicConsume(queue="q", consumer_tag="c"))
         await client.hears()
-        (consumer,) = node.queue_actor("q")._desk.consumers.values()
+        (consumer,) = node.queue_actor("q")._actor_state.consumers.values()
         client.says(1, CHANNEL_CLOSE)
         await client.hears()
         client.says(1, spec.ChannelOpen())
@@ -216,7 +216,7 @@ async def test_news_of_a_leader_that_comes_after_the_channel_attaches_nothing() 
         await client.hears()
 
         assert (0, 0) == await counts(client)
-        assert not node.queue_actor("q")._desk.consumers
+        assert not node.queue_actor("q")._actor_state.consumers
 
 
 async def test_an_operation_ends_with_its_connection() -> None:
@@ -228,7 +228,7 @@ async def test_an_operation_ends_with_its_connection() -> None:
         await client.hears()
         assert len(node.nursery.child_tasks) == before + 1
 
-        client.ref.tell(HungUp())
+        client.ref.tell(ClientDisconnected())
         await trio.testing.wait_all_tasks_blocked()
 
         assert len(node.nursery.child_tasks) == before
@@ -269,10 +269,12 @@ async def test_no_consumer_stops_because_deliveries_were_refused_by_the_channels
             client.says(1, spec.BasicAck(delivery_tag=got, multiple=True))
 
         assert got == 3_000
-        lead = node.queue_actor("q")._lead
-        assert isinstance(lead, Lead)
+        lead = node.queue_actor("q")._leader
+        assert isinstance(lead, QueueLeader)
         # What is not worth a report yet counts on.
-        assert all(c.unwritten < REPORT for c in lead.dispatcher.consumers.values())
+        assert all(
+            c.unwritten_count < WRITTEN_REPORT_MESSAGES for c in lead.dispatcher.consumers.values()
+        )
 
 
 async def test_what_was_written_is_reported_a_part_of_the_window_at_a_time(
@@ -282,7 +284,7 @@ async def test_what_was_written_is_reported_a_part_of_the_window_at_a_time(
     receive = QueueActor.receive
 
     def received(queue: QueueActor, message: QueueMessage) -> None:
-        if isinstance(message, Written):
+        if isinstance(message, DeliveriesWritten):
             reports.append(message.count)
         receive(queue, message)
 
@@ -292,11 +294,11 @@ async def test_what_was_written_is_reported_a_part_of_the_window_at_a_time(
         await declared(client)
         client.says(1, spec.BasicConsume(queue="q", consumer_tag="c"))
         await client.hears()
-        for _ in range(2 * REPORT):
+        for _ in range(2 * WRITTEN_REPORT_MESSAGES):
             client.publishes("q")
             await client.hears()
 
-    assert [REPORT, REPORT] == reports
+    assert [WRITTEN_REPORT_MESSAGES, WRITTEN_REPORT_MESSAGES] == reports
 
 
 # Publishing
@@ -314,14 +316,14 @@ async def test_what_waits_behind_an_operation_counts_in_the_flow() -> None:
         client.send(client.own.send_content(1, method, header, bytes(size)) * 9)
         await client.hears()
         with trio.move_on_after(0) as reading:
-            await client.flow.go()
+            await client.flow.wait_until_readable()
         assert reading.cancelled_caught
 
         node.catalog_group.release()
         await client.hears()
 
         assert client.flow.in_flight_bytes == 0
-        await client.flow.go()
+        await client.flow.wait_until_readable()
 
 
 async def test_a_flood_of_small_messages_with_changing_keys_leaves_the_node_up() -> None:
@@ -373,7 +375,7 @@ async def test_a_publish_before_an_error_of_its_channel_is_confirmed_first() -> 
 
         assert isinstance(events[-1], MethodReceived)
         assert isinstance(events[-1].method, spec.ChannelClose)
-        assert node.shard_machine.queues[node.queue("q").uid].live == 5
+        assert node.shard_machine.queues[node.queue("q").uid].live_count == 5
 
 
 async def test_a_connection_that_begins_to_publish_during_an_alarm_is_told() -> None:
@@ -414,7 +416,7 @@ async def test_an_idle_client_gets_heartbeats(autojump_clock: MockClock) -> None
         client = await node.connect(heartbeat_s=10)
 
         for _ in range(10):
-            client.flow.silent_beats = 0
+            client.flow.missed_heartbeats = 0
             await trio.sleep(5)
 
         assert not client.was_hung_up
@@ -427,7 +429,7 @@ async def test_a_busy_client_gets_heartbeats_too(autojump_clock: MockClock) -> N
         client = await node.connect(heartbeat_s=10)
 
         for _ in range(10):
-            client.flow.silent_beats = 0
+            client.flow.missed_heartbeats = 0
             client.says(1, spec.BasicQos())
             await trio.sleep(5)
 
@@ -466,7 +468,7 @@ async def test_what_finds_no_actor_is_not_confirmed(missing: str) -> None:
         )
         assert ref is not None
         ref.close()
-        await ref.stopped()
+        await ref.wait_stopped()
 
         # What a key alone sends to one queue needs no exchange's actor; this does.
         client.publishes("q" if missing == "queue" else "nowhere", count=2)
@@ -486,10 +488,10 @@ async def test_a_run_for_one_queue_is_counted_though_it_passes_no_exchange_actor
             client.publishes("q", count=3)
             await client.hears()
 
-        hand = node.directory.hands["/", ""]
+        hand = node.directory.routing_states["/", ""]
         exchange = node.directory.exchange("/", "")
 
-        assert (6, 6, 0) == (hand.came, hand.went, hand.lost)
+        assert (6, 6, 0) == (hand.publish_in, hand.publish_out, hand.unroutable)
         assert exchange is not None
         assert exchange.statistics().received == 0
         assert held(node) == (6, 6)

@@ -9,19 +9,19 @@ import pika
 import pytest
 from pika.adapters.blocking_connection import BlockingChannel
 
+from leveret.broker.channels.ack_handler import AckHandler
 from leveret.broker.channels.channel import Channel
 from leveret.broker.channels.operations import queues
-from leveret.broker.channels.settling import Settling
-from leveret.broker.clients.flow import Flow
+from leveret.broker.clients.flow_control import FlowControl
 from leveret.testing import blocking
 
 PLACES = {
     "a method": [(Channel, "publish")],
-    "a flush": [(Settling, "settle_now")],
+    "a flush": [(AckHandler, "flush_acks")],
     "a method, and then the clean-up": [(Channel, "publish"), (Channel, "close")],
     "an operation": [(queues, "declare_queue")],
-    "the reader": [(Flow, "go")],
-    "a task": [(Channel, "idle")],
+    "the reader": [(FlowControl, "wait_until_readable")],
+    "a task": [(Channel, "wait_idle")],
 }
 
 
@@ -52,9 +52,9 @@ def poke(channel: BlockingChannel, place: str) -> None:
 def test_a_crash_returns_all_that_the_connection_held(
     cluster: blocking.Cluster, monkeypatch: pytest.MonkeyPatch, place: str
 ) -> None:
-    flows: list[Flow] = []
-    close = Flow.close
-    monkeypatch.setattr(Flow, "close", lambda flow: (close(flow), flows.append(flow)))
+    flows: list[FlowControl] = []
+    close = FlowControl.close
+    monkeypatch.setattr(FlowControl, "close", lambda flow: (close(flow), flows.append(flow)))
     victim, other = connect(cluster.urls[0]), connect(cluster.urls[1]).channel()
     held = [f"work {number}" for number in range(4)]  # led by different nodes
     channel, transactional = victim.channel(), victim.channel()
@@ -78,7 +78,7 @@ def test_a_crash_returns_all_that_the_connection_held(
         wait_for(lambda: flows)
     wait_for(lambda: ready(other, held) == [(1, 0)] * 4)
     other.queue_declare("mine", exclusive=True)
-    assert (flows[0].budget.used_bytes, flows[0].budget.held_bytes) == (0, 0)
+    assert (flows[0].budget.used_bytes, flows[0].budget.transaction_bytes) == (0, 0)
     other.connection.close()
 
 

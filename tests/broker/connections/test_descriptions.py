@@ -6,13 +6,13 @@ from typing import cast
 
 from leveret.actors import Ref
 from leveret.amqp import spec
-from leveret.broker.connections.descriptions import ConnectionDescription, Describe
+from leveret.broker.connections.descriptions import ConnectionDescription, DescribeConnection
 from leveret.broker.connections.messages import Blocked, Shutdown
 from tests.broker.node_lab import Client, lab
 
 
 async def described(client: Client) -> ConnectionDescription:
-    return await cast("Ref[Describe]", client.ref).ask(Describe(), within_s=10)
+    return await cast("Ref[DescribeConnection]", client.ref).ask(DescribeConnection(), within_s=10)
 
 
 async def test_a_connection_tells_its_channels_and_consumers() -> None:

@@ -18,13 +18,13 @@ import trio
 from leveret.amqp import ClientConnection, spec
 from leveret.amqp.events import Event, MethodReceived
 from leveret.amqp.method import Method
-from leveret.broker.clients.services import Services
-from leveret.broker.connections.greeting import Greeting
+from leveret.broker.clients.services import BrokerServices
 from leveret.broker.connections.listener import Listener, ListenerConfig
+from leveret.broker.connections.server_info import ServerInfo
 from leveret.catalog.commands import PutUser, SetPermission
 from leveret.catalog.model import PasswordHash
 from leveret.protocols.amqp091.connection import AMQP
-from tests.broker.connections.test_greeting import greeting
+from tests.broker.connections.test_server_info import greeting
 from tests.broker.node_lab import lab
 
 CONFIG = ListenerConfig(
@@ -55,9 +55,9 @@ class Closing:
 
 
 async def test_a_socket_that_is_closed_between_two_accepts_ends_the_serving() -> None:
-    listener = Listener(cast("Services", None), cast("Greeting", None), CONFIG)
+    listener = Listener(cast("BrokerServices", None), cast("ServerInfo", None), CONFIG)
 
-    await listener.serve(cast("trio.socket.SocketType", Closing()), dialect=AMQP)
+    await listener.serve(cast("trio.socket.SocketType", Closing()), handler=AMQP)
 
     assert listener.connections == 0
 
@@ -75,7 +75,7 @@ async def test_a_look_whether_the_port_is_open_is_no_warning(
         bound = await listener.bind("127.0.0.1", 0)
         tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         await nursery.start(
-            partial(listener.serve, dialect=AMQP, tls=(lambda: tls) if is_tls else None), bound
+            partial(listener.serve, handler=AMQP, tls=(lambda: tls) if is_tls else None), bound
         )
         client = await trio.open_tcp_stream(*bound.getsockname())
 
@@ -97,7 +97,7 @@ async def test_who_logs_in_while_the_node_ends_is_hung_up_on() -> None:
         await node.change(SetPermission("ada", "/", ".*", ".*", ".*"))
         listener = Listener(node.services, greeting([]), CONFIG)
         bound = await listener.bind("127.0.0.1", 0)
-        await nursery.start(partial(listener.serve, dialect=AMQP), bound)
+        await nursery.start(partial(listener.serve, handler=AMQP), bound)
         client, protocol = await trio.open_tcp_stream(*bound.getsockname()), ClientConnection()
         nursery.start_soon(closed_at_the_end, bound, client)
         await client.send_all(protocol.begin())

@@ -96,7 +96,7 @@ async def test_a_lower_limit_drops_the_oldest_though_nobody_has_to_do_with_the_q
         await node.change(declare("q"))
         fill(node, "q", 5)
         uid = node.queue("q").uid
-        assert uid not in node.directory.awake
+        assert uid not in node.directory.queue_actors
 
         await node.change(set_policy("^q$", '{"max-length":2}'))
         await wait_all_tasks_blocked()
@@ -113,12 +113,12 @@ async def test_a_new_leader_drops_what_a_policy_made_too_much() -> None:
         await node.change(set_policy("^q$", '{"max-length":2}'))
         await wait_all_tasks_blocked()
         uid = node.queue("q").uid
-        assert node.shard_machine.queues[uid].live == 5
+        assert node.shard_machine.queues[uid].live_count == 5
 
         node.shard_group.find_leader()
         await wait_all_tasks_blocked()
 
-        assert node.shard_machine.queues[uid].live == 2
+        assert node.shard_machine.queues[uid].live_count == 2
 
 
 async def test_a_queue_expires_by_a_policy_counted_from_its_setting(
@@ -172,20 +172,20 @@ async def test_of_ten_thousand_queues_each_is_looked_at_once_a_change() -> None:
             node.catalog_group.submit(c.encode(declare(f"q{number}")), lambda _: None)
         await wait_all_tasks_blocked()
         looked: list[int] = []
-        definition = node.directory.policies.definition
+        definition = node.directory.policies.queue_definition
 
         def count(queue: object) -> object:
             looked.append(1)
             return definition(queue)  # type: ignore[arg-type]  # a queue
 
-        node.directory.policies.definition = count  # type: ignore[method-assign,assignment]
+        node.directory.policies.queue_definition = count  # type: ignore[method-assign,assignment]
         await node.change(set_policy("^q1", '{"max-length":5}'))
         await wait_all_tasks_blocked()
 
         # Once each, and once more where a policy counts and its leader is here.
         ones = sum(str(number).startswith("1") for number in range(10_000))
         assert 10_000 <= len(looked) <= 10_000 + ones
-        assert node.directory.awake == {}
+        assert node.directory.queue_actors == {}
 
 
 async def test_a_limit_of_bytes_counts_what_was_there_before_it() -> None:
@@ -210,11 +210,11 @@ async def test_a_full_queue_that_refuses_counts_the_bytes_of_what_was_there() ->
         client = await node.connect()
         client.publishes("q")
         await wait_all_tasks_blocked()
-        assert node.shard_machine.queues[uid].live == 5
+        assert node.shard_machine.queues[uid].live_count == 5
 
         await node.change(set_policy("", '{"max-length-bytes":6,"overflow":"reject-publish"}'))
         await wait_all_tasks_blocked()
         client.publishes("q", count=3)
         await wait_all_tasks_blocked()
 
-        assert node.shard_machine.queues[uid].live == 6
+        assert node.shard_machine.queues[uid].live_count == 6

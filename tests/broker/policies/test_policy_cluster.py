@@ -6,14 +6,14 @@ from collections.abc import Sequence
 
 import pytest
 
-from leveret.broker.queues.dead_letters import Reason
-from leveret.broker.queues.features import PLAIN, QueueFeatures
+from leveret.broker.queues.dead_letters import DeadLetterReason
+from leveret.broker.queues.features import DEFAULT_FEATURES, QueueFeatures
 from leveret.broker.queues.leader.settler import Settler
 from leveret.broker.queues.messages import FeaturesChanged
 from tests.broker.queue_cluster import Node
 from tests.broker.queues.test_queue_cluster import Chaos, check
 
-POLICIES = (PLAIN, QueueFeatures(max_length=3), QueueFeatures(max_length=40))
+POLICIES = (DEFAULT_FEATURES, QueueFeatures(max_length=3), QueueFeatures(max_length=40))
 
 
 class PolicyChaos(Chaos):
@@ -26,9 +26,9 @@ class PolicyChaos(Chaos):
 
     def hear_of_policy(self) -> None:
         node = self.cluster.nodes[self.node()]
-        self.tell(node, self.random.choice(POLICIES))
+        self.add_event(node, self.random.choice(POLICIES))
 
-    def tell(self, node: Node, features: QueueFeatures) -> None:
+    def add_event(self, node: Node, features: QueueFeatures) -> None:
         # An actor that is made anew after a crash has what its node heard last.
         node.features = features
         node.mailbox.tell(FeaturesChanged(features))
@@ -36,7 +36,7 @@ class PolicyChaos(Chaos):
     def run(self) -> None:
         super().run()
         for node in self.cluster.nodes.values():
-            self.tell(node, PLAIN)
+            self.add_event(node, DEFAULT_FEATURES)
 
 
 @pytest.mark.parametrize("seed", range(30))
@@ -44,9 +44,9 @@ def test_only_what_was_too_much_is_lost_and_nothing_is_stuck(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     chaos = PolicyChaos(seed)
-    end = Settler.end
+    end = Settler.dead_letter_or_drop
 
-    def watch(settler: Settler, sequences: Sequence[int], reason: Reason) -> None:
+    def watch(settler: Settler, sequences: Sequence[int], reason: DeadLetterReason) -> None:
         assert reason == "maxlen"
         for sequence in sequences:
             location = settler._messages.state.locate(sequence)
@@ -55,6 +55,6 @@ def test_only_what_was_too_much_is_lost_and_nothing_is_stuck(
                 chaos.dropped.add(bytes(entry[location.offset :][: location.size]))
         end(settler, sequences, reason)
 
-    monkeypatch.setattr(Settler, "end", watch)
+    monkeypatch.setattr(Settler, "dead_letter_or_drop", watch)
 
     check(chaos, dropped=chaos.dropped)

@@ -8,12 +8,12 @@ import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
 from leveret.amqp import errors, spec
-from leveret.amqp.content import BEGUN_BYTES
-from leveret.broker.clients.flow import Flow
-from leveret.broker.connections.serving import CHUNK_BYTES, read
+from leveret.amqp.content import ASSEMBLY_OVERHEAD_BYTES
+from leveret.broker.clients.flow_control import FlowControl
+from leveret.broker.connections.reader import READ_BYTES, read_socket
 from leveret.broker.connections.sockets import ClientStream
-from leveret.broker.publishing.budget import Budget
-from leveret.broker.publishing.run import MESSAGE_BYTES
+from leveret.broker.publishing.batch import MESSAGE_OVERHEAD_BYTES
+from leveret.broker.publishing.budget import InFlightBudget
 from leveret.catalog.commands import DeclareQueue, SetPermission
 from tests.broker.node_lab import Client, Lab, lab
 
@@ -46,7 +46,7 @@ class Sending:
     async def run(self) -> None:
         client = self._client
         stream = cast("ClientStream", self)
-        await read(stream, client.server, client.ref, client.flow, lambda _, size: size)
+        await read_socket(stream, client.server, client.ref, client.flow, lambda _, size: size)
 
     def hang_up(self) -> None:
         self._rest = b""
@@ -63,15 +63,15 @@ async def declared(node: Lab) -> None:
     await node.change(DeclareQueue("/", "q", True, False, False, b"", 1, 1, 0))
 
 
-def flow_of(budget: Budget) -> Flow:
-    return Flow(16 * MIB, budget=budget)
+def flow_of(budget: InFlightBudget) -> FlowControl:
+    return FlowControl(16 * MIB, budget=budget)
 
 
 async def test_many_publishers_together_get_no_more_than_the_budget_and_a_read_each(
     autojump_clock: MockClock,
 ) -> None:
     count = 40
-    budget = Budget(BUDGET_BYTES)
+    budget = InFlightBudget(BUDGET_BYTES)
     async with lab() as node:
         await declared(node)
         node.shard_group.hold()
@@ -83,9 +83,9 @@ async def test_many_publishers_together_get_no_more_than_the_budget_and_a_read_e
 
         await wait_all_tasks_blocked()
         read_bytes = sum(sending.read_bytes for sending in sendings)
-        assert BUDGET_BYTES <= read_bytes <= BUDGET_BYTES + count * CHUNK_BYTES
-        overhead_bytes = (read_bytes // BODY_BYTES) * MESSAGE_BYTES
-        assert budget.used_bytes <= BUDGET_BYTES + count * CHUNK_BYTES + overhead_bytes
+        assert BUDGET_BYTES <= read_bytes <= BUDGET_BYTES + count * READ_BYTES
+        overhead_bytes = (read_bytes // BODY_BYTES) * MESSAGE_OVERHEAD_BYTES
+        assert budget.used_bytes <= BUDGET_BYTES + count * READ_BYTES + overhead_bytes
         assert sum(sending.is_done for sending in sendings) < count // 2
 
         node.shard_group.release()
@@ -93,13 +93,13 @@ async def test_many_publishers_together_get_no_more_than_the_budget_and_a_read_e
         assert all(sending.is_done for sending in sendings)
         assert budget.used_bytes == 0
         state = node.shard_machine.queues[node.queue("q").uid]
-        assert state.live == count * 100
+        assert state.live_count == count * 100
 
 
 async def test_who_publishes_nothing_is_read_while_publishers_wait(
     autojump_clock: MockClock,
 ) -> None:
-    budget = Budget(BUDGET_BYTES)
+    budget = InFlightBudget(BUDGET_BYTES)
     async with lab() as node:
         await declared(node)
         node.shard_group.hold()
@@ -107,7 +107,7 @@ async def test_who_publishes_nothing_is_read_while_publishers_wait(
         sending = Sending(publisher, a_publish(publisher), times=1000)
         node.nursery.start_soon(sending.run)
         await wait_all_tasks_blocked()
-        assert budget.is_spent
+        assert budget.is_exhausted
 
         ask = other.own.send_method(1, spec.BasicQos(prefetch_count=1))
         asking = Sending(other, ask, times=10_000)
@@ -120,7 +120,7 @@ async def test_who_publishes_nothing_is_read_while_publishers_wait(
 async def test_messages_that_are_begun_end_though_the_budget_is_spent(
     autojump_clock: MockClock,
 ) -> None:
-    budget = Budget(BUDGET_BYTES)
+    budget = InFlightBudget(BUDGET_BYTES)
     async with lab() as node:
         await declared(node)
         clients = [await node.connect(flow=flow_of(budget)) for _ in range(4)]
@@ -140,13 +140,15 @@ async def test_an_unfinished_message_counts_by_what_is_here_of_it() -> None:
         half = len(octets) // 2
         assert 0 == client.server.unfinished_bytes
         client.server.receive_data(octets[:half])
-        assert half - 131_072 < client.server.unfinished_bytes <= half + BEGUN_BYTES
+        assert half - 131_072 < client.server.unfinished_bytes <= half + ASSEMBLY_OVERHEAD_BYTES
         client.server.receive_data(octets[half:])
         assert 0 == client.server.unfinished_bytes
 
         begun = a_publish(client, MIB)
         client.server.receive_data(begun[: begun.index(bytes(1000))])
-        assert BEGUN_BYTES < client.server.unfinished_bytes < 2 * BEGUN_BYTES
+        assert (
+            ASSEMBLY_OVERHEAD_BYTES < client.server.unfinished_bytes < 2 * ASSEMBLY_OVERHEAD_BYTES
+        )
         client.server.fail(errors.not_found("q"), 1)
         assert 0 == client.server.unfinished_bytes
 
@@ -154,7 +156,7 @@ async def test_an_unfinished_message_counts_by_what_is_here_of_it() -> None:
 async def test_a_message_that_is_announced_and_does_not_come_ends_its_connection_alone(
     autojump_clock: MockClock,
 ) -> None:
-    budget = Budget(BUDGET_BYTES)
+    budget = InFlightBudget(BUDGET_BYTES)
     async with lab() as node:
         await declared(node)
         client, other = [await node.connect(flow=flow_of(budget)) for _ in range(2)]
@@ -192,7 +194,7 @@ async def test_a_large_message_is_refused_before_its_body_comes(autojump_clock: 
 async def test_what_a_client_left_under_way_counts_until_the_queues_have_it(
     autojump_clock: MockClock,
 ) -> None:
-    budget = Budget(BUDGET_BYTES)
+    budget = InFlightBudget(BUDGET_BYTES)
     async with lab() as node:
         await declared(node)
         node.shard_group.hold()
@@ -201,10 +203,10 @@ async def test_what_a_client_left_under_way_counts_until_the_queues_have_it(
         node.nursery.start_soon(sending.run)
         await wait_all_tasks_blocked()
         client.ref.close()
-        await client.ref.stopped()
+        await client.ref.wait_stopped()
         client.flow.close()
         await wait_all_tasks_blocked()
-        assert budget.used_bytes > 50 * (BODY_BYTES + MESSAGE_BYTES)
+        assert budget.used_bytes > 50 * (BODY_BYTES + MESSAGE_OVERHEAD_BYTES)
 
         node.shard_group.release()
         await wait_all_tasks_blocked()

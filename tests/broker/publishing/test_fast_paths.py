@@ -8,8 +8,8 @@ from collections import defaultdict
 import pytest
 
 from leveret.amqp import Ack, ContentReceived, Properties, spec
-from leveret.broker.channels.publishing import Publishing
-from leveret.broker.directory import Directory
+from leveret.broker.channels.publish_handler import PublishHandler
+from leveret.broker.directory import ActorDirectory
 from tests.broker.node_lab import Client, lab
 
 EXCHANGES = ("", "amq.direct", "amq.topic", "amq.fanout")
@@ -89,7 +89,10 @@ async def outcome(seed: int, *, one_per_packet: bool = False) -> dict[object, ob
                     # AMQP orders only the messages that took the same channel and exchange.
                     path = name, event.body[0], event.method.exchange
                     seen[path].append((event.method.routing_key, event.header, event.body))
-        routed = {key: (one.came, one.went, one.lost) for key, one in node.directory.hands.items()}
+        routed = {
+            key: (one.publish_in, one.publish_out, one.unroutable)
+            for key, one in node.directory.routing_states.items()
+        }
         counters = node.services.counters
     assert counters.published == sum(map(len, answers.values()))
     return {**seen, "answers": answers, "routed": routed, "sizes": counters.body_sizes}
@@ -97,17 +100,17 @@ async def outcome(seed: int, *, one_per_packet: bool = False) -> dict[object, ob
 
 @pytest.mark.parametrize("seed", range(10))
 async def test_skipping_the_exchange_changes_no_result(seed, monkeypatch):
-    skipped = count_successes(monkeypatch, Directory, "skip_exchange")
+    skipped = count_successes(monkeypatch, ActorDirectory, "route_directly")
     fast = await outcome(seed)
     assert skipped
 
-    monkeypatch.setattr(Directory, "skip_exchange", lambda *_: False)
+    monkeypatch.setattr(ActorDirectory, "route_directly", lambda *_: False)
     assert await outcome(seed) == fast
 
 
 @pytest.mark.parametrize("seed", range(10))
 async def test_taking_similar_publishes_together_changes_no_result(seed, monkeypatch):
-    batches = count_successes(monkeypatch, Publishing, "extend_run")
+    batches = count_successes(monkeypatch, PublishHandler, "extend_batch")
     plain = await outcome(seed, one_per_packet=True)
     assert not batches
 

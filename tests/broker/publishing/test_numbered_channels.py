@@ -6,9 +6,9 @@ import pytest
 
 from leveret.amqp import spec
 from leveret.amqp.events import Ack
-from leveret.broker.publishing.numbering import Numbering
-from leveret.broker.publishing.run import PublishRun
-from leveret.broker.queues.intake import origins_of
+from leveret.broker.publishing.batch import PublishBatch
+from leveret.broker.publishing.publisher_sequence import PublisherSequence
+from leveret.broker.queues.enqueue_batcher import publisher_ranges
 from leveret.protocols.amqp091.handshake import CAPABILITIES
 from tests.broker.node_lab import Client, Lab, lab
 
@@ -202,8 +202,8 @@ async def test_a_malformed_numbering_closes_the_connection_and_says_what_it_shou
         )
 
 
-def run(connection: object, publisher: str, first: int, count: int) -> PublishRun:
-    made = PublishRun(
+def run(connection: object, publisher: str, first: int, count: int) -> PublishBatch:
+    made = PublishBatch(
         connection=connection,  # type: ignore[arg-type]  # nobody is told
         channel=1,
         epoch=1,
@@ -211,7 +211,7 @@ def run(connection: object, publisher: str, first: int, count: int) -> PublishRu
         routing_key="q",
         mandatory=False,
         first_confirm=first,
-        numbering=Numbering(publisher, 100) if publisher else None,
+        publisher_sequence=PublisherSequence(publisher, 100) if publisher else None,
     )
     made.records += [b"x"] * count
     return made
@@ -227,4 +227,4 @@ def test_runs_that_follow_on_each_other_are_one_origin() -> None:
         run(None, "r", 10, 1),
     ]
 
-    assert [("", 0, 5), ("p", 101, 105), ("p", 109, 110), ("r", 110, 111)] == origins_of(runs)
+    assert [("", 0, 5), ("p", 101, 105), ("p", 109, 110), ("r", 110, 111)] == publisher_ranges(runs)

@@ -13,8 +13,8 @@ from typing import cast
 import pytest
 
 from leveret.actors import Ref
-from leveret.broker.publishing.numbering import Numbering
-from leveret.broker.publishing.run import PublishRun
+from leveret.broker.publishing.batch import PublishBatch
+from leveret.broker.publishing.publisher_sequence import PublisherSequence
 from tests.broker.queue_cluster import NODES, UID, Cluster, Mailbox
 
 STEPS = 500
@@ -52,7 +52,7 @@ class Sender:
 
     def send(self) -> None:
         while self.sent < self.published:
-            run = PublishRun(
+            run = PublishBatch(
                 connection=cast("Ref[object]", self.inbox),
                 channel=1,
                 epoch=1,
@@ -60,9 +60,11 @@ class Sender:
                 routing_key="q",
                 mandatory=False,
                 first_confirm=self.sent - self.after + 1,
-                numbering=Numbering(self.name, self.after) if self.tells_numbers else None,
+                publisher_sequence=PublisherSequence(self.name, self.after)
+                if self.tells_numbers
+                else None,
             )
-            run.waiting = 1
+            run.pending_queue_count = 1
             for _ in range(min(self.random.randint(1, 8), self.published - self.sent)):
                 self.sent += 1
                 run.records.append(f"{self.name}:{self.sent}:{self.connections}".encode())
@@ -72,11 +74,11 @@ class Sender:
     def hear(self) -> None:
         while self.inbox.queue:
             run = self.inbox.queue.popleft()
-            assert isinstance(run, PublishRun)
-            first = self.after + run.first_confirm
+            assert isinstance(run, PublishBatch)
+            first = self.after + run.first_confirm_tag
             numbers = range(first, first + len(run.records))
             self.settled.update(numbers)
-            if not run.refused:
+            if not run.is_refused:
                 self.confirmed.update(numbers)
 
 

@@ -11,9 +11,9 @@ from trio.testing import wait_all_tasks_blocked
 from leveret.amqp import Properties, encode_record, encode_route, spec
 from leveret.amqp.events import Ack, ContentReceived
 from leveret.amqp.method import Method
-from leveret.broker import replies
-from leveret.broker.connections.messages import HungUp
-from leveret.broker.replies import REPLY_QUEUE
+from leveret.broker import direct_reply_to
+from leveret.broker.connections.messages import ClientDisconnected
+from leveret.broker.direct_reply_to import REPLY_QUEUE
 from leveret.transport import NodeId
 from tests.broker.connections.test_connection import CHANNEL_CLOSE, declared
 from tests.broker.node_lab import Client, Lab, lab
@@ -85,7 +85,7 @@ def record(body: bytes = b"x") -> bytes:
 
 
 def hears_of_node_2(node: Lab, *payload: object) -> None:
-    node.links.handlers[replies.CHANNEL](NodeId(2), payload)
+    node.links.handlers[direct_reply_to.PEER_CHANNEL](NodeId(2), payload)
 
 
 class Asked(NamedTuple):
@@ -199,7 +199,7 @@ async def test_a_mandatory_reply_comes_back_if_who_asked_is_gone(ends: Method) -
 async def test_a_connection_that_is_gone_leaves_no_name_behind() -> None:
     async with lab() as node:
         requester, name = await requester_and_name(node)
-        requester.ref.tell(HungUp())
+        requester.ref.tell(ClientDisconnected())
         server = await node.connect()
         await wait_all_tasks_blocked()
 
@@ -211,7 +211,7 @@ async def test_a_connection_that_is_gone_leaves_no_name_behind() -> None:
 async def test_replies_to_a_requester_that_does_not_read_are_dropped_at_the_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(replies, "WAITING_BYTES_MAX", 1_000)
+    monkeypatch.setattr(direct_reply_to, "WAITING_BYTES_MAX", 1_000)
     async with lab() as node:
         requester, name = await requester_and_name(node)
         requester.is_reading = type(requester.is_reading)()  # nothing more is taken from now on
@@ -246,7 +246,7 @@ async def test_a_reply_of_another_virtual_host_finds_nobody() -> None:
         _, name = await requester_and_name(node)
         answers: list[bool] = []
         for vhost in ("other", "/"):
-            node.directory.replies.look_up(vhost, name, answers.append)
+            node.directory.reply_router.check_requester_exists(vhost, name, answers.append)
 
         assert answers == [False, True]
 
@@ -257,12 +257,12 @@ async def test_consuming_ends_with_a_channel_that_closed_before_it_began() -> No
         consume = spec.BasicConsume(queue=REPLY_QUEUE, consumer_tag="r", no_ack=True)
         # The publish to nowhere closes the channel while the consume is under way.
         client.says(1, consume, spec.QueueDeclare(queue="none", passive=True))
-        client.ref.tell(HungUp())
+        client.ref.tell(ClientDisconnected())
         await wait_all_tasks_blocked()
 
         key = f"{REPLY_QUEUE}.1.1.{SECRET}"
         answers: list[bool] = []
-        node.directory.replies.look_up("/", key, answers.append)
+        node.directory.reply_router.check_requester_exists("/", key, answers.append)
         assert answers == [False]
 
 

@@ -10,14 +10,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from leveret.amqp import AmqpError, encode_route
-from leveret.amqp.delivery import Record, encode_record, header_with_long, with_header
+from leveret.amqp.delivery import Record, content_header_with_int64, encode_record, with_header
 from leveret.amqp.fields import encode_longstr
 from leveret.amqp.properties import is_well_formed
-from leveret.broker.channels.published import checked
+from leveret.broker.channels.property_checks import check_properties
 from leveret.broker.exchange import headers_of, properties_of
 from leveret.broker.queues.dead_letters import DeadLetter
 from leveret.broker.queues.features import QueueFeatures
-from leveret.broker.queues.replicated.message_life import read_lives, without_delay
+from leveret.broker.queues.replicated.message_attributes import mark_delay_elapsed, read_attributes
 from tests.amqp.strategies import properties
 
 if TYPE_CHECKING:
@@ -61,15 +61,15 @@ def test_a_message_that_was_taken_can_go_every_way(
 ) -> None:
     assert is_well_formed(header)
     with suppress(AmqpError):  # what is refused now an earlier version may have taken
-        header = checked(header, user="guest", replies=None).header
+        header = check_properties(header, user="guest", reply_consumer=None).header
     octets = encode_record(encode_route("e", "k"), header, b"m", is_dead_letter=is_dead_letter)
 
     headers_of(octets)
     properties_of(octets)
-    read_lives([octets], features).traits(1 << 41)
-    for changed in (without_delay(octets), with_header(octets, "x-delivery-count", 2**63 - 1)):
+    read_attributes([octets], features).to_columns(1 << 41)
+    for changed in (mark_delay_elapsed(octets), with_header(octets, "x-delivery-count", 2**63 - 1)):
         assert is_well_formed(Record(changed).header)
-    assert is_well_formed(header_with_long(Record(octets), "x-stream-offset", 2**63 - 1))
+    assert is_well_formed(content_header_with_int64(Record(octets), "x-stream-offset", 2**63 - 1))
     for reason in ("rejected", "expired", "maxlen", "delivery_limit"):
         letter = DeadLetter(
             1, 1, octets, ref=cast("Ref[object]", None), features=features, reason=reason, now_s=1

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from leveret.broker.queues.leader.consumer import Consumer
-from leveret.broker.queues.leader.consumer_timeouts import LATE_MS, ConsumerTimeouts
+from leveret.broker.queues.leader.consumer_timeouts import ACK_TIMEOUT_GRACE_MS, ConsumerTimeouts
 
 
 def consumer(*, own_ms: int | None = None, node_ms: int = 0) -> Consumer:
@@ -19,11 +19,11 @@ def consumer(*, own_ms: int | None = None, node_ms: int = 0) -> Consumer:
 
 def test_without_a_timeout_nothing_is_looked_at() -> None:
     timeouts, holder = ConsumerTimeouts(None), consumer()
-    holder.held[1] = 0
-    timeouts.came(holder, 0)
+    holder.held_messages[1] = 0
+    timeouts.add_consumer(holder, 0)
 
-    assert timeouts.next_look_ms is None
-    assert timeouts.expired([holder], 10**9) == []
+    assert timeouts.next_check_ms is None
+    assert timeouts.find_overdue([holder], 10**9) == []
 
 
 def test_the_consumers_own_timeout_goes_before_the_queues_and_that_before_the_nodes() -> None:
@@ -36,38 +36,38 @@ def test_the_consumers_own_timeout_goes_before_the_queues_and_that_before_the_no
         (0, 200, 300, None),
     ]:
         timeouts = ConsumerTimeouts(queue_ms)
-        timeouts.came(consumer(own_ms=own_ms, node_ms=node_ms), 0)
-        assert timeouts.next_look_ms == (None if due_ms is None else due_ms + LATE_MS)
+        timeouts.add_consumer(consumer(own_ms=own_ms, node_ms=node_ms), 0)
+        assert timeouts.next_check_ms == (None if due_ms is None else due_ms + ACK_TIMEOUT_GRACE_MS)
 
 
 def test_what_is_held_for_too_long_is_found_and_the_next_look_is_at_the_next_oldest() -> None:
     timeouts, holder = ConsumerTimeouts(100), consumer()
-    timeouts.came(holder, 0)
-    holder.held.update({1: 0, 2: 50, 3: 60})
+    timeouts.add_consumer(holder, 0)
+    holder.held_messages.update({1: 0, 2: 50, 3: 60})
 
-    assert timeouts.expired([holder], LATE_MS + 99) == []
-    assert timeouts.expired([holder], LATE_MS + 100) == [(holder, [1])]
-    assert timeouts.next_look_ms == LATE_MS + 150
+    assert timeouts.find_overdue([holder], ACK_TIMEOUT_GRACE_MS + 99) == []
+    assert timeouts.find_overdue([holder], ACK_TIMEOUT_GRACE_MS + 100) == [(holder, [1])]
+    assert timeouts.next_check_ms == ACK_TIMEOUT_GRACE_MS + 150
 
 
 def test_what_is_handed_out_between_two_looks_is_found_in_time() -> None:
     timeouts, holder = ConsumerTimeouts(100), consumer()
-    timeouts.came(holder, 0)
-    due_ms = LATE_MS + 100
-    assert timeouts.expired([holder], due_ms) == []
-    assert timeouts.next_look_ms == 2 * due_ms
+    timeouts.add_consumer(holder, 0)
+    due_ms = ACK_TIMEOUT_GRACE_MS + 100
+    assert timeouts.find_overdue([holder], due_ms) == []
+    assert timeouts.next_check_ms == 2 * due_ms
 
-    holder.held[1] = due_ms + 1
-    assert timeouts.expired([holder], 2 * due_ms) == []
-    assert timeouts.next_look_ms == 2 * due_ms + 1
-    assert timeouts.expired([holder], 2 * due_ms + 1) == [(holder, [1])]
+    holder.held_messages[1] = due_ms + 1
+    assert timeouts.find_overdue([holder], 2 * due_ms) == []
+    assert timeouts.next_check_ms == 2 * due_ms + 1
+    assert timeouts.find_overdue([holder], 2 * due_ms + 1) == [(holder, [1])]
 
 
 def test_another_timeout_of_the_queue_holds_for_the_consumers_that_are_there() -> None:
     timeouts, holder = ConsumerTimeouts(None), consumer()
-    timeouts.came(holder, 0)
-    timeouts.change(50, [holder], 10)
-    assert timeouts.next_look_ms == LATE_MS + 60
+    timeouts.add_consumer(holder, 0)
+    timeouts.set_queue_timeout(50, [holder], 10)
+    assert timeouts.next_check_ms == ACK_TIMEOUT_GRACE_MS + 60
 
-    timeouts.change(None, [holder], 20)
-    assert timeouts.next_look_ms is None
+    timeouts.set_queue_timeout(None, [holder], 20)
+    assert timeouts.next_check_ms is None

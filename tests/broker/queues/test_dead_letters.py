@@ -11,7 +11,7 @@ from leveret.amqp import Properties, encode_route
 from leveret.amqp.delivery import Record, encode_record
 from leveret.amqp.editing import HEADER_BYTES_MAX
 from leveret.amqp.fields import Long, Timestamp, UnsignedInt, Value
-from leveret.broker.queues.dead_letters import DeadLetter, Reason
+from leveret.broker.queues.dead_letters import DeadLetter, DeadLetterReason
 from leveret.broker.queues.features import QueueFeatures
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ def published(headers: dict[str, Value]) -> bytes:
     return encode_record(encode_route("", "work"), Properties(headers=headers).encode(1), b"m")
 
 
-def dies(octets: bytes, queue: str, reason: Reason, *, now_s: int = 100) -> DeadLetter:
+def dies(octets: bytes, queue: str, reason: DeadLetterReason, *, now_s: int = 100) -> DeadLetter:
     """Let a message die in a queue whose dead letters come to `next`."""
     features = QueueFeatures(name=queue, dead_letter_exchange="", dead_letter_routing_key="next")
     return DeadLetter(1, 1, octets, ref=NOBODY, features=features, reason=reason, now_s=now_s)
@@ -71,7 +71,7 @@ def test_what_a_client_wrote_of_deaths_means_nothing() -> None:
 def test_what_a_client_wrote_of_deaths_keeps_no_queue_from_the_message() -> None:
     letter = dies(published(FORGED), "work", "maxlen")
 
-    assert letter.visited == {"work"}
+    assert letter.excluded_queues == {"work"}
 
 
 def test_deaths_are_counted_from_queue_to_queue() -> None:
@@ -90,7 +90,7 @@ def test_deaths_are_counted_from_queue_to_queue() -> None:
         ("wait", "expired", 1, Timestamp(2)),
     ]
     assert headers["x-first-death-queue"] == "work"
-    assert letter.visited == frozenset()
+    assert letter.excluded_queues == frozenset()
 
 
 @pytest.mark.parametrize("body", [b"", b"x" * 10])
@@ -111,7 +111,7 @@ def deep(depth: int) -> dict[str, Value]:
 
 
 @pytest.mark.parametrize("reason", ["rejected", "expired"])
-def test_headers_of_any_depth_go_with_the_letter(reason: Reason) -> None:
+def test_headers_of_any_depth_go_with_the_letter(reason: DeadLetterReason) -> None:
     letter = dies(published(deep(100)), "work", reason)
 
     headers = headers_of(letter)
@@ -126,7 +126,7 @@ def test_a_letter_whose_headers_nobody_can_read_is_as_it_was() -> None:
     letter = dies(octets, "work", "expired")
 
     assert Record(letter.records[0]).header == malformed
-    assert letter.visited == {"work"}, "it would go round for ever"
+    assert letter.excluded_queues == {"work"}, "it would go round for ever"
 
 
 def test_names_too_long_for_a_delivery_are_cut_in_it_and_whole_on_the_way() -> None:
@@ -167,8 +167,8 @@ def test_a_letter_keeps_its_copies_unless_the_queue_names_a_key() -> None:
 
     kept = DeadLetter(1, 1, octets, ref=NOBODY, features=features, reason="expired", now_s=1)
 
-    assert (kept.routing_key, kept.copies) == ("work", ("one", "two"))
-    assert dies(octets, "work", "expired").copies == ()
+    assert (kept.routing_key, kept.cc_keys) == ("work", ("one", "two"))
+    assert dies(octets, "work", "expired").cc_keys == ()
 
 
 @pytest.mark.parametrize("delay", [UnsignedInt(50), 50.4, "50", Decimal(50)])

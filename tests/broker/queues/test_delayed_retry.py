@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from leveret.broker.queues.features import (
-    WAIT_MAX_MS,
+    RETRY_DELAY_MAX_MS,
     DelayedRetry,
     QueueFeatures,
-    features_of,
+    resolve_features,
 )
 from leveret.broker.queues.leader.consumer import Consumer
 from leveret.broker.queues.leader.dispatch import Dispatcher
@@ -42,55 +42,57 @@ def test_the_wait_grows_with_each_return_up_to_the_most() -> None:
     replica.apply(machine.enqueue(7, [b"a", b"b"]), at_ms=0)
 
     for at_ms, due_ms in [(1_000, 1_100), (2_000, 2_200), (3_000, 3_250), (4_000, 4_250)]:
-        replica.apply(machine.returned(7, [(2, 2)], RETRY), at_ms=at_ms)
-        assert replica.state.trait("due", 2) == due_ms
-    assert replica.state.trait("due", 1) == 0
+        replica.apply(machine.count_requeue(7, [(2, 2)], RETRY), at_ms=at_ms)
+        assert replica.state.attribute("due", 2) == due_ms
+    assert replica.state.attribute("due", 1) == 0
 
-    replica.apply(machine.returned(7, [(1, 1)]), at_ms=5_000)
-    assert replica.state.trait("due", 1) == 0
-    assert replica.state.returns == {1: 1, 2: 4}
+    replica.apply(machine.count_requeue(7, [(1, 1)]), at_ms=5_000)
+    assert replica.state.attribute("due", 1) == 0
+    assert replica.state.requeue_counts == {1: 1, 2: 4}
 
 
 def test_without_a_most_the_wait_grows_on() -> None:
     replica = Replica()
     replica.apply(machine.enqueue(7, [b"a"]), at_ms=0)
     for _ in range(5):
-        replica.apply(machine.returned(7, [(1, 1)], DelayedRetry("all", 100, None)), at_ms=0)
+        replica.apply(machine.count_requeue(7, [(1, 1)], DelayedRetry("all", 100, None)), at_ms=0)
 
-    assert replica.state.trait("due", 1) == 500
+    assert replica.state.attribute("due", 1) == 500
 
 
 def test_no_wait_is_longer_than_what_its_end_is_kept_in() -> None:
     """Each replica would end of it, and again whenever it reads its log."""
     arguments = {"x-delayed-retry-type": "all", "x-delayed-retry-min": 2**63 - 1}
-    features = features_of(arguments, vhost="/", name="q", auto_delete=False)
+    features = resolve_features(arguments, vhost="/", name="q", auto_delete=False)
     replica = Replica()
     replica.apply(machine.enqueue(7, [b"a", b"b"]), at_ms=0)
     for _ in range(3):
-        replica.apply(machine.returned(7, [(1, 1)], features.delayed_retry), at_ms=1_000)
+        replica.apply(machine.count_requeue(7, [(1, 1)], features.delayed_retry), at_ms=1_000)
         # As earlier versions wrote it.
-        replica.apply(machine.returned(7, [(2, 2)], DelayedRetry("all", 2**63 - 1, None)), at_ms=0)
+        replica.apply(
+            machine.count_requeue(7, [(2, 2)], DelayedRetry("all", 2**63 - 1, None)), at_ms=0
+        )
 
-    assert replica.state.trait("due", 1) == 1_000 + WAIT_MAX_MS
-    assert replica.state.trait("due", 2) == 2**64 - 1
+    assert replica.state.attribute("due", 1) == 1_000 + RETRY_DELAY_MAX_MS
+    assert replica.state.attribute("due", 2) == 2**64 - 1
 
 
 def test_a_new_leader_lets_the_message_wait_on_and_marks_it() -> None:
     replica, other = Replica(), Replica()
     replica.apply(machine.enqueue(7, [b"a", b"b"]), at_ms=0)
-    replica.apply(machine.mark(7, 100), at_ms=0)
-    replica.apply(machine.returned(7, [(1, 1)], RETRY), at_ms=1_000)
+    replica.apply(machine.advance_watermark(7, 100), at_ms=0)
+    replica.apply(machine.count_requeue(7, [(1, 1)], RETRY), at_ms=1_000)
     other.machine.restore(replica.machine.snapshot())
 
     dispatcher = Dispatcher(other.state, features=QueueFeatures(delayed_retry=RETRY))
-    dispatcher.messages.look(1_050)
+    dispatcher.messages.scan_new_messages(1_050)
     holder = consumer()
-    dispatcher.add(holder)
+    dispatcher.add_consumer(holder)
     [(_, first)] = dispatcher.dispatch()
     assert [delivery.sequence for delivery in first] == [2]
-    assert dispatcher.messages.next_alarm_ms == 1_100
+    assert dispatcher.messages.next_timer_ms == 1_100
 
-    dispatcher.messages.alarms(1_100)
+    dispatcher.messages.fire_timers(1_100)
     [(_, again)] = dispatcher.dispatch()
     assert [(delivery.sequence, delivery.redelivered) for delivery in again] == [(1, True)]
 
@@ -101,7 +103,7 @@ def test_which_returns_wait() -> None:
         ("failed", True, False),
         ("returned", False, True),
     ]:
-        features = features_of(
+        features = resolve_features(
             {"x-delayed-retry-type": kind, "x-delayed-retry-min": 5},
             vhost="/",
             name="q",
@@ -109,7 +111,7 @@ def test_which_returns_wait() -> None:
         )
         retry = features.delayed_retry
         assert retry is not None
-        assert (retry.is_for(failed=True), retry.is_for(failed=False)) == (failed, returned)
+        assert (retry.applies_to(failed=True), retry.applies_to(failed=False)) == (failed, returned)
 
 
 def test_without_a_type_or_a_wait_nothing_waits() -> None:
@@ -119,5 +121,5 @@ def test_without_a_type_or_a_wait_nothing_waits() -> None:
         {"x-delayed-retry-min": 5},
         {"x-delayed-retry-type": "all"},
     ):
-        features = features_of(arguments, vhost="/", name="q", auto_delete=False)
+        features = resolve_features(arguments, vhost="/", name="q", auto_delete=False)
         assert features.delayed_retry is None

@@ -10,15 +10,19 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from leveret.broker.queues.features import QueueFeatures
-from leveret.broker.queues.leader.consumer import WINDOW, Consumer
-from leveret.broker.queues.leader.dispatch import ROUND_BYTES, ROUND_MESSAGE_BYTES, Dispatcher
-from leveret.broker.queues.leader.tracker import MARK_STEP
+from leveret.broker.queues.leader.consumer import WINDOW_MESSAGES, Consumer
+from leveret.broker.queues.leader.dispatch import (
+    DISPATCH_ROUND_BYTES,
+    MESSAGE_COST_BYTES,
+    Dispatcher,
+)
+from leveret.broker.queues.leader.tracker import WATERMARK_STEP
 from leveret.broker.queues.replicated.state import QueueState
 
 
 def queue_with(messages: int, *, mark: int = 10_000) -> QueueState:
     state = QueueState(1)
-    state.mark = mark
+    state.delivery_watermark = mark
     if messages:
         state.append(1, 0, array("I", [10] * messages))
     return state
@@ -33,14 +37,14 @@ def consumer(
 
 
 def leave(dispatcher: Dispatcher, consumer: Consumer) -> None:
-    dispatcher.remove(consumer)
-    dispatcher.messages.give_back(consumer, list(consumer.held))
+    dispatcher.remove_consumer(consumer)
+    dispatcher.messages.requeue(consumer, list(consumer.held_messages))
 
 
 def ready(dispatcher: Dispatcher) -> set[int]:
     return {
         s
-        for part in dispatcher.messages.ready_parts()
+        for part in dispatcher.messages.purge_candidates()
         for s in dispatcher.messages.ready_among(part)
     }
 
@@ -54,9 +58,9 @@ def handed(dispatcher: Dispatcher) -> dict[int, list[int]]:
 
 def new_dispatcher(state: QueueState) -> Dispatcher:
     """A dispatcher of which no earlier leader delivered anything, with the mark far ahead."""
-    state.mark = 1
+    state.delivery_watermark = 1
     dispatcher = Dispatcher(state)
-    state.mark = 10_000
+    state.delivery_watermark = 10_000
     return dispatcher
 
 
@@ -69,17 +73,17 @@ def test_the_next_of_many_delayed_messages_are_found_by_a_look_at_few(monkeypatc
     due = array("Q", [5_000 - number for number in range(1_000)])
     state.append(1, 0, array("I", [10] * 1_000), {"due": due})
     dispatcher = new_dispatcher(state)
-    dispatcher.messages.look(0)
-    looked, real = [], QueueState.trait
+    dispatcher.messages.scan_new_messages(0)
+    looked, real = [], QueueState.attribute
 
     def trait(*arguments):
         looked.append(1)
         return real(*arguments)
 
-    monkeypatch.setattr(QueueState, "trait", trait)
+    monkeypatch.setattr(QueueState, "attribute", trait)
 
     assert ([1_000, 999], 1_000) == (
-        dispatcher.messages.delayed(2),
+        dispatcher.messages.next_delayed(2),
         dispatcher.messages.delayed_count,
     )
     assert len(looked) < 10
@@ -89,8 +93,8 @@ def test_many_delayed_messages_are_skipped_only_once_and_delivered_when_due(monk
     state = queue_with(0)
     state.append(1, 0, array("I", [10] * 1_000), {"due": array("Q", range(5_000, 4_000, -1))})
     dispatcher, taker = new_dispatcher(state), consumer(1)
-    dispatcher.add(taker)
-    dispatcher.messages.look(0)
+    dispatcher.add_consumer(taker)
+    dispatcher.messages.scan_new_messages(0)
     assert [] == dispatcher.dispatch()
     walked, real = [], QueueState.live_from
 
@@ -100,7 +104,7 @@ def test_many_delayed_messages_are_skipped_only_once_and_delivered_when_due(monk
             yield found
 
     monkeypatch.setattr(QueueState, "live_from", live_from)
-    dispatcher.messages.alarms(4_002)
+    dispatcher.messages.fire_timers(4_002)
 
     [(_, deliveries)] = dispatcher.dispatch()
     assert [(999, False), (1_000, False)] == [(one.sequence, one.redelivered) for one in deliveries]
@@ -115,7 +119,7 @@ def test_messages_that_expire_earlier_are_not_gone_through_for_a_delayed_one(mon
     }
     state.append(1, 0, array("I", [10] * 1_001), traits)
     dispatcher = new_dispatcher(state)
-    dispatcher.messages.look(0)
+    dispatcher.messages.scan_new_messages(0)
     steps = []
 
     def pop(heap):
@@ -124,20 +128,20 @@ def test_messages_that_expire_earlier_are_not_gone_through_for_a_delayed_one(mon
 
     monkeypatch.setattr("leveret.broker.queues.leader.tracker.heappop", pop)
 
-    assert [1_001] == dispatcher.messages.delayed(100)
+    assert [1_001] == dispatcher.messages.next_delayed(100)
     assert len(steps) < 10
 
 
 def test_what_was_too_much_does_not_count_while_the_news_of_its_end_is_under_way() -> None:
     state = queue_with(3)
     dispatcher = new_dispatcher(state)
-    dispatcher.messages.change(QueueFeatures(max_length=1))
+    dispatcher.messages.set_features(QueueFeatures(max_length=1))
     assert [1, 2] == dispatcher.messages.withdraw_excess()
 
     state.settle([(1, 2)])
     state.append(2, 0, array("I", [10] * 2))
 
-    assert 3 == dispatcher.messages.ready
+    assert 3 == dispatcher.messages.ready_count
     assert [3, 4] == dispatcher.messages.withdraw_excess()
     assert {5} == ready(dispatcher)
 
@@ -145,7 +149,7 @@ def test_what_was_too_much_does_not_count_while_the_news_of_its_end_is_under_way
 def test_consumers_get_messages_in_turns() -> None:
     dispatcher = fresh_dispatcher(5)
     for number in (1, 2):
-        dispatcher.add(consumer(number))
+        dispatcher.add_consumer(consumer(number))
 
     assert handed(dispatcher) == {1: [1, 3, 5], 2: [2, 4]}
 
@@ -154,7 +158,7 @@ def test_the_turn_goes_on_behind_who_was_served_last() -> None:
     state = queue_with(1)
     dispatcher = new_dispatcher(state)
     for number in (1, 2):
-        dispatcher.add(consumer(number))
+        dispatcher.add_consumer(consumer(number))
     assert handed(dispatcher) == {1: [1]}
 
     state.append(2, 0, array("I", [10]))
@@ -164,21 +168,21 @@ def test_the_turn_goes_on_behind_who_was_served_last() -> None:
 
 def test_prefetch_bounds_what_a_consumer_holds_until_it_settles() -> None:
     dispatcher = fresh_dispatcher(5)
-    dispatcher.add(consumer(1, prefetch=2))
+    dispatcher.add_consumer(consumer(1, prefetch=2))
     assert handed(dispatcher) == {1: [1, 2]}
     assert handed(dispatcher) == {}
 
-    dispatcher.messages.release([1])
+    dispatcher.messages.mark_acked([1])
 
     assert handed(dispatcher) == {1: [3]}
     assert dispatcher.messages.unacked == 2
-    assert dispatcher.messages.ready == 2
+    assert dispatcher.messages.ready_count == 2
 
 
 def test_the_highest_priority_with_credit_comes_first() -> None:
     dispatcher = fresh_dispatcher(4)
-    dispatcher.add(consumer(1, prefetch=2))
-    dispatcher.add(consumer(2, prefetch=2, priority=5))
+    dispatcher.add_consumer(consumer(1, prefetch=2))
+    dispatcher.add_consumer(consumer(2, prefetch=2, priority=5))
 
     assert handed(dispatcher) == {2: [1, 2], 1: [3, 4]}
 
@@ -186,10 +190,10 @@ def test_the_highest_priority_with_credit_comes_first() -> None:
 def test_returned_messages_come_first_at_their_places_and_are_marked() -> None:
     dispatcher = fresh_dispatcher(4)
     first = consumer(1, prefetch=3)
-    dispatcher.add(first)
+    dispatcher.add_consumer(first)
     handed(dispatcher)
 
-    dispatcher.messages.give_back(first, [3, 1])
+    dispatcher.messages.requeue(first, [3, 1])
 
     deliveries = [(d.sequence, d.redelivered) for _, some in dispatcher.dispatch() for d in some]
     assert deliveries == [(1, True), (3, True)]
@@ -198,10 +202,10 @@ def test_returned_messages_come_first_at_their_places_and_are_marked() -> None:
 def test_what_the_client_never_saw_returns_unmarked() -> None:
     dispatcher = fresh_dispatcher(2)
     first = consumer(1)
-    dispatcher.add(first)
+    dispatcher.add_consumer(first)
     handed(dispatcher)
 
-    dispatcher.messages.give_back(first, [2], delivered=False)
+    dispatcher.messages.requeue(first, [2], delivered=False)
 
     ((_, (delivery,)),) = dispatcher.dispatch()
     assert (delivery.sequence, delivery.redelivered) == (2, False)
@@ -211,12 +215,12 @@ def test_what_a_client_never_saw_is_marked_for_one_that_has_a_later_message() ->
     """Unmarked, it would be out of order there."""
     dispatcher = fresh_dispatcher(5)
     first, second = consumer(1, prefetch=3), consumer(2, prefetch=2)
-    dispatcher.add(first)
-    dispatcher.add(second)
+    dispatcher.add_consumer(first)
+    dispatcher.add_consumer(second)
     assert handed(dispatcher) == {1: [1, 3, 5], 2: [2, 4]}
 
-    dispatcher.messages.give_back(first, [3, 5], delivered=False)
-    dispatcher.stop(first)
+    dispatcher.messages.requeue(first, [3, 5], delivered=False)
+    dispatcher.unsubscribe(first)
     second.prefetch = 0
 
     ((_, deliveries),) = dispatcher.dispatch()
@@ -227,15 +231,15 @@ def test_the_next_consumer_goes_on_behind_what_the_last_one_saw() -> None:
     """Else what came back late, of one that was gone for long, would be out of order there."""
     dispatcher = fresh_dispatcher(6)
     gone, last = consumer(1, prefetch=2), consumer(2, prefetch=2)
-    dispatcher.add(gone)
-    dispatcher.add(last)
+    dispatcher.add_consumer(gone)
+    dispatcher.add_consumer(last)
     assert handed(dispatcher) == {1: [1, 3], 2: [2, 4]}
-    dispatcher.remove(last)
-    dispatcher.messages.settled([(2, 2), (4, 4)])
-    dispatcher.remove(gone)
-    dispatcher.messages.give_back(gone, [1, 3], delivered=False)
+    dispatcher.remove_consumer(last)
+    dispatcher.messages.on_settled([(2, 2), (4, 4)])
+    dispatcher.remove_consumer(gone)
+    dispatcher.messages.requeue(gone, [1, 3], delivered=False)
 
-    dispatcher.add(consumer(3))
+    dispatcher.add_consumer(consumer(3))
 
     ((_, deliveries),) = dispatcher.dispatch()
     assert [(d.sequence, d.redelivered) for d in deliveries] == [
@@ -249,13 +253,13 @@ def test_the_next_consumer_goes_on_behind_what_the_last_one_saw() -> None:
 def test_what_two_clients_never_saw_returns_unmarked() -> None:
     dispatcher = fresh_dispatcher(4)
     first, second = consumer(1, prefetch=2), consumer(2, prefetch=2)
-    dispatcher.add(first)
-    dispatcher.add(second)
+    dispatcher.add_consumer(first)
+    dispatcher.add_consumer(second)
     assert handed(dispatcher) == {1: [1, 3], 2: [2, 4]}
 
-    dispatcher.messages.give_back(first, [3], delivered=False)
-    dispatcher.messages.give_back(second, [4], delivered=False)
-    dispatcher.stop(first)
+    dispatcher.messages.requeue(first, [3], delivered=False)
+    dispatcher.messages.requeue(second, [4], delivered=False)
+    dispatcher.unsubscribe(first)
 
     second.prefetch = 0
     ((_, deliveries),) = dispatcher.dispatch()
@@ -265,10 +269,10 @@ def test_what_two_clients_never_saw_returns_unmarked() -> None:
 def test_what_came_back_late_and_unseen_is_marked_for_its_own_client_too() -> None:
     dispatcher = fresh_dispatcher(3)
     only = consumer(1)
-    dispatcher.add(only)
+    dispatcher.add_consumer(only)
     assert handed(dispatcher) == {1: [1, 2, 3]}
 
-    dispatcher.messages.give_back(only, [2], delivered=False)  # and 3 was seen
+    dispatcher.messages.requeue(only, [2], delivered=False)  # and 3 was seen
 
     ((_, deliveries),) = dispatcher.dispatch()
     assert [(d.sequence, d.redelivered) for d in deliveries] == [(2, True)]
@@ -276,15 +280,15 @@ def test_what_came_back_late_and_unseen_is_marked_for_its_own_client_too() -> No
 
 def test_a_message_that_was_overtaken_stays_marked_if_it_comes_back_unseen_again() -> None:
     dispatcher, stuck, other = fresh_dispatcher(2), consumer(1), consumer(2)
-    dispatcher.add(stuck)
-    dispatcher.add(other)
+    dispatcher.add_consumer(stuck)
+    dispatcher.add_consumer(other)
     assert {1: [1], 2: [2]} == handed(dispatcher)
-    dispatcher.remove(stuck)
-    dispatcher.messages.give_back(stuck, [1], delivered=False)
+    dispatcher.remove_consumer(stuck)
+    dispatcher.messages.requeue(stuck, [1], delivered=False)
     dispatcher.messages.state.append(2, 0, array("I", [10]))
     assert {2: [1, 3]} == handed(dispatcher)
 
-    dispatcher.messages.give_back(other, [1, 3], delivered=False)
+    dispatcher.messages.requeue(other, [1, 3], delivered=False)
 
     [(_, deliveries)] = dispatcher.dispatch()
     assert [(1, True), (3, False)] == [(one.sequence, one.redelivered) for one in deliveries]
@@ -292,21 +296,21 @@ def test_a_message_that_was_overtaken_stays_marked_if_it_comes_back_unseen_again
 
 def test_below_the_mark_of_an_earlier_leader_messages_count_as_redelivered() -> None:
     dispatcher = Dispatcher(queue_with(3, mark=2))
-    dispatcher.add(consumer(1))
+    dispatcher.add_consumer(consumer(1))
 
     ((_, deliveries),) = dispatcher.dispatch()
 
     assert [(d.sequence, d.redelivered) for d in deliveries] == [(1, True)]
-    assert dispatcher.messages.wants_mark()
-    assert dispatcher.messages.next_mark() == 2 + MARK_STEP
+    assert dispatcher.messages.should_advance_watermark()
+    assert dispatcher.messages.next_watermark() == 2 + WATERMARK_STEP
 
 
 def test_what_is_published_under_the_next_leader_does_not_count_as_redelivered() -> None:
     state = queue_with(1, mark=10_000)
     dispatcher = Dispatcher(state)
-    dispatcher.add(consumer(1))
+    dispatcher.add_consumer(consumer(1))
 
-    state.append(state.next, 0, array("I", [1]))
+    state.append(state.next_sequence, 0, array("I", [1]))
 
     ((_, deliveries),) = dispatcher.dispatch()
     assert [(d.sequence, d.redelivered) for d in deliveries] == [(1, True), (2, False)]
@@ -316,16 +320,16 @@ def test_what_a_lost_node_released_and_never_settled_is_ready_again() -> None:
     state = queue_with(4)
     dispatcher = new_dispatcher(state)
     there = Consumer((2, 1), prefetch=0, no_ack=False, exclusive=False)
-    dispatcher.add(there)
+    dispatcher.add_consumer(there)
     assert handed(dispatcher) == {1: [1, 2, 3, 4]}
-    dispatcher.messages.release([1, 2, 3])
-    dispatcher.messages.settled(state.settle([(1, 1)]))
+    dispatcher.messages.mark_acked([1, 2, 3])
+    dispatcher.messages.on_settled(state.settle([(1, 1)]))
 
     leave(dispatcher, there)
-    dispatcher.messages.lose_node(2)
+    dispatcher.messages.on_node_lost(2)
 
-    assert dispatcher.messages.ready == 3
-    dispatcher.add(consumer(5))
+    assert dispatcher.messages.ready_count == 3
+    dispatcher.add_consumer(consumer(5))
     [(_, deliveries)] = dispatcher.dispatch()
     assert [(d.sequence, d.redelivered) for d in deliveries] == [(2, True), (3, True), (4, True)]
 
@@ -334,42 +338,42 @@ def test_a_settlement_that_comes_after_all_takes_the_message_from_where_it_is() 
     state = queue_with(2)
     dispatcher = new_dispatcher(state)
     there = Consumer((2, 1), prefetch=0, no_ack=False, exclusive=False)
-    dispatcher.add(there)
+    dispatcher.add_consumer(there)
     assert handed(dispatcher) == {1: [1, 2]}
-    dispatcher.messages.release([1, 2])
+    dispatcher.messages.mark_acked([1, 2])
     leave(dispatcher, there)
-    dispatcher.messages.lose_node(2)
-    dispatcher.add(consumer(5, prefetch=1))
+    dispatcher.messages.on_node_lost(2)
+    dispatcher.add_consumer(consumer(5, prefetch=1))
     assert handed(dispatcher) == {5: [1]}
 
-    dispatcher.messages.settled(state.settle([(1, 2)]))
+    dispatcher.messages.on_settled(state.settle([(1, 2)]))
 
-    assert dispatcher.messages.ready == 0
+    assert dispatcher.messages.ready_count == 0
     assert dispatcher.messages.unacked == 0
 
 
 def test_the_mark_is_wanted_when_all_before_it_went_without_this_leader() -> None:
-    state = queue_with(10 * MARK_STEP, mark=MARK_STEP)
+    state = queue_with(10 * WATERMARK_STEP, mark=WATERMARK_STEP)
     dispatcher = Dispatcher(state)
     first = consumer(1, prefetch=1)
-    dispatcher.add(first)
-    dispatcher.messages.claim(first, [2])
+    dispatcher.add_consumer(first)
+    dispatcher.messages.claim_held(first, [2])
     # Others had these of the leader before; their settlements were under way.
-    dispatcher.messages.settled(state.settle([(1, 1), (3, MARK_STEP - 1)]))
-    dispatcher.messages.release([2])
+    dispatcher.messages.on_settled(state.settle([(1, 1), (3, WATERMARK_STEP - 1)]))
+    dispatcher.messages.mark_acked([2])
 
     assert handed(dispatcher) == {}
-    assert dispatcher.messages.wants_mark()
-    state.mark = dispatcher.messages.next_mark()
-    assert handed(dispatcher) == {1: [MARK_STEP]}
+    assert dispatcher.messages.should_advance_watermark()
+    state.delivery_watermark = dispatcher.messages.next_watermark()
+    assert handed(dispatcher) == {1: [WATERMARK_STEP]}
 
 
 def test_a_claim_keeps_a_message_from_others() -> None:
     dispatcher = Dispatcher(queue_with(3))
     old, new = consumer(1), consumer(2)
-    dispatcher.add(old, takes_turns=False)
-    dispatcher.messages.claim(old, [2, 99])
-    dispatcher.add(new)
+    dispatcher.add_consumer(old, is_subscribed=False)
+    dispatcher.messages.claim_held(old, [2, 99])
+    dispatcher.add_consumer(new)
 
     assert handed(dispatcher) == {2: [1, 3]}
     assert dispatcher.messages.unacked == 3
@@ -378,12 +382,12 @@ def test_a_claim_keeps_a_message_from_others() -> None:
 
 
 def test_a_consumer_that_does_not_read_gets_a_window_and_no_more() -> None:
-    dispatcher = fresh_dispatcher(WINDOW + 10)
+    dispatcher = fresh_dispatcher(WINDOW_MESSAGES + 10)
     slow = consumer(1, no_ack=True)
-    dispatcher.add(slow)
-    assert len(handed(dispatcher)[1]) == WINDOW
+    dispatcher.add_consumer(slow)
+    assert len(handed(dispatcher)[1]) == WINDOW_MESSAGES
 
-    slow.unwritten -= 5
+    slow.unwritten_count -= 5
 
     assert len(handed(dispatcher)[1]) == 5
 
@@ -391,9 +395,9 @@ def test_a_consumer_that_does_not_read_gets_a_window_and_no_more() -> None:
 def test_a_purge_takes_ready_messages_only() -> None:
     dispatcher = fresh_dispatcher(6)
     first = consumer(1, prefetch=3)
-    dispatcher.add(first)
+    dispatcher.add_consumer(first)
     handed(dispatcher)
-    dispatcher.messages.give_back(first, [2])
+    dispatcher.messages.requeue(first, [2])
 
     assert ready(dispatcher) == {2, 4, 5, 6}
 
@@ -413,17 +417,17 @@ class DispatcherMachine(RuleBasedStateMachine):
 
     @rule(count=st.integers(1, 5))
     def publish(self, count: int) -> None:
-        self.state.append(self.state.next, 0, array("I", [1] * count))
+        self.state.append(self.state.next_sequence, 0, array("I", [1] * count))
 
     @rule(prefetch=st.integers(0, 3))
     def consume(self, prefetch: int) -> None:
         self.number += 1
         self.consumers[self.number] = consumer(self.number, prefetch=prefetch)
-        self.dispatcher.add(self.consumers[self.number])
+        self.dispatcher.add_consumer(self.consumers[self.number])
 
     @rule()
     def dispatch(self) -> None:
-        before = {s for c in self.consumers.values() for s in c.held}
+        before = {s for c in self.consumers.values() for s in c.held_messages}
         order = []
         for _, deliveries in self.dispatcher.dispatch():
             for delivery in deliveries:
@@ -439,24 +443,24 @@ class DispatcherMachine(RuleBasedStateMachine):
     @rule(data=st.data())
     def give_back(self, data: st.DataObject) -> None:
         chosen = data.draw(st.sampled_from(sorted(self.consumers)))
-        held = sorted(self.consumers[chosen].held)
+        held = sorted(self.consumers[chosen].held_messages)
         if held:
             some = data.draw(st.lists(st.sampled_from(held), unique=True))
-            self.dispatcher.messages.give_back(self.consumers[chosen], some)
+            self.dispatcher.messages.requeue(self.consumers[chosen], some)
 
     @precondition(lambda self: self.consumers)
     @rule(data=st.data())
     def acknowledge(self, data: st.DataObject) -> None:
-        held = sorted({s for c in self.consumers.values() for s in c.held})
+        held = sorted({s for c in self.consumers.values() for s in c.held_messages})
         if held:
             some = data.draw(st.lists(st.sampled_from(held), unique=True))
-            self.dispatcher.messages.release(some)
+            self.dispatcher.messages.mark_acked(some)
             self.settling.update(some)
 
     @rule()
     def commit(self) -> None:
         killed = self.state.settle([(s, s) for s in self.settling])
-        self.dispatcher.messages.settled(killed)
+        self.dispatcher.messages.on_settled(killed)
         self.settling.clear()
 
     @precondition(lambda self: self.consumers)
@@ -468,35 +472,35 @@ class DispatcherMachine(RuleBasedStateMachine):
     @rule()
     def lose_link(self) -> None:
         """What was settling is ready again, and may be settled all the same."""
-        self.dispatcher.messages.lose_node(1)
+        self.dispatcher.messages.on_node_lost(1)
         self.settling.clear()
 
     @rule()
     def change_leader(self) -> None:
         """A new leader hears from all consumers what they hold; what was settling may be lost."""
-        held = {s for c in self.consumers.values() for s in c.held}
+        held = {s for c in self.consumers.values() for s in c.held_messages}
         # The mark of the earlier leader is above all that it delivered.
-        self.suspect_below = self.state.mark = max(held, default=0) + 1
+        self.suspect_below = self.state.delivery_watermark = max(held, default=0) + 1
         self.dispatcher = Dispatcher(self.state)
-        self.state.mark = 10_000
+        self.state.delivery_watermark = 10_000
         self.settling.clear()
         for old in self.consumers.values():
             again = consumer(old.key[1], prefetch=old.prefetch)
             self.consumers[old.key[1]] = again
-            self.dispatcher.add(again)
-            self.dispatcher.messages.claim(again, sorted(old.held))
+            self.dispatcher.add_consumer(again)
+            self.dispatcher.messages.claim_held(again, sorted(old.held_messages))
         self.delivered_before = held
 
     @invariant()
     def every_live_message_is_in_one_place(self) -> None:
-        held = [s for c in self.consumers.values() for s in c.held]
+        held = [s for c in self.consumers.values() for s in c.held_messages]
         assert len(held) == len(set(held)) == self.dispatcher.messages.unacked
         live = {s for s, _ in self.state.live_from(1)}
         free = ready(self.dispatcher)
         assert not free & set(held)
         assert not free & self.settling
         assert live == free | set(held) | self.settling
-        assert len(free) == self.dispatcher.messages.ready
+        assert len(free) == self.dispatcher.messages.ready_count
 
 
 TestDispatcher = DispatcherMachine.TestCase
@@ -506,13 +510,13 @@ TestDispatcher.settings = settings(max_examples=80, stateful_step_count=30)
 def test_a_turn_hands_out_a_round_and_the_next_one_goes_on_behind_it() -> None:
     dispatcher = fresh_dispatcher(9_000)
     for number in range(1, 6):
-        dispatcher.add(consumer(number))
+        dispatcher.add_consumer(consumer(number))
 
     rounds = [handed(dispatcher) for _ in range(3)]
 
     sizes = [sum(map(len, one.values())) for one in rounds]
     assert 9_000 == sum(sizes)
-    assert max(sizes) <= ROUND_BYTES // ROUND_MESSAGE_BYTES
+    assert max(sizes) <= DISPATCH_ROUND_BYTES // MESSAGE_COST_BYTES
     for number in range(1, 6):
         got = [sequence for one in rounds for sequence in one.get(number, [])]
         assert got == sorted(got)
@@ -523,10 +527,10 @@ def test_a_consumer_that_leaves_passes_its_turn_on() -> None:
     dispatcher = fresh_dispatcher(1)
     consumers = [consumer(number, prefetch=1) for number in (1, 2, 3)]
     for one in consumers:
-        dispatcher.add(one)
+        dispatcher.add_consumer(one)
     assert {1: [1]} == handed(dispatcher)
 
-    dispatcher.remove(consumers[1])
+    dispatcher.remove_consumer(consumers[1])
     dispatcher.messages.state.append(2, 0, array("I", [10]))
 
     assert {3: [2]} == handed(dispatcher)
@@ -547,24 +551,24 @@ def test_new_messages_are_handed_out_at_once_as_they_would_be_one_by_one(
         state = queue_with(0)
         dispatcher, only = new_dispatcher(state), consumer(1, prefetch=prefetch, no_ack=no_ack)
         if is_one_by_one:
-            dispatcher.messages.take_fresh = lambda *_: None
-        dispatcher.add(only)
+            dispatcher.messages.assign_fresh_batch = lambda *_: None
+        dispatcher.add_consumer(only)
         for entry, (count, size) in enumerate(batches, 1):
             state.append(entry, 0, array("I", [size] * count))
-        state.mark = mark
+        state.delivery_watermark = mark
         for sequence in gone:
             state.settle([(sequence, sequence)])
         seen: list[object] = []
         for _ in range(4):
             seen += [deliveries for _, deliveries in dispatcher.dispatch()]
             seen += [
-                dispatcher.messages.ready,
+                dispatcher.messages.ready_count,
                 dispatcher.messages.unacked,
-                only.newest,
+                only.newest_delivered,
                 only.unwritten_bytes,
             ]
-            dispatcher.written(only, only.unwritten, only.unwritten_bytes)
-            dispatcher.messages.release(list(only.held))
+            dispatcher.on_written(only, only.unwritten_count, only.unwritten_bytes)
+            dispatcher.messages.mark_acked(list(only.held_messages))
         return seen
 
     assert rounds(is_one_by_one=True) == rounds(is_one_by_one=False)

@@ -6,7 +6,7 @@ import pytest
 
 from leveret.amqp import spec
 from leveret.amqp.events import ContentReceived
-from leveret.broker.queues.logs.home import SWEEP_BYTES
+from leveret.broker.queues.logs.transient import SWEEP_SLACK_BYTES
 from leveret.broker.queues.replicated import machine
 from leveret.catalog.commands import DeclareQueue, RegisterNode
 from leveret.catalog.model import EMPTY_TABLE
@@ -25,8 +25,8 @@ async def test_get_with_auto_ack_brings_what_is_too_large_to_be_kept_when_dead()
     async with lab() as node:
         client = await node.connect()
         client.says(1, spec.QueueDeclare(queue="q"))
-        bodies = [bytes([number]) * (SWEEP_BYTES + 1) for number in range(3)]
-        header = b"\x00\x3c\x00\x00" + (SWEEP_BYTES + 1).to_bytes(8, "big") + bytes(2)
+        bodies = [bytes([number]) * (SWEEP_SLACK_BYTES + 1) for number in range(3)]
+        header = b"\x00\x3c\x00\x00" + (SWEEP_SLACK_BYTES + 1).to_bytes(8, "big") + bytes(2)
         for body in bodies:
             publish = spec.BasicPublish(exchange="", routing_key="q")
             client.send(client.own.send_content(1, publish, header, body))
@@ -57,7 +57,7 @@ async def test_a_consumer_whose_connection_has_ended_without_a_word_harms_nobody
             client.says(1, spec.BasicConsume(queue="q", no_ack=no_ack and kind == "classic"))
             await client.hears()
         gone.ref.close()
-        await gone.ref.stopped()
+        await gone.ref.wait_stopped()
 
         publisher.publishes("q", count=COUNT)
         heard = await other.hears()
@@ -101,7 +101,7 @@ async def test_an_exchange_is_declared_again_though_its_last_queue_cannot_be_ask
         far = node.directory.queue(node.queue("far").uid)
         assert far is not None
         far.close()
-        await far.stopped()
+        await far.wait_stopped()
 
         client.says(1, declare)
 

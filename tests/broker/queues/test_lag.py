@@ -9,13 +9,13 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from leveret.broker.clients.flow import PATIENCE_S, PATIENT_AFTER, Flow
-from leveret.broker.publishing.lag import BACKLOG, JUDGED, Lag
-from leveret.broker.publishing.run import PublishRun
-from leveret.broker.queues.features import PLAIN
-from leveret.broker.queues.intake import Intake
+from leveret.broker.clients.flow_control import LAG_PAUSE_S, MESSAGES_PER_LAG_PAUSE, FlowControl
+from leveret.broker.publishing.batch import PublishBatch
+from leveret.broker.publishing.lag import BACKLOG_MAX, SAMPLE_MESSAGES, ConsumerLag
+from leveret.broker.queues.enqueue_batcher import EnqueueBatcher
+from leveret.broker.queues.features import DEFAULT_FEATURES
+from leveret.broker.queues.interfaces import QueueActorState
 from leveret.broker.queues.replicated import machine
-from leveret.broker.queues.seams import Desk
 from leveret.client import Channel, connect
 from leveret.testing import broker
 from tests.broker.alone import Alone
@@ -25,15 +25,15 @@ CHUNK = 60
 PREFETCH = 200
 
 
-def behind() -> Lag:
-    lag = Lag()
-    lag.look(JUDGED + 1, JUDGED + 1 - BACKLOG)
+def behind() -> ConsumerLag:
+    lag = ConsumerLag()
+    lag.update(SAMPLE_MESSAGES + 1, SAMPLE_MESSAGES + 1 - BACKLOG_MAX)
     assert lag.is_behind
     return lag
 
 
-def run(lag: Lag | None, count: int = PATIENT_AFTER) -> PublishRun:
-    published = PublishRun(
+def run(lag: ConsumerLag | None, count: int = MESSAGES_PER_LAG_PAUSE) -> PublishBatch:
+    published = PublishBatch(
         connection=None,  # type: ignore[arg-type]
         channel=1,
         epoch=1,
@@ -43,7 +43,7 @@ def run(lag: Lag | None, count: int = PATIENT_AFTER) -> PublishRun:
         first_confirm=0,
     )
     published.records = [b""] * count
-    published.queues = 1
+    published.queue_count = 1
     published.lag = lag
     return published
 
@@ -57,69 +57,71 @@ class Log:
         done(machine.OK)
 
 
-async def waits_s(flow: Flow) -> float:
+async def waits_s(flow: FlowControl) -> float:
     began_s = trio.current_time()
-    await flow.go()
+    await flow.wait_until_readable()
     return trio.current_time() - began_s
 
 
 def test_consumers_that_take_half_of_what_comes_are_worth_a_wait() -> None:
-    lag = Lag()
+    lag = ConsumerLag()
 
-    lag.look(JUDGED + 1, JUDGED // 2 + 1)
+    lag.update(SAMPLE_MESSAGES + 1, SAMPLE_MESSAGES // 2 + 1)
     assert lag.is_behind
     # Too few came since for another judgement.
-    lag.look(2 * JUDGED, JUDGED // 2 + 1)
+    lag.update(2 * SAMPLE_MESSAGES, SAMPLE_MESSAGES // 2 + 1)
     assert lag.is_behind
 
-    lag.look(2 * JUDGED + 1, JUDGED - 1)
+    lag.update(2 * SAMPLE_MESSAGES + 1, SAMPLE_MESSAGES - 1)
     assert not lag.is_behind
 
 
 async def test_a_publisher_waits_a_moment_each_so_many_messages(autojump_clock: MockClock) -> None:
-    flow, lag = Flow(), behind()
+    flow, lag = FlowControl(), behind()
 
-    flow.came_home(run(lag, PATIENT_AFTER - 1))
+    flow.on_batch_complete(run(lag, MESSAGES_PER_LAG_PAUSE - 1))
     assert await waits_s(flow) == 0
-    flow.came_home(run(lag, 1))
-    assert await waits_s(flow) == pytest.approx(PATIENCE_S)
+    flow.on_batch_complete(run(lag, 1))
+    assert await waits_s(flow) == pytest.approx(LAG_PAUSE_S)
     assert await waits_s(flow) == 0
 
 
 async def test_it_waits_no_longer_than_its_consumers_are_behind(autojump_clock: MockClock) -> None:
-    flow, lag = Flow(), behind()
-    flow.came_home(run(lag))
+    flow, lag = FlowControl(), behind()
+    flow.on_batch_complete(run(lag))
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(waits_s, flow)
-        await trio.sleep(PATIENCE_S / 5)
-        lag.end()
+        await trio.sleep(LAG_PAUSE_S / 5)
+        lag.clear()
         began_s = trio.current_time()
     assert trio.current_time() == began_s
 
-    flow.came_home(run(lag))
+    flow.on_batch_complete(run(lag))
     assert await waits_s(flow) == 0
 
 
 async def test_a_publisher_to_several_queues_waits_for_none(autojump_clock: MockClock) -> None:
-    flow, lag = Flow(), behind()
+    flow, lag = FlowControl(), behind()
 
     for _ in range(10):
-        flow.came_home(run(lag, PATIENT_AFTER - 1))
-        flow.came_home(run(None, 1))
-        flow.came_home(run(lag, 1))
+        flow.on_batch_complete(run(lag, MESSAGES_PER_LAG_PAUSE - 1))
+        flow.on_batch_complete(run(None, 1))
+        flow.on_batch_complete(run(lag, 1))
         assert await waits_s(flow) == 0
 
 
 def test_only_a_publisher_to_one_queue_hears_that_it_is_behind() -> None:
-    lag, desk = behind(), Desk()
+    lag, desk = behind(), QueueActorState()
     alone, spread = run(None), run(None)
-    alone.waiting = spread.waiting = spread.queues = 2
-    desk.incoming = [alone, spread]
-    intake = Intake(1, PLAIN, log=Log(), context=Alone(0), desk=desk, ref=None)  # type: ignore[arg-type]
+    alone.pending_queue_count = spread.pending_queue_count = spread.queue_count = 2
+    desk.pending_publishes = [alone, spread]
+    intake = EnqueueBatcher(
+        1, DEFAULT_FEATURES, log=Log(), context=Alone(0), actor_state=desk, ref=None
+    )  # type: ignore[arg-type]
     intake.lag = lag
 
-    intake.submit_published()
+    intake.submit_publishes()
 
     assert alone.lag is lag
     assert spread.lag is None
@@ -180,7 +182,7 @@ async def test_a_backlog_stays_small_while_consumers_work(autojump_clock: MockCl
     _, waiting = await compete(round_s=0.013)
 
     # A third of what comes is more than they take: it would be 1,700.
-    assert waiting < 2 * PREFETCH + BACKLOG + 4 * CHUNK
+    assert waiting < 2 * PREFETCH + BACKLOG_MAX + 4 * CHUNK
 
 
 async def test_slow_and_stuck_consumers_hold_up_no_publisher(autojump_clock: MockClock) -> None:

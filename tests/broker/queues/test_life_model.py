@@ -14,17 +14,17 @@ from leveret.actors import Ref
 from leveret.amqp.delivery import Record, encode_record, encode_route
 from leveret.amqp.fields import Long
 from leveret.amqp.properties import Properties
-from leveret.broker.publishing.run import PublishRun
+from leveret.broker.publishing.batch import PublishBatch
 from leveret.broker.queues import protocol
 from leveret.broker.queues.dead_letters import DeadLetter
 from leveret.broker.queues.features import QueueFeatures
-from leveret.broker.queues.leader.burying import UNDER_WAY_MAX
-from leveret.broker.queues.leader.lead import Lead
+from leveret.broker.queues.interfaces import TimerHandle
+from leveret.broker.queues.leader.dead_letterer import IN_FLIGHT_MAX
+from leveret.broker.queues.leader.queue_leader import QueueLeader
 from leveret.broker.queues.queue import QueueMessage
 from leveret.broker.queues.replicated import machine
-from leveret.broker.queues.replicated.incoming import Origin
-from leveret.broker.queues.replicated.message_life import read_lives
-from leveret.broker.queues.seams import Alarm
+from leveret.broker.queues.replicated.incoming import PublisherRange
+from leveret.broker.queues.replicated.message_attributes import read_attributes
 from tests.broker.alone import NODE, Alone
 
 UID = 7
@@ -106,27 +106,27 @@ class Lab(Alone):
         self.held: list[tuple[int, int]] = []
         """Sequence and message number of what the consumer holds, in order."""
         self.requests = 0
-        self.answers: list[protocol.Answer | protocol.ToConsumer] = []
-        self.submit(machine.mark(UID, FAR_MARK), self.replies.append)
+        self.answers: list[protocol.LeaderReply | protocol.ConsumerNotice] = []
+        self.submit(machine.advance_watermark(UID, FAR_MARK), self.replies.append)
         self.lead = self.new_lead()
         self.turn()
 
     def change(self, features: QueueFeatures) -> None:
         """Let a policy make the queue have other features."""
         self.features = features
-        self.lead.change(features)
+        self.lead.set_features(features)
         self.turn()
 
-    def new_lead(self) -> Lead:
+    def new_lead(self) -> QueueLeader:
         self.requests += 1
-        lead = Lead(
+        lead = QueueLeader(
             UID,
             self.features,
             log=self,
             context=self,
             ref=cast("Ref[QueueMessage]", self),
-            hand_on=self.hand_on,
-            answer=lambda _, answer: self.answers.append(answer),
+            deliver_locally=self.hand_on,
+            reply_locally=lambda _, answer: self.answers.append(answer),
         )
         held = [sequence for sequence, _ in self.held]
         attach = protocol.Attach(
@@ -142,7 +142,7 @@ class Lab(Alone):
             0,
             held,
         )
-        lead.serve(NODE, attach)
+        lead.handle_message(NODE, attach)
         return lead
 
     # Of the log and the node
@@ -150,14 +150,14 @@ class Lab(Alone):
     def submit(self, command: bytes, done: Callable[[object], None], *_: object) -> None:
         self.pending.append((command, done))
 
-    def exchange(self, vhost: str, name: str) -> Ref[PublishRun]:
-        return cast("Ref[PublishRun]", self)
+    def exchange(self, vhost: str, name: str) -> Ref[PublishBatch]:
+        return cast("Ref[PublishBatch]", self)
 
     def tell(self, message: object) -> None:
         if isinstance(message, DeadLetter):
             self.letters.append(message)
 
-    def after(self, delay_s: float, ref: object, message: object) -> Alarm:
+    def after(self, delay_s: float, ref: object, message: object) -> TimerHandle:
         return self
 
     def cancel(self) -> None:
@@ -170,8 +170,10 @@ class Lab(Alone):
             self.delivered.append(message)
             self.held.append((sequence, message))
         sizes = sum(map(len, said.records))
-        written = protocol.Written(said.consumer, said.attachment, len(said.records), sizes)
-        self.lead.serve(NODE, written)
+        written = protocol.DeliveriesWritten(
+            said.consumer, said.attachment, len(said.records), sizes
+        )
+        self.lead.handle_message(NODE, written)
 
     # Of the test
 
@@ -185,7 +187,7 @@ class Lab(Alone):
                 assert letter.sequence is not None
                 at = letter.sequence
                 self.submit(machine.settle(UID, [(at, at)]), self.replies.append)
-                self.lead.burying.came_home(letter)
+                self.lead.dead_letterer.on_complete(letter)
             if not self.pending and not self.letters:
                 return
             self.apply()
@@ -196,7 +198,7 @@ class Lab(Alone):
         for command, done in pending:
             self.entries.append(command)
             done(self.machine.apply(len(self.entries), self.clock_ms, command, 0))
-        self.lead.applied(self.machine.take_effects())
+        self.lead.on_applied(self.machine.take_effects())
 
     def publish(self, number: int, ttl_ms: int | None, delay_ms: int | None, priority: int) -> None:
         self.submit_publish(number, ttl_ms, delay_ms, priority)
@@ -217,11 +219,11 @@ class Lab(Alone):
         )
         header = properties.encode(len(body))
         records = [encode_record(encode_route("", "q"), header, body)]
-        command = machine.enqueue_lives(
+        command = machine.enqueue_with_attributes(
             UID,
             records,
-            [Origin("", 0, 1)],
-            read_lives(records, self.features),
+            [PublisherRange("", 0, 1)],
+            read_attributes(records, self.features),
             self.features.publish_limit,
         )
         self.submit(command, self.replies.append)
@@ -229,7 +231,7 @@ class Lab(Alone):
 
 def counting(features: QueueFeatures) -> QueueFeatures:
     """Return the features with what follows from the others."""
-    return replace(features, counts_returns=features.delivery_limit is not None)
+    return replace(features, tracks_delivery_count=features.delivery_limit is not None)
 
 
 publishes = st.tuples(
@@ -317,17 +319,17 @@ def test_a_lead_does_as_the_model_says(
                 sequence, held = lab.held.pop(place)
                 assert held == message.number
                 if end == "requeue":
-                    message.returns += model.features.counts_returns
+                    message.returns += model.features.tracks_delivery_count
                     limit = model.features.delivery_limit
                     model.waiting.append(message)
                     if limit is not None and message.returns > limit:
                         model.end([message], "delivery_limit")
-                    lab.lead.serve(NODE, protocol.Back(CONSUMER, [sequence], True))
+                    lab.lead.handle_message(NODE, protocol.Requeue(CONSUMER, [sequence], True))
                 elif end == "reject":
                     model.bury(message, "rejected")
-                    lab.lead.serve(NODE, protocol.Reject(CONSUMER, [sequence]))
+                    lab.lead.handle_message(NODE, protocol.Reject(CONSUMER, [sequence]))
                 else:
-                    lab.lead.serve(NODE, protocol.Release([sequence]))
+                    lab.lead.handle_message(NODE, protocol.ReleaseSettled([sequence]))
                     lab.submit(machine.settle(UID, [(sequence, sequence)]), lab.replies.append)
                 lab.turn()
         model.turn(lab.clock_ms, arrived)
@@ -335,9 +337,9 @@ def test_a_lead_does_as_the_model_says(
         assert model.delivered == lab.delivered
         assert [m.number for m in model.held] == [message for _, message in lab.held]
         assert sorted(model.ended) == sorted(lab.ended)
-        assert len(model.ready(lab.clock_ms)) == lab.lead.messages.ready
-        state = lab.state(UID)
-        assert len(model.waiting) + len(model.held) == (0 if state is None else state.live)
+        assert len(model.ready(lab.clock_ms)) == lab.lead.messages.ready_count
+        state = lab.queue_state(UID)
+        assert len(model.waiting) + len(model.held) == (0 if state is None else state.live_count)
         copy = machine.ShardMachine()
         copy.restore(lab.machine.snapshot())
         assert copy.snapshot() == lab.machine.snapshot()
@@ -345,46 +347,46 @@ def test_a_lead_does_as_the_model_says(
 
 def test_a_flood_of_dead_letters_goes_a_part_at_a_time() -> None:
     lab = Lab(QueueFeatures(name="q", dead_letter_exchange="dead", max_length=0))
-    count = 2 * UNDER_WAY_MAX + 5
+    count = 2 * IN_FLIGHT_MAX + 5
     records = [
         encode_record(encode_route("", "q"), Properties().encode(4), b"%04d" % number)
         for number in range(count)
     ]
     lab.submit(machine.enqueue(UID, records), lab.replies.append)
-    lab.lead.serve(NODE, protocol.Adjust(CONSUMER, 1, True))
+    lab.lead.handle_message(NODE, protocol.AdjustPrefetch(CONSUMER, 1, True))
 
     lab.apply()
     lab.lead.flush()
 
-    assert len(lab.letters) == UNDER_WAY_MAX
+    assert len(lab.letters) == IN_FLIGHT_MAX
     lab.turn()
     assert [number for number, _ in lab.ended] == list(range(count))
 
 
 def test_dead_letters_that_wait_are_dropped_with_the_exchange_that_a_policy_named() -> None:
     lab = Lab(QueueFeatures(name="q", dead_letter_exchange="dead"))
-    lab.lead.serve(NODE, protocol.Adjust(CONSUMER, 1, True))
-    count = UNDER_WAY_MAX + 5
+    lab.lead.handle_message(NODE, protocol.AdjustPrefetch(CONSUMER, 1, True))
+    count = IN_FLIGHT_MAX + 5
     record = encode_record(encode_route("", "q"), Properties().encode(1), b"1")
     lab.submit(machine.enqueue(UID, [record] * count), lab.replies.append)
     lab.turn()
-    lab.lead.change(QueueFeatures(name="q", dead_letter_exchange="dead", max_length=0))
+    lab.lead.set_features(QueueFeatures(name="q", dead_letter_exchange="dead", max_length=0))
     lab.lead.flush()
-    assert len(lab.letters) == UNDER_WAY_MAX
+    assert len(lab.letters) == IN_FLIGHT_MAX
 
     lab.change(QueueFeatures(name="q", max_length=0))
 
-    assert len(lab.ended) == UNDER_WAY_MAX
-    state = lab.state(UID)
+    assert len(lab.ended) == IN_FLIGHT_MAX
+    state = lab.queue_state(UID)
     assert state is not None
-    assert state.live == 0
+    assert state.live_count == 0
 
 
 def test_a_letter_of_an_earlier_lead_says_nothing_to_the_next_one() -> None:
     lab = Lab(QueueFeatures(name="q", dead_letter_exchange="dead"))
     lab.publish(1, None, None, 0)
     [(sequence, _)] = lab.held
-    lab.lead.serve(NODE, protocol.Reject(CONSUMER, [sequence]))
+    lab.lead.handle_message(NODE, protocol.Reject(CONSUMER, [sequence]))
     [letter] = lab.letters
     lab.letters.clear()
     lab.held.clear()
@@ -392,8 +394,8 @@ def test_a_letter_of_an_earlier_lead_says_nothing_to_the_next_one() -> None:
     lab.turn()
     assert [message for _, message in lab.held] == [1]
 
-    letter.taken = 0
-    lab.lead.burying.came_home(letter)
+    letter.accepted_count = 0
+    lab.lead.dead_letterer.on_complete(letter)
     lab.clock_ms += 10_000
     lab.turn()
 
@@ -405,7 +407,7 @@ def test_a_letter_of_an_earlier_lead_says_nothing_to_the_next_one() -> None:
     ("ask", "answer"),
     [
         (protocol.Get(2, CONSUMER, True), b"3"),
-        (protocol.Count(2), protocol.QueueCounts(1, 0, 0)),
+        (protocol.GetCounts(2), protocol.QueueCounts(1, 0, 0)),
         (protocol.Purge(2), protocol.Purged(1)),
         (protocol.Attach(2, CONSUMER, True, 0, True, False, 0, 0, None, 0, []), protocol.Done()),
     ],
@@ -415,7 +417,7 @@ def test_who_asks_behind_publishes_sees_none_that_is_too_much(
     ask: protocol.ToLeader, answer: object
 ) -> None:
     lab = Lab(QueueFeatures(name="q", max_length=1))
-    lab.lead.serve(NODE, protocol.Detach(CONSUMER))
+    lab.lead.handle_message(NODE, protocol.Detach(CONSUMER))
     lab.turn()
     records = [
         encode_record(encode_route("", "q"), Properties().encode(1), body)
@@ -426,11 +428,11 @@ def test_who_asks_behind_publishes_sees_none_that_is_too_much(
 
     lab.answers.clear()
     lab.requests = 2
-    lab.lead.serve(NODE, ask)  # in one batch with the news of them
+    lab.lead.handle_message(NODE, ask)  # in one batch with the news of them
     lab.turn()
 
     (found,) = lab.answers
-    if isinstance(found, protocol.Got):
+    if isinstance(found, protocol.GetOk):
         assert answer == bytes(Record(found.record).body)
     else:
         assert answer == found
@@ -452,17 +454,17 @@ def test_a_queue_that_refuses_takes_as_many_as_fit_when_one_has_just_left(
     limit: dict[str, int], ask: protocol.ToLeader, held: int
 ) -> None:
     lab = Lab(QueueFeatures(name="q", overflow="reject-publish", **limit))
-    lab.lead.serve(NODE, protocol.Adjust(CONSUMER, held, not held))
+    lab.lead.handle_message(NODE, protocol.AdjustPrefetch(CONSUMER, held, not held))
     for number in range(held + 1):
         lab.publish(number, None, None, 0)
-    lab.lead.serve(NODE, protocol.Cancel(1, CONSUMER))
+    lab.lead.handle_message(NODE, protocol.Cancel(1, CONSUMER))
     lab.turn()
     lab.replies.clear()
 
     lab.requests = 2
-    lab.lead.serve(NODE, ask)
+    lab.lead.handle_message(NODE, ask)
     lab.lead.flush()
-    lab.lead.serve(NODE, protocol.Detach(CONSUMER + 1))
+    lab.lead.handle_message(NODE, protocol.Detach(CONSUMER + 1))
     for number in (8, 9):
         lab.submit_publish(number)
     lab.turn()

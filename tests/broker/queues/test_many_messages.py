@@ -13,16 +13,16 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 from leveret.amqp import spec
 from leveret.amqp.events import ContentReceived
 from leveret.amqp.method import Method
-from leveret.broker.queues.leader.chores import PART_MAX
+from leveret.broker.queues.leader.incremental import STEP_MESSAGES_MAX
 from leveret.broker.queues.messages import FeaturesChanged
-from leveret.broker.queues.protocol import OnLink
+from leveret.broker.queues.protocol import LinkMessage
 from leveret.broker.queues.replicated import machine, ranges
 from tests.broker.node_lab import Client, Lab, lab
 from tests.broker.queue_cluster import UID, Cluster
 from tests.support.links import carried
 
-COUNT = 3 * PART_MAX + 10
-ENDINGS = {machine.SETTLE, machine.RETURNED}
+COUNT = 3 * STEP_MESSAGES_MAX + 10
+ENDINGS = {machine.SETTLE, machine.COUNT_REQUEUE}
 ITEMS_MAX = 131_072
 """Elements of a list that a node of the first release takes over a link."""
 
@@ -70,7 +70,7 @@ async def test_a_purge_goes_in_parts_and_says_how_many_there_were() -> None:
             message_count=COUNT
         )
 
-        assert [PART_MAX] * 3 + [10] == parts(node)
+        assert [STEP_MESSAGES_MAX] * 3 + [10] == parts(node)
         assert await messages(client) == 0
 
 
@@ -87,7 +87,7 @@ async def test_what_expires_at_one_moment_ends_in_parts_and_none_of_it_is_handed
 
         assert not [event for event in heard if isinstance(event, ContentReceived)]
         assert sum(parts(node)) == COUNT
-        assert max(parts(node)) <= PART_MAX
+        assert max(parts(node)) <= STEP_MESSAGES_MAX
 
 
 async def test_what_is_too_much_by_a_new_policy_ends_in_parts() -> None:
@@ -97,7 +97,7 @@ async def test_what_is_too_much_by_a_new_policy_ends_in_parts() -> None:
         ref.tell(FeaturesChanged(replace(features, max_length=10)))
         await wait_all_tasks_blocked()
 
-        assert [PART_MAX] * 3 == parts(node)
+        assert [STEP_MESSAGES_MAX] * 3 == parts(node)
         assert await messages(client) == 10
 
 
@@ -125,7 +125,7 @@ async def test_what_a_consumer_gives_back_is_ready_again_in_parts(kind: str, how
         await consumer.hears()
 
         assert await messages(client) == (COUNT if how != "hang up" else 0)
-        assert max(parts(node), default=0) <= PART_MAX
+        assert max(parts(node), default=0) <= STEP_MESSAGES_MAX
         assert sum(parts(node)) == (COUNT if kind == "quorum" and how != "hang up" else 0)
 
 
@@ -134,14 +134,14 @@ async def test_acknowledgements_of_many_messages_go_in_parts() -> None:
         client = await filled(node)
         client.says(1, spec.BasicConsume(queue="q", consumer_tag="c"))
         await client.hears()
-        while node.queue_actor("q")._desk.unacked < COUNT:
+        while node.queue_actor("q")._actor_state.unacked < COUNT:
             await client.hears()
 
         client.says(1, spec.BasicAck(delivery_tag=0, multiple=True))
         await client.hears()
 
         assert sum(parts(node)) == COUNT
-        assert max(parts(node)) <= PART_MAX
+        assert max(parts(node)) <= STEP_MESSAGES_MAX
 
 
 def lists(value: object) -> Iterator[int]:
@@ -155,8 +155,8 @@ def lists(value: object) -> Iterator[int]:
 def test_no_list_is_too_long_for_another_node_and_what_a_consumer_holds_arrives_whole(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    assert ranges.LINK_MAX <= ITEMS_MAX
-    monkeypatch.setattr(ranges, "LINK_MAX", 1_000)
+    assert ranges.SEQUENCES_PER_MESSAGE_MAX <= ITEMS_MAX
+    monkeypatch.setattr(ranges, "SEQUENCES_PER_MESSAGE_MAX", 1_000)
     cluster = Cluster(0, is_calm=True)
     cluster.limit_hits = 0
     cluster.elect(1)
@@ -167,7 +167,7 @@ def test_no_list_is_too_long_for_another_node_and_what_a_consumer_holds_arrives_
     sent: list[object] = []
     send = two.send
 
-    def watched(node: int, uid: int, message: OnLink, *, is_urgent: bool = True) -> bool:
+    def watched(node: int, uid: int, message: LinkMessage, *, is_urgent: bool = True) -> bool:
         sent.append(carried(message))
         return send(node, uid, message, is_urgent=is_urgent)
 
@@ -175,7 +175,7 @@ def test_no_list_is_too_long_for_another_node_and_what_a_consumer_holds_arrives_
 
     cluster.elect(3)  # who leads knows nothing of what is held
     cluster.heal()
-    lead = cluster.nodes[3].actor._lead
+    lead = cluster.nodes[3].actor._leader
     assert lead is not None
     held = lead.unacked
     cluster.settle(client, list(client.held))
@@ -184,4 +184,4 @@ def test_no_list_is_too_long_for_another_node_and_what_a_consumer_holds_arrives_
     assert held == COUNT
     assert max(count for body in sent for count in lists(body)) == 1_000
     state = cluster.nodes[1].machine.queues[UID]
-    assert state.live == 0
+    assert state.live_count == 0

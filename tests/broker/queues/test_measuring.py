@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from leveret.broker.queues.replicated import machine
 from leveret.broker.queues.replicated.machine import ShardMachine
-from leveret.broker.queues.replicated.state import CHUNK_MESSAGES, QueueState
+from leveret.broker.queues.replicated.state import MESSAGES_PER_BLOCK, QueueState
 
 UID = 7
 BODY = 5
@@ -30,33 +30,39 @@ def test_what_lives_and_is_not_known_is_measured_once(messages: list[tuple[bool,
     living = [number for number, (_, lives) in enumerate(messages, 1) if lives]
     state.settle((n, n) for n, (_, lives) in enumerate(messages, 1) if not lives)
     unknown = [number for number in living if not messages[number - 1][0]]
-    assert [sequence for sequence, _ in state.unmeasured(1)] == unknown
+    assert [sequence for sequence, _ in state.iter_without_body_size(1)] == unknown
 
-    state.measure(1, [BODY] * len(messages))
+    state.set_body_sizes(1, [BODY] * len(messages))
 
-    assert [sequence for sequence, _ in state.unmeasured(1)] == []
+    assert [sequence for sequence, _ in state.iter_without_body_size(1)] == []
     assert state.body_bytes == BODY * len(living)
-    state.measure(1, [2 * BODY] * len(messages))
+    state.set_body_sizes(1, [2 * BODY] * len(messages))
     assert state.body_bytes == BODY * len(living)
 
 
 def test_replicas_agree_on_what_was_measured_and_keep_it_in_a_snapshot() -> None:
     replica, restored = ShardMachine(), ShardMachine()
-    count = CHUNK_MESSAGES + 10
+    count = MESSAGES_PER_BLOCK + 10
     replica.apply(1, 0, machine.enqueue(UID, [b"message"] * count), 0)
-    replica.apply(2, 0, machine.measure(UID, 5, array("I", [3] * CHUNK_MESSAGES)), 0)
+    replica.apply(2, 0, machine.record_body_sizes(UID, 5, array("I", [3] * MESSAGES_PER_BLOCK)), 0)
 
     restored.restore(replica.snapshot())
 
     state = restored.queues[UID]
-    assert state.body_bytes == 3 * CHUNK_MESSAGES
-    assert [s for s, _ in state.unmeasured(1)] == [1, 2, 3, 4, *range(count - 5, count + 1)]
+    assert state.body_bytes == 3 * MESSAGES_PER_BLOCK
+    assert [s for s, _ in state.iter_without_body_size(1)] == [
+        1,
+        2,
+        3,
+        4,
+        *range(count - 5, count + 1),
+    ]
     assert restored.snapshot() == replica.snapshot()
 
 
 def test_a_measure_of_what_is_gone_changes_nothing() -> None:
     replica = ShardMachine()
-    measure = machine.measure(UID, 1, array("I", [3, 3]))
+    measure = machine.record_body_sizes(UID, 1, array("I", [3, 3]))
     assert replica.apply(1, 0, measure, 0) == machine.GONE
 
     replica.apply(2, 0, machine.enqueue(UID, [b"m"]), 0)

@@ -12,12 +12,15 @@ from leveret.actors import Ref
 from leveret.amqp import ContentReceived, MethodReceived, spec
 from leveret.amqp.delivery import Record, encode_record, encode_route
 from leveret.amqp.properties import Properties
-from leveret.broker.queues.actions import moving
-from leveret.broker.queues.actions.action import LeadAction
-from leveret.broker.queues.actions.moving import Choice, Move, Moved
+from leveret.broker.queues.actions import move
+from leveret.broker.queues.actions.action import LeaderAction
+from leveret.broker.queues.actions.move import MoveMessages, MoveResult, MoveSelection
 from leveret.broker.queues.replicated import machine
 from leveret.broker.queues.replicated.machine import ShardMachine
-from leveret.broker.queues.replicated.message_life import Lives, without_delay
+from leveret.broker.queues.replicated.message_attributes import (
+    MessageAttributes,
+    mark_delay_elapsed,
+)
 from leveret.broker.queues.replicated.state import QueueState
 from leveret.catalog.commands import DeclareQueue
 from tests.broker.node_lab import Lab, lab
@@ -31,7 +34,7 @@ HEADER = Properties().encode(1)
 
 
 def state(node: Lab, name: str) -> QueueState:
-    found = node.directory.state(node.queue(name).uid)
+    found = node.directory.queue_state(node.queue(name).uid)
     assert found is not None
     return found
 
@@ -44,11 +47,11 @@ async def with_messages(node: Lab, count: int) -> None:
     await wait_all_tasks_blocked()
 
 
-def begin(node: Lab, destination: str, count: int = 100) -> Move:
-    action = Move(node.queue(destination).uid, count)
+def begin(node: Lab, destination: str, count: int = 100) -> MoveMessages:
+    action = MoveMessages(node.queue(destination).uid, count)
     ref = node.directory.queue(node.queue("source").uid)
     assert ref is not None
-    cast("Ref[LeadAction[Moved]]", ref).tell(action)
+    cast("Ref[LeaderAction[MoveResult]]", ref).tell(action)
     return action
 
 
@@ -72,17 +75,17 @@ async def test_messages_go_once_and_the_rest_stays_ready(destination: str) -> No
         await wait_all_tasks_blocked()
 
         assert action._result is not None
-        assert Moved(3, is_full=False) == action._result.unwrap()
+        assert MoveResult(3, is_full=False) == action._result.unwrap()
         assert (3, 2) == live(node, destination)
         rest = begin(node, destination)
         await wait_all_tasks_blocked()
         assert rest._result is not None
-        assert Moved(2, is_full=False) == rest._result.unwrap()
+        assert MoveResult(2, is_full=False) == rest._result.unwrap()
         assert (5, 0) == live(node, destination)
 
 
 def live(node: Lab, destination: str) -> tuple[int, int]:
-    return state(node, destination).live, state(node, "source").live
+    return state(node, destination).live_count, state(node, "source").live_count
 
 
 @pytest.mark.parametrize("lost", [True, False], ids=["lost", "late"])
@@ -91,7 +94,7 @@ async def test_what_a_crash_leaves_on_its_way_arrives_once(
 ) -> None:
     async with lab() as node:
         await with_messages(node, 3)
-        stop_after(node, machine.HOLD, monkeypatch)
+        stop_after(node, machine.FENCE, monkeypatch)
         begin(node, "elsewhere")
         await wait_all_tasks_blocked()
         # They are stored there, and their end here is on its way.
@@ -106,7 +109,7 @@ async def test_what_a_crash_leaves_on_its_way_arrives_once(
         await wait_all_tasks_blocked()
 
         assert (3, 0) == live(node, "elsewhere")
-        assert (0, None) == (state(node, "source").hold, state(node, "source").intent)
+        assert (0, None) == (state(node, "source").fencing_token, state(node, "source").move_intent)
 
 
 async def test_a_delayed_message_that_could_not_go_is_still_delayed_after_a_crash(
@@ -119,21 +122,21 @@ async def test_a_delayed_message_that_could_not_go_is_still_delayed_after_a_cras
         method = spec.BasicPublish(exchange="", routing_key="source")
         client.send(client.own.send_content(1, method, properties, b"x"))
         await wait_all_tasks_blocked()
-        stop_after(node, machine.HOLD, monkeypatch)
-        action = Move(node.queue("elsewhere").uid, 2, Choice([1, 2]))
+        stop_after(node, machine.FENCE, monkeypatch)
+        action = MoveMessages(node.queue("elsewhere").uid, 2, MoveSelection([1, 2]))
         ref = node.directory.queue(node.queue("source").uid)
         assert ref is not None
-        cast("Ref[LeadAction[Moved]]", ref).tell(action)
+        cast("Ref[LeaderAction[MoveResult]]", ref).tell(action)
         await wait_all_tasks_blocked()
         monkeypatch.undo()
 
         node.crash_queue("source")
         # The destination takes none of them.
         monkeypatch.setattr(
-            moving,
-            "_publish",
+            move,
+            "_publish_and_settle",
             lambda lead, to, numbered, done, hold: lead.submit(
-                machine.let_go(lead.uid, hold), lambda _: done(0)
+                machine.release_fence(lead.uid, hold), lambda _: done(0)
             ),
         )
         await wait_all_tasks_blocked()
@@ -160,12 +163,12 @@ def record(body: bytes, **headers: int) -> bytes:
     return encode_record(encode_route("", "q"), header, body)
 
 
-def lives(count: int) -> Lives:
-    none = Lives()
+def lives(count: int) -> MessageAttributes:
+    none = MessageAttributes()
     none.ttls = array("Q", bytes(8 * count))
     none.delays = array("Q", bytes(8 * count))
     none.priorities = array("B", bytes(count))
-    none.bodies = array("I", [1] * count)
+    none.body_sizes = array("I", [1] * count)
     return none
 
 
@@ -173,13 +176,17 @@ def test_one_entry_takes_messages_out_of_one_queue_and_puts_them_into_the_other(
     shard = shard_with(4, 1)
     shard.apply(3, 0, machine.settle(1, [(2, 2)]), 0)
     places = [shard.queues[1].locate(sequence) for sequence in (1, 3)]
-    (_, number, _) = cast("tuple[str, int, int]", shard.apply(4, 0, machine.hold(1, None), 0))
+    (_, number, _) = cast(
+        "tuple[str, int, int]", shard.apply(4, 0, machine.acquire_fence(1, None), 0)
+    )
     shard.take_effects()
 
-    reply = shard.apply(5, 0, machine.move(1, number, [(1, 3)], 2, lives(3), (None, None)), 0)
+    reply = shard.apply(
+        5, 0, machine.move_fenced(1, number, [(1, 3)], 2, lives(3), (None, None)), 0
+    )
 
     assert ("done", 2) == reply
-    assert (1, 3) == (shard.queues[1].live, shard.queues[2].live)
+    assert (1, 3) == (shard.queues[1].live_count, shard.queues[2].live_count)
     assert places == [shard.queues[2].locate(sequence) for sequence in (2, 3)]
     assert ["Enqueued", "Settled"] == [type(effect).__name__ for effect in shard.take_effects()]
     assert [1, 2] == shard.live_entries()
@@ -188,49 +195,49 @@ def test_one_entry_takes_messages_out_of_one_queue_and_puts_them_into_the_other(
 @pytest.mark.parametrize("limit", [(3, None), (None, 2)], ids=["messages", "bytes"])
 def test_a_move_stops_at_the_limit(limit: tuple[int | None, int | None]) -> None:
     shard = shard_with(4, 1)
-    shard.apply(3, 0, machine.hold(1, None), 0)
+    shard.apply(3, 0, machine.acquire_fence(1, None), 0)
 
-    reply = shard.apply(4, 0, machine.move(1, 1, [(1, 4)], 2, lives(4), limit), 0)
+    reply = shard.apply(4, 0, machine.move_fenced(1, 1, [(1, 4)], 2, lives(4), limit), 0)
 
     assert ("done", 2) == reply
-    assert (2, 3) == (shard.queues[1].live, shard.queues[2].live)
+    assert (2, 3) == (shard.queues[1].live_count, shard.queues[2].live_count)
 
 
 def test_a_move_under_a_hold_that_was_replaced_does_nothing() -> None:
     shard = shard_with(2, 1)
-    shard.apply(3, 0, machine.hold(1, None), 0)
-    shard.apply(4, 0, machine.hold(1, None), 0)
+    shard.apply(3, 0, machine.acquire_fence(1, None), 0)
+    shard.apply(4, 0, machine.acquire_fence(1, None), 0)
 
-    command = machine.move(1, 1, [(1, 2)], 2, lives(2), (None, None))
+    command = machine.move_fenced(1, 1, [(1, 2)], 2, lives(2), (None, None))
 
     assert machine.STALE == shard.apply(5, 0, command, 0)
-    assert (2, 1) == (shard.queues[1].live, shard.queues[2].live)
+    assert (2, 1) == (shard.queues[1].live_count, shard.queues[2].live_count)
 
 
 def test_a_move_to_a_queue_that_was_deleted_does_nothing() -> None:
     shard = shard_with(2, 1)
-    shard.apply(3, 0, machine.hold(1, None), 0)
-    shard.apply(4, 0, machine.drop(2), 0)
+    shard.apply(3, 0, machine.acquire_fence(1, None), 0)
+    shard.apply(4, 0, machine.drop_queue(2), 0)
 
-    command = machine.move(1, 1, [(1, 2)], 2, lives(2), (None, None))
+    command = machine.move_fenced(1, 1, [(1, 2)], 2, lives(2), (None, None))
 
-    assert machine.ABSENT == shard.apply(5, 0, command, 0)
-    assert 2 == shard.queues[1].live
+    assert machine.DESTINATION_GONE == shard.apply(5, 0, command, 0)
+    assert 2 == shard.queues[1].live_count
 
 
 def test_numbers_of_messages_on_their_way_follow_on_each_other_and_are_in_a_snapshot() -> None:
     shard, copy = shard_with(5, 1), ShardMachine()
 
-    assert ("held", 1, 0) == shard.apply(3, 0, machine.hold(1, (2, [1, 2, 4, 4])), 0)
-    assert ("held", 2, 3) == shard.apply(4, 0, machine.hold(1, (2, [5, 5])), 0)
+    assert ("held", 1, 0) == shard.apply(3, 0, machine.acquire_fence(1, (2, [1, 2, 4, 4])), 0)
+    assert ("held", 2, 3) == shard.apply(4, 0, machine.acquire_fence(1, (2, [5, 5])), 0)
     copy.restore(shard.snapshot())
 
-    assert (4, (2, 3, (5, 5))) == (copy.queues[1].moves, copy.queues[1].intent)
+    assert (4, (2, 3, (5, 5))) == (copy.queues[1].moved_count, copy.queues[1].move_intent)
     assert shard.snapshot() == copy.snapshot()
 
 
 def test_a_message_that_has_waited_says_so() -> None:
-    moved = Record(without_delay(record(b"x", **{"x-delay": 5, "other": 1})))
+    moved = Record(mark_delay_elapsed(record(b"x", **{"x-delay": 5, "other": 1})))
 
     assert {"x-delay": -5, "other": 1} == Properties.decode(moved.header).headers
-    assert record(b"x") == without_delay(record(b"x"))
+    assert record(b"x") == mark_delay_elapsed(record(b"x"))

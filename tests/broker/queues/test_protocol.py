@@ -7,67 +7,76 @@ from typing import get_args
 import pytest
 
 from leveret.broker.queues import protocol
-from leveret.broker.queues.protocol import Message, OnLink, Reply, parse, reply_on_link
+from leveret.broker.queues.protocol import (
+    LinkMessage,
+    Message,
+    Reply,
+    encode_reply,
+    parse_peer_message,
+)
 from tests.support.links import carried
 
 RELEASED: list[tuple[Message, tuple[object, ...]]] = [
-    (protocol.Written(4, 1, 2, 99), ("written", 4, 1, 2, 99)),
-    (protocol.Release([5, 6]), ("release", (5, 6))),
-    (protocol.Credit(4, [5]), ("credit", 4, (5,))),
-    (protocol.Back(4, [5], delivered=False), ("back", 4, (5,), False)),
+    (protocol.DeliveriesWritten(4, 1, 2, 99), ("written", 4, 1, 2, 99)),
+    (protocol.ReleaseSettled([5, 6]), ("release", (5, 6))),
+    (protocol.StreamCredit(4, [5]), ("credit", 4, (5,))),
+    (protocol.Requeue(4, [5], delivered=False), ("back", 4, (5,), False)),
     (protocol.Reject(4, [5]), ("reject", 4, (5,))),
-    (protocol.Adjust(4, 10, paused=True), ("adjust", 4, 10, True)),
-    (protocol.Claim(4, [5]), ("claim", 4, (5,))),
+    (protocol.AdjustPrefetch(4, 10, paused=True), ("adjust", 4, 10, True)),
+    (protocol.ClaimHeld(4, [5]), ("claim", 4, (5,))),
     (
         protocol.Attach(1, 4, True, 10, False, False, -1, 0, None, 30, [5]),
         ("attach", 1, 4, True, 10, False, False, -1, 0, None, 30, (5,)),
     ),
     (
-        protocol.Select(1, 4, True, 10, False, False, -1, 0, None, 30, [5], b"s"),
+        protocol.AttachWithSelector(1, 4, True, 10, False, False, -1, 0, None, 30, [5], b"s"),
         ("select", 1, 4, True, 10, False, False, -1, 0, None, 30, (5,), b"s"),
     ),
     (protocol.CountMatches(1, 4), ("matches", 1, 4)),
     (protocol.Annotate(4, [5], b"t", -1), ("annotate", 4, (5,), b"t", -1)),
-    (protocol.Ahead(4), ("ahead", 4)),
-    (protocol.Filter(4, ["a", "b"], matches_unfiltered=True), ("filter", 4, ("a", "b"), True)),
+    (protocol.EnableReadAhead(4), ("ahead", 4)),
     (
-        protocol.Follow(1, 4, True, 10, ("offset", 7), [5]),
+        protocol.StreamFilterValues(4, ["a", "b"], matches_unfiltered=True),
+        ("filter", 4, ("a", "b"), True),
+    ),
+    (
+        protocol.AttachToStream(1, 4, True, 10, ("offset", 7), [5]),
         ("follow", 1, 4, True, 10, ("offset", 7), (5,)),
     ),
-    (protocol.Seen(4, []), ("seen", 4, ())),
+    (protocol.SeenByClient(4, []), ("seen", 4, ())),
     (protocol.Detach(4), ("detach", 4)),
-    (protocol.Known([4, 5]), ("known", (4, 5))),
-    (protocol.Unseen(2, 1_000), ("unseen", 2, 1_000)),
-    (protocol.Served([1, 3]), ("served", (1, 3))),
-    (protocol.Rejected([5]), ("rejected", (5,))),
-    (protocol.Reported(2), ("reported", 2)),
-    (protocol.Recover(2), ("recover", 2)),
-    (protocol.Consumed(), ("consumed",)),
+    (protocol.KnownConsumers([4, 5]), ("known", (4, 5))),
+    (protocol.UndeliveredFrom(2, 1_000), ("unseen", 2, 1_000)),
+    (protocol.ConsumerNodes([1, 3]), ("served", (1, 3))),
+    (protocol.RecentlyRejected([5]), ("rejected", (5,))),
+    (protocol.RecoveryReported(2), ("reported", 2)),
+    (protocol.RequestRecoveryReport(2), ("recover", 2)),
+    (protocol.HadConsumer(), ("consumed",)),
     (protocol.Cancel(1, 4), ("cancel", 1, 4)),
     (protocol.Get(1, 4, no_ack=True), ("get", 1, 4, True)),
-    (protocol.Count(1), ("count", 1)),
+    (protocol.GetCounts(1), ("count", 1)),
     (protocol.Purge(1), ("purge", 1)),
     (protocol.Deliver(4, 1, [5], [True], [b"m"]), ("deliver", 4, 1, (5,), (True,), (b"m",))),
-    (protocol.Again(), ("again",)),
-    (protocol.Failed("it has crashed"), ("failed", "it has crashed")),
-    (protocol.Apply(1, b"c"), ("apply", 1, b"c")),
-    (protocol.Applied(1, ("full", 3)), ("applied", 1, ("full", 3))),
+    (protocol.Resync(), ("again",)),
+    (protocol.QueueUnavailable("it has crashed"), ("failed", "it has crashed")),
+    (protocol.ApplyCommand(1, b"c"), ("apply", 1, b"c")),
+    (protocol.CommandApplied(1, ("full", 3)), ("applied", 1, ("full", 3))),
     (Reply(1, protocol.Done()), ("reply", 1, "ok")),
-    (Reply(1, protocol.Following(8)), ("reply", 1, "following", 8)),
-    (Reply(1, protocol.InUse()), ("reply", 1, "exclusive")),
-    (Reply(1, protocol.Empty()), ("reply", 1, "empty")),
-    (Reply(1, protocol.Got(5, False, b"m", 2)), ("reply", 1, "got", 5, False, b"m", 2)),
+    (Reply(1, protocol.StreamAttached(8)), ("reply", 1, "following", 8)),
+    (Reply(1, protocol.InExclusiveUse()), ("reply", 1, "exclusive")),
+    (Reply(1, protocol.GetEmpty()), ("reply", 1, "empty")),
+    (Reply(1, protocol.GetOk(5, False, b"m", 2)), ("reply", 1, "got", 5, False, b"m", 2)),
     (Reply(1, protocol.QueueCounts(3, 2, 1)), ("reply", 1, "count", 3, 2, 1)),
     (Reply(1, protocol.Purged(3)), ("reply", 1, "purged", 3)),
-    (Reply(1, protocol.Active(9)), ("reply", 1, "active", 9)),
-    (Reply(1, protocol.TimedOut([5])), ("reply", 1, "timeout", (5,))),
-    (Reply(1, protocol.Recall()), ("reply", 1, "recall")),
+    (Reply(1, protocol.ActiveConsumerChanged(9)), ("reply", 1, "active", 9)),
+    (Reply(1, protocol.AckTimedOut([5])), ("reply", 1, "timeout", (5,))),
+    (Reply(1, protocol.RecallReadAhead()), ("reply", 1, "recall")),
 ]
 
 
-def on_link(message: Message) -> OnLink:
+def on_link(message: Message) -> LinkMessage:
     if isinstance(message, Reply):
-        return reply_on_link(message.request, message.answer)
+        return encode_reply(message.request, message.answer)
     return message
 
 
@@ -76,7 +85,7 @@ def test_a_message_is_on_a_link_as_it_was_released(
     message: Message, released: tuple[object, ...]
 ) -> None:
     assert released == carried(on_link(message))
-    assert message == parse(released)
+    assert message == parse_peer_message(released)
 
 
 def test_each_message_and_answer_has_a_released_form() -> None:
@@ -84,7 +93,7 @@ def test_each_message_and_answer_has_a_released_form() -> None:
     answers = {type(message.answer) for message, _ in RELEASED if isinstance(message, Reply)}
 
     assert shown == set(get_args(Message))
-    assert answers == set(get_args(protocol.Answer | protocol.ToConsumer))
+    assert answers == set(get_args(protocol.LeaderReply | protocol.ConsumerNotice))
 
 
 @pytest.mark.parametrize(
@@ -104,4 +113,4 @@ def test_each_message_and_answer_has_a_released_form() -> None:
     ],
 )
 def test_what_is_no_message_of_this_release_is_passed_over(body: tuple[object, ...]) -> None:
-    assert parse(body) is None
+    assert parse_peer_message(body) is None

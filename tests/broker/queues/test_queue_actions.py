@@ -9,11 +9,11 @@ import pytest
 from leveret.actors import Ref
 from leveret.amqp.delivery import encode_record, encode_route
 from leveret.amqp.properties import Properties
-from leveret.broker.publishing.run import PublishRun
-from leveret.broker.queues.actions.action import LeadAction, NotLeading
-from leveret.broker.queues.actions.operating import Busy, CancelDelayed, Pause
-from leveret.broker.queues.actions.peeking import Peek
-from leveret.broker.queues.messages import Wake
+from leveret.broker.publishing.batch import PublishBatch
+from leveret.broker.queues.actions.action import LeaderAction, NotLeader
+from leveret.broker.queues.actions.operator_actions import CancelDelayed, LeaderBusy, SetPaused
+from leveret.broker.queues.actions.peek import PeekMessages
+from leveret.broker.queues.messages import LeaderTimerFired
 from leveret.broker.queues.replicated import machine
 from leveret.broker.queues.replicated.machine import ShardMachine
 from tests.broker.queue_cluster import UID, Cluster, Node
@@ -47,7 +47,7 @@ def cluster_led_by(number: int) -> Cluster:
 
 
 def publish(cluster: Cluster, count: int, *, delay_ms: int = 0) -> None:
-    run = PublishRun(
+    run = PublishBatch(
         connection=cast("Ref[object]", cluster.publishers[1]),
         channel=1,
         epoch=1,
@@ -56,8 +56,8 @@ def publish(cluster: Cluster, count: int, *, delay_ms: int = 0) -> None:
         mandatory=False,
         first_confirm=1,
     )
-    run.waiting = 1
-    run.has_lives = True
+    run.pending_queue_count = 1
+    run.has_attributes = True
     header = Properties(headers={"x-delay": delay_ms} if delay_ms else None).encode(1)
     run.records = [encode_record(encode_route("", "q"), header, b"x")] * count
     cluster.open_runs[id(run)] = run
@@ -65,7 +65,7 @@ def publish(cluster: Cluster, count: int, *, delay_ms: int = 0) -> None:
     cluster.settle_down()
 
 
-def begin(cluster: Cluster, number: int, action: LeadAction[Any]) -> LeadAction[Any]:
+def begin(cluster: Cluster, number: int, action: LeaderAction[Any]) -> LeaderAction[Any]:
     """Have a node carry out an action as far as it comes without the log."""
     node = cluster.nodes[number]
     node.mailbox.tell(action)
@@ -82,13 +82,13 @@ def to_the_log(cluster: Cluster, number: int) -> None:
             node.apply()
 
 
-def result(action: LeadAction[Any]) -> object:
+def result(action: LeaderAction[Any]) -> object:
     assert action._result is not None, "it is not answered"
     return action._result.unwrap()
 
 
 def places(cluster: Cluster, number: int) -> list[str]:
-    action = Peek(offset=0, count=100, body_bytes=0, only_delayed=False)
+    action = PeekMessages(offset=0, count=100, body_bytes=0, only_delayed=False)
     begin(cluster, number, action)
     return [peeked.place for peeked in cast("list[Any]", result(action))]
 
@@ -114,7 +114,7 @@ def test_what_is_due_is_not_cancelled(clock: Clock) -> None:
     cluster = cluster_led_by(1)
     publish(cluster, 1, delay_ms=DELAY_MS)
     clock.now_ms = DELAY_MS
-    cluster.nodes[1].mailbox.tell(Wake())
+    cluster.nodes[1].mailbox.tell(LeaderTimerFired())
     cluster.nodes[1].step(1)
 
     assert 0 == result(begin(cluster, 1, CancelDelayed(None)))
@@ -139,7 +139,7 @@ def test_a_second_action_waits_for_its_turn(clock: Clock) -> None:
 
     first, second = (begin(cluster, 1, CancelDelayed(number)) for number in (1, 2))
 
-    with pytest.raises(Busy):
+    with pytest.raises(LeaderBusy):
         result(second)
     cluster.settle_down()
     assert 1 == result(first)
@@ -156,7 +156,7 @@ def test_what_a_leader_cancels_when_it_is_deposed_stays(clock: Clock) -> None:
     to_the_log(cluster, 1)
     cluster.heal()
 
-    with pytest.raises(NotLeading):
+    with pytest.raises(NotLeader):
         result(action)
     assert ["delayed"] == places(cluster, 2)
     again = begin(cluster, 2, CancelDelayed(None))
@@ -181,7 +181,7 @@ def test_an_end_that_comes_to_the_log_under_the_next_leader_is_void(clock: Clock
     # The next leader does nothing before it has replaced the hold; then the message is due.
     two = cluster.nodes[2]
     two.step(256)
-    assert two.actor._lead is None
+    assert two.actor._leader is None
     to_the_log(cluster, 2)
     two.step(256)
     to_the_log(cluster, 2)
@@ -189,7 +189,7 @@ def test_an_end_that_comes_to_the_log_under_the_next_leader_is_void(clock: Clock
     assert ["ready"] == places(cluster, 2)
     cluster.heal()
 
-    with pytest.raises(NotLeading):
+    with pytest.raises(NotLeader):
         result(action)
     assert ["ready"] == places(cluster, 2)
 
@@ -201,7 +201,7 @@ def test_a_paused_queue_delivers_nothing_whoever_leads_it_until_it_is_resumed(
     client = cluster.new_client(3, prefetch=0)
     holder = cluster.new_client(3, prefetch=-1)
     cluster.settle_down()
-    pause = begin(cluster, 1, Pause(is_paused=True))
+    pause = begin(cluster, 1, SetPaused(is_paused=True))
     cluster.settle_down()
     assert True is result(pause)
 
@@ -211,12 +211,12 @@ def test_a_paused_queue_delivers_nothing_whoever_leads_it_until_it_is_resumed(
     assert {} == client.held
     assert got.request._result is not None
     assert got.request._result.unwrap() is None
-    assert False is result(begin(cluster, 1, Pause(is_paused=True)))
+    assert False is result(begin(cluster, 1, SetPaused(is_paused=True)))
     cluster.elect(2)
     cluster.heal()
     assert {} == client.held
 
-    resume = begin(cluster, 2, Pause(is_paused=False))
+    resume = begin(cluster, 2, SetPaused(is_paused=False))
     cluster.settle_down()
     assert True is result(resume)
     assert 3 == len(client.held)
@@ -225,11 +225,16 @@ def test_a_paused_queue_delivers_nothing_whoever_leads_it_until_it_is_resumed(
 def test_pauses_and_holds_are_in_a_snapshot() -> None:
     shard, copy = ShardMachine(), ShardMachine()
     shard.apply(1, 0, machine.pause(UID, is_paused=True), 0)
-    shard.apply(2, 0, machine.hold(UID, (9, [1, 4])), 0)
+    shard.apply(2, 0, machine.acquire_fence(UID, (9, [1, 4])), 0)
     copy.restore(shard.snapshot())
 
     state = copy.queues[UID]
-    assert (True, 1, 1, (9, 0, (1, 4))) == (state.is_paused, state.hold, state.holds, state.intent)
+    assert (True, 1, 1, (9, 0, (1, 4))) == (
+        state.is_paused,
+        state.fencing_token,
+        state.last_fencing_token,
+        state.move_intent,
+    )
     assert shard.snapshot() == copy.snapshot()
 
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from leveret.broker.publishing.run import PublishRun
-from leveret.broker.queues.leader.lead import Lead
-from leveret.broker.queues.messages import Attach, Count, Deleted, Get, QueueGone
+from leveret.broker.publishing.batch import PublishBatch
+from leveret.broker.queues.leader.queue_leader import QueueLeader
+from leveret.broker.queues.messages import Attach, Get, GetCounts, QueueDeleted, QueueGone
 from leveret.broker.queues.replicated.ranges import to_ranges
 from tests.broker.queue_cluster import Asked, Client, Cluster
 
@@ -88,11 +88,11 @@ def test_messages_of_a_consumer_that_left_while_no_leader_was_known_are_ready_ag
     two.see(cluster.term, 1)
     cluster.settle_down()
 
-    lead = cluster.nodes[1].actor._lead
-    assert isinstance(lead, Lead)
+    lead = cluster.nodes[1].actor._leader
+    assert isinstance(lead, QueueLeader)
     dispatcher = lead.dispatcher
     assert (2, 0, {}) == (
-        dispatcher.messages.ready,
+        dispatcher.messages.ready_count,
         dispatcher.messages.unacked,
         dispatcher.consumers,
     )
@@ -100,7 +100,7 @@ def test_messages_of_a_consumer_that_left_while_no_leader_was_known_are_ready_ag
 
 def test_a_request_that_nobody_waits_for_is_not_sent_to_the_next_leader() -> None:
     cluster = Cluster(0, is_calm=True)
-    asked = cluster.ask(cluster.nodes[2], Count())
+    asked = cluster.ask(cluster.nodes[2], GetCounts())
     cluster.settle_down()
     asked.request.is_withdrawn = True
 
@@ -108,7 +108,7 @@ def test_a_request_that_nobody_waits_for_is_not_sent_to_the_next_leader() -> Non
     cluster.heal()
 
     assert not asked.is_answered
-    assert not cluster.nodes[2].actor._front._pending
+    assert not cluster.nodes[2].actor._proxy._pending_requests
 
 
 def test_a_deleted_queue_answers_everybody() -> None:
@@ -119,7 +119,7 @@ def test_a_deleted_queue_answers_everybody() -> None:
     cluster.count(2)
     cluster.settle_down()
 
-    cluster.nodes[2].mailbox.tell(Deleted())
+    cluster.nodes[2].mailbox.tell(QueueDeleted())
     cluster.nodes[2].step(256)
 
     assert [QueueGone] * 3 == [type(error_of(asked)) for asked in cluster.requests]
@@ -153,8 +153,8 @@ def test_who_is_refused_by_a_new_leader_hears_of_it() -> None:
         cluster.carry(1, 2, 100)
 
     assert ["ConsumerCancelled"] == [type(m).__name__ for m in exclusive.inbox.queue]
-    assert not two.actor._desk.consumers
-    assert quicker.consumer.number in cluster.nodes[1].actor._desk.consumers
+    assert not two.actor._actor_state.consumers
+    assert quicker.consumer.number in cluster.nodes[1].actor._actor_state.consumers
 
 
 def test_a_crash_leaves_no_publisher_without_an_answer() -> None:
@@ -162,7 +162,7 @@ def test_a_crash_leaves_no_publisher_without_an_answer() -> None:
     cluster.publish(2, 3)
     node = cluster.nodes[2]
     message = node.mailbox.queue.popleft()
-    assert isinstance(message, PublishRun)
+    assert isinstance(message, PublishBatch)
     node.actor.receive(message)
 
     node.crash()
@@ -189,12 +189,12 @@ def test_an_exclusive_consumer_is_refused_while_there_is_another() -> None:
     cluster.new_client(1, prefetch=0)
     cluster.settle_down()
     late = cluster.new_client(2, prefetch=-1)
-    late.consumer.takes_turns = late.consumer.exclusive = True
+    late.consumer.is_subscribed = late.consumer.exclusive = True
     asked = cluster.ask(late.node, Attach(late.consumer))
     cluster.settle_down()
 
     assert type(error_of(asked)).__name__ == "ExclusiveUse"
-    assert not cluster.nodes[2].actor._desk.consumers
+    assert not cluster.nodes[2].actor._actor_state.consumers
 
 
 def test_ranges_are_ascending_and_without_repeats() -> None:

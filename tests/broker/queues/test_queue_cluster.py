@@ -10,7 +10,7 @@ import pytest
 
 from chaos.simulation.mutations import mutated
 from leveret.broker.queues.leader import read_ahead
-from leveret.broker.queues.leader.lead import Lead
+from leveret.broker.queues.leader.queue_leader import QueueLeader
 from leveret.broker.queues.leader.read_ahead import ReadAhead
 from tests.broker.queue_cluster import NODES, UID, Asked, Client, Cluster
 
@@ -145,7 +145,7 @@ class Chaos:
         self.cluster.publish(self.node(), self.random.randint(1, 20))
 
     def consume(self) -> None:
-        there = [c for c in self.cluster.clients if not c.is_gone and c.consumer.takes_turns]
+        there = [c for c in self.cluster.clients if not c.is_gone and c.consumer.is_subscribed]
         if len(there) < self.random.choice(self.consumers_max):
             prefetch = self.random.choice(self.prefetches)
             reads_ahead = prefetch > 0 and self.random.random() < self.reads_ahead
@@ -248,7 +248,7 @@ class FewConsumers(Chaos):
 
     def client(self) -> Client | None:
         """Return the consumer rather than one of those that take single messages."""
-        open_ones = [c for c in self.cluster.clients if not c.is_gone and c.consumer.takes_turns]
+        open_ones = [c for c in self.cluster.clients if not c.is_gone and c.consumer.is_subscribed]
         return open_ones[0] if open_ones and self.random.random() < 0.9 else super().client()
 
     def begin(self) -> None:
@@ -265,8 +265,8 @@ def _far_ahead(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def far_ahead(put: Callable[[object, str, object], None]) -> None:
     random = Random(0)
-    put(read_ahead, "MOMENT_MS", 20)
-    put(ReadAhead, "_pace", lambda *_: random.randrange(5))
+    put(read_ahead, "READ_AHEAD_INTERVAL_MS", 20)
+    put(ReadAhead, "_acks_per_interval", lambda *_: random.randrange(5))
 
 
 @pytest.mark.usefixtures("_far_ahead")
@@ -364,21 +364,21 @@ def check(chaos: Chaos, *, dropped: AbstractSet[bytes] = frozenset()) -> None:
     assert cluster.confirmed <= cluster.acked | dropped
     assert not chaos.gets
     for node in cluster.nodes.values():
-        state = node.state(UID)
-        assert state is None or state.live == 0
-        assert not node.actor._front._pending
-        assert not node.actor._front._asked
+        state = node.queue_state(UID)
+        assert state is None or state.live_count == 0
+        assert not node.actor._proxy._pending_requests
+        assert not node.actor._proxy._request_by_consumer
     assert cluster.leader is not None
-    lead = cluster.nodes[cluster.leader].actor._lead
-    assert isinstance(lead, Lead)
-    assert (0, 0) == (lead.messages.ready, lead.messages.unacked)
+    lead = cluster.nodes[cluster.leader].actor._leader
+    assert isinstance(lead, QueueLeader)
+    assert (0, 0) == (lead.messages.ready_count, lead.messages.unacked)
     there = {(c.node.node, c.consumer.number): c for c in cluster.clients if not c.is_gone}
     assert lead.dispatcher.consumers.keys() <= there.keys()
     for key, consumer in lead.dispatcher.consumers.items():
-        assert (key, 0, 0) == (key, consumer.unwritten, consumer.unwritten_bytes)
-        assert (key, {}) == (key, consumer.held)
-    active = [c for c in there.values() if c.consumer.takes_turns and c.prefetch >= 0]
-    assert lead.dispatcher.active == len(active)
+        assert (key, 0, 0) == (key, consumer.unwritten_count, consumer.unwritten_bytes)
+        assert (key, {}) == (key, consumer.held_messages)
+    active = [c for c in there.values() if c.consumer.is_subscribed and c.prefetch >= 0]
+    assert lead.dispatcher.subscribed_count == len(active)
 
     # Nobody is stuck: the next messages go to all consumers in turn.
     for client in active:

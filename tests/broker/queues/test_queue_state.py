@@ -13,17 +13,17 @@ from leveret.broker.queues.replicated.machine import (
     GONE,
     INVALID,
     OK,
-    TOMBSTONE_MS,
+    TOMBSTONE_TTL_MS,
     Enqueued,
-    Marked,
     Settled,
     ShardMachine,
-    drop,
+    WatermarkAdvanced,
+    advance_watermark,
+    drop_queue,
     enqueue,
-    mark,
     settle,
 )
-from leveret.broker.queues.replicated.state import CHUNK_MESSAGES, QueueState
+from leveret.broker.queues.replicated.state import MESSAGES_PER_BLOCK, QueueState
 
 # ("append", messages, 0) or ("settle", first, how many more)
 operations = st.lists(
@@ -59,12 +59,12 @@ def test_state_agrees_with_a_dict_of_live_messages(steps: list[tuple[str, int, i
 
             assert gone == [s for a, b in killed for s in range(a, b + 1)]
 
-        assert len(model) == state.live
+        assert len(model) == state.live_count
         assert sum(size for _, _, size in model.values()) == state.size_bytes
 
     assert model == {s: tuple(location) for s, location in state.live_from(1)}
     assert {e for e, _, _ in model.values()} == set(state.live_entries())
-    for sequence in (1, CHUNK_MESSAGES, CHUNK_MESSAGES + 1, 2_000):
+    for sequence in (1, MESSAGES_PER_BLOCK, MESSAGES_PER_BLOCK + 1, 2_000):
         assert state.live_count_from(sequence) == sum(s >= sequence for s in model)
         assert (state.locate(sequence) is None) == (sequence not in model)
         assert list(state.live_from(sequence)) == [
@@ -73,7 +73,11 @@ def test_state_agrees_with_a_dict_of_live_messages(steps: list[tuple[str, int, i
     packed = msgpack.packb(state.to_wire())
     copy = QueueState.from_wire(msgpack.unpackb(packed, use_list=False))
     assert packed == msgpack.packb(copy.to_wire())
-    assert (state.live, state.size_bytes, state.next) == (copy.live, copy.size_bytes, copy.next)
+    assert (state.live_count, state.size_bytes, state.next_sequence) == (
+        copy.live_count,
+        copy.size_bytes,
+        copy.next_sequence,
+    )
 
 
 def test_a_million_messages_cost_few_bytes_each() -> None:
@@ -85,7 +89,7 @@ def test_a_million_messages_cost_few_bytes_each() -> None:
         chunk.entries.buffer_info()[1] * 8
         + chunk.offsets.buffer_info()[1] * 4
         + chunk.sizes.buffer_info()[1] * 4
-        for chunk in state._chunks
+        for chunk in state._blocks
     )
     assert columns / 100_000 <= 17
 
@@ -107,7 +111,7 @@ def test_effects_tell_what_changed_once() -> None:
     machine.apply(1, 0, enqueue(9, [b"a", b"b", b"c"]), 0)
     machine.apply(2, 0, settle(9, [(2, 2), (2, 3), (90, 99)]), 0)
     machine.apply(3, 0, settle(9, [(2, 3)]), 0)
-    machine.apply(4, 0, mark(9, 50), 0)
+    machine.apply(4, 0, advance_watermark(9, 50), 0)
 
     enqueued, settled, marked = machine.take_effects()
 
@@ -115,7 +119,7 @@ def test_effects_tell_what_changed_once() -> None:
     assert (enqueued.first, enqueued.count) == (1, 3)
     assert isinstance(settled, Settled)
     assert settled.ranges == [(2, 2), (3, 3)]
-    assert isinstance(marked, Marked)
+    assert isinstance(marked, WatermarkAdvanced)
     assert marked.sequence == 50
     assert machine.take_effects() == []
 
@@ -123,14 +127,14 @@ def test_effects_tell_what_changed_once() -> None:
 def test_a_dropped_queue_is_not_brought_back_by_a_late_message() -> None:
     machine = ShardMachine()
     machine.apply(1, 1_000, enqueue(9, [b"a"]), 0)
-    assert machine.apply(2, 1_000, drop(9), 0) == 1
+    assert machine.apply(2, 1_000, drop_queue(9), 0) == 1
 
     assert machine.apply(3, 2_000, enqueue(9, [b"late"]), 0) == GONE
-    assert machine.apply(4, 2_000, mark(9, 5), 0) == GONE
+    assert machine.apply(4, 2_000, advance_watermark(9, 5), 0) == GONE
     assert machine.apply(5, 2_000, settle(9, [(1, 1)]), 0) == GONE
     assert 9 not in machine.queues
-    machine.apply(6, 1_001 + TOMBSTONE_MS, drop(10), 0)
-    assert list(machine.dropped) == [10]
+    machine.apply(6, 1_001 + TOMBSTONE_TTL_MS, drop_queue(10), 0)
+    assert list(machine.tombstones) == [10]
 
 
 def test_a_command_of_a_later_program_is_refused_not_raised() -> None:
@@ -148,7 +152,7 @@ def test_a_snapshot_rebuilds_an_equal_machine(steps: list[tuple[int, int, int]])
         elif kind < 38:
             command = settle(uid, [(number, number + kind)])
         else:
-            command = mark(uid, number) if kind < 40 else drop(uid)
+            command = advance_watermark(uid, number) if kind < 40 else drop_queue(uid)
         machine.apply(index, index, command, 0)
     copy = ShardMachine()
 

@@ -10,8 +10,8 @@ from trio.testing import MockClock
 
 from leveret.amqp import spec
 from leveret.amqp.events import ContentReceived, Event, MethodReceived
-from leveret.broker.queues.leader.lead import Lead
-from leveret.broker.queues.leader.read_ahead import Kept
+from leveret.broker.queues.leader.queue_leader import QueueLeader
+from leveret.broker.queues.leader.read_ahead import ReadAheadBuffer
 from leveret.catalog.commands import DeclareQueue
 from tests.broker.node_lab import Client, Lab, lab
 
@@ -155,15 +155,15 @@ async def test_a_client_gets_no_more_than_its_prefetch_and_the_rest_goes_back_un
         client.says(1, spec.BasicConsume(queue="q", consumer_tag="c"))
         await client.hears()
         actor = node.queue_actor("q")
-        assert isinstance(actor._lead, Lead)
-        (consumer,) = actor._lead.dispatcher.consumers.values()
-        consumer.reads_ahead, consumer.ahead = True, 15  # as if it were on another node
-        actor._lead._may_read_ahead = True
-        actor._front.kept[consumer.key[1]] = Kept(PREFETCH, ())
+        assert isinstance(actor._leader, QueueLeader)
+        (consumer,) = actor._leader.dispatcher.consumers.values()
+        consumer.reads_ahead, consumer.read_ahead_limit = True, 15  # as if it were on another node
+        actor._leader._may_read_ahead = True
+        actor._proxy.read_ahead_buffers[consumer.key[1]] = ReadAheadBuffer(PREFETCH, ())
 
         client.publishes("q", count=40)
         assert [*range(1, 11)] == tags(await client.hears())
-        assert 25 == len(consumer.held)
+        assert 25 == len(consumer.held_messages)
         client.says(1, spec.BasicAck(delivery_tag=4, multiple=True))
         assert [*range(11, 15)] == tags(await client.hears())
 

@@ -71,7 +71,7 @@ def test_a_silent_node_delays_deliveries_only_briefly() -> None:
     cluster.settle_down()
 
     assert (5, 15) == (len(client.held), len(other.held))
-    assert recovery.SILENT_MS == cluster.now_ms - began_ms
+    assert recovery.SILENT_NODE_TIMEOUT_MS == cluster.now_ms - began_ms
 
 
 def test_a_stuck_connection_keeps_its_messages_and_holds_up_nobody() -> None:
@@ -84,7 +84,7 @@ def test_a_stuck_connection_keeps_its_messages_and_holds_up_nobody() -> None:
     cluster.settle_down()
 
     assert 15 == len(other.held)
-    assert cluster.now_ms - began_ms < recovery.SILENT_MS
+    assert cluster.now_ms - began_ms < recovery.SILENT_NODE_TIMEOUT_MS
 
 
 def test_what_needs_no_acknowledgement_is_not_repeated_after_a_crash(
@@ -141,12 +141,12 @@ def test_of_two_consumers_that_hold_a_message_only_one_has_its_ack_confirmed() -
 def test_older_nodes_that_never_report_get_a_moment(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster, client = busy_cluster(prefetch=5)
     began_ms = cluster.now_ms
-    monkeypatch.setattr(Node, "format", lambda _: recovery.FORMAT - 1)
-    monkeypatch.setattr(cluster.nodes[3].actor._reporter, "ask", lambda *_: None)
+    monkeypatch.setattr(Node, "format", lambda _: recovery.RECOVERY_FORMAT - 1)
+    monkeypatch.setattr(cluster.nodes[3].actor._recovery_reporter, "on_request", lambda *_: None)
 
     fail_over(cluster)
     other = cluster.new_client(2, prefetch=0)
     cluster.settle_down()
 
     assert (5, 15) == (len(client.held), len(other.held))
-    assert recovery.OLDER_NODES_MS == cluster.now_ms - began_ms
+    assert recovery.OLDER_NODE_TIMEOUT_MS == cluster.now_ms - began_ms

@@ -14,8 +14,8 @@ from types import SimpleNamespace
 import pytest
 
 from leveret.broker.queues.replicated import machine as m
-from leveret.broker.queues.replicated.incoming import Origin
-from leveret.broker.queues.replicated.message_life import Lives
+from leveret.broker.queues.replicated.incoming import PublisherRange
+from leveret.broker.queues.replicated.message_attributes import MessageAttributes
 
 RELEASED = {
     0: "c70c8959f62a25ea",
@@ -25,13 +25,13 @@ RELEASED = {
 }
 
 
-def lives(rng: Random, count: int) -> Lives:
-    made = Lives()
+def lives(rng: Random, count: int) -> MessageAttributes:
+    made = MessageAttributes()
     for column, spans in (
         (made.ttls, (0, 50, 900)),
         (made.delays, (0, 0, 30)),
         (made.priorities, (0, 1, 5)),
-        (made.bodies, (3, 7, 11)),
+        (made.body_sizes, (3, 7, 11)),
     ):
         column.extend(rng.choice(spans) for _ in range(count))
     return made
@@ -43,7 +43,7 @@ def draw(rng: Random, index: int) -> bytes:
     uid, other = newest - rng.randint(0, 3), newest - rng.randint(0, 3)
     records = [b"x" * rng.randint(1, 9) for _ in range(rng.randint(1, 6))]
     first = rng.randint(1, 60)
-    origins = [Origin(rng.choice(("", "a", "b")), first, first + len(records))]
+    origins = [PublisherRange(rng.choice(("", "a", "b")), first, first + len(records))]
     low = rng.randint(1, 80)
     ranges = [(low, low + rng.randint(0, 6)), (low + 9, low + 9 + rng.randint(0, 3))]
     hold = rng.randint(1, 6)
@@ -52,20 +52,20 @@ def draw(rng: Random, index: int) -> bytes:
     moved = sum(high - low + 1 for low, high in ranges)
     choices = (
         lambda: m.enqueue(uid, records),
-        lambda: m.enqueue_numbered(uid, records, origins),
+        lambda: m.enqueue_deduplicated(uid, records, origins),
         lambda: m.enqueue_stream(uid, records, origins),
-        lambda: m.enqueue_lives(uid, records, origins, lives(rng, len(records)), limit),
+        lambda: m.enqueue_with_attributes(uid, records, origins, lives(rng, len(records)), limit),
         lambda: m.settle(uid, ranges),
-        lambda: m.returned(uid, ranges, retry),
-        lambda: m.spare(uid, rng.randint(0, 3), 9),
+        lambda: m.count_requeue(uid, ranges, retry),
+        lambda: m.exempt_from_limit(uid, rng.randint(0, 3), 9),
         lambda: m.pause(uid, is_paused=rng.random() < 0.5),
-        lambda: m.hold(uid, rng.choice((None, (other, [low, low + 3])))),
-        lambda: m.let_go(uid, hold),
-        lambda: m.cancel(uid, hold, ranges),
-        lambda: m.move(uid, hold, ranges, other, lives(rng, moved), limit or (None, None)),
-        lambda: m.mark(uid, rng.randint(1, 90)),
-        lambda: m.measure(uid, low, array("I", [4, 0, 6])),
-        lambda: m.drop(uid),
+        lambda: m.acquire_fence(uid, rng.choice((None, (other, [low, low + 3])))),
+        lambda: m.release_fence(uid, hold),
+        lambda: m.remove_fenced(uid, hold, ranges),
+        lambda: m.move_fenced(uid, hold, ranges, other, lives(rng, moved), limit or (None, None)),
+        lambda: m.advance_watermark(uid, rng.randint(1, 90)),
+        lambda: m.record_body_sizes(uid, low, array("I", [4, 0, 6])),
+        lambda: m.drop_queue(uid),
     )
     weights = (4, 4, 1, 6, 5, 4, 1, 1, 3, 1, 2, 2, 3, 1, 0.2)
     return rng.choices(choices, weights)[0]()

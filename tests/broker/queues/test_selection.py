@@ -28,11 +28,11 @@ class Queue:
         self._number = 0
 
     def publish(self, count: int, priority: int = 0) -> None:
-        first = self.state.next
+        first = self.state.next_sequence
         self.entries[first] = memoryview(array("I", range(first, first + count)).tobytes())
         traits = {"priority": array("B", [priority] * count)} if priority else {}
         self.state.append(first, 0, array("I", [4] * count), traits)
-        self.dispatcher.messages.look(0)
+        self.dispatcher.messages.scan_new_messages(0)
 
     def consume(self, divisor: int, prefetch: int = 0, priority: int = 0) -> Consumer:
         """Add a consumer; with the divisor 1 it has no selector."""
@@ -46,10 +46,10 @@ class Queue:
         made = Consumer(
             (1, self._number), prefetch=prefetch, no_ack=False, exclusive=False, priority=priority
         )
-        self.dispatcher.add(made)
+        self.dispatcher.add_consumer(made)
         if divisor > 1:
             source = b"%d" % divisor
-            made.selection = self.dispatcher.messages.selections.join(
+            made.selection = self.dispatcher.messages.selections.acquire(
                 source, wants, self.entries.get
             )
         self.divisors[made] = divisor
@@ -57,25 +57,25 @@ class Queue:
 
     def leave(self, consumer: Consumer) -> None:
         del self.divisors[consumer]
-        self.dispatcher.remove(consumer)
-        self.dispatcher.messages.give_back(consumer, list(consumer.held))
+        self.dispatcher.remove_consumer(consumer)
+        self.dispatcher.messages.requeue(consumer, list(consumer.held_messages))
 
     def acknowledge(self, sequences: list[int]) -> None:
-        self.dispatcher.messages.release(sequences)
-        self.dispatcher.messages.settled(self.state.settle((one, one) for one in sequences))
+        self.dispatcher.messages.mark_acked(sequences)
+        self.dispatcher.messages.on_settled(self.state.settle((one, one) for one in sequences))
 
     def dispatch(self) -> dict[Consumer, list[tuple[int, bool]]]:
         """Hand out all that there is, and move the mark as a lead does."""
         found: dict[Consumer, list[tuple[int, bool]]] = {}
         while True:
             for consumer, deliveries in self.dispatcher.dispatch():
-                assert all(one.sequence < self.state.mark for one in deliveries)
+                assert all(one.sequence < self.state.delivery_watermark for one in deliveries)
                 found.setdefault(consumer, []).extend(
                     (one.sequence, one.redelivered) for one in deliveries
                 )
-            if self.dispatcher.messages.wants_mark():
-                self.state.mark = self.dispatcher.messages.next_mark()
-            elif not self.dispatcher.is_round_over:
+            if self.dispatcher.messages.should_advance_watermark():
+                self.state.delivery_watermark = self.dispatcher.messages.next_watermark()
+            elif not self.dispatcher.has_more_to_dispatch:
                 return found
 
     def got(self, consumer: Consumer) -> list[int]:
@@ -123,8 +123,8 @@ def test_a_long_backlog_is_searched_once_and_in_parts() -> None:
     choosy = queue.consume(10_001)
 
     assert [] == queue.dispatcher.dispatch()
-    assert queue.dispatcher.is_round_over
-    assert len(queue.tests) <= selection.SEARCH_BYTES // selection.MESSAGE_BYTES
+    assert queue.dispatcher.has_more_to_dispatch
+    assert len(queue.tests) <= selection.SEARCH_BYTES_PER_ROUND // selection.MESSAGE_COST_BYTES
     assert [10_001] == queue.got(choosy)
 
     queue.acknowledge([10_001])
@@ -134,9 +134,9 @@ def test_a_long_backlog_is_searched_once_and_in_parts() -> None:
         queue.publish(1)
         queue.dispatch()
 
-    assert [20_002] == list(choosy.held)
+    assert [20_002] == list(choosy.held_messages)
     assert 20_003 + 1 == queue.tests.total()  # the match that came back was tested twice
-    assert 20_002 < queue.dispatcher.messages.unseen_from
+    assert 20_002 < queue.dispatcher.messages.first_undelivered
 
 
 def test_nothing_is_searched_for_a_consumer_without_room() -> None:
@@ -144,7 +144,7 @@ def test_nothing_is_searched_for_a_consumer_without_room() -> None:
     queue.publish(5_000)
     assert [2] == queue.got(queue.consume(2, prefetch=1))
 
-    assert len(queue.tests) <= selection.SEARCH_BYTES // selection.MESSAGE_BYTES
+    assert len(queue.tests) <= selection.SEARCH_BYTES_PER_ROUND // selection.MESSAGE_COST_BYTES
 
 
 @pytest.mark.parametrize("max_priority", [0, 3])
@@ -152,7 +152,7 @@ def test_nothing_is_searched_for_a_consumer_without_room() -> None:
 def test_random_histories_follow_the_model(
     seed: int, max_priority: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(selection, "SEARCH_BYTES", 3 * selection.MESSAGE_BYTES)
+    monkeypatch.setattr(selection, "SEARCH_BYTES_PER_ROUND", 3 * selection.MESSAGE_COST_BYTES)
     chance, queue = Random(seed), Queue(max_priority=max_priority)
     ready: dict[int, int] = {}
     """The rank of each ready message."""
@@ -160,13 +160,13 @@ def test_random_histories_follow_the_model(
     seen: set[int] = set()
     for _ in range(300):
         consumer = chance.choice([*queue.divisors, None])
-        held = [] if consumer is None else list(consumer.held)
+        held = [] if consumer is None else list(consumer.held_messages)
         some = chance.sample(held, chance.randint(0, len(held)))
         match chance.choice(["publish", "consume", "leave", "return", "ack", "ack", "expire"]):
             case "publish":
-                first, priority = queue.state.next, chance.randint(0, max_priority)
+                first, priority = queue.state.next_sequence, chance.randint(0, max_priority)
                 queue.publish(chance.randint(1, 12), priority)
-                new = dict.fromkeys(range(first, queue.state.next), -priority)
+                new = dict.fromkeys(range(first, queue.state.next_sequence), -priority)
                 ranks |= new
                 ready |= new
             case "consume" if len(queue.divisors) < 4:
@@ -175,7 +175,7 @@ def test_random_histories_follow_the_model(
                 queue.leave(consumer)
                 ready |= {one: ranks[one] for one in held}
             case "return" if consumer is not None:
-                queue.dispatcher.messages.give_back(consumer, some)
+                queue.dispatcher.messages.requeue(consumer, some)
                 ready |= {one: ranks[one] for one in some}
             case "ack":
                 queue.acknowledge(some)
@@ -192,12 +192,12 @@ def test_random_histories_follow_the_model(
             seen.add(sequence)
             del ready[sequence]
         in_order = sorted(ready, key=lambda one: (ready[one], one))
-        assert in_order == list(queue.dispatcher.messages.in_order())
-        assert len(ready) == queue.dispatcher.messages.ready
+        assert in_order == list(queue.dispatcher.messages.ready_in_order())
+        assert len(ready) == queue.dispatcher.messages.ready_count
         for one, divisor in queue.divisors.items():
             got = [(ranks[sequence], sequence) for sequence, _ in found.get(one, [])]
             left = [(ranks[sequence], sequence) for sequence in in_order if sequence % divisor == 0]
             assert all(sequence % divisor == 0 for _, sequence in got)
             assert got + left == sorted(got + left)
-            assert not left or not one.room()
+            assert not left or not one.available_credit()
     assert len(seen) > 50

@@ -11,7 +11,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 from leveret.broker.queues.features import QueueFeatures
 from leveret.broker.queues.leader.consumer import Consumer
 from leveret.broker.queues.leader.dispatch import Dispatcher
-from leveret.broker.queues.leader.single_active import RECALL_MS, SingleActive
+from leveret.broker.queues.leader.single_active import REATTACH_GRACE_MS, SingleActiveConsumer
 from leveret.broker.queues.replicated.state import QueueState
 
 
@@ -22,59 +22,59 @@ def consumer(number: int, *, priority: int = 0, activated: int = 0) -> Consumer:
         no_ack=False,
         exclusive=False,
         priority=priority,
-        activated=activated,
+        activation_stamp=activated,
     )
 
 
 def test_the_first_one_stays_active_until_it_goes() -> None:
-    single, first, second = SingleActive(), consumer(1), consumer(2)
+    single, first, second = SingleActiveConsumer(), consumer(1), consumer(2)
 
-    assert single.choose([first, second], 0) is first
-    assert single.choose([second, first], 0) is first
-    assert single.choose([second], 0) is second
-    assert single.choose([], 0) is None
+    assert single.choose_active([first, second], 0) is first
+    assert single.choose_active([second, first], 0) is first
+    assert single.choose_active([second], 0) is second
+    assert single.choose_active([], 0) is None
 
 
 def test_a_higher_priority_takes_over_when_the_active_one_holds_nothing() -> None:
-    single, low, high = SingleActive(), consumer(1), consumer(2, priority=5)
-    assert single.choose([low], 0) is low
-    low.held[1] = 0
+    single, low, high = SingleActiveConsumer(), consumer(1), consumer(2, priority=5)
+    assert single.choose_active([low], 0) is low
+    low.held_messages[1] = 0
 
-    assert single.choose([low, high], 0) is None
-    del low.held[1]
-    assert single.choose([low, high], 0) is high
-    assert (low.activated, high.activated > 0) == (0, True)
-    assert single.news() == [low, low, high]
-    assert single.choose([low, high, consumer(3, priority=5)], 0) is high
+    assert single.choose_active([low, high], 0) is None
+    del low.held_messages[1]
+    assert single.choose_active([low, high], 0) is high
+    assert (low.activation_stamp, high.activation_stamp > 0) == (0, True)
+    assert single.take_changes() == [low, low, high]
+    assert single.choose_active([low, high, consumer(3, priority=5)], 0) is high
 
 
 def test_among_those_that_wait_the_highest_priority_is_next() -> None:
-    single = SingleActive()
+    single = SingleActiveConsumer()
     first, low, high = consumer(1), consumer(2), consumer(3, priority=-1)
-    assert single.choose([first, high, low], 0) is first
+    assert single.choose_active([first, high, low], 0) is first
 
-    assert single.choose([high, low], 0) is low
+    assert single.choose_active([high, low], 0) is low
 
 
 def test_a_new_leader_waits_a_moment_for_who_was_active() -> None:
-    old = SingleActive()
+    old = SingleActiveConsumer()
     active = consumer(1)
-    assert old.choose([active], 5_000) is active
+    assert old.choose_active([active], 5_000) is active
 
-    new = SingleActive()
-    new.recall_until_ms = 6_000 + RECALL_MS
-    other, again = consumer(2), consumer(1, activated=active.activated)
-    assert new.choose([other], 6_000) is None
-    assert new.choose([other, again], 6_001) is again
-    assert again.activated > active.activated
+    new = SingleActiveConsumer()
+    new.grace_until_ms = 6_000 + REATTACH_GRACE_MS
+    other, again = consumer(2), consumer(1, activated=active.activation_stamp)
+    assert new.choose_active([other], 6_000) is None
+    assert new.choose_active([other, again], 6_001) is again
+    assert again.activation_stamp > active.activation_stamp
 
 
 def test_a_new_leader_chooses_another_one_when_who_was_active_does_not_come_back() -> None:
-    single, other = SingleActive(), consumer(2)
-    single.recall_until_ms = RECALL_MS
+    single, other = SingleActiveConsumer(), consumer(2)
+    single.grace_until_ms = REATTACH_GRACE_MS
 
-    assert single.choose([other], RECALL_MS - 1) is None
-    assert single.choose([other], RECALL_MS) is other
+    assert single.choose_active([other], REATTACH_GRACE_MS - 1) is None
+    assert single.choose_active([other], REATTACH_GRACE_MS) is other
 
 
 class Exclusion(RuleBasedStateMachine):
@@ -84,8 +84,8 @@ class Exclusion(RuleBasedStateMachine):
         super().__init__()
         state = QueueState(1)
         state.append(1, 0, array("I", [10] * 200))
-        self.dispatcher = Dispatcher(state, features=QueueFeatures(single_active=True))
-        state.mark = 1_000
+        self.dispatcher = Dispatcher(state, features=QueueFeatures(single_active_consumer=True))
+        state.delivery_watermark = 1_000
         self.number = 0
         self.unmarked: dict[Consumer, set[int]] = {}
 
@@ -96,35 +96,37 @@ class Exclusion(RuleBasedStateMachine):
     @rule(priority=st.integers(-1, 1))
     def come(self, priority: int) -> None:
         self.number += 1
-        self.dispatcher.add(consumer(self.number, priority=priority))
+        self.dispatcher.add_consumer(consumer(self.number, priority=priority))
 
     @precondition(lambda self: self.there)
     @rule(data=st.data())
     def go(self, data: st.DataObject) -> None:
         gone = data.draw(st.sampled_from(self.there))
-        self.dispatcher.remove(gone)
-        self.dispatcher.messages.give_back(gone, list(gone.held))
+        self.dispatcher.remove_consumer(gone)
+        self.dispatcher.messages.requeue(gone, list(gone.held_messages))
         self.unmarked.pop(gone, None)
 
     @rule()
     def dispatch(self) -> None:
         for to, deliveries in self.dispatcher.dispatch():
-            self.dispatcher.written(to, len(deliveries), sum(d.location.size for d in deliveries))
+            self.dispatcher.on_written(
+                to, len(deliveries), sum(d.location.size for d in deliveries)
+            )
             new = {d.sequence for d in deliveries if not d.redelivered}
             self.unmarked.setdefault(to, set()).update(new)
 
-    @precondition(lambda self: any(c.held for c in self.there))
+    @precondition(lambda self: any(c.held_messages for c in self.there))
     @rule(data=st.data())
     def settle(self, data: st.DataObject) -> None:
-        held = sorted(s for c in self.there for s in c.held)
+        held = sorted(s for c in self.there for s in c.held_messages)
         sequence = data.draw(st.sampled_from(held))
-        self.dispatcher.messages.release([sequence])
+        self.dispatcher.messages.mark_acked([sequence])
         self.dispatcher.messages.state.settle([(sequence, sequence)])
-        self.dispatcher.messages.settled([(sequence, sequence)])
+        self.dispatcher.messages.on_settled([(sequence, sequence)])
 
     @invariant()
     def one_has_unmarked_messages(self) -> None:
-        holding = [c for c in self.there if self.unmarked.get(c, set()) & c.held.keys()]
+        holding = [c for c in self.there if self.unmarked.get(c, set()) & c.held_messages.keys()]
         assert len(holding) <= 1
 
 

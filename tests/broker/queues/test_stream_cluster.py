@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from leveret.broker.queues.features import QueueFeatures, Retention
-from leveret.broker.queues.leader.stream_lead import StreamLead
-from leveret.broker.queues.messages import Credit, Deliver, StreamPosition, Written
+from leveret.broker.queues.leader.stream_leader import StreamLeader
+from leveret.broker.queues.messages import Deliver, DeliveriesWritten, StreamCredit, StreamPosition
 from leveret.broker.queues.replicated.state import QueueState
 from tests.broker.queue_cluster import NODES, UID, Client, Cluster
 from tests.broker.queues.test_queue_cluster import Chaos
@@ -27,7 +27,7 @@ class Streams(Cluster):
         """By consumer: the sequences that it got."""
 
     def state(self, number: int) -> QueueState:
-        return self.nodes[number].state(UID) or QueueState(UID)
+        return self.nodes[number].queue_state(UID) or QueueState(UID)
 
     def look(self) -> None:
         """See what the nodes have: all have the same."""
@@ -47,19 +47,21 @@ class Streams(Cluster):
             return
         stream = client.consumer.stream
         assert stream is not None
-        assert stream.is_known, "it got something before it was told where it is"
+        assert stream.is_resolved, "it got something before it was told where it is"
         position = stream.start[1]
         size_bytes = sum(map(len, message.records))
         client.tell(
-            Written(client.consumer, message.attachment, len(message.sequences), size_bytes)
+            DeliveriesWritten(
+                client.consumer, message.attachment, len(message.sequences), size_bytes
+            )
         )
         assert not any(message.redelivered)
-        repeated = stream.take(message)
+        repeated = stream.advance(message)
         held = {sequence for sequence, _ in client.held.values()}
-        client.tell(Credit(client.consumer, [s for s in repeated if s not in held]))
+        client.tell(StreamCredit(client.consumer, [s for s in repeated if s not in held]))
         for sequence, record in zip(message.sequences, message.records, strict=True):
             if sequence > position:
-                first = max(self.state(number).first for number in NODES)
+                first = max(self.state(number).first_sequence for number in NODES)
                 assert sequence <= first, "something was left out"
             position = sequence + 1
             assert self.truth.get(sequence, record) == record
@@ -72,7 +74,7 @@ class Streams(Cluster):
             assert len(client.held) <= PREFETCH
 
     def settle(self, client: Client, tags: list[int]) -> None:
-        client.tell(Credit(client.consumer, [client.held.pop(tag)[0] for tag in tags]))
+        client.tell(StreamCredit(client.consumer, [client.held.pop(tag)[0] for tag in tags]))
 
 
 class StreamChaos(Chaos):
@@ -118,9 +120,9 @@ def test_readers_go_on_with_what_retention_left_whatever_fails(seed: int) -> Non
     check(chaos)
 
     states = [chaos.cluster.state(number) for number in NODES]
-    assert len({state.first for state in states}) == 1
+    assert len({state.first_sequence for state in states}) == 1
     assert all(state.size_bytes <= MAX_BYTES for state in states)
-    assert states[0].first > 1
+    assert states[0].first_sequence > 1
 
 
 def check(chaos: StreamChaos) -> None:
@@ -139,20 +141,20 @@ def check(chaos: StreamChaos) -> None:
     assert len(bodies) == len(set(bodies)), "a message is at two offsets"
     if cluster.features.stream == Retention():
         assert cluster.confirmed <= set(bodies)
-    end = cluster.state(1).next
-    active = [c for c in cluster.clients if not c.is_gone and c.consumer.takes_turns]
+    end = cluster.state(1).next_sequence
+    active = [c for c in cluster.clients if not c.is_gone and c.consumer.is_subscribed]
     for client in active:
         stream, got = client.consumer.stream, cluster.got[client.consumer.number]
         assert stream is not None
         assert not got or got[-1] == end - 1, "it did not get to the end"
-        assert stream.is_known
+        assert stream.is_resolved
         assert stream.start[1] >= end
     assert cluster.leader is not None
-    lead = cluster.nodes[cluster.leader].actor._lead
-    assert isinstance(lead, StreamLead)
+    lead = cluster.nodes[cluster.leader].actor._leader
+    assert isinstance(lead, StreamLeader)
     assert {c.consumer.number for c in active} == {number for _, number in lead._readers}
     for reader in lead._readers.values():
-        assert ({}, 0, 0) == (reader.held, reader.unwritten, reader.unwritten_bytes)
+        assert ({}, 0, 0) == (reader.held_messages, reader.unwritten_count, reader.unwritten_bytes)
 
     # Nobody is stuck: what comes next goes to all.
     for client in active:

@@ -12,13 +12,13 @@ from hypothesis import strategies as st
 from leveret.actors import Ref
 from leveret.broker.queues import protocol
 from leveret.broker.queues.features import QueueFeatures, Retention
-from leveret.broker.queues.leader.stream_lead import StreamLead
-from leveret.broker.queues.messages import Start
+from leveret.broker.queues.interfaces import TimerHandle
+from leveret.broker.queues.leader.stream_leader import StreamLeader
+from leveret.broker.queues.messages import StartPosition
 from leveret.broker.queues.queue import QueueMessage
 from leveret.broker.queues.replicated import machine
-from leveret.broker.queues.replicated.incoming import Origin
+from leveret.broker.queues.replicated.incoming import PublisherRange
 from leveret.broker.queues.replicated.state import QueueState
-from leveret.broker.queues.seams import Alarm
 from tests.broker.alone import NODE, Alone
 
 UID = 7
@@ -54,7 +54,7 @@ class Model:
     def size(self) -> int:
         return sum(size for _, _, size in self.kept)
 
-    def reads(self, start: Start, now_ms: int) -> list[int]:
+    def reads(self, start: StartPosition, now_ms: int) -> list[int]:
         """Return the offsets that a reader gets now."""
         offsets = [offset for offset, _, _ in self.kept]
         match start:
@@ -83,16 +83,16 @@ class Lab(Alone):
         self.attachments = 0
         self.lead = self.new_lead()
 
-    def new_lead(self) -> StreamLead:
+    def new_lead(self) -> StreamLeader:
         self.alarm_ms = None
-        return StreamLead(
+        return StreamLeader(
             UID,
             QueueFeatures(stream=self.retention),
             log=self,
             context=self,
             ref=cast("Ref[QueueMessage]", self),
-            hand_on=self.hand_on,
-            answer=lambda *_: None,
+            deliver_locally=self.hand_on,
+            reply_locally=lambda *_: None,
         )
 
     # Of the log and the node
@@ -103,9 +103,9 @@ class Lab(Alone):
     def exchange(self, vhost: str, name: str) -> None:
         raise AssertionError("streams bury nothing")
 
-    def after(self, delay_s: float, ref: object, message: object) -> Alarm:
+    def after(self, delay_s: float, ref: object, message: object) -> TimerHandle:
         self.alarm_ms = self.clock_ms + round(delay_s * 1000)
-        return cast("Alarm", None)
+        return cast("TimerHandle", None)
 
     # What happens
 
@@ -116,12 +116,14 @@ class Lab(Alone):
             command = self.pending.pop(0)
             self.entries.append(command)
             self.machine.apply(len(self.entries), self.clock_ms, command, 0)
-            self.lead.applied(self.machine.take_effects())
+            self.lead.on_applied(self.machine.take_effects())
             self.lead.flush()
 
     def publish(self, sizes: Sequence[int]) -> None:
         records = [b"x" * size for size in sizes]
-        self.pending.append(machine.enqueue_stream(UID, records, [Origin("", 0, len(sizes))]))
+        self.pending.append(
+            machine.enqueue_stream(UID, records, [PublisherRange("", 0, len(sizes))])
+        )
         self.turn()
 
     def pass_time(self, span_ms: int) -> None:
@@ -129,17 +131,19 @@ class Lab(Alone):
         end_ms = self.clock_ms + span_ms
         while self.alarm_ms is not None and self.alarm_ms <= end_ms:
             self.clock_ms, self.alarm_ms = max(self.alarm_ms, self.clock_ms), None
-            self.lead.woken()
+            self.lead.on_timer()
             self.turn()
         self.clock_ms = end_ms
 
-    def reads(self, start: Start) -> list[int]:
+    def reads(self, start: StartPosition) -> list[int]:
         """Return the offsets that a new reader gets, without acknowledging any."""
         self.attachments += 1
         self.got = []
-        self.lead.serve(NODE, protocol.Follow(self.attachments, READER, True, 1_000, start, ()))
+        self.lead.handle_message(
+            NODE, protocol.AttachToStream(self.attachments, READER, True, 1_000, start, ())
+        )
         self.turn()
-        self.lead.serve(NODE, protocol.Detach(READER))
+        self.lead.handle_message(NODE, protocol.Detach(READER))
         return [sequence - 1 for sequence in self.got]
 
     def hand_on(self, said: protocol.Deliver) -> None:
@@ -186,9 +190,9 @@ def test_readers_begin_where_they_like_and_retention_leaves_the_rest(
             lab.turn()
         model.retain(lab.clock_ms)
 
-        state = lab.state(UID) or QueueState(UID)
+        state = lab.queue_state(UID) or QueueState(UID)
         assert [s - 1 for s, _ in state.live_from(1)] == [offset for offset, _, _ in model.kept]
-        assert (state.next - 1, state.size_bytes) == (model.next, model.size)
+        assert (state.next_sequence - 1, state.size_bytes) == (model.next, model.size)
         now_s = lab.clock_ms // 1_000
         start = data.draw(
             st.one_of(
@@ -222,7 +226,9 @@ def test_many_readers_of_a_stream_are_served_in_turns_of_bounded_size() -> None:
     crowd = Crowd()
     crowd.publish([1] * 1_500)
     for number in range(20):
-        crowd.lead.serve(NODE, protocol.Follow(number + 1, number, True, 1_000, ("first", 0), ()))
+        crowd.lead.handle_message(
+            NODE, protocol.AttachToStream(number + 1, number, True, 1_000, ("first", 0), ())
+        )
     rounds = []
     while not rounds or crowd.wakes == len(rounds):
         before = sum(map(len, crowd.readers.values()))

@@ -8,13 +8,20 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from leveret.actors import ActorStopped, Ref, supervise
-from leveret.actors.pacing import PASSES
+from leveret.actors.pacing import LOOP_ITERATIONS_BETWEEN_SLICES
 from leveret.amqp import encode_record, encode_route
-from leveret.broker.exchange import ExchangeActor, Hand
-from leveret.broker.publishing.run import PublishRun, Returned
+from leveret.broker.exchange import ExchangeActor, RoutingState
+from leveret.broker.publishing.batch import BatchReturned, PublishBatch
 from leveret.broker.queues.queue import QueueMessage
-from leveret.broker.routing.router import HOPS_MAX, Router, Routers
-from leveret.catalog.model import Binding, Exchange, Model, Queue, State, VirtualHost
+from leveret.broker.routing.router import HOPS_BEFORE_PAUSE_MAX, Router, RouterRegistry
+from leveret.catalog.model import (
+    Binding,
+    CatalogModel,
+    CatalogSnapshot,
+    Exchange,
+    Queue,
+    VirtualHost,
+)
 from tests.broker.node_lab import HEADER
 from tests.broker.routing.test_router import World, chain_of
 
@@ -30,14 +37,14 @@ class Mailbox:
         self.got.append(message)
 
 
-def ref(mailbox: Mailbox) -> Ref[PublishRun]:
-    return cast("Ref[PublishRun]", mailbox)
+def ref(mailbox: Mailbox) -> Ref[PublishBatch]:
+    return cast("Ref[PublishBatch]", mailbox)
 
 
 def run_for(
     connection: Mailbox, exchange: str = "x", *, count: int = 1, mandatory: bool = False
-) -> PublishRun:
-    run = PublishRun(
+) -> PublishBatch:
+    run = PublishBatch(
         connection=cast("Ref[object]", connection),
         channel=1,
         epoch=1,
@@ -56,12 +63,14 @@ def queue(uid: int) -> Queue:
 
 
 def router(exchange_type: str, bound: list[int]) -> Router:
-    model = Model()
+    model = CatalogModel()
     exchange = Exchange("/", "x", exchange_type, True, False, False, b"")
     bindings = tuple(Binding("/", "x", "queue", f"q{uid}", "k", b"") for uid in bound)
     queues = tuple(queue(uid) for uid in bound)
-    model.load(State(None, 9, (), (VirtualHost("/"),), (), (), (exchange,), queues, bindings))
-    routers = Routers(model, decode=lambda octets: {}, alternate=lambda exchange: None)
+    model.load(
+        CatalogSnapshot(None, 9, (), (VirtualHost("/"),), (), (), (exchange,), queues, bindings)
+    )
+    routers = RouterRegistry(model, decode=lambda octets: {}, alternate=lambda exchange: None)
     found = routers.router("/", "x")
     assert found is not None
     return found
@@ -80,11 +89,11 @@ def test_a_run_comes_home_when_the_last_of_its_queues_has_it() -> None:
     exchange(router("direct", [1, 2]), queues).receive(run)
 
     assert [run] == queues[1].got == queues[2].got
-    run.answer()
+    run.on_queue_done()
     assert home.got == []
-    run.answer(taken=0)
+    run.on_queue_done(accepted=0)
     assert home.got == [run]
-    assert run.refused
+    assert run.is_refused
 
 
 def test_mandatory_messages_without_a_queue_are_returned_before_they_come_home() -> None:
@@ -93,7 +102,7 @@ def test_mandatory_messages_without_a_queue_are_returned_before_they_come_home()
 
     exchange(router("direct", []), {}).receive(run)
 
-    assert [Returned, PublishRun] == [type(message) for message in home.got]
+    assert [BatchReturned, PublishBatch] == [type(message) for message in home.got]
 
 
 def test_a_queue_that_has_ended_counts_as_one_that_has_answered() -> None:
@@ -102,7 +111,7 @@ def test_a_queue_that_has_ended_counts_as_one_that_has_answered() -> None:
     run = run_for(home)
 
     exchange(router("direct", [1, 2]), queues).receive(run)
-    run.answer()
+    run.on_queue_done()
 
     assert home.got == [run]
 
@@ -110,12 +119,12 @@ def test_a_queue_that_has_ended_counts_as_one_that_has_answered() -> None:
 def test_runs_that_are_split_by_headers_cost_what_the_whole_did() -> None:
     home = Mailbox()
     run = run_for(home, count=5)
-    run.first_confirm = 10
+    run.first_confirm_tag = 10
 
     exchange(router("headers", []), {}).receive(run)
 
-    parts = [message for message in home.got if isinstance(message, PublishRun)]
-    assert [10, 11, 12, 13, 14] == [part.first_confirm for part in parts]
+    parts = [message for message in home.got if isinstance(message, PublishBatch)]
+    assert [10, 11, 12, 13, 14] == [part.first_confirm_tag for part in parts]
     assert run.cost_bytes == sum(part.cost_bytes for part in parts)
     assert run.is_routed
 
@@ -123,12 +132,12 @@ def test_runs_that_are_split_by_headers_cost_what_the_whole_did() -> None:
 def test_the_next_run_for_another_exchange_waits_until_this_one_is_routed() -> None:
     home, one, two = Mailbox(), Mailbox(), Mailbox()
     first, second, third = run_for(home, "1"), run_for(home, "2"), run_for(home, "2")
-    first.is_told = True
+    first.is_sent = True
 
-    first.goes_before(second, ref(two))
-    second.goes_before(third, ref(two))
+    first.send_after(second, ref(two))
+    second.send_after(third, ref(two))
     assert two.got == one.got == []
-    first.routed()
+    first.finish_routing()
 
     assert two.got == [second, third]
 
@@ -137,13 +146,13 @@ def test_thousands_of_runs_to_an_exchange_that_is_gone_come_home() -> None:
     home, gone = Mailbox(), Mailbox()
     gone.is_closed = True
     first = before = run_for(home, "1")
-    first.is_told = True
+    first.is_sent = True
     for _ in range(5_000):
         following = run_for(home, "2")
-        before.goes_before(following, ref(gone))
+        before.send_after(following, ref(gone))
         before = following
 
-    first.routed()
+    first.finish_routing()
 
     assert len(home.got) == 5_000
 
@@ -164,7 +173,7 @@ async def test_a_run_for_very_many_queues_takes_several_turns_and_keeps_its_plac
         await wait_all_tasks_blocked()
 
     assert [runs] * 999 == [queue.got for queue in queues.values()]
-    assert [999] * 4 == [run.waiting for run in runs]  # one queue is deleted
+    assert [999] * 4 == [run.pending_queue_count for run in runs]  # one queue is deleted
     assert all(run.is_routed for run in runs)
 
 
@@ -172,7 +181,7 @@ async def test_a_crash_in_a_large_run_loses_nothing_that_came_behind_it() -> Non
     home, uids = Mailbox(), range(1, 1_001)
     queues = {uid: Mailbox() for uid in uids}
     runs = [run_for(home) for _ in range(3)]
-    hand, crashes = Hand(), []
+    hand, crashes = RoutingState(), []
 
     def queue_of(uid: int) -> Ref[QueueMessage]:
         if uid == 400 and not crashes:
@@ -183,7 +192,7 @@ async def test_a_crash_in_a_large_run_loses_nothing_that_came_behind_it() -> Non
     found = router("fanout", list(uids))
     async with supervise() as supervisor:
         to_exchange = supervisor.spawn(
-            lambda: ExchangeActor(lambda: found, queue_of, hand=hand), "exchange"
+            lambda: ExchangeActor(lambda: found, queue_of, state=hand), "exchange"
         )
         for run in runs:
             to_exchange.tell(run)
@@ -192,8 +201,8 @@ async def test_a_crash_in_a_large_run_loses_nothing_that_came_behind_it() -> Non
     assert [399, 1_000, 1_000] == [
         sum(run in queue.got for queue in queues.values()) for run in runs
     ]
-    assert [399, 1_000, 1_000] == [run.waiting for run in runs]
-    assert runs[0].refused
+    assert [399, 1_000, 1_000] == [run.pending_queue_count for run in runs]
+    assert runs[0].is_refused
 
 
 def test_what_is_under_way_to_a_deleted_exchange_comes_home() -> None:
@@ -208,7 +217,7 @@ def test_what_is_under_way_to_a_deleted_exchange_comes_home() -> None:
 async def test_others_are_served_while_messages_pass_a_long_chain_of_exchanges() -> None:
     world, home, last = World(), Mailbox(), Mailbox()
     world.queue("q1")
-    chain_of(world, HOPS_MAX + 500)
+    chain_of(world, HOPS_BEFORE_PAUSE_MAX + 500)
     world.exchange("x", "topic")
     world.bind("x", "c0", "#", kind="exchange")
     runs, passes = [run_for(home) for _ in range(4)], 0
@@ -224,4 +233,4 @@ async def test_others_are_served_while_messages_pass_a_long_chain_of_exchanges()
             passes += 1
 
     assert runs == last.got
-    assert passes >= 6 * PASSES
+    assert passes >= 6 * LOOP_ITERATIONS_BETWEEN_SLICES

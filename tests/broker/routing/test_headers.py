@@ -111,7 +111,7 @@ def test_many_bindings_match_as_each_one_alone(tables, removed, headers) -> None
 
     for binding in left.values():
         matcher.remove(binding)
-    assert not matcher._items
+    assert not matcher._conditions
 
 
 def test_a_message_is_compared_with_the_bindings_that_it_may_fit() -> None:
@@ -120,7 +120,7 @@ def test_a_message_is_compared_with_the_bindings_that_it_may_fit() -> None:
     for number in range(300):
         matcher.add(Binding("/", "x", "queue", "q", "", b"%d" % number))
 
-    compared = [len(item.all) for item in matcher._items.values()]
+    compared = [len(item.all_bindings) for item in matcher._conditions.values()]
 
     assert 1 == max(compared)
 

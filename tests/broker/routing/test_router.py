@@ -9,7 +9,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from leveret.broker.routing.router import HOPS_MAX, MEMO_WEIGHT_MAX, Router, Routers, RoutingPaused
+from leveret.broker.routing.router import (
+    HOPS_BEFORE_PAUSE_MAX,
+    ROUTE_CACHE_SIZE_MAX,
+    Router,
+    RouterRegistry,
+    RoutingPaused,
+)
 from leveret.catalog import commands as c
 from leveret.catalog.machine import CatalogMachine
 from leveret.catalog.model import DestinationKind, Exchange, PasswordHash
@@ -33,18 +39,18 @@ class World:
 
     def __init__(self) -> None:
         self.machine = CatalogMachine()
-        self.routers = Routers(self.machine.model, decode=decode, alternate=alternate)
+        self.routers = RouterRegistry(self.machine.model, decode=decode, alternate=alternate)
         self.do(c.Bootstrap("lab", 1, "guest", PasswordHash("sha256", b"", b"")))
         self.do(c.RegisterNode(1, "n", (), 1))
 
     def do(self, command: c.AnyCommand) -> None:
         reply = self.machine.apply(1, 0, c.encode(command), 0)
-        assert isinstance(reply, c.Done), reply
+        assert isinstance(reply, c.CommandResult), reply
         self.follow()
 
     def follow(self) -> None:
         for event in self.machine.take_events():
-            self.routers.apply(event)
+            self.routers.on_catalog_event(event)
 
     def exchange(self, name: str, kind: str, **arguments: object) -> None:
         encoded = json.dumps(arguments).encode()
@@ -83,7 +89,7 @@ class World:
         self, exchange: str, key: str = "", headers: object = None, copies: tuple[str, ...] = ()
     ) -> list[str]:
         view = headers if isinstance(headers, dict) else {}
-        queues = self.router(exchange).route(key, lambda: view, copies=copies)
+        queues = self.router(exchange).route(key, lambda: view, cc_keys=copies)
         assert all(self.machine.model.queue_by_uid(queue.uid) is queue for queue in queues)
         return [queue.name for queue in queues]
 
@@ -245,13 +251,13 @@ def test_the_headers_are_not_decoded_for_an_exchange_that_ignores_them(world: Wo
 
 def test_a_router_tells_whether_headers_count_anywhere_on_the_way(world: World) -> None:
     world.exchange("main", "topic", **{"alternate-exchange": "amq.match"})
-    assert world.router("main").routes_one_by_one
-    assert not world.router("amq.topic").routes_one_by_one
+    assert world.router("main").routes_per_message
+    assert not world.router("amq.topic").routes_per_message
 
     world.bind("amq.topic", "amq.headers", "#", kind="exchange")
-    assert world.router("amq.topic").routes_one_by_one
+    assert world.router("amq.topic").routes_per_message
     world.unbind("amq.topic", "amq.headers", "#", kind="exchange")
-    assert not world.router("amq.topic").routes_one_by_one
+    assert not world.router("amq.topic").routes_per_message
 
 
 def test_an_alternate_exchange_gets_what_no_binding_takes(world: World) -> None:
@@ -307,10 +313,10 @@ def test_what_a_router_remembers_is_bounded(world: World) -> None:
     world.bind("amq.topic", "q1", "#")
     router = world.router("amq.topic")
 
-    for n in range(MEMO_WEIGHT_MAX):
+    for n in range(ROUTE_CACHE_SIZE_MAX):
         router.route(str(n), dict)
 
-    assert len(router._memo) <= MEMO_WEIGHT_MAX // 2
+    assert len(router._cache) <= ROUTE_CACHE_SIZE_MAX // 2
     assert router.route("0", dict) == router.route("1", dict) != ()
 
 
@@ -337,13 +343,13 @@ def test_a_router_that_follows_answers_as_one_made_now(
         change = world.bind if is_bound else world.unbind
         change(source, destination, key, kind)
 
-        fresh = Routers(world.machine.model, decode=decode, alternate=alternate)
+        fresh = RouterRegistry(world.machine.model, decode=decode, alternate=alternate)
         for name in ("a", "b", "c", "d"):
             made_now = fresh.router("/", name)
             assert made_now is not None
             for each in ("k", "other"):
                 assert set(world.router(name).route(each, dict)) == set(made_now.route(each, dict))
-            assert world.router(name).routes_one_by_one == made_now.routes_one_by_one
+            assert world.router(name).routes_per_message == made_now.routes_per_message
 
 
 def test_copies_go_on_with_the_message_from_exchange_to_exchange(world: World) -> None:
@@ -382,7 +388,7 @@ def chain_of(world: World, length: int) -> None:
 
 
 def test_routing_through_a_long_chain_pauses_and_then_caches_its_answer(world: World) -> None:
-    chain_of(world, 2 * HOPS_MAX + 2)
+    chain_of(world, 2 * HOPS_BEFORE_PAUSE_MAX + 2)
     with pytest.raises(RoutingPaused) as paused:
         world.router("c0").route("k", dict, may_pause=True)
 
@@ -393,7 +399,7 @@ def test_routing_through_a_long_chain_pauses_and_then_caches_its_answer(world: W
 
 
 def test_an_answer_is_not_cached_if_a_binding_changed_during_the_pause(world: World) -> None:
-    chain_of(world, HOPS_MAX + 2)
+    chain_of(world, HOPS_BEFORE_PAUSE_MAX + 2)
     with pytest.raises(RoutingPaused) as paused:
         world.router("c0").route("k", dict, may_pause=True)
     world.bind("c1", "q2")

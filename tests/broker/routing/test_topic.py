@@ -126,11 +126,11 @@ def test_a_long_key_is_not_followed_to_all_places_of_the_trie(word: str) -> None
         matcher.add(binding(".".join([*(chance.choice(word) for _ in range(size)), "b"])))
     places = matcher._root, *_below(matcher._root)
 
-    assert 5_000 > len([place for place in places if place.words or place.any_words])
+    assert 5_000 > len([place for place in places if place.children or place.hash_child])
 
 
 def _below(place):
-    for after in (*place.words.values(), place.one_word, place.any_words):
+    for after in (*place.children.values(), place.star_child, place.hash_child):
         if after is not None:
             yield after
             yield from _below(after)

@@ -14,7 +14,7 @@ import trio
 from hypothesis import given
 from hypothesis import strategies as st
 
-from leveret.cli.ask import NodeSocket
+from leveret.cli.control_client import ControlClient
 from leveret.management.control_socket import (
     CONNECTIONS_MAX,
     LINE_BYTES_MAX,
@@ -22,7 +22,12 @@ from leveret.management.control_socket import (
     SOCKET_FILE,
     ControlServer,
 )
-from leveret.management.operations.controls import Arguments, ControlError, Controls, NoArguments
+from leveret.management.operations.table import (
+    Arguments,
+    NoArguments,
+    OperationError,
+    OperationTable,
+)
 
 
 class Move(Arguments, frozen=True):
@@ -35,7 +40,7 @@ async def move(group: int, node: str) -> object:
 
 
 async def refuse() -> object:
-    raise ControlError("refused", "not that one", remedy="take another")
+    raise OperationError("refused", "not that one", remedy="take another")
 
 
 async def fail() -> object:
@@ -46,8 +51,8 @@ async def hang() -> object:
     await trio.sleep_forever()
 
 
-def table() -> Controls:
-    controls = Controls(within_s=5)
+def table() -> OperationTable:
+    controls = OperationTable(timeout_s=5)
     controls.add("move", Move, move)
     controls.add("refuse", NoArguments, refuse)
     controls.add("fail", NoArguments, fail)
@@ -125,7 +130,7 @@ async def test_a_bad_request_is_answered_with_what_is_wrong(
     ).map(lambda fields: json.dumps(fields).encode())
 )
 def test_any_line_has_an_answer_and_it_is_one_line(line: bytes) -> None:
-    answer = trio.run(table().answer, line)
+    answer = trio.run(table().handle_line, line)
 
     assert b"\n" not in answer
     assert {"ok"} == json.loads(answer).keys() or json.loads(answer)["error"]["text"]
@@ -143,14 +148,14 @@ async def test_octets_of_clients_that_are_no_text_are_escaped_in_answers() -> No
         return [{"name": "Jos\udce9", "headers": {"\udcff": ("José", 1, None)}}]
 
     async def deny() -> object:
-        raise ControlError("refused", "no Jos\udce9")
+        raise OperationError("refused", "no Jos\udce9")
 
-    controls = Controls()
+    controls = OperationTable()
     controls.add("tell", NoArguments, tell)
     controls.add("deny", NoArguments, deny)
 
-    told = json.loads(await controls.answer(b'{"do":"tell"}'))
-    denied = json.loads(await controls.answer(b'{"do":"deny"}'))
+    told = json.loads(await controls.handle_line(b'{"do":"tell"}'))
+    denied = json.loads(await controls.handle_line(b'{"do":"deny"}'))
 
     assert [{"name": r"Jos\xe9", "headers": {r"\xff": ["José", 1, None]}}] == told["ok"]
     assert r"no Jos\xe9" == denied["error"]["text"]
@@ -180,9 +185,9 @@ async def test_a_bugs_log_line_has_no_arguments_which_may_be_secret(
     async def forget(**_: object) -> object:
         raise ZeroDivisionError
 
-    controls = Controls()
+    controls = OperationTable()
     controls.add("forget", Move, forget)
-    await controls.answer(b'{"do": "forget", "group": 1, "node": "secret"}')
+    await controls.handle_line(b'{"do": "forget", "group": 1, "node": "secret"}')
 
     logged = [str(vars(record)) for record in caplog.records]
     assert any("forget" in line for line in logged)
@@ -266,8 +271,8 @@ async def test_a_folder_with_a_long_path_has_a_socket_too(tmp_path: Path) -> Non
     deep = tmp_path / ("d" * PATH_BYTES_MAX) / ("e" * PATH_BYTES_MAX)
     deep.mkdir(parents=True)
 
-    async with serving(deep), NodeSocket(deep) as node:
-        assert {"moved": 3, "to": "node-1"} == await node.ask("move", dict, group=3)
+    async with serving(deep), ControlClient(deep) as node:
+        assert {"moved": 3, "to": "node-1"} == await node.call("move", dict, group=3)
 
 
 async def test_a_node_whose_socket_cannot_be_made_goes_on_without(

@@ -6,14 +6,14 @@ import pytest
 
 from leveret.catalog import CatalogMachine
 from leveret.catalog import commands as c
-from leveret.catalog.model import Model, PasswordHash
+from leveret.catalog.model import CatalogModel, PasswordHash
 from leveret.management.operations import policies
-from leveret.management.operations.controls import ControlError
+from leveret.management.operations.table import OperationError
 
 NESTED = r"^(\w+[.]?)+-dlq$"
 
 
-def model_with(*names: str) -> Model:
+def model_with(*names: str) -> CatalogModel:
     machine = CatalogMachine()
     commands = [c.Bootstrap("lab", 1, "guest", PasswordHash("scrypt", b"s", b"h"))]
     commands += [c.RegisterNode(1, "n1", (), 1)]
@@ -26,9 +26,9 @@ def model_with(*names: str) -> Model:
 def test_a_pattern_that_is_given_up_for_many_names_is_refused(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(policies, "HARD_NAMES_MAX", 5)
+    monkeypatch.setattr(policies, "SLOW_MATCHES_MAX", 5)
     hard = [f"shop.orders.created.v{number}.retry.later-dlqx" for number in range(6)]
 
-    policies._check_effort(model_with("orders-dlq", *hard[:2]), "/", NESTED)
-    with pytest.raises(ControlError, match=r"too long to match against names such as 'shop\."):
-        policies._check_effort(model_with("orders-dlq", *hard), "/", NESTED)
+    policies._check_pattern_cost(model_with("orders-dlq", *hard[:2]), "/", NESTED)
+    with pytest.raises(OperationError, match=r"too long to match against names such as 'shop\."):
+        policies._check_pattern_cost(model_with("orders-dlq", *hard), "/", NESTED)

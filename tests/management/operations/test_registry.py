@@ -8,8 +8,8 @@ from pathlib import Path
 
 OPERATION = '''
 from leveret.management.operations.operation import operation
-from leveret.management.operations.parts import NodeParts
-from leveret.management.operations.rights import ADMINISTRATOR
+from leveret.management.operations.context import NodeParts
+from leveret.management.operations.access_rules import ADMINISTRATOR
 
 @operation(right=ADMINISTRATOR, http="GET /api/hares/{name}/greeting", said="{text}")
 async def greet_hare(parts: NodeParts, name: str) -> dict[str, str]:

@@ -13,10 +13,10 @@ import trio
 from selenium.webdriver.support.ui import Select
 
 from leveret.client import ClientError, Properties, connect
-from leveret.management.operations.controls import ControlError
-from leveret.management.operations.http_call import Call
+from leveret.management.operations.http_call import ApiCall
 from leveret.management.operations.operation import Operation
-from leveret.tasks.calls.planning import parts_queue
+from leveret.management.operations.table import OperationError
+from leveret.tasks.calls.planner import chord_parts_queue
 from leveret.tasks.events import EXCHANGE
 from tests.support.browser import Visitor, needs_browser, visited
 
@@ -351,7 +351,7 @@ async def test_a_task_runs_again_with_what_it_had_or_what_is_written(driver) -> 
     ):
         await channel.declare_exchange(EXCHANGE, "topic")
         await channel.declare_queue("farm")
-        parts = parts_queue("harvest", 3, expires_s=60)
+        parts = chord_parts_queue("harvest", 3, expires_s=60)
         await channel.declare_queue(parts.name, arguments=parts.queue_arguments)
         await channel.publish(b"1", parts.name)
 
@@ -445,15 +445,15 @@ async def test_messages_that_wait_for_their_time_are_delivered_now_or_cancelled(
 async def test_what_is_written_stays_while_the_node_cannot_answer(driver, monkeypatch) -> None:
     is_failing = False
     refused: list[str] = []
-    real = Call.ask
+    real = ApiCall.invoke
 
-    async def ask(call: Call, operation: Operation, /, **arguments: object) -> object:
+    async def ask(call: ApiCall, operation: Operation, /, **arguments: object) -> object:
         if is_failing and operation.name in {"list_exchanges", "list_bindings"}:
             refused.append(operation.name)
-            raise ControlError("unavailable", "no majority now")
+            raise OperationError("unavailable", "no majority now")
         return await real(call, operation, **arguments)
 
-    monkeypatch.setattr(Call, "ask", ask)
+    monkeypatch.setattr(ApiCall, "invoke", ask)
 
     def steps(visitor: Visitor) -> None:
         nonlocal is_failing

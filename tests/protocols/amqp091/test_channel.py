@@ -11,7 +11,7 @@ from leveret.amqp.events import Ack, ContentReceived, Event, MethodReceived
 from leveret.amqp.method import Method
 from leveret.amqp.properties import Properties
 from leveret.broker.channels.channel import Channel
-from leveret.broker.channels.publishing import IN_TURN_S
+from leveret.broker.channels.publish_handler import CONFIRM_ORDER_TIMEOUT_S
 from leveret.catalog.commands import DeclareExchange, DeleteExchange, DeleteQueue
 from leveret.catalog.model import EMPTY_TABLE
 from leveret.transport import NodeId
@@ -63,7 +63,7 @@ async def test_recover_returns_what_a_cancelled_consumer_holds() -> None:
         client.says(1, spec.BasicGet(queue="q"))
         assert [(3, True)] == await tags(client)
         actor = node.queue_actor("q")
-        assert {None} == {consumer.tag for consumer in actor._desk.consumers.values()}
+        assert {None} == {consumer.tag for consumer in actor._actor_state.consumers.values()}
 
 
 async def test_a_tag_may_be_used_again_at_once_after_cancel() -> None:
@@ -84,7 +84,7 @@ async def test_a_tag_may_be_used_again_at_once_after_cancel() -> None:
         client.publishes("q")
 
         assert [(2, False)] == await tags(client)
-        assert len(node.queue_actor("q")._desk.consumers) == 1
+        assert len(node.queue_actor("q")._actor_state.consumers) == 1
 
 
 async def test_deliveries_of_a_cancelled_consumer_do_not_reach_the_next_of_its_tag() -> None:
@@ -248,7 +248,7 @@ async def test_a_queue_that_takes_nothing_does_not_hold_up_the_answers_for_ever(
         client.publishes("q")
         client.publishes("nowhere", mandatory=True)
         client.says(1, spec.BasicQos(prefetch_count=1))
-        await trio.sleep(IN_TURN_S + 0.1)
+        await trio.sleep(CONFIRM_ORDER_TIMEOUT_S + 0.1)
         late = said(await client.hears())
         node.shard_group.release()
         await trio.sleep(0.1)
@@ -326,7 +326,7 @@ async def test_holders_of_gotten_messages_go_with_their_queue() -> None:
             await node.change(DeleteQueue("/", "q", node.queue("q").uid))
             await client.hears()
 
-        assert not client_channel(node, client).consuming.holders
+        assert not client_channel(node, client).delivery_handler.basic_get_consumers
 
 
 async def test_a_deleted_queue_cancels_its_consumer() -> None:
@@ -350,7 +350,7 @@ async def test_the_last_message_of_a_channel_is_not_kept_when_it_was_split() -> 
         client.publishes("k", exchange="amq.headers", count=3)
         await client.hears()
 
-        assert client_channel(node, client).publishing._last_run is None
+        assert client_channel(node, client).publish_handler._last_batch is None
 
 
 async def test_a_consumer_without_acks_settles_what_it_gets() -> None:
@@ -359,7 +359,7 @@ async def test_a_consumer_without_acks_settles_what_it_gets() -> None:
         client.publishes("q", count=5)
 
         assert len(await tags(client)) == 5
-        assert node.shard_machine.queues[node.queue("q").uid].live == 0
+        assert node.shard_machine.queues[node.queue("q").uid].live_count == 0
 
 
 async def test_a_new_leader_is_told_what_the_channel_holds() -> None:
@@ -393,7 +393,7 @@ async def test_an_acknowledgement_behind_an_operation_makes_no_publisher_of_a_co
         client.says(1, spec.QueueDeclare(queue="other"), spec.BasicAck(delivery_tag=1))
         await client.hears()
 
-        assert (False, True) == (client.flow.publishes, publisher.flow.publishes)
+        assert (False, True) == (client.flow.is_publisher, publisher.flow.is_publisher)
         assert 0 == client.flow.in_flight_bytes
 
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from leveret.amqp import spec
 from leveret.amqp.events import ContentReceived
 from leveret.amqp.method import Method
-from leveret.broker.clients.flow import IN_FLIGHT_BYTES_MAX
-from leveret.broker.connections.messages import HungUp
+from leveret.broker.clients.flow_control import IN_FLIGHT_BYTES_MAX
+from leveret.broker.connections.messages import ClientDisconnected
 from leveret.catalog.commands import DeclareExchange, DeleteExchange
 from leveret.catalog.model import EMPTY_TABLE
 from tests.broker.connections.test_connection import CHANNEL_CLOSE, counts, declared
@@ -50,7 +50,7 @@ async def declare_full(client: Client) -> None:
 def stored(node: Lab) -> int:
     """Messages of `q` that are not settled."""
     state = node.shard_machine.queues.get(node.queue("q").uid)
-    return state.live if state is not None else 0
+    return state.live_count if state is not None else 0
 
 
 def publish_large(client: Client, size_bytes: int) -> None:
@@ -73,7 +73,7 @@ async def test_commit_ok_waits_until_the_publishes_are_stored() -> None:
 
         assert [spec.TxCommitOk] == await kinds(client)
         assert stored(node) == 3
-        assert (client.flow.in_flight_bytes, client.flow.held_bytes) == (0, 0)
+        assert (client.flow.in_flight_bytes, client.flow.transaction_bytes) == (0, 0)
 
 
 async def test_nothing_is_settled_before_the_publishes_are_stored() -> None:
@@ -214,7 +214,7 @@ async def test_a_transaction_ends_with_its_connection() -> None:
         client.says(1, spec.BasicAck(delivery_tag=1))
         await client.hears()
 
-        client.ref.tell(HungUp())
+        client.ref.tell(ClientDisconnected())
 
         assert (1, 0) == await counts(other)
         other.says(1, spec.BasicGet(queue="q"))
@@ -251,7 +251,7 @@ async def test_an_exchange_deleted_before_the_commit_fails_it_before_anything_is
         expected = (404, "NOT_FOUND - no exchange 'x' in vhost '/'", 90, 20)
         assert expected == await error(client)
         assert stored(node) == 0
-        assert client.flow.held_bytes == 0
+        assert client.flow.transaction_bytes == 0
 
 
 async def test_a_transaction_that_holds_too_much_closes_its_channel() -> None:
@@ -266,7 +266,7 @@ async def test_a_transaction_that_holds_too_much_closes_its_channel() -> None:
         code, text, *caused_by = await error(client)
         assert (406, [60, 40]) == (code, caused_by)
         assert text.endswith(f"limits.in_flight_bytes ({IN_FLIGHT_BYTES_MAX}): commit more often")
-        assert client.flow.held_bytes == 0
+        assert client.flow.transaction_bytes == 0
         assert stored(node) == 0
 
 

@@ -23,7 +23,7 @@ from leveret.protocols.amqp10 import values as v
 from leveret.protocols.amqp10.performatives import Accepted, Disposition, Flow, Open, Transfer
 from leveret.protocols.amqp10.values import Symbol
 from leveret.protocols.mqtt.fields import Property
-from leveret.protocols.mqtt.packets import Connect, PubAck, Publish, Wish
+from leveret.protocols.mqtt.packets import Connect, PubAck, Publish, SubscriptionRequest
 from leveret.protocols.stream import frames
 from tests.protocols.amqp10 import talk
 from tests.protocols.amqp10.talk import message, section
@@ -363,7 +363,7 @@ async def through_exchange(
                 offset = "first" if kind == "stream" else None
                 readers[name] = aiter(channel.consume(name, offset=offset))
         subscriber, listener = await mqtt_client(mqtt_port, "in"), await stomp_client(stomp_port)
-        await subscriber.subscribe(Wish(KEY, 1))
+        await subscriber.subscribe(SubscriptionRequest(KEY, 1))
         await listener.done("SUBSCRIBE", destination=f"/topic/{KEY}", id="s")
         readers |= {"mqtt": subscriber, "stomp": listener}
         readers["stream"] = await stream_client(stream_port, "1.0 stream")

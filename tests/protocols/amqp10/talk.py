@@ -6,8 +6,8 @@ from typing import Any, TypeVar
 
 import trio
 
-from leveret.client.streams import HOSTS_IN_MEMORY
-from leveret.protocols.amqp10.codec import frame_of
+from leveret.client.sockets import HOSTS_IN_MEMORY
+from leveret.protocols.amqp10.codec import encode_frame
 from leveret.protocols.amqp10.performatives import (
     Accepted,
     Attach,
@@ -22,9 +22,9 @@ from leveret.protocols.amqp10.performatives import (
     Source,
     Target,
     Transfer,
-    read,
+    decode_performative,
 )
-from leveret.protocols.amqp10.states import Heading
+from leveret.protocols.amqp10.states import ProtocolHeader
 from leveret.protocols.amqp10.values import Described, ULong, decode, encode
 from leveret.testing import Cluster
 
@@ -71,7 +71,7 @@ class Client:
     async def say(
         self, said: Composite, payload: bytes = b"", *, channel: int = 0, is_sasl: bool = False
     ) -> None:
-        await self.write(frame_of(channel, said, payload, is_sasl=is_sasl))
+        await self.write(encode_frame(channel, said, payload, is_sasl=is_sasl))
 
     async def octets(self, size: int) -> bytes:
         """The next ones; fewer at the end."""
@@ -95,7 +95,7 @@ class Client:
                 return None
             frame = await self.octets(size - 4)
             if len(frame) > 4:
-                said, end = read(frame, 4)
+                said, end = decode_performative(frame, 4)
                 self.payload = frame[end:]
                 return said
 
@@ -105,13 +105,13 @@ class Client:
         return said
 
     async def log_in(self, response: bytes = GUEST, mechanism: str = "PLAIN") -> None:
-        await self.write(Heading.SASL.value)
-        assert Heading.SASL.value == await self.octets(8)
+        await self.write(ProtocolHeader.SASL.value)
+        assert ProtocolHeader.SASL.value == await self.octets(8)
         await self.expect(SaslMechanisms)
         await self.say(SaslInit(mechanism, response), is_sasl=True)
         assert 0 == (await self.expect(SaslOutcome)).code
-        await self.write(Heading.AMQP.value)
-        assert Heading.AMQP.value == await self.octets(8)
+        await self.write(ProtocolHeader.AMQP.value)
+        assert ProtocolHeader.AMQP.value == await self.octets(8)
 
     async def begin(self, channel: int = 0, window: int = 1000) -> None:
         await self.say(Begin(None, 0, window, 1000), channel=channel)

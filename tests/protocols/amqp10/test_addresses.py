@@ -106,7 +106,7 @@ async def test_a_sender_may_ask_for_mode_second_and_begin_with_any_count() -> No
 
 async def test_frames_have_all_their_fields() -> None:
     """Azure's client for Event Hubs fails otherwise."""
-    assert len(Begin.KINDS) == len(decode(Begin().encode())[0].value)
+    assert len(Begin.FIELD_TYPES) == len(decode(Begin().encode())[0].value)
     async with cluster(1) as nodes:
         await (await sending(nodes, "q")).published(b"m")
         client = await join(nodes)
@@ -115,4 +115,4 @@ async def test_frames_have_all_their_fields() -> None:
 
         frame = await client.octets(int.from_bytes(await client.octets(4), "big") - 4)
 
-        assert len(Transfer.KINDS) == len(decode(frame, 4)[0].value)
+        assert len(Transfer.FIELD_TYPES) == len(decode(frame, 4)[0].value)

@@ -13,16 +13,24 @@ from leveret.protocols.amqp10 import performatives as said
 from leveret.protocols.amqp10 import values
 from leveret.protocols.amqp10.codec import (
     FRAME_MAX,
+    DecodeFailed,
     Decoder,
     Event,
-    Failed,
-    Message,
-    Said,
-    frame_of,
+    FrameReceived,
+    MessageReceived,
+    encode_frame,
 )
-from leveret.protocols.amqp10.errors import Failure
-from leveret.protocols.amqp10.states import Heading
-from leveret.protocols.amqp10.values import Array, Described, Symbol, ULong, decode, encode, end_of
+from leveret.protocols.amqp10.errors import Amqp10Error
+from leveret.protocols.amqp10.states import ProtocolHeader
+from leveret.protocols.amqp10.values import (
+    Array,
+    Described,
+    Symbol,
+    ULong,
+    decode,
+    encode,
+    skip_value,
+)
 
 MESSAGE_MAX = 2_000
 
@@ -88,7 +96,7 @@ def test_values_come_back_with_their_types(value: object) -> None:
     octets = encode(value)
 
     assert (typed(value), len(octets)) == (typed(decode(octets)[0]), decode(octets)[1])
-    assert len(octets) == end_of(octets, 0)
+    assert len(octets) == skip_value(octets, 0)
 
 
 @settings(max_examples=300)
@@ -99,8 +107,8 @@ def test_values_come_back_with_their_types(value: object) -> None:
     )
 )
 def test_broken_values_are_refused_and_nothing_else_is_raised(octets: bytes) -> None:
-    for look in (decode, end_of):
-        with suppress(Failure):
+    for look in (decode, skip_value):
+        with suppress(Amqp10Error):
             look(octets, 0)
 
 
@@ -116,17 +124,17 @@ def test_broken_values_are_refused_and_nothing_else_is_raised(octets: bytes) -> 
     ids=["nested", "described", "array of nothing", "too long", "half a pair"],
 )
 def test_octets_that_mean_very_much_are_refused(octets: bytes) -> None:
-    with pytest.raises(Failure):
+    with pytest.raises(Amqp10Error):
         decode(octets)
 
 
 def begun() -> Decoder:
     """A decoder whose client is connected."""
     made = Decoder(MESSAGE_MAX)
-    login = frame_of(0, said.SaslInit("ANONYMOUS"), is_sasl=True)
-    events = made.receive(Heading.SASL.value + login + Heading.AMQP.value)
+    login = encode_frame(0, said.SaslInit("ANONYMOUS"), is_sasl=True)
+    events = made.receive(ProtocolHeader.SASL.value + login + ProtocolHeader.AMQP.value)
     assert 3 == len(events)
-    made.receive(frame_of(0, said.Open("test")))
+    made.receive(encode_frame(0, said.Open("test")))
     return made
 
 
@@ -146,7 +154,7 @@ def test_messages_are_whole_however_they_are_cut(
     for number, (handle, parts) in enumerate(sent):
         for at, part in enumerate(parts, 1):
             first = {"delivery_id": number, "delivery_tag": b"t"} if at == 1 else {}
-            octets += frame_of(0, said.Transfer(handle, more=at < len(parts), **first), part)
+            octets += encode_frame(0, said.Transfer(handle, more=at < len(parts), **first), part)
     cuts = sorted(data.draw(st.lists(st.integers(0, len(octets)), max_size=6)))
     made, heard = begun(), []
 
@@ -154,9 +162,9 @@ def test_messages_are_whole_however_they_are_cut(
         heard += made.receive(octets[start:end])
 
     found = [
-        (one.first.delivery_id, one.first.handle, one.payload)
+        (one.first_transfer.delivery_id, one.first_transfer.handle, one.payload)
         for one in heard
-        if isinstance(one, Message) and one.payload is not None
+        if isinstance(one, MessageReceived) and one.payload is not None
     ]
     assert [(n, handle, b"".join(parts)) for n, (handle, parts) in enumerate(sent)] == found
     assert 0 == made.unfinished_bytes
@@ -165,31 +173,31 @@ def test_messages_are_whole_however_they_are_cut(
 def test_messages_of_several_links_may_be_mixed_and_given_up() -> None:
     made = begun()
     frames = [
-        frame_of(0, said.Transfer(1, 1, b"1", more=True), b"a"),
-        frame_of(0, said.Transfer(2, 2, b"2", more=True), b"b"),
-        frame_of(0, said.Transfer(1), b"c"),
-        frame_of(0, said.Transfer(2, aborted=True), b"d"),
-        frame_of(0, said.Transfer(3, 3, b"3", more=True), b"e"),
-        frame_of(0, said.Detach(3)),
+        encode_frame(0, said.Transfer(1, 1, b"1", more=True), b"a"),
+        encode_frame(0, said.Transfer(2, 2, b"2", more=True), b"b"),
+        encode_frame(0, said.Transfer(1), b"c"),
+        encode_frame(0, said.Transfer(2, aborted=True), b"d"),
+        encode_frame(0, said.Transfer(3, 3, b"3", more=True), b"e"),
+        encode_frame(0, said.Detach(3)),
     ]
 
     heard = made.receive(b"".join(frames))
 
-    whole = [one for one in heard if isinstance(one, Message) and one.payload is not None]
+    whole = [one for one in heard if isinstance(one, MessageReceived) and one.payload is not None]
     assert [(b"ac", False), (b"", True)] == [(one.payload, one.is_aborted) for one in whole]
     assert 0 == made.unfinished_bytes
 
 
 def test_of_a_message_that_is_too_large_nothing_is_kept() -> None:
     made = begun()
-    part = frame_of(0, said.Transfer(0, 0, b"0", more=True), b"x" * 1_500)
+    part = encode_frame(0, said.Transfer(0, 0, b"0", more=True), b"x" * 1_500)
 
     made.receive(part + part)
     kept = made.unfinished_bytes
-    (last,) = made.receive(frame_of(0, said.Transfer(0), b"x"))
+    (last,) = made.receive(encode_frame(0, said.Transfer(0), b"x"))
 
-    assert kept == last.first.size_bytes
-    assert isinstance(last, Message)
+    assert kept == last.first_transfer.size_bytes
+    assert isinstance(last, MessageReceived)
     assert last.is_too_large
 
 
@@ -198,7 +206,7 @@ def test_of_a_message_that_is_too_large_nothing_is_kept() -> None:
     st.booleans(),
     st.lists(
         st.binary(max_size=30)
-        | st.sampled_from([one.value for one in Heading])
+        | st.sampled_from([one.value for one in ProtocolHeader])
         | anything.map(lambda value: b"\0\0\xff\xff\2\0\0\0" + encode(value)),
         max_size=5,
     ),
@@ -208,7 +216,7 @@ def test_any_octets_give_events_or_one_failure(is_begun: bool, chunks: list[byte
 
     heard: list[Event] = [one for chunk in chunks for one in made.receive(chunk)]
 
-    assert not any(isinstance(one, Failed) for one in heard[:-1])
+    assert not any(isinstance(one, DecodeFailed) for one in heard[:-1])
 
 
 @settings(max_examples=200)
@@ -219,12 +227,12 @@ def test_performatives_of_any_fields_are_read_or_refused(code: int, fields: list
 
     (event,) = begun().receive(frame)
 
-    if isinstance(event, Said):
-        assert frame_of(0, event.what)
+    if isinstance(event, FrameReceived):
+        assert encode_frame(0, event.performative)
 
 
 def test_a_frame_that_is_too_large_is_refused_at_its_first_octets() -> None:
     (event,) = begun().receive((FRAME_MAX + 1).to_bytes(4, "big"))
 
-    assert isinstance(event, Failed)
+    assert isinstance(event, DecodeFailed)
     assert "amqp:connection:framing-error" == event.error.condition

@@ -9,10 +9,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from leveret.amqp.delivery import encode_record, encode_route
-from leveret.protocols.amqp10.errors import Failure
-from leveret.protocols.amqp10.filters import compile_selector, take_selector
-from leveret.protocols.amqp10.messages import converted
-from leveret.protocols.amqp10.sql import SQL_MAX, SqlError, compile_sql
+from leveret.protocols.amqp10.errors import Amqp10Error
+from leveret.protocols.amqp10.filters import compile_selector, extract_selector
+from leveret.protocols.amqp10.messages import convert_from_amqp10
+from leveret.protocols.amqp10.sql import SQL_LENGTH_MAX, SqlError, compile_sql
 from leveret.protocols.amqp10.values import Described, Symbol
 from tests.protocols.amqp10.talk import message
 
@@ -90,7 +90,7 @@ def test_what_is_unknown_or_of_another_type_is_not_true(condition: str) -> None:
         "a NOT = 1",
         "a and b ;",
         "'open",
-        "a = 1 " + " " * SQL_MAX,
+        "a = 1 " + " " * SQL_LENGTH_MAX,
         "a = 1" + " OR a = 1" * 60,
         "(" * 90 + "a" + ")" * 90,
     ],
@@ -158,7 +158,7 @@ def test_any_text_is_a_condition_or_refused(text: str) -> None:
 def test_filters_look_at_fields(descriptor: str, value: object, is_wanted: bool) -> None:
     given = {"any": Described(Symbol(descriptor), value)}
 
-    sent = converted(
+    sent = convert_from_amqp10(
         message(
             b"",
             properties=["m'1", None, None, "order.new"],
@@ -167,7 +167,7 @@ def test_filters_look_at_fields(descriptor: str, value: object, is_wanted: bool)
     )
     record = memoryview(encode_record(encode_route("", "q"), sent.header, sent.body))
 
-    taken, selector = take_selector(given, lambda: 0)
+    taken, selector = extract_selector(given, lambda: 0)
 
     assert selector is not None
     assert (given, is_wanted) == (taken, compile_selector(selector, lambda: 0)(record))
@@ -180,8 +180,8 @@ def test_unknown_filters_are_not_in_force() -> None:
     unknown = {"c": Described(Symbol("hare"), "x"), "d": "x"}
     of_event_hubs = {"e": Described(JMS, "amqp.annotation.x-opt-offset > '-1'")}
 
-    assert ({}, None) == take_selector(unknown, lambda: 0)
-    assert ({}, None) == take_selector(of_event_hubs, lambda: 0, is_stream=True)
+    assert ({}, None) == extract_selector(unknown, lambda: 0)
+    assert ({}, None) == extract_selector(of_event_hubs, lambda: 0, is_stream=True)
 
 
 @pytest.mark.parametrize(
@@ -196,8 +196,8 @@ def test_unknown_filters_are_not_in_force() -> None:
     ],
 )
 def test_an_invalid_filter_is_refused_with_the_reason(wanted: object, reason: str) -> None:
-    with pytest.raises(Failure, match=f"'jms-selector' is invalid: .*{reason}"):
-        take_selector({"jms-selector": wanted}, lambda: 0)
+    with pytest.raises(Amqp10Error, match=f"'jms-selector' is invalid: .*{reason}"):
+        extract_selector({"jms-selector": wanted}, lambda: 0)
 
 
 @pytest.mark.parametrize(

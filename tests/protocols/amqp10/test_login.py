@@ -10,12 +10,12 @@ import trio
 
 from leveret.catalog.commands import PutUser, SetPermission
 from leveret.catalog.model import PasswordHash
-from leveret.protocols.amqp10.codec import frame_of
-from leveret.protocols.amqp10.login import Codec, Login
+from leveret.protocols.amqp10.codec import encode_frame
+from leveret.protocols.amqp10.login import Amqp10Codec, Amqp10Login
 from leveret.protocols.amqp10.performatives import Open, SaslInit
-from leveret.protocols.amqp10.states import Heading
+from leveret.protocols.amqp10.states import ProtocolHeader
 from leveret.protocols.amqp10.values import Symbol
-from tests.broker.connections.test_greeting import greeting
+from tests.broker.connections.test_server_info import greeting
 from tests.broker.node_lab import lab
 
 
@@ -24,10 +24,10 @@ class ResetAfterOpen:
 
     def __init__(self) -> None:
         self._chunks = [
-            Heading.SASL.value,
-            frame_of(0, SaslInit(Symbol("PLAIN"), b"\0ada\0pw"), is_sasl=True),
-            Heading.AMQP.value,
-            frame_of(0, Open("client")),
+            ProtocolHeader.SASL.value,
+            encode_frame(0, SaslInit(Symbol("PLAIN"), b"\0ada\0pw"), is_sasl=True),
+            ProtocolHeader.AMQP.value,
+            encode_frame(0, Open("client")),
         ]
 
     async def receive(self, size_max: int) -> bytes:
@@ -44,12 +44,12 @@ async def test_a_client_that_is_gone_before_the_reply_to_open_does_not_count_for
         await node.change(PutUser("ada", password, ()))
         await node.change(SetPermission("ada", "/", ".*", ".*", ".*"))
         stream: Any = ResetAfterOpen()
-        login = Login(
+        login = Amqp10Login(
             stream,
-            Codec(1024),
-            greeting=greeting([]),
+            Amqp10Codec(1024),
+            server_info=greeting([]),
             access=node.services.access,
-            tallies=node.directory.tallies,
+            connection_counts=node.directory.connection_counts,
             is_loopback=True,
             address="",
             name="client",
@@ -58,4 +58,4 @@ async def test_a_client_that_is_gone_before_the_reply_to_open_does_not_count_for
         with pytest.raises(trio.BrokenResourceError):
             await login.run(1)
 
-        assert node.directory.tallies._places == {}
+        assert node.directory.connection_counts._connections == {}

@@ -7,13 +7,13 @@ import trio
 
 from leveret.amqp import Properties
 from leveret.amqp.delivery import Record, encode_record, encode_route
-from leveret.amqp.editing import CONVERSION_ERROR
+from leveret.amqp.editing import CONVERSION_ERROR_HEADER
 from leveret.client import connect
-from leveret.protocols.amqp10.codec import frame_of
-from leveret.protocols.amqp10.messages import converted, octets_of
+from leveret.protocols.amqp10.codec import encode_frame
+from leveret.protocols.amqp10.messages import convert_from_amqp10, convert_to_amqp10
 from leveret.protocols.amqp10.performatives import Detach, Flow
 from leveret.protocols.amqp10.values import Symbol
-from leveret.protocols.stream.messages import record_of
+from leveret.protocols.stream.messages import to_stored_record
 from leveret.testing import cluster
 from tests.protocols.amqp10.talk import join, message, sections_in
 
@@ -42,7 +42,7 @@ async def test_credit_that_is_given_during_a_drain_counts_after_it() -> None:
         await trio.sleep(1)
 
         drain, more = Flow(0, 1000, 0, 1000, 0, 0, 5, drain=True), Flow(0, 1000, 0, 1000, 0, 5, 1)
-        await client.write(frame_of(0, drain) + frame_of(0, more))
+        await client.write(encode_frame(0, drain) + encode_frame(0, more))
         drained = await client.expect(Flow)
         await channel.publish(b"late", "q")
 
@@ -66,8 +66,8 @@ async def test_credit_that_is_given_during_a_drain_counts_after_it() -> None:
 def test_large_properties_arrive_as_they_were_sent(sections: dict[str, object]) -> None:
     sent = message(b"body", **sections)
 
-    stored = converted(sent)
-    got = sections_in(octets_of(encode_record(ROUTE, *stored[:2]), redelivered=False))
+    stored = convert_from_amqp10(sent)
+    got = sections_in(convert_to_amqp10(encode_record(ROUTE, *stored[:2]), redelivered=False))
 
     for code, value in sections_in(sent).items():
         assert value == ({name: got[code][name] for name in value} if code == 0x72 else got[code])
@@ -75,17 +75,17 @@ def test_large_properties_arrive_as_they_were_sent(sections: dict[str, object]) 
 
 def test_a_stored_message_whose_properties_are_too_large_keeps_its_body() -> None:
     record = Record(
-        record_of("s", message(b"body", application={"k": "v" * 200_000}), None, b"guest")
+        to_stored_record("s", message(b"body", application={"k": "v" * 200_000}), None, b"guest")
     )
 
     assert b"body" == record.body
-    assert "larger than" in Properties.decode(record.header).headers[CONVERSION_ERROR]
+    assert "larger than" in Properties.decode(record.header).headers[CONVERSION_ERROR_HEADER]
 
 
 def test_headers_that_cannot_be_converted_are_replaced_by_the_reason() -> None:
     header = Properties(headers={"x-a": [None] * 20_000}, message_id="m").encode(4)
 
-    got = sections_in(octets_of(encode_record(ROUTE, header, b"body"), redelivered=False))
+    got = sections_in(convert_to_amqp10(encode_record(ROUTE, header, b"body"), redelivered=False))
 
     assert (["m"], b"body") == (got[0x73], got[0x75])
-    assert "more than 16384 values" in got[0x72][CONVERSION_ERROR]
+    assert "more than 16384 values" in got[0x72][CONVERSION_ERROR_HEADER]

@@ -44,7 +44,7 @@ class Manager:
         self.client = client
         self._count = 0
 
-    async def attach(self, *, credit: int = 100) -> None:
+    async def attach_core(self, *, credit: int = 100) -> None:
         say, expect = self.client.say, self.client.expect
         await say(Attach("m", 0, False, 1, 0, *ENDS, None, None, 0, properties=PAIRED))
         assert NODE == (await expect(Attach)).target.address
@@ -73,7 +73,7 @@ class Manager:
 async def ask(autojump_clock: MockClock, one: Cluster, caplog: pytest.LogCaptureFixture) -> Manager:
     caplog.set_level(logging.CRITICAL)
     made = Manager(await join(one))
-    await made.attach()
+    await made.attach_core()
     return made
 
 
@@ -142,7 +142,7 @@ async def test_a_wrong_request_is_answered(
 
 async def test_only_its_connection_changes_an_exclusive_queue(ask: Manager, one: Cluster) -> None:
     other = Manager(await join(one))
-    await other.attach()
+    await other.attach_core()
     await ask("PUT", "/queues/mine", {"exclusive": True})
 
     assert 200 == (await other("GET", "/queues/mine"))[0]
@@ -160,7 +160,7 @@ async def test_a_user_needs_permissions_but_no_tag(autojump_clock: MockClock) ->
         await here.api.call("PUT", "/api/permissions/%2F/ann", allowed)
         await here.api.call("PUT", "/api/queues/%2F/other", {"durable": True})
         ask = Manager(await join(here.cluster, login=b"\0ann\0a"))
-        await ask.attach()
+        await ask.attach_core()
 
         for name, expected in (
             ("ann", [201, 200, 200, 200, 200]),
@@ -182,10 +182,10 @@ async def test_counts_include_unconfirmed_messages_and_outlast_the_leader(
 ) -> None:
     async with cluster(3) as nodes:
         first = Manager(await join(nodes))
-        await first.attach()
+        await first.attach_core()
         leader = int((await first("PUT", "/queues/q", {}))[1]["leader"][-1])
         ask = Manager(await join(nodes, leader % 3 + 1))
-        await ask.attach()
+        await ask.attach_core()
         await ask.client.attach("/queues/q", 2)
         for number in range(5):
             await ask.client.say(Transfer(2, 100 + number, b"", 0, True), message(b""))
@@ -207,7 +207,7 @@ async def test_links_need_to_be_paired_and_responses_need_credit(
     assert "amqp:invalid-field" == error.condition
 
     ask = Manager(await join(one))
-    await ask.attach(credit=0)
+    await ask.attach_core(credit=0)
     await ask.send("GET", "/queues/q")
     error = (await ask.client.expect(End)).error
     assert isinstance(error, Error)
@@ -218,7 +218,7 @@ async def test_lists_show_connections_and_consumers(autojump_clock: MockClock) -
     async with managed() as here:
         client = await join(here.cluster, max_frame_size=UInt(4_096), channel_max=UShort(5))
         ask = Manager(client)
-        await ask.attach()
+        await ask.attach_core()
         await ask("PUT", "/queues/q", {})
         priority = {Symbol("rabbitmq:priority"): Int(3)}
         await client.receive_from("/queues/q", 2, properties=priority)

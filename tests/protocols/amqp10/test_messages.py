@@ -14,9 +14,15 @@ from leveret.amqp.fields import Long, Short, Timestamp, Value
 from leveret.amqp.properties import Properties
 from leveret.protocols.amqp10 import values
 from leveret.protocols.amqp10.addresses import parse_source, parse_target, queue_address
-from leveret.protocols.amqp10.errors import Failure
-from leveret.protocols.amqp10.filters import compile_selector, take_selector
-from leveret.protocols.amqp10.messages import SECTIONS, converted, fields_of, octets_of, sections
+from leveret.protocols.amqp10.errors import Amqp10Error
+from leveret.protocols.amqp10.filters import compile_selector, extract_selector
+from leveret.protocols.amqp10.messages import (
+    SECTIONS_HEADER,
+    convert_from_amqp10,
+    convert_to_amqp10,
+    get_filterable_fields,
+    iter_sections,
+)
 from leveret.protocols.amqp10.values import Symbol, ULong
 from tests.protocols.amqp10.talk import message, section, sections_in
 from tests.protocols.amqp10.test_codec import anything, scalars, texts, typed
@@ -27,14 +33,16 @@ HEADER, ANNOTATIONS, PROPERTIES, APPLICATION, DATA, VALUE = 0x70, 0x72, 0x73, 0x
 
 def back(payload: bytes) -> dict[int, Any]:
     """What a consumer of AMQP 1.0 gets of a message that came in `payload`."""
-    found = converted(payload)
-    return sections_in(octets_of(encode_record(ROUTE, found.header, found.body), redelivered=False))
+    found = convert_from_amqp10(payload)
+    return sections_in(
+        convert_to_amqp10(encode_record(ROUTE, found.header, found.body), redelivered=False)
+    )
 
 
 def from_others(body: bytes = b"", **properties: Any) -> dict[int, Any]:
     """What it gets of a message of another protocol."""
     header = Properties(**properties).encode(len(body))
-    return sections_in(octets_of(encode_record(ROUTE, header, body), redelivered=False))
+    return sections_in(convert_to_amqp10(encode_record(ROUTE, header, body), redelivered=False))
 
 
 properties = st.tuples(
@@ -70,7 +78,7 @@ def test_a_body_of_another_kind_comes_as_it_went() -> None:
 
 
 def test_clients_of_amqp_0_9_1_read_properties_and_headers() -> None:
-    found = converted(
+    found = convert_from_amqp10(
         message(
             b"",
             header=[False, values.UByte(3), values.UInt(1_000)],
@@ -85,7 +93,7 @@ def test_clients_of_amqp_0_9_1_read_properties_and_headers() -> None:
     assert (f"urn:uuid:{UUID(int=7)}", "5") == (read.message_id, read.correlation_id)
     assert ("u", "a/b", "c/t") == (read.user_id, read.reply_to, read.content_type)
     headers = dict(read.headers or {})
-    headers.pop(SECTIONS)
+    headers.pop(SECTIONS_HEADER)
     texts_of = {"u": f"urn:uuid:{UUID(int=1)}", "c": "x"}
     assert {"n": Short(1), **texts_of, "x-a": [Long(1)], "CC": ["k"]} == headers
 
@@ -112,7 +120,7 @@ def test_headers_of_amqp_0_9_1_are_read_by_type() -> None:
 
 @pytest.mark.parametrize("kept", [b"\0", b"\0\x53\x75\xa0\0", b"x" * 50, "text", {"a": 1}])
 def test_nobody_can_forge_sections_that_others_cannot_read(kept: Value) -> None:
-    found = from_others(b"b", message_id="m", headers={SECTIONS: kept}, type="amqp-1.0")
+    found = from_others(b"b", message_id="m", headers={SECTIONS_HEADER: kept}, type="amqp-1.0")
 
     assert (["m"], b"b") == (found[PROPERTIES], found[DATA])
 
@@ -133,14 +141,14 @@ def test_addresses_name_any_queue(name: str) -> None:
 
 @pytest.mark.parametrize("address", ["/queues/" + "a" * 256, "/exchanges/x/a/b", "/queues/%zz", ""])
 def test_other_addresses_lead_nowhere(address: str) -> None:
-    with pytest.raises(Failure):
+    with pytest.raises(Amqp10Error):
         parse_target(address)
 
 
 def test_a_message_that_would_take_long_to_read_is_refused() -> None:
     for payload in (message(b"", application={"a": "x" * 200_000}), section(DATA, b"") * 20_000):
-        with pytest.raises(Failure):
-            converted(payload)
+        with pytest.raises(Amqp10Error):
+            convert_from_amqp10(payload)
 
 
 annotations = st.dictionaries(st.sampled_from(["x-a", "x-opt-b", "x-delay"]).map(Symbol), anything)
@@ -152,9 +160,9 @@ def test_annotations_data_and_footer_arrive_unchanged(
     given: dict[Symbol, object], parts: list[bytes], footer: dict[Symbol, object]
 ) -> None:
     rest = b"".join(section(DATA, part) for part in parts) + section(0x78, footer)
-    found = converted(section(ANNOTATIONS, given) + rest)
+    found = convert_from_amqp10(section(ANNOTATIONS, given) + rest)
 
-    payload = octets_of(encode_record(ROUTE, found.header, found.body), redelivered=False)
+    payload = convert_to_amqp10(encode_record(ROUTE, found.header, found.body), redelivered=False)
 
     assert payload.endswith(rest)
     there = sections_in(payload)[ANNOTATIONS]
@@ -171,16 +179,16 @@ def test_nested_annotations_arrive_or_are_refused(depth: int) -> None:
     if depth < values.DEPTH_MAX:
         assert value == values.decode(first_annotations(payload))[0]["x-a"]
     else:
-        with pytest.raises(Failure, match="too deep"):
-            converted(payload)
+        with pytest.raises(Amqp10Error, match="too deep"):
+            convert_from_amqp10(payload)
 
 
 def first_annotations(payload: bytes) -> bytes:
     """Return the encoded annotations that a consumer gets."""
-    found = converted(payload)
-    octets = octets_of(encode_record(ROUTE, found.header, found.body), redelivered=False)
+    found = convert_from_amqp10(payload)
+    octets = convert_to_amqp10(encode_record(ROUTE, found.header, found.body), redelivered=False)
     return next(
-        octets[start:end] for code, _, start, end in sections(octets) if code == ANNOTATIONS
+        octets[start:end] for code, _, start, end in iter_sections(octets) if code == ANNOTATIONS
     )
 
 
@@ -197,13 +205,13 @@ WHOLE = message(
 @given(st.dictionaries(st.integers(0, len(WHOLE) - 1), st.integers(0, 255), max_size=3))
 def test_a_damaged_message_is_refused_or_can_be_delivered(damage: dict[int, int]) -> None:
     try:
-        found = converted(bytes(damage.get(at, octet) for at, octet in enumerate(WHOLE)))
-    except Failure:
+        found = convert_from_amqp10(bytes(damage.get(at, octet) for at, octet in enumerate(WHOLE)))
+    except Amqp10Error:
         return
     record = encode_record(ROUTE, found.header, found.body)
 
-    assert ("h", "priority") in fields_of(record)
-    assert HEADER == next(sections(octets_of(record, redelivered=False)))[0]
+    assert ("h", "priority") in get_filterable_fields(record)
+    assert HEADER == next(iter_sections(convert_to_amqp10(record, redelivered=False)))[0]
 
 
 @settings(max_examples=100)
@@ -215,12 +223,14 @@ def test_a_damaged_message_is_refused_or_can_be_delivered(damage: dict[int, int]
     | st.builds(section, st.sampled_from([PROPERTIES, APPLICATION, 0x78]), anything),
 )
 def test_forged_headers_harm_neither_consumers_nor_filters(suffix: str, kept: Value) -> None:
-    header = Properties(headers={SECTIONS + suffix: kept}).encode(1)
+    header = Properties(headers={SECTIONS_HEADER + suffix: kept}).encode(1)
     record = encode_record(ROUTE, header, b"b")
     condition = values.Described(Symbol("amqp:sql-filter"), "p.message_id < p.user_id OR a > b")
-    selector = take_selector({"f": condition}, lambda: 0)[1]
+    selector = extract_selector({"f": condition}, lambda: 0)[1]
 
     assert compile_selector(selector, lambda: 0)(memoryview(record)) in {True, False}
-    octets = octets_of(record, redelivered=False)
-    data = (values.decode(octets, at)[0] for code, _, at, _ in sections(octets) if code == DATA)
+    octets = convert_to_amqp10(record, redelivered=False)
+    data = (
+        values.decode(octets, at)[0] for code, _, at, _ in iter_sections(octets) if code == DATA
+    )
     assert b"b" == b"".join(data)

@@ -12,7 +12,7 @@ from trio.testing import MockClock
 
 from leveret.broker.queues.replicated import machine
 from leveret.client import connect
-from leveret.protocols.amqp10.credits import Credits
+from leveret.protocols.amqp10.link_credit import LinkCreditAllocator
 from leveret.protocols.amqp10.performatives import (
     Accepted,
     Composite,
@@ -173,7 +173,7 @@ async def test_a_link_is_resumed_on_another_node(before: int, after: int) -> Non
 
         states: list[Composite | None] = [Accepted(), Rejected(), Released(), None]
         unsettled = {
-            tag: state and state.described() for tag, state in zip(tags, states, strict=True)
+            tag: state and state.to_described() for tag, state in zip(tags, states, strict=True)
         }
         client = await receiving(nodes, after, unsettled=unsettled | {b"other": None})
 
@@ -188,21 +188,21 @@ async def test_a_link_without_credit_is_not_offered_the_same_message_forever(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Its leader sees room for one more, because another link has settled what it holds."""
-    offers, take = [], Credits.take
+    offers, take = [], LinkCreditAllocator.allocate
 
-    def counted(self: Credits, offered: Any) -> Any:
+    def counted(self: LinkCreditAllocator, offered: Any) -> Any:
         offers.append(offered)
         assert len(offers) < 20
         return take(self, offered)
 
-    monkeypatch.setattr(Credits, "take", counted)
+    monkeypatch.setattr(LinkCreditAllocator, "allocate", counted)
     async with cluster(1) as nodes:
         await declare(nodes, {}, count=2)
         holder, other = await join(nodes), await join(nodes)
         await holder.receive_from("/queues/q")
         await holder.credit(1)
         tag = (await holder.message())[0].delivery_tag
-        await other.receive_from("/queues/q", unsettled={tag: Accepted().described()})
+        await other.receive_from("/queues/q", unsettled={tag: Accepted().to_described()})
         await trio.sleep(1)
 
         await holder.credit(1, given=1)
@@ -218,7 +218,7 @@ async def test_the_tags_of_another_queue_settle_nothing() -> None:
         await client.settle(0, Rejected())
         await trio.sleep(1)
 
-        client = await receiving(nodes, queue="dead", unsettled={tag: Accepted().described()})
+        client = await receiving(nodes, queue="dead", unsettled={tag: Accepted().to_described()})
 
         assert b"0" == (await client.message())[1]
 

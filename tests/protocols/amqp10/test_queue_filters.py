@@ -112,7 +112,7 @@ async def test_a_filter_sees_properties_that_only_amqp_1_0_has() -> None:
 async def test_drain_waits_until_the_whole_queue_is_searched(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(selection, "SEARCH_BYTES", 1)
+    monkeypatch.setattr(selection, "SEARCH_BYTES_PER_ROUND", 1)
     async with cluster(1) as nodes:
         await declare(nodes)
         await fill(nodes, range(1, 602), red_every=600)
@@ -151,7 +151,7 @@ async def test_a_leader_that_knows_no_filters_sends_no_wrong_message(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.delitem(protocol._MESSAGES, "select")
-    monkeypatch.setattr("leveret.broker.channels.operations.consumers.WITHIN_S", 1)
+    monkeypatch.setattr("leveret.broker.channels.operations.consumers.REQUEST_TIMEOUT_S", 1)
     async with cluster(3) as nodes:
         await declare(nodes, arguments={"x-queue-type": "quorum"})
         await fill(nodes, [1, 2])

@@ -12,7 +12,7 @@ from trio.testing import MockClock
 
 from leveret.client import Properties, connect
 from leveret.protocols.amqp10 import performatives as said
-from leveret.protocols.amqp10.codec import EMPTY_FRAME, frame_of
+from leveret.protocols.amqp10.codec import EMPTY_FRAME, encode_frame
 from leveret.protocols.amqp10.performatives import (
     Accepted,
     Attach,
@@ -31,7 +31,7 @@ from leveret.protocols.amqp10.performatives import (
     Target,
     Transfer,
 )
-from leveret.protocols.amqp10.states import Heading
+from leveret.protocols.amqp10.states import ProtocolHeader
 from leveret.protocols.amqp10.values import Described, Symbol
 from leveret.testing import Cluster, cluster
 from tests.protocols.amqp10.talk import Client, dial, join, message, sections_in
@@ -103,10 +103,12 @@ async def test_a_client_that_sends_all_at_once_is_served(
     autojump_clock: MockClock, one: Cluster
 ) -> None:
     client = await dial(one)
-    login = frame_of(0, said.SaslInit("PLAIN", b"\0guest\0guest"), is_sasl=True)
-    link = frame_of(0, Attach("a", 0, False, target=Target(QUEUE)))
-    opening = frame_of(0, Open("test")) + frame_of(0, Begin(None, 0, 10, 10))
-    await client.write(Heading.SASL.value + login + Heading.AMQP.value + opening + link)
+    login = encode_frame(0, said.SaslInit("PLAIN", b"\0guest\0guest"), is_sasl=True)
+    link = encode_frame(0, Attach("a", 0, False, target=Target(QUEUE)))
+    opening = encode_frame(0, Open("test")) + encode_frame(0, Begin(None, 0, 10, 10))
+    await client.write(
+        ProtocolHeader.SASL.value + login + ProtocolHeader.AMQP.value + opening + link
+    )
 
     await client.octets(8)
     await client.expect(said.SaslMechanisms)
@@ -121,7 +123,7 @@ async def test_a_wrong_password_is_refused_without_a_reason(
     autojump_clock: MockClock, one: Cluster
 ) -> None:
     client = await dial(one)
-    await client.write(Heading.SASL.value)
+    await client.write(ProtocolHeader.SASL.value)
     await client.octets(8)
     await client.expect(said.SaslMechanisms)
     await client.say(said.SaslInit("PLAIN", b"\0guest\0wrong"), is_sasl=True)
@@ -134,9 +136,9 @@ async def test_who_speaks_amqp_without_sasl_hears_what_is_spoken(
     autojump_clock: MockClock, one: Cluster
 ) -> None:
     client = await dial(one)
-    await client.write(Heading.AMQP.value)
+    await client.write(ProtocolHeader.AMQP.value)
 
-    assert Heading.SASL.value == await client.octets(8)
+    assert ProtocolHeader.SASL.value == await client.octets(8)
     assert await client.hear() is None
 
 
@@ -258,7 +260,7 @@ async def test_who_publishes_more_than_it_has_credit_for_loses_its_link(client: 
     await client.expect(Flow)
 
     # In one turn, so that nothing is confirmed meanwhile.
-    await client.write(frame_of(0, Transfer(0, 0, b"0", 0), message(b"")) * 300)
+    await client.write(encode_frame(0, Transfer(0, 0, b"0", 0), message(b"")) * 300)
 
     heard = await client.hear()
     while isinstance(heard, Disposition | Flow):
@@ -345,8 +347,8 @@ async def test_what_a_client_has_no_credit_for_goes_to_others_unmarked(
 async def test_messages_come_behind_the_answer_to_attach(client: Client, one: Cluster) -> None:
     await fill(one, b"1")
     await client.write(
-        frame_of(0, Attach("a", 0, True, source=Source(QUEUE)))
-        + frame_of(0, Flow(0, 100, 0, 100, 0, 0, 10, drain=True))
+        encode_frame(0, Attach("a", 0, True, source=Source(QUEUE)))
+        + encode_frame(0, Flow(0, 100, 0, 100, 0, 0, 10, drain=True))
     )
     await client.expect(Attach)
     assert not client._data, "a program would get a message before its receiver"
@@ -625,12 +627,12 @@ async def test_nonsense_in_a_session_ends_that_alone(
 @pytest.mark.parametrize(
     ("wrong", "condition"),
     [
-        (frame_of(64, Begin(None, 0, 1, 1)), "amqp:connection:framing-error"),
-        (frame_of(0, Attach("a", 256, False)), "amqp:connection:framing-error"),
-        (frame_of(0, Open("again")), "amqp:internal-error"),
+        (encode_frame(64, Begin(None, 0, 1, 1)), "amqp:connection:framing-error"),
+        (encode_frame(0, Attach("a", 256, False)), "amqp:connection:framing-error"),
+        (encode_frame(0, Open("again")), "amqp:internal-error"),
         (b"\xff\xff\xff\xff", "amqp:connection:framing-error"),
         (b"\0\0\0\x0a\2\0\0\0\0\0", "amqp:decode-error"),
-        (frame_of(0, Detach(0, 1)), "amqp:invalid-field"),  # type: ignore[arg-type]
+        (encode_frame(0, Detach(0, 1)), "amqp:invalid-field"),  # type: ignore[arg-type]
     ],
     ids=["channel", "handle", "open", "size", "octets", "type"],
 )

@@ -6,8 +6,15 @@ from typing import NamedTuple
 
 import trio
 
-from leveret.client.streams import HOSTS_IN_MEMORY
-from leveret.protocols.mqtt.fields import Properties, Property, Reader, binary, properties, variable
+from leveret.client.sockets import HOSTS_IN_MEMORY
+from leveret.protocols.mqtt.fields import (
+    FieldReader,
+    Properties,
+    Property,
+    encode_binary,
+    encode_properties,
+    encode_varint,
+)
 from leveret.protocols.mqtt.packets import (
     Connect,
     Disconnect,
@@ -31,14 +38,14 @@ ACKNOWLEDGEMENTS = {PubAck: 0x40, PubRec: 0x50, PubRel: 0x62, PubComp: 0x70}
 
 
 def text(value: str) -> bytes:
-    return binary(value.encode())
+    return encode_binary(value.encode())
 
 
 def encode(packet: Packet, level: int = 4) -> bytes:
     """What a client of protocol `level` writes to say `packet`."""
 
     def found(values: Properties) -> bytes:
-        return properties(values) if level >= 5 else b""
+        return encode_properties(values) if level >= 5 else b""
 
     match packet:
         case Connect():
@@ -50,14 +57,14 @@ def encode(packet: Packet, level: int = 4) -> bytes:
             rest += text(packet.client_id)
             if will is not None:
                 flags |= 4 | will.qos << 3 | will.retain << 5
-                rest += found(will.properties) + text(will.topic) + binary(will.payload)
+                rest += found(will.properties) + text(will.topic) + encode_binary(will.payload)
             if packet.user is not None:
                 rest += text(packet.user)
             if packet.password is not None:
-                rest += binary(packet.password)
+                rest += encode_binary(packet.password)
             first, content = 0x10, content + bytes((flags,)) + rest
         case Publish():
-            first = 0x30 | packet.is_repeated << 3 | packet.qos << 1 | packet.retain
+            first = 0x30 | packet.is_duplicate << 3 | packet.qos << 1 | packet.retain
             content = text(packet.topic)
             content += packet.packet_id.to_bytes(2, "big") if packet.qos else b""
             content += found(packet.properties) + packet.payload
@@ -69,7 +76,7 @@ def encode(packet: Packet, level: int = 4) -> bytes:
         case Subscribe():
             first = 0x82
             content = packet.packet_id.to_bytes(2, "big") + found(packet.properties)
-            for wish in packet.wishes:
+            for wish in packet.requests:
                 options = wish.qos | wish.no_local << 2 | wish.retain_as_published << 3
                 content += text(wish.topic_filter) + bytes((options | wish.retain_handling << 4,))
         case Unsubscribe():
@@ -82,7 +89,7 @@ def encode(packet: Packet, level: int = 4) -> bytes:
             first, content = 0xE0, b""
             if level >= 5 and (packet.reason or packet.properties):
                 content = bytes((packet.reason,)) + found(packet.properties)
-    return bytes((first,)) + variable(len(content)) + content
+    return bytes((first,)) + encode_varint(len(content)) + content
 
 
 class Said(NamedTuple):
@@ -131,25 +138,25 @@ class Client:
             left.remove(packet)
 
     def _packet(self) -> Publish | PubAck | PubRec | PubRel | PubComp | Said | None:
-        reader = Reader(self._data, 0, len(self._data))
-        if reader.left < 2:
+        reader = FieldReader(self._data, 0, len(self._data))
+        if reader.remaining < 2:
             return None
-        first, size = reader.number(1), reader.variable()
-        if reader.left < size:
+        first, size = reader.read_int(1), reader.read_varint()
+        if reader.remaining < size:
             return None
-        content = reader.octets(size)
-        self._data = reader.rest()
-        inside = Reader(content, 0, size)
+        content = reader.read_bytes(size)
+        self._data = reader.read_rest()
+        inside = FieldReader(content, 0, size)
         if first >> 4 == 3:
-            topic, qos = inside.text(), first >> 1 & 3
-            packet_id = inside.number(2) if qos else 0
-            found = inside.properties(ANY) if self.level >= 5 else {}
+            topic, qos = inside.read_string(), first >> 1 & 3
+            packet_id = inside.read_int(2) if qos else 0
+            found = inside.read_properties(ANY) if self.level >= 5 else {}
             return Publish(
-                topic, inside.rest(), qos, first & 1 == 1, first & 8 == 8, packet_id, found
+                topic, inside.read_rest(), qos, first & 1 == 1, first & 8 == 8, packet_id, found
             )
         for kind, octet in ACKNOWLEDGEMENTS.items():
             if octet == first:
-                return kind(inside.number(2), inside.number(1) if inside.left else 0)
+                return kind(inside.read_int(2), inside.read_int(1) if inside.remaining else 0)
         return Said(first, content)
 
     async def subscribe(self, *wishes: object, **found: object) -> list[int]:

@@ -6,7 +6,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from leveret.protocols.mqtt.codec import CONNECT_BYTES_MAX, ENVELOPE_BYTES_MAX, Decoder, Failed
+from leveret.protocols.mqtt.codec import (
+    CONNECT_BYTES_MAX,
+    ENVELOPE_BYTES_MAX,
+    DecodeFailed,
+    Decoder,
+)
 from leveret.protocols.mqtt.fields import Property
 from leveret.protocols.mqtt.packets import (
     Connect,
@@ -19,11 +24,11 @@ from leveret.protocols.mqtt.packets import (
     PubRec,
     PubRel,
     Subscribe,
+    SubscriptionRequest,
     Unsubscribe,
     Will,
-    Wish,
 )
-from leveret.protocols.mqtt.reasons import Reason
+from leveret.protocols.mqtt.reasons import ReasonCode
 from tests.protocols.mqtt.talk import encode
 
 MESSAGE_MAX = 1000
@@ -42,7 +47,9 @@ of_message = st.fixed_dictionaries(
         Property.USER: users,
     },
 )
-wishes = st.builds(Wish, texts, st.integers(0, 2), st.booleans(), st.booleans(), st.integers(0, 2))
+wishes = st.builds(
+    SubscriptionRequest, texts, st.integers(0, 2), st.booleans(), st.booleans(), st.integers(0, 2)
+)
 
 
 @st.composite
@@ -89,9 +96,9 @@ def logged_in(level: int = 5) -> Decoder:
     return decoder
 
 
-def reason(found: list[Packet | Failed]) -> Reason:
+def reason(found: list[Packet | DecodeFailed]) -> ReasonCode:
     (failed,) = found
-    assert isinstance(failed, Failed), failed
+    assert isinstance(failed, DecodeFailed), failed
     return failed.error.reason
 
 
@@ -118,7 +125,7 @@ def test_rubbish_is_an_error_and_never_an_exception(octets: bytes, level: int) -
 
     found = decoder.receive(octets)
 
-    failures = [one for one in found if isinstance(one, Failed)]
+    failures = [one for one in found if isinstance(one, DecodeFailed)]
     assert failures in ([], found[-1:])
     if failures:
         assert [] == decoder.receive(b"\xc0\x00")
@@ -137,49 +144,51 @@ def test_a_spoilt_packet_is_an_error_or_another_packet(packet: Packet, data: st.
 @pytest.mark.parametrize(
     ("octets", "expected"),
     [
-        (b"\x00\x00", Reason.MALFORMED_PACKET),  # 2.1.2: forbidden
-        (b"\x80\x00", Reason.MALFORMED_PACKET),  # 3.8.1: SUBSCRIBE with other flags
-        (b"\x36\x05\x00\x01a\x00\x01", Reason.MALFORMED_PACKET),  # 3.3.1.2: QoS 3
-        (b"\x38\x04\x00\x01a\x00", Reason.MALFORMED_PACKET),  # 3.3.1.1: DUP at QoS 0
-        (b"\x32\x06\x00\x01a\x00\x00\x00", Reason.PROTOCOL_ERROR),  # 2.2.1: packet identifier 0
-        (b"\x30\x04\x00\x09a\x00", Reason.MALFORMED_PACKET),  # a topic beyond the packet
-        (b"\x30\x05\x00\x02\xff\xff\x00", Reason.MALFORMED_PACKET),  # 1.5.4: no UTF-8
-        (b"\x30\x04\x00\x01\x00\x00", Reason.MALFORMED_PACKET),  # 1.5.4: U+0000
-        (b"\x30\xff\xff\xff\xff\x01", Reason.MALFORMED_PACKET),  # 1.5.5: five octets
-        (b"\x30\x06\x00\x01a\x02\x77\x00", Reason.MALFORMED_PACKET),  # no such property
-        (b"\x30\x08\x00\x01a\x04\x01\x00\x01\x00", Reason.PROTOCOL_ERROR),  # 2.2.2.2: twice
-        (b"\x82\x03\x00\x01\x00", Reason.PROTOCOL_ERROR),  # 3.8.3: no topic filter
-        (b"\xc0\x01\x00", Reason.MALFORMED_PACKET),  # PINGREQ with content
-        (encode(Connect(5, "c", clean=True), 5), Reason.PROTOCOL_ERROR),  # 3.1: twice
+        (b"\x00\x00", ReasonCode.MALFORMED_PACKET),  # 2.1.2: forbidden
+        (b"\x80\x00", ReasonCode.MALFORMED_PACKET),  # 3.8.1: SUBSCRIBE with other flags
+        (b"\x36\x05\x00\x01a\x00\x01", ReasonCode.MALFORMED_PACKET),  # 3.3.1.2: QoS 3
+        (b"\x38\x04\x00\x01a\x00", ReasonCode.MALFORMED_PACKET),  # 3.3.1.1: DUP at QoS 0
+        (b"\x32\x06\x00\x01a\x00\x00\x00", ReasonCode.PROTOCOL_ERROR),  # 2.2.1: packet identifier 0
+        (b"\x30\x04\x00\x09a\x00", ReasonCode.MALFORMED_PACKET),  # a topic beyond the packet
+        (b"\x30\x05\x00\x02\xff\xff\x00", ReasonCode.MALFORMED_PACKET),  # 1.5.4: no UTF-8
+        (b"\x30\x04\x00\x01\x00\x00", ReasonCode.MALFORMED_PACKET),  # 1.5.4: U+0000
+        (b"\x30\xff\xff\xff\xff\x01", ReasonCode.MALFORMED_PACKET),  # 1.5.5: five octets
+        (b"\x30\x06\x00\x01a\x02\x77\x00", ReasonCode.MALFORMED_PACKET),  # no such property
+        (b"\x30\x08\x00\x01a\x04\x01\x00\x01\x00", ReasonCode.PROTOCOL_ERROR),  # 2.2.2.2: twice
+        (b"\x82\x03\x00\x01\x00", ReasonCode.PROTOCOL_ERROR),  # 3.8.3: no topic filter
+        (b"\xc0\x01\x00", ReasonCode.MALFORMED_PACKET),  # PINGREQ with content
+        (encode(Connect(5, "c", clean=True), 5), ReasonCode.PROTOCOL_ERROR),  # 3.1: twice
     ],
 )
-def test_what_is_malformed_has_the_reason_of_the_standard(octets: bytes, expected: Reason) -> None:
+def test_what_is_malformed_has_the_reason_of_the_standard(
+    octets: bytes, expected: ReasonCode
+) -> None:
     assert expected == reason(logged_in().receive(octets))
 
 
 def test_nothing_comes_before_connect() -> None:
-    assert Reason.PROTOCOL_ERROR == reason(Decoder(MESSAGE_MAX).receive(b"\xc0\x00"))
-    assert Reason.PROTOCOL_ERROR == reason(Decoder(MESSAGE_MAX).receive(b"GET / HTTP/1.1\r\n"))
+    assert ReasonCode.PROTOCOL_ERROR == reason(Decoder(MESSAGE_MAX).receive(b"\xc0\x00"))
+    assert ReasonCode.PROTOCOL_ERROR == reason(Decoder(MESSAGE_MAX).receive(b"GET / HTTP/1.1\r\n"))
 
 
 def test_an_unknown_version_is_refused_as_such() -> None:
     octets = encode(Connect(6, "c", clean=True), 6)
 
-    assert Reason.UNSUPPORTED_PROTOCOL_VERSION == reason(Decoder(MESSAGE_MAX).receive(octets))
+    assert ReasonCode.UNSUPPORTED_PROTOCOL_VERSION == reason(Decoder(MESSAGE_MAX).receive(octets))
 
 
 def test_a_packet_that_would_be_too_large_is_refused_before_it_comes() -> None:
     size = MESSAGE_MAX + ENVELOPE_BYTES_MAX + 1
     head = bytes((0x30, size & 0x7F | 0x80, size >> 7 & 0x7F | 0x80, size >> 14))
 
-    assert Reason.PACKET_TOO_LARGE == reason(logged_in().receive(head))
+    assert ReasonCode.PACKET_TOO_LARGE == reason(logged_in().receive(head))
 
 
 def test_a_stranger_has_little_room() -> None:
     size = CONNECT_BYTES_MAX + 1
     head = bytes((0x10, size & 0x7F | 0x80, size >> 7 & 0x7F | 0x80, size >> 14))
 
-    assert Reason.PACKET_TOO_LARGE == reason(Decoder(1 << 27).receive(head))
+    assert ReasonCode.PACKET_TOO_LARGE == reason(Decoder(1 << 27).receive(head))
 
 
 def test_what_is_here_of_an_unfinished_packet_is_told() -> None:

@@ -7,8 +7,8 @@ from hypothesis import strategies as st
 
 from leveret.amqp.delivery import encode_record, encode_route
 from leveret.amqp.properties import Properties
-from leveret.protocols.mqtt.deliveries import Deliveries, PublishEncoder
-from leveret.protocols.mqtt.fields import Reader
+from leveret.protocols.mqtt.deliveries import DeliveryState, PublishEncoder
+from leveret.protocols.mqtt.fields import FieldReader
 from leveret.protocols.mqtt.subscriptions import Subscriptions
 from tests.protocols.mqtt.talk import ANY
 
@@ -32,7 +32,7 @@ NAME = SHORT | st.sampled_from(["x-reply-to-topic", "x-correlation-id", "x-mqtt-
     SHORT,
 )
 def test_any_message_of_amqp_is_a_whole_packet_or_none(properties: Properties, key: str) -> None:
-    deliveries = Deliveries(
+    deliveries = DeliveryState(
         Subscriptions(), level=5, size_max=1 << 28, now_s=lambda: 1.7e9, publisher=""
     )
     encoder = PublishEncoder(deliveries, auto_ack=True, shared=None)
@@ -45,8 +45,8 @@ def test_any_message_of_amqp_is_a_whole_packet_or_none(properties: Properties, k
         assert [] == out
         return
     octets = b"".join(out)
-    packet = Reader(octets, 1, len(octets))
-    assert packet.variable() == packet.left
-    assert key.replace(".", "/") == packet.text()
-    packet.properties(ANY)
-    assert b"x" == packet.rest()
+    packet = FieldReader(octets, 1, len(octets))
+    assert packet.read_varint() == packet.remaining
+    assert key.replace(".", "/") == packet.read_string()
+    packet.read_properties(ANY)
+    assert b"x" == packet.read_rest()

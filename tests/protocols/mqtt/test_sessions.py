@@ -19,9 +19,9 @@ from leveret.protocols.mqtt.packets import (
     PubRec,
     PubRel,
     Subscribe,
+    SubscriptionRequest,
     Unsubscribe,
     Will,
-    Wish,
 )
 from leveret.testing import Cluster, cluster
 from tests.protocols.mqtt.talk import Said, dial, join
@@ -51,7 +51,7 @@ async def test_a_message_of_each_qos_arrives_at_the_lower_one(
 ) -> None:
     publisher, _ = await join(one, 1, "publisher")
     listener, _ = await join(one, 1, "listener")
-    assert [1] == await listener.subscribe(Wish("a/+", 1))
+    assert [1] == await listener.subscribe(SubscriptionRequest("a/+", 1))
 
     await publisher.say(
         Publish("a/0", b"zero"),
@@ -70,7 +70,7 @@ async def test_a_message_of_each_qos_arrives_at_the_lower_one(
 
 async def test_qos_2_goes_through_its_four_packets(autojump_clock: MockClock, one: Cluster) -> None:
     client, _ = await join(one, 1, "client")
-    assert [2] == await client.subscribe(Wish("a", 2))
+    assert [2] == await client.subscribe(SubscriptionRequest("a", 2))
 
     await client.say(Publish("a", b"x", 2, packet_id=1), Publish("a", b"x", 2, True, packet_id=1))
 
@@ -91,13 +91,13 @@ async def test_a_retained_message_is_there_for_later_subscribers_of_all_nodes(
 
     await three.kill(1)
     late, _ = await join(three, 2, "late")
-    await late.subscribe(Wish("room/+", 1))
+    await late.subscribe(SubscriptionRequest("room/+", 1))
     assert Publish("room/1", b"new", 1, retain=True, packet_id=1) == await late.hear()
 
     await late.say(PubAck(1), Publish("room/1", b"", 1, retain=True, packet_id=9))
     await late.hear_all(PubAck(9), Publish("room/1", b"", 1, packet_id=2))
     later, _ = await join(three, 3, "later")
-    await later.subscribe(Wish("room/+", 1))
+    await later.subscribe(SubscriptionRequest("room/+", 1))
     await later.say(Publish("room/2", b"live"))
     assert Publish("room/2", b"live") == await later.hear()
 
@@ -118,7 +118,7 @@ async def test_retained_messages_come_from_nodes_that_have_a_copy_of_them(
 
         for node in five.running:
             client, _ = await join(five, node, f"late {node}")
-            await client.subscribe(Wish("room/+", 0))
+            await client.subscribe(SubscriptionRequest("room/+", 0))
             heard = {
                 (packet.topic, packet.payload) for _ in retained if (packet := await client.hear())
             }
@@ -130,7 +130,7 @@ async def test_a_session_goes_on_at_another_node_when_its_own_dies(
 ) -> None:
     client, was_there = await join(three, 1, "sensor", clean=False)
     assert not was_there
-    await client.subscribe(Wish("a/#", 1), Wish("b", 0))
+    await client.subscribe(SubscriptionRequest("a/#", 1), SubscriptionRequest("b", 0))
     publisher, _ = await join(three, 2, "publisher")
     await publisher.say(Publish("a/1", b"not acknowledged", 1, packet_id=1))
     assert PubAck(1) == await publisher.hear()
@@ -143,7 +143,7 @@ async def test_a_session_goes_on_at_another_node_when_its_own_dies(
 
     assert was_there
     first, second = await client.hear(), await client.hear()
-    assert Publish("a/1", b"not acknowledged", 1, is_repeated=True, packet_id=1) == first
+    assert Publish("a/1", b"not acknowledged", 1, is_duplicate=True, packet_id=1) == first
     assert isinstance(second, Publish)
     assert (b"meanwhile", 2) == (second.payload, second.packet_id)
     await publisher.say(Publish("b", b"low", 1, packet_id=3))
@@ -156,7 +156,7 @@ async def test_a_clean_session_forgets_the_one_before(
     autojump_clock: MockClock, one: Cluster
 ) -> None:
     client, _ = await join(one, 1, "c", clean=False)
-    await client.subscribe(Wish("a", 1))
+    await client.subscribe(SubscriptionRequest("a", 1))
     await client.say(Disconnect())
     assert await client.hear() is None
 
@@ -174,7 +174,7 @@ async def test_a_session_is_deleted_when_its_time_is_over(
     autojump_clock: MockClock, one: Cluster
 ) -> None:
     client, _ = await join(one, 1, "c", clean=False)
-    await client.subscribe(Wish("a", 1))
+    await client.subscribe(SubscriptionRequest("a", 1))
     client.reset()
 
     await trio.sleep(25)
@@ -188,12 +188,12 @@ async def test_who_comes_again_ends_the_earlier_connection_on_whatever_node(
 ) -> None:
     for clean in (True, False):
         first, _ = await join(three, 1, "same", clean=clean)
-        await first.subscribe(Wish("a", 1))
+        await first.subscribe(SubscriptionRequest("a", 1))
         second, was_there = await join(three, 2, "same", clean=clean)
 
         assert was_there is not clean
         assert await first.hear() is None
-        await second.subscribe(Wish("a", 1))
+        await second.subscribe(SubscriptionRequest("a", 1))
         await second.say(Publish("a", b"x", 1, packet_id=1))
         await second.hear_all(PubAck(1), Publish("a", b"x", 1, packet_id=1))
 
@@ -202,7 +202,7 @@ async def test_the_will_of_a_client_that_is_silent_is_published(
     autojump_clock: MockClock, one: Cluster
 ) -> None:
     listener, _ = await join(one, 1, "listener")
-    await listener.subscribe(Wish("will/#", 1))
+    await listener.subscribe(SubscriptionRequest("will/#", 1))
     will = Will("will/1", b"gone", 1)
     await join(one, 1, "silent", will=will, keep_alive_s=10)
     began_s = trio.current_time()
@@ -221,7 +221,7 @@ async def test_the_wills_of_a_killed_node_are_published_by_another(
     autojump_clock: MockClock, three: Cluster
 ) -> None:
     listener, _ = await join(three, 2, "listener")
-    await listener.subscribe(Wish("will/#", 1))
+    await listener.subscribe(SubscriptionRequest("will/#", 1))
     for name in ("lost", "back"):
         await join(three, 1, name, will=Will(f"will/{name}", b"gone", 1, retain=True))
     late, _ = await join(three, 3, "late")
@@ -234,7 +234,7 @@ async def test_the_wills_of_a_killed_node_are_published_by_another(
     await back.say(Publish("will/end", b"", 1, packet_id=1))
     assert Publish("will/end", b"", 1, packet_id=2) == await listener.hear()
     await trio.sleep(1)  # nobody is told when it is stored
-    await late.subscribe(Wish("will/#", 1))
+    await late.subscribe(SubscriptionRequest("will/#", 1))
     assert Publish("will/lost", b"gone", 1, retain=True, packet_id=1) == await late.hear()
 
 
@@ -242,7 +242,7 @@ async def test_the_wills_of_a_node_that_is_soon_back_are_published(
     autojump_clock: MockClock, three: Cluster
 ) -> None:
     listener, _ = await join(three, 2, "listener")
-    await listener.subscribe(Wish("will/#", 1))
+    await listener.subscribe(SubscriptionRequest("will/#", 1))
     await join(three, 1, "lost", will=Will("will/lost", b"gone", 1))
     await trio.sleep(1)  # for the other nodes to hear of it
 
@@ -253,7 +253,9 @@ async def test_the_wills_of_a_node_that_is_soon_back_are_published(
 
 async def test_what_is_unsubscribed_does_not_come(autojump_clock: MockClock, one: Cluster) -> None:
     client, _ = await join(one, 1, "c")
-    await client.subscribe(Wish("a", 0), Wish("b", 1), Wish("c", 0))
+    await client.subscribe(
+        SubscriptionRequest("a", 0), SubscriptionRequest("b", 1), SubscriptionRequest("c", 0)
+    )
 
     await client.say(Unsubscribe(9, ["a", "b"]))
     assert Said(0xB0, b"\0\x09") == await client.hear()
@@ -266,7 +268,7 @@ async def test_a_subscription_of_an_earlier_connection_can_be_ended(
     autojump_clock: MockClock, one: Cluster
 ) -> None:
     client, _ = await join(one, 1, "c", clean=False)
-    await client.subscribe(Wish("a", 1), Wish("b", 1))
+    await client.subscribe(SubscriptionRequest("a", 1), SubscriptionRequest("b", 1))
     await client.say(Disconnect())
     client, _ = await join(one, 1, "c", clean=False)
 
@@ -281,7 +283,7 @@ async def test_amqp_clients_and_mqtt_clients_hear_each_other(
     autojump_clock: MockClock, one: Cluster
 ) -> None:
     client, _ = await join(one, 1, "c")
-    await client.subscribe(Wish("from/amqp/+", 1))
+    await client.subscribe(SubscriptionRequest("from/amqp/+", 1))
     async with connect(one.url) as connection, connection.channel() as channel:
         await channel.declare_queue("q")
         await channel.bind_queue("q", "amq.topic", "from.mqtt.#")
@@ -304,7 +306,7 @@ async def test_who_vanishes_at_any_moment_leaves_no_trace(
     (address,) = one._nodes[1].mqtt_addresses
     packets = [
         Connect(4, "c", clean=False, user="guest", password=b"guest"),
-        Subscribe(1, [Wish("a", 1), Wish("b", 1)]),
+        Subscribe(1, [SubscriptionRequest("a", 1), SubscriptionRequest("b", 1)]),
         Publish("a", b"kept", 1, retain=True, packet_id=2),
         Unsubscribe(3, ["a"]),
     ]
@@ -332,6 +334,6 @@ async def test_what_breaks_a_rule_ends_its_own_connection_alone(
         await client.write(octets)
         assert await client.hear() is None
 
-    await other.subscribe(Wish("a", 0))
+    await other.subscribe(SubscriptionRequest("a", 0))
     await other.say(Publish("a", b"alive"))
     assert Publish("a", b"alive") == await other.hear()

@@ -12,7 +12,7 @@ from trio.testing import MockClock
 
 from leveret.client import Properties, connect
 from leveret.protocols.mqtt import connection, session
-from leveret.protocols.mqtt.fields import Property, Reader
+from leveret.protocols.mqtt.fields import FieldReader, Property
 from leveret.protocols.mqtt.packets import (
     Connect,
     Disconnect,
@@ -22,11 +22,11 @@ from leveret.protocols.mqtt.packets import (
     PubRec,
     PubRel,
     Subscribe,
+    SubscriptionRequest,
     Unsubscribe,
     Will,
-    Wish,
 )
-from leveret.protocols.mqtt.reasons import Reason
+from leveret.protocols.mqtt.reasons import ReasonCode
 from tests.protocols.mqtt.talk import ANY, Said, dial, join
 from tests.support.http_api import Managed, managed
 
@@ -54,7 +54,7 @@ async def test_what_is_said_right_before_leaving_counts(
     autojump_clock: MockClock, here: Managed
 ) -> None:
     listener, _ = await join(here.cluster, 1, "listener")
-    await listener.subscribe(Wish("#", 0))
+    await listener.subscribe(SubscriptionRequest("#", 0))
     leaver, _ = await join(here.cluster, 1, "leaver", will=Will("will", b"lost"))
 
     await leaver.say(Publish("new/topic", b"kept", retain=True), Disconnect())
@@ -65,7 +65,7 @@ async def test_what_is_said_right_before_leaving_counts(
     await listener.say(Publish("end", b""))
     assert Publish("end", b"") == await listener.hear()
     late, _ = await join(here.cluster, 1, "late")
-    await late.subscribe(Wish("new/topic", 0))
+    await late.subscribe(SubscriptionRequest("new/topic", 0))
     assert Publish("new/topic", b"kept", retain=True) == await late.hear()
 
 
@@ -86,7 +86,7 @@ async def test_what_mqtt_cannot_say_of_a_message_is_left_out(
     expected: dict[Property, object] | None,
 ) -> None:
     client, _ = await join(here.cluster, 1, "c", level=5)
-    await client.subscribe(Wish("#", 0))
+    await client.subscribe(SubscriptionRequest("#", 0))
     async with connect(here.cluster.url) as connection, connection.channel() as channel:
         await channel.publish(b"x", "a", exchange="amq.topic", properties=properties)
 
@@ -96,7 +96,7 @@ async def test_what_mqtt_cannot_say_of_a_message_is_left_out(
 
 async def test_what_has_no_topic_is_not_delivered(autojump_clock: MockClock, here: Managed) -> None:
     client, _ = await join(here.cluster, 1, "c")
-    await client.subscribe(Wish("#", 1))
+    await client.subscribe(SubscriptionRequest("#", 1))
     async with connect(here.cluster.url) as connection, connection.channel() as channel:
         for key in ("", "a.#", "a.+", "a.*"):
             await channel.publish(key.encode(), key, exchange="amq.topic")
@@ -108,7 +108,7 @@ async def test_a_look_at_a_group_stores_nothing_for_long(
     autojump_clock: MockClock, here: Managed
 ) -> None:
     client, _ = await join(here.cluster, 1, "c", level=5)
-    await client.subscribe(Wish("$share/g/#", 1), Wish("own", 1))
+    await client.subscribe(SubscriptionRequest("$share/g/#", 1), SubscriptionRequest("own", 1))
     for queue in await queues_of(here, "mqtt-"):
         assert 50_000 == queue["arguments"]["x-max-length"]
     client.reset()
@@ -130,7 +130,7 @@ async def test_members_of_a_group_have_sessions_of_different_lengths(
     heard: list[list[int]] = []
 
     async def subscribe(position: int) -> None:
-        heard.append(await clients[position].subscribe(Wish("$share/g/a", 1)))
+        heard.append(await clients[position].subscribe(SubscriptionRequest("$share/g/a", 1)))
 
     async with trio.open_nursery() as nursery:
         for position in range(3):
@@ -143,7 +143,7 @@ async def test_a_client_comes_back_whose_network_broke(
     autojump_clock: MockClock, here: Managed
 ) -> None:
     stuck, _ = await join(here.cluster, 1, "c", level=5, **STAYS)
-    await stuck.subscribe(Wish("a", 1))
+    await stuck.subscribe(SubscriptionRequest("a", 1))
     publisher, _ = await join(here.cluster, 1, "p")
     for number in range(1, 60):
         await publisher.say(Publish("a", bytes(200_000), 1, packet_id=number))
@@ -160,7 +160,7 @@ async def test_nobody_ends_a_session_without_permission(
     autojump_clock: MockClock, here: Managed
 ) -> None:
     victim, _ = await join(here.cluster, 1, "victim", **STAYS, level=5)
-    await victim.subscribe(Wish("a", 1))
+    await victim.subscribe(SubscriptionRequest("a", 1))
     rights = {"configure": "", "write": "", "read": ""}
     await here.api.call("PUT", "/api/users/fox", {"password": "fox", "tags": ""})
     await here.api.call("PUT", "/api/permissions/%2F/fox", rights)
@@ -191,7 +191,7 @@ async def test_the_identifier_of_a_refused_message_is_free_again(
     await fill(here)
     client, _ = await join(here.cluster, 1, "c", level=5)
     await client.say(Publish("full", b"refused", 2, packet_id=1))
-    assert PubRec(1, Reason.QUOTA_EXCEEDED) == await client.hear()
+    assert PubRec(1, ReasonCode.QUOTA_EXCEEDED) == await client.hear()
     await here.api.call("DELETE", "/api/queues/%2F/full/contents")
 
     await client.say(Publish("full", b"taken", 2, packet_id=1))
@@ -220,13 +220,13 @@ async def test_a_session_of_an_earlier_connection_ends_with_one_that_asks_for_no
     autojump_clock: MockClock, here: Managed
 ) -> None:
     client, _ = await join(here.cluster, 1, "c", clean=False)
-    await client.subscribe(Wish("a", 1))
+    await client.subscribe(SubscriptionRequest("a", 1))
     await client.say(Disconnect())
     assert await client.hear() is None
 
     client, was_there = await join(here.cluster, 1, "c", level=5, clean=False)
     assert was_there
-    await client.subscribe(Wish("b", 1))
+    await client.subscribe(SubscriptionRequest("b", 1))
     await client.say(Publish("b", b"x", 1, packet_id=1), Publish("a", b"y", 1, packet_id=2))
     await client.hear_all(
         PubAck(1),
@@ -250,7 +250,7 @@ async def test_a_client_is_told_how_long_its_session_stays(
 
     answer = await client.hear()
     assert isinstance(answer, Said)
-    found = Reader(answer.content, 2, len(answer.content)).properties(ANY)
+    found = FieldReader(answer.content, 2, len(answer.content)).read_properties(ANY)
     assert 24 * 3600 == found[Property.SESSION_EXPIRY]
 
 
@@ -260,16 +260,20 @@ async def test_wildcards_do_not_take_topics_with_a_dollar(
 ) -> None:
     details = {"clean": clean, "properties": {} if clean else STAYS["properties"]}
     client, _ = await join(here.cluster, 1, "c", level=5, **details)
-    await client.subscribe(Wish("#", 1), Wish("+/x", 0), Wish("$share/g/#", 1))
+    await client.subscribe(
+        SubscriptionRequest("#", 1),
+        SubscriptionRequest("+/x", 0),
+        SubscriptionRequest("$share/g/#", 1),
+    )
     known, _ = await join(here.cluster, 1, "known")
-    await known.subscribe(Wish("$SYS/#", 1), Wish("#", 1))
+    await known.subscribe(SubscriptionRequest("$SYS/#", 1), SubscriptionRequest("#", 1))
     other, _ = await join(here.cluster, 1, "other")
     await other.say(Publish("$SYS/x", b"hidden", retain=True), Publish("end", b""))
 
     assert Publish("$SYS/x", b"hidden") == await known.hear()
     await client.hear_all(Publish("end", b""), Publish("end", b""))
     late, _ = await join(here.cluster, 1, "late")
-    await late.subscribe(Wish("#", 0))
+    await late.subscribe(SubscriptionRequest("#", 0))
     await late.say(Publish("end", b""))
     assert Publish("end", b"") == await late.hear()
 
@@ -281,7 +285,7 @@ async def test_a_client_that_may_not_publish_its_will_is_let_in_without_it(
     answer = await here.api.call("PUT", "/api/topic-permissions/%2F/guest", rule)
     assert 201 == answer.status
     listener, _ = await join(here.cluster, 1, "listener", level=5)
-    await listener.subscribe(Wish("#", 0))
+    await listener.subscribe(SubscriptionRequest("#", 0))
 
     for topic in ("mine/other", "mine/c"):
         client, _ = await join(here.cluster, 1, "c", will=Will(topic, b"gone"))
@@ -296,15 +300,17 @@ async def test_a_client_has_a_limit_of_subscriptions(
 ) -> None:
     monkeypatch.setattr(session, "SUBSCRIPTIONS_MAX", 600)
     client, _ = await join(here.cluster, 1, "c", level=5)
-    wishes = [Wish(f"a/{number}", 0) for number in range(700)]
+    wishes = [SubscriptionRequest(f"a/{number}", 0) for number in range(700)]
 
-    assert {0: 600, Reason.QUOTA_EXCEEDED: 100} == Counter(await client.subscribe(*wishes))
-    assert [0, Reason.QUOTA_EXCEEDED] == await client.subscribe(wishes[0], Wish("b", 0))
+    assert {0: 600, ReasonCode.QUOTA_EXCEEDED: 100} == Counter(await client.subscribe(*wishes))
+    assert [0, ReasonCode.QUOTA_EXCEEDED] == await client.subscribe(
+        wishes[0], SubscriptionRequest("b", 0)
+    )
     await client.say(Unsubscribe(9, [wish.topic_filter for wish in wishes]))
     answer = await client.hear()
     assert isinstance(answer, Said)
-    assert {0: 600, Reason.NO_SUBSCRIPTION_EXISTED: 100} == Counter(answer.content[3:])
-    assert [0] == await client.subscribe(Wish("b", 0))
+    assert {0: 600, ReasonCode.NO_SUBSCRIPTION_EXISTED: 100} == Counter(answer.content[3:])
+    assert [0] == await client.subscribe(SubscriptionRequest("b", 0))
 
 
 async def test_retained_messages_are_replaced_under_any_policy(
@@ -317,9 +323,9 @@ async def test_retained_messages_are_replaced_under_any_policy(
 
     for number in (1, 2):
         await client.say(Publish("a", b"%d" % number, 1, retain=True, packet_id=number))
-        assert PubAck(number, Reason.NO_MATCHING_SUBSCRIBERS) == await client.hear()
+        assert PubAck(number, ReasonCode.NO_MATCHING_SUBSCRIBERS) == await client.hear()
 
-    await client.subscribe(Wish("a", 0))
+    await client.subscribe(SubscriptionRequest("a", 0))
     assert Publish("a", b"2", retain=True) == await client.hear()
 
 
@@ -327,7 +333,12 @@ async def test_all_subscriptions_share_the_receive_maximum(
     autojump_clock: MockClock, here: Managed
 ) -> None:
     client, _ = await join(here.cluster, 1, "c", level=5, properties={Property.RECEIVE_MAXIMUM: 2})
-    wishes = [Wish("a", 1), Wish("$share/g/a", 1), Wish("$share/h/a", 1), Wish("b", 0)]
+    wishes = [
+        SubscriptionRequest("a", 1),
+        SubscriptionRequest("$share/g/a", 1),
+        SubscriptionRequest("$share/h/a", 1),
+        SubscriptionRequest("b", 0),
+    ]
     await client.subscribe(*wishes)
     publisher, _ = await join(here.cluster, 1, "p")
     for number in range(1, 6):
@@ -355,7 +366,7 @@ async def test_all_subscriptions_share_the_receive_maximum(
 async def test_a_session_that_stays_has_no_qos_2(autojump_clock: MockClock, here: Managed) -> None:
     client, _ = await join(here.cluster, 1, "c", level=5, **STAYS)
 
-    assert [1] == await client.subscribe(Wish("a", 2))
+    assert [1] == await client.subscribe(SubscriptionRequest("a", 2))
     await client.say(Publish("a", b"", 2, packet_id=1))
 
     await client.hear_all(PubRec(1), Publish("a", b"", 1, packet_id=1))
@@ -365,15 +376,17 @@ async def test_a_client_does_not_come_back_to_a_group_that_it_left(
     autojump_clock: MockClock, here: Managed
 ) -> None:
     client, _ = await join(here.cluster, 1, "c", level=5, **STAYS)
-    await client.subscribe(Wish("$share/g/a", 1))
-    await client.subscribe(Wish("$share/g/a", 0))
+    await client.subscribe(SubscriptionRequest("$share/g/a", 1))
+    await client.subscribe(SubscriptionRequest("$share/g/a", 0))
     await client.say(Unsubscribe(9, ["$share/g/a"]))
     assert Said(0xB0, bytes((0, 9, 0, 0))) == await client.hear()
     client.reset()
 
     client, was_there = await join(here.cluster, 1, "c", level=5, **STAYS)
     assert was_there
-    await client.say(Subscribe(1, [Wish("b", 0)]), Publish("a", b"x"), Publish("b", b"y"))
+    await client.say(
+        Subscribe(1, [SubscriptionRequest("b", 0)]), Publish("a", b"x"), Publish("b", b"y")
+    )
     assert isinstance(await client.hear(), Said)
     assert Publish("b", b"y") == await client.hear()
 
@@ -400,7 +413,7 @@ async def test_many_retained_messages_come_in_turns(
     for number, topic in enumerate(topics, 1):
         await client.say(Publish(topic, b"x", 1, retain=True, packet_id=number))
         assert PubAck(number) == await client.hear()
-    monkeypatch.setattr(connection, "AT_ONCE", 3)
+    monkeypatch.setattr(connection, "ITEMS_PER_STEP", 3)
     sent: list[int] = []
 
     def count(*told: object) -> None:
@@ -410,7 +423,7 @@ async def test_many_retained_messages_come_in_turns(
     send = connection.MqttConnection._send_retained
     monkeypatch.setattr(connection.MqttConnection, "_send_retained", count)
 
-    await client.subscribe(Wish("a/#", 0))
+    await client.subscribe(SubscriptionRequest("a/#", 0))
     await client.say(Publish("a/end", b"live"))
 
     heard = [Publish(topic, b"x", retain=True) for topic in topics]

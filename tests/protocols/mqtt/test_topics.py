@@ -6,14 +6,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from leveret.protocols.mqtt.reasons import MqttError, Reason
+from leveret.protocols.mqtt.reasons import MqttError, ReasonCode
 from leveret.protocols.mqtt.topics import (
-    Filter,
+    TopicFilter,
     TopicTree,
-    key_of_topic,
     matches,
     parse_filter,
-    topic_of_key,
+    routing_key_to_topic,
+    topic_to_routing_key,
 )
 
 
@@ -42,10 +42,10 @@ def test_a_filter_takes_the_topics_that_the_standard_says(
 ) -> None:
     tree = TopicTree()
     for one in (topic, "other", "sport/tennis/player2"):
-        tree.add(key_of_topic(one))
+        tree.add(topic_to_routing_key(one))
 
     assert expected is matches(pattern, topic)
-    assert expected is (key_of_topic(topic) in tree.taken_by(pattern))
+    assert expected is (topic_to_routing_key(topic) in tree.iter_matching(pattern))
 
 
 LEVEL = st.sampled_from(["", "a", "b", "$a"])
@@ -62,15 +62,15 @@ def test_a_tree_finds_the_topics_that_a_filter_takes(
     pattern += "/#" if has_rest else ""
     tree = TopicTree()
     for topic in [*topics, "gone/a", "a/gone"]:
-        tree.add(key_of_topic(topic))
+        tree.add(topic_to_routing_key(topic))
     for topic in ("gone/a", "a/gone", "never/there"):
-        tree.discard(key_of_topic(topic))
+        tree.discard(topic_to_routing_key(topic))
 
-    expected = {key_of_topic(topic) for topic in topics if matches(pattern, topic)}
-    assert expected == set(tree.taken_by(pattern))
+    expected = {topic_to_routing_key(topic) for topic in topics if matches(pattern, topic)}
+    assert expected == set(tree.iter_matching(pattern))
     for topic in topics:
-        tree.discard(key_of_topic(topic))
-    assert not tree.below
+        tree.discard(topic_to_routing_key(topic))
+    assert not tree.children
 
 
 @pytest.mark.parametrize(
@@ -80,22 +80,22 @@ def test_what_is_no_filter_is_refused(topic_filter: str) -> None:
     with pytest.raises(MqttError) as refused:
         parse_filter(topic_filter)
 
-    assert Reason.TOPIC_FILTER_INVALID == refused.value.reason
+    assert ReasonCode.TOPIC_FILTER_INVALID == refused.value.reason
 
 
 def test_a_shared_subscription_names_its_group() -> None:
-    assert Filter("g", "a/+") == parse_filter("$share/g/a/+")
+    assert TopicFilter("g", "a/+") == parse_filter("$share/g/a/+")
     assert "a.*" == parse_filter("$share/g/a/+").binding_key
 
 
 @pytest.mark.parametrize("topic", ["", "a/+", "#", "é" * 128])
 def test_what_nobody_can_publish_to_is_refused(topic: str) -> None:
     with pytest.raises(MqttError) as refused:
-        key_of_topic(topic)
+        topic_to_routing_key(topic)
 
-    assert Reason.TOPIC_NAME_INVALID == refused.value.reason
+    assert ReasonCode.TOPIC_NAME_INVALID == refused.value.reason
 
 
 @given(st.text(st.sampled_from("ab/* é"), min_size=1, max_size=30))
 def test_a_topic_comes_back_from_its_routing_key(topic: str) -> None:
-    assert topic == topic_of_key(key_of_topic(topic))
+    assert topic == routing_key_to_topic(topic_to_routing_key(topic))

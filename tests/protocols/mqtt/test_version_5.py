@@ -10,7 +10,7 @@ import trio
 from trio.testing import MockClock
 
 from leveret.client import connect
-from leveret.protocols.mqtt.fields import Property, Reader
+from leveret.protocols.mqtt.fields import FieldReader, Property
 from leveret.protocols.mqtt.packets import (
     Connect,
     Disconnect,
@@ -20,11 +20,11 @@ from leveret.protocols.mqtt.packets import (
     PubRec,
     PubRel,
     Subscribe,
+    SubscriptionRequest,
     Unsubscribe,
     Will,
-    Wish,
 )
-from leveret.protocols.mqtt.reasons import Reason
+from leveret.protocols.mqtt.reasons import ReasonCode
 from leveret.testing import Cluster, cluster
 from tests.protocols.mqtt.talk import ANY, Said, dial, join
 
@@ -42,7 +42,7 @@ async def one() -> AsyncIterator[Cluster]:
 
 async def test_properties_go_to_amqp_and_back(autojump_clock: MockClock, one: Cluster) -> None:
     client, _ = await join(one, 1, "c", level=5)
-    await client.subscribe(Wish("a", 1))
+    await client.subscribe(SubscriptionRequest("a", 1))
     sent = {
         Property.CONTENT_TYPE: "text/plain",
         Property.CORRELATION_DATA: b"\xff\x00",
@@ -70,8 +70,8 @@ async def test_a_publisher_hears_that_nobody_subscribed_to_its_topic(
 ) -> None:
     """MQTT 5, 3.4.2.1 and 3.5.2.1: it is no error, and QoS 2 goes on as usual."""
     client, _ = await join(one, 1, "c", level=5)
-    await client.subscribe(Wish("a", 0))
-    unheard = Reason.NO_MATCHING_SUBSCRIBERS
+    await client.subscribe(SubscriptionRequest("a", 0))
+    unheard = ReasonCode.NO_MATCHING_SUBSCRIBERS
 
     kept = Publish("b", b"x", 1, retain=True, packet_id=2)
     await client.say(Publish("b", b"x", 1, packet_id=1), kept)
@@ -93,7 +93,7 @@ async def test_a_response_topic_comes_as_it_was_sent(
     autojump_clock: MockClock, one: Cluster, topic: str
 ) -> None:
     client, _ = await join(one, 1, "c", level=5)
-    await client.subscribe(Wish("ask", 0))
+    await client.subscribe(SubscriptionRequest("ask", 0))
     sent = {Property.RESPONSE_TOPIC: topic}
     await client.say(Publish("ask", b"?", properties=sent))
 
@@ -116,7 +116,7 @@ async def test_the_session_expiry_that_was_said_last_counts(
 ) -> None:
     begins = {"clean": False, "properties": {Property.SESSION_EXPIRY: first}}
     client, _ = await join(one, 1, "c", level=5, **begins)
-    await client.subscribe(Wish("a", 1))
+    await client.subscribe(SubscriptionRequest("a", 1))
     again = {} if last is None else {Property.SESSION_EXPIRY: last}
     if said_in is Disconnect:
         await client.say(Disconnect(properties=again))
@@ -136,7 +136,7 @@ async def test_a_message_expires_and_tells_what_is_left(
 ) -> None:
     expiry = {Property.SESSION_EXPIRY: 1000}
     client, _ = await join(one, 1, "c", level=5, clean=False, properties=expiry)
-    await client.subscribe(Wish("a", 1))
+    await client.subscribe(SubscriptionRequest("a", 1))
     await client.say(Disconnect())
     publisher, _ = await join(one, 1, "p", level=5)
     for number, seconds in enumerate((5, 100), 1):
@@ -160,7 +160,7 @@ async def test_a_will_waits_for_its_client_to_come_again(
     autojump_clock: MockClock, one: Cluster
 ) -> None:
     listener, _ = await join(one, 1, "listener")
-    await listener.subscribe(Wish("will", 0))
+    await listener.subscribe(SubscriptionRequest("will", 0))
     details = {
         "clean": False,
         "properties": {Property.SESSION_EXPIRY: 1000},
@@ -183,7 +183,7 @@ async def test_a_will_waits_for_its_client_to_come_again(
 
 async def test_an_alias_stands_for_its_topic(autojump_clock: MockClock, one: Cluster) -> None:
     client, _ = await join(one, 1, "c", level=5)
-    await client.subscribe(Wish("long/topic", 0))
+    await client.subscribe(SubscriptionRequest("long/topic", 0))
 
     await client.say(
         Publish("long/topic", b"1", properties={Property.TOPIC_ALIAS: 3}),
@@ -193,24 +193,27 @@ async def test_an_alias_stands_for_its_topic(autojump_clock: MockClock, one: Clu
     assert Publish("long/topic", b"1") == await client.hear()
     assert Publish("long/topic", b"2") == await client.hear()
     await client.say(Publish("", b"3", properties={Property.TOPIC_ALIAS: 4}))
-    assert Said(0xE0, bytes((Reason.PROTOCOL_ERROR,))) == await client.hear()
+    assert Said(0xE0, bytes((ReasonCode.PROTOCOL_ERROR,))) == await client.hear()
 
 
 async def test_subscriptions_have_their_options(autojump_clock: MockClock, one: Cluster) -> None:
     client, _ = await join(one, 1, "c", level=5)
     other, _ = await join(one, 1, "other", level=5)
     identified = {Property.SUBSCRIPTION_IDENTIFIER: [7]}
-    await client.subscribe(Wish("a/#", 0, no_local=True), properties=identified)
-    await client.subscribe(Wish("a/b", 0, retain_as_published=True))
+    await client.subscribe(SubscriptionRequest("a/#", 0, no_local=True), properties=identified)
+    await client.subscribe(SubscriptionRequest("a/b", 0, retain_as_published=True))
 
     await client.say(Publish("a/own", b"own"))
     await other.say(Publish("a/c", b"1", retain=True), Publish("a/b", b"2", retain=True))
 
     assert Publish("a/c", b"1", properties=identified) == await client.hear()
     assert Publish("a/b", b"2", retain=True, properties=identified) == await client.hear()
-    await other.subscribe(Wish("a/#", 0, retain_handling=2), Wish("a/b", 0, retain_handling=1))
+    await other.subscribe(
+        SubscriptionRequest("a/#", 0, retain_handling=2),
+        SubscriptionRequest("a/b", 0, retain_handling=1),
+    )
     assert Publish("a/b", b"2", retain=True) == await other.hear()
-    await other.subscribe(Wish("a/b", 0, retain_handling=1))
+    await other.subscribe(SubscriptionRequest("a/b", 0, retain_handling=1))
     await other.say(Publish("a/c", b"live"))
     assert Publish("a/c", b"live") == await other.hear()
 
@@ -220,7 +223,7 @@ async def test_the_members_of_a_group_share_its_messages(
 ) -> None:
     members = [(await join(one, 1, f"m{number}", level=5))[0] for number in range(2)]
     for member in members:
-        assert [1] == await member.subscribe(Wish("$share/g/a/+", 1))
+        assert [1] == await member.subscribe(SubscriptionRequest("$share/g/a/+", 1))
     publisher, _ = await join(one, 1, "p", level=5)
 
     for number in range(1, 11):
@@ -247,7 +250,7 @@ async def test_the_members_of_a_group_share_its_messages(
 async def test_a_session_stays_in_its_group(autojump_clock: MockClock, one: Cluster) -> None:
     details = {"clean": False, "properties": {Property.SESSION_EXPIRY: 1000}}
     client, _ = await join(one, 1, "c", level=5, **details)
-    assert [1] == await client.subscribe(Wish("$share/g/a", 1))
+    assert [1] == await client.subscribe(SubscriptionRequest("$share/g/a", 1))
     client.reset()
     client, was_there = await join(one, 1, "c", level=5, **details)
     assert was_there
@@ -259,7 +262,7 @@ async def test_a_session_stays_in_its_group(autojump_clock: MockClock, one: Clus
     assert Said(0xB0, bytes((0, 2, 0, 0))) == await client.hear()
     client.reset()
     client, _ = await join(one, 1, "c", level=5, **details)
-    await client.subscribe(Wish("b", 0))
+    await client.subscribe(SubscriptionRequest("b", 0))
     await client.say(Publish("a", b"x"), Publish("b", b"y"))
     assert Publish("b", b"y") == await client.hear()
 
@@ -268,7 +271,7 @@ async def test_no_more_than_the_receive_maximum_is_under_way(
     autojump_clock: MockClock, one: Cluster
 ) -> None:
     client, _ = await join(one, 1, "c", level=5, properties={Property.RECEIVE_MAXIMUM: 2})
-    await client.subscribe(Wish("a", 1))
+    await client.subscribe(SubscriptionRequest("a", 1))
     publisher, _ = await join(one, 1, "p")
     for number in range(1, 6):
         await publisher.say(Publish("a", b"%d" % number, 1, packet_id=number))
@@ -289,12 +292,12 @@ async def test_no_more_than_the_receive_maximum_is_under_way(
 async def test_refusals_have_their_reasons(autojump_clock: MockClock, one: Cluster) -> None:
     client, _ = await join(one, 1, "c", level=5)
 
-    await client.say(Subscribe(1, [Wish("a/#/b"), Wish("a")]))
-    assert Said(0x90, bytes((0, 1, 0, Reason.TOPIC_FILTER_INVALID, 0))) == await client.hear()
+    await client.say(Subscribe(1, [SubscriptionRequest("a/#/b"), SubscriptionRequest("a")]))
+    assert Said(0x90, bytes((0, 1, 0, ReasonCode.TOPIC_FILTER_INVALID, 0))) == await client.hear()
     await client.say(Unsubscribe(2, ["never"]))
-    assert Said(0xB0, bytes((0, 2, 0, Reason.NO_SUBSCRIPTION_EXISTED))) == await client.hear()
+    assert Said(0xB0, bytes((0, 2, 0, ReasonCode.NO_SUBSCRIPTION_EXISTED))) == await client.hear()
     await client.say(Publish("a/+", b""))
-    assert Said(0xE0, bytes((Reason.TOPIC_NAME_INVALID,))) == await client.hear()
+    assert Said(0xE0, bytes((ReasonCode.TOPIC_NAME_INVALID,))) == await client.hear()
     assert await client.hear() is None
 
 
@@ -306,7 +309,7 @@ async def test_properties_that_amqp_cannot_carry_are_refused(
 
     await client.say(Publish("a", b"", properties={Property.USER: users}))
 
-    assert Said(0xE0, bytes((Reason.PACKET_TOO_LARGE,))) == await client.hear()
+    assert Said(0xE0, bytes((ReasonCode.PACKET_TOO_LARGE,))) == await client.hear()
 
 
 async def test_an_identifier_is_given_to_who_has_none(
@@ -319,7 +322,7 @@ async def test_an_identifier_is_given_to_who_has_none(
 
     answer = await client.hear()
     assert isinstance(answer, Said)
-    found = Reader(answer.content, 2, len(answer.content)).properties(ANY)
+    found = FieldReader(answer.content, 2, len(answer.content)).read_properties(ANY)
     assert str(found[Property.ASSIGNED_CLIENT_IDENTIFIER]).startswith("auto-")
 
 
@@ -328,7 +331,7 @@ async def test_a_session_that_was_to_stay_can_be_given_up(
 ) -> None:
     expiry = {Property.SESSION_EXPIRY: 1000}
     client, _ = await join(one, 1, "c", level=5, clean=False, properties=expiry)
-    await client.subscribe(Wish("a", 1))
+    await client.subscribe(SubscriptionRequest("a", 1))
     await client.say(Disconnect(properties={Property.SESSION_EXPIRY: 0}))
     assert await client.hear() is None
 

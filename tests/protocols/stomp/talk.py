@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 import trio
 
-from leveret.client.streams import HOSTS_IN_MEMORY
+from leveret.client.sockets import HOSTS_IN_MEMORY
 from leveret.protocols.stomp.codec import unescape
 from leveret.testing import Cluster
 

@@ -303,7 +303,7 @@ class Raw:
             self._socket.sendall(frame("CONNECT", **login))
             assert "CONNECTED" == self.hear().command
 
-    def say(self, octets: bytes) -> None:
+    def send_frame(self, octets: bytes) -> None:
         self._socket.sendall(octets)
 
     def hear(self) -> Said:
@@ -385,7 +385,7 @@ MISTAKES = [
 def test_after_a_mistake_the_connection_goes_on(broker: Broker) -> None:
     raw = Raw(broker[1], "1.2")
     for octets, message, body in MISTAKES:
-        raw.say(octets)
+        raw.send_frame(octets)
 
         said = raw.hear()
         assert ("ERROR", message, body) == (
@@ -434,7 +434,7 @@ def test_what_amqp_refuses_ends_the_connection(
     broker: Broker, octets: bytes, message: str, body: str
 ) -> None:
     raw = Raw(broker[1], "1.2")
-    raw.say(octets)
+    raw.send_frame(octets)
 
     said = raw.hear()
 
@@ -469,7 +469,7 @@ def test_who_is_not_let_in_hears_why(
     broker: Broker, octets: bytes, message: str, body: str
 ) -> None:
     raw = Raw(broker[1], None)
-    raw.say(octets)
+    raw.send_frame(octets)
 
     said = raw.hear()
 
@@ -481,7 +481,7 @@ def test_who_is_not_let_in_hears_why(
 def test_beats_are_agreed_on_in_whole_seconds(broker: Broker) -> None:
     raw = Raw(broker[1], None)
     login = {"login": "guest", "passcode": "guest", "accept-version": "1.0,1.1"}
-    raw.say(frame("CONNECT", heart_beat="500,2500", **login))
+    raw.send_frame(frame("CONNECT", heart_beat="500,2500", **login))
 
     said = raw.hear()
 

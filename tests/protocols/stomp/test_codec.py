@@ -6,7 +6,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from leveret.protocols.stomp.codec import HEAD_BYTES_MAX, Decoder, Failed, encode, escape, unescape
+from leveret.protocols.stomp.codec import (
+    HEAD_BYTES_MAX,
+    DecodeFailed,
+    Decoder,
+    encode,
+    escape,
+    unescape,
+)
 from leveret.protocols.stomp.frames import Frame
 from tests.protocols.stomp.talk import frame, read
 
@@ -33,7 +40,7 @@ def decoder(version: str = "1.2") -> Decoder:
     return made
 
 
-def told(frames: list[Frame | Failed]) -> list[tuple[str, dict[str, str], bytes]]:
+def told(frames: list[Frame | DecodeFailed]) -> list[tuple[str, dict[str, str], bytes]]:
     found = []
     for one in frames:
         assert isinstance(one, Frame), one.error
@@ -65,7 +72,7 @@ def test_any_octets_give_frames_or_one_failure(chunks: list[bytes]) -> None:
 
     heard = [one for chunk in chunks for one in made.receive(chunk)]
 
-    assert not any(isinstance(one, Failed) for one in heard[:-1])
+    assert not any(isinstance(one, DecodeFailed) for one in heard[:-1])
 
 
 @given(texts)
@@ -120,9 +127,9 @@ def test_a_malformed_frame_ends_it_with_its_cause(octets: bytes, expected: str, 
         one for at in range(0, len(octets), step) for one in made.receive(octets[at : at + step])
     ]
 
-    assert isinstance(heard[-1], Failed)
+    assert isinstance(heard[-1], DecodeFailed)
     assert expected in heard[-1].error.detail
-    assert heard[-1].error.is_end
+    assert heard[-1].error.is_fatal
     assert [] == made.receive(frame("SEND"))
 
 
@@ -132,7 +139,7 @@ def test_a_malformed_frame_ends_it_with_its_cause(octets: bytes, expected: str, 
 def test_who_does_not_begin_with_connect_is_refused_at_once(octets: bytes) -> None:
     (failed,) = Decoder(MESSAGE_MAX).receive(octets)
 
-    assert isinstance(failed, Failed)
+    assert isinstance(failed, DecodeFailed)
     assert "You must log in using CONNECT first" == failed.error.detail
 
 

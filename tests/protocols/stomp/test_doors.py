@@ -12,7 +12,7 @@ import trustme
 import websocket
 from stomp.adapter.ws import WSStompConnection
 
-from leveret.protocols.stomp.codec import frames_in
+from leveret.protocols.stomp.codec import split_frames
 from tests.protocols.mqtt.talk import Connect, encode
 from tests.protocols.stomp.talk import Said, frame, read
 from tests.support import nodes
@@ -139,4 +139,4 @@ def test_octets_are_cut_into_frames() -> None:
         b"C\n\n\0\n",
     ]
 
-    assert written == list(frames_in(b"".join(written)))
+    assert written == list(split_frames(b"".join(written)))

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from leveret.client.streams import HOSTS_IN_MEMORY
+from leveret.client.sockets import HOSTS_IN_MEMORY
 from leveret.protocols.stream import frames
-from leveret.protocols.stream.frames import Code
+from leveret.protocols.stream.frames import ResponseCode
 from leveret.testing import Cluster
 from tests.support.stream_client import StreamClient, entry
 
@@ -19,8 +19,8 @@ async def dial(nodes: Cluster, node: int = 1) -> StreamClient:
 
 async def join(nodes: Cluster, node: int = 1, user: str = "guest", **properties) -> StreamClient:
     client = await dial(nodes, node)
-    assert Code.OK == await client.log_in(user, user, **properties)
-    assert Code.OK == (await client.open()).code
+    assert ResponseCode.OK == await client.log_in(user, user, **properties)
+    assert ResponseCode.OK == (await client.open()).code
     return client
 
 

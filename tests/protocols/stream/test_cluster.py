@@ -8,7 +8,7 @@ import trio
 from trio.testing import MockClock
 
 from leveret.protocols.stream import frames
-from leveret.protocols.stream.frames import Code, OffsetSpec, Start
+from leveret.protocols.stream.frames import OffsetSpec, OffsetType, ResponseCode
 from leveret.testing import Cluster, cluster
 from tests.protocols.stream.talk import SETTINGS, dial, join, leader_of, send, with_stream
 from tests.support.stream_client import (
@@ -28,13 +28,17 @@ SINGLE = {"single-active-consumer": "true", "name": "billing"}
 async def answer(client: StreamClient, *, is_active: bool, offset: int | None = None) -> None:
     update = await client.hear(Update)
     assert is_active == update.is_active
-    spec = OffsetSpec(Start.UNCHANGED) if offset is None else OffsetSpec(Start.OFFSET, offset)
-    await client.say(frames.ConsumerUpdateAnswer, update.correlation, Code.OK, spec)
+    spec = (
+        OffsetSpec(OffsetType.UNCHANGED)
+        if offset is None
+        else OffsetSpec(OffsetType.OFFSET, offset)
+    )
+    await client.say(frames.ConsumerUpdateResponse, update.correlation_id, ResponseCode.OK, spec)
 
 
 async def member(nodes: Cluster, node: int, stream: str = "s", **properties) -> StreamClient:
     client = await join(nodes, node)
-    assert Code.OK == await client.subscribe(0, stream, properties=SINGLE | properties)
+    assert ResponseCode.OK == await client.subscribe(0, stream, properties=SINGLE | properties)
     return client
 
 
@@ -53,7 +57,7 @@ async def test_clients_of_other_nodes_do_not_notice_a_killed_leader(
     await three.kill(leader)
 
     code, nodes = await writer.metadata("s")
-    assert (Code.OK, 2) == (code, len(nodes))
+    assert (ResponseCode.OK, 2) == (code, len(nodes))
     assert [2] == (await writer.hear(Confirmed)).ids
     await send(writer, b"after")
     assert [b"before", b"during", b"after"] == await reader.bodies(3)
@@ -74,10 +78,10 @@ async def test_a_node_without_a_majority_sends_its_clients_away(
     await three.kill(3)
 
     assert Lost("s") == await client.hear(Lost)
-    assert (Code.NOT_AVAILABLE, []) == await client.metadata("s")
-    assert Code.NOT_AVAILABLE == await client.subscribe(0, "s")
+    assert (ResponseCode.NOT_AVAILABLE, []) == await client.metadata("s")
+    assert ResponseCode.NOT_AVAILABLE == await client.subscribe(0, "s")
     await three.start(2)
-    assert Code.OK == await client.subscribe(0, "s")
+    assert ResponseCode.OK == await client.subscribe(0, "s")
 
 
 async def test_a_node_without_a_replica_takes_publishers_but_no_consumers(
@@ -93,7 +97,7 @@ async def test_a_node_without_a_replica_takes_publishers_but_no_consumers(
         await send(visitor, b"a", first=5)
 
         assert 5 == (await visitor.do(frames.QueryPublisherSequence, "named", "s")).number(8)
-        assert Code.NOT_AVAILABLE == await visitor.subscribe(0, "s")
+        assert ResponseCode.NOT_AVAILABLE == await visitor.subscribe(0, "s")
 
 
 async def test_the_protocol_is_refused_until_the_last_node_is_upgraded(
@@ -101,18 +105,20 @@ async def test_the_protocol_is_refused_until_the_last_node_is_upgraded(
 ) -> None:
     from leveret.testing import node  # noqa: PLC0415
 
-    formats, outside = iter((4, 4, 3)), node.outside
+    formats, outside = iter((4, 4, 3)), node.make_environment
     monkeypatch.setattr(
-        node, "outside", lambda *a, **k: replace(outside(*a, **k), newest_format=next(formats))
+        node,
+        "make_environment",
+        lambda *a, **k: replace(outside(*a, **k), newest_format=next(formats)),
     )
     async with cluster(3, settings=SETTINGS) as nodes:
         client = await dial(nodes)
         await client.log_in()
-        assert Code.PRECONDITION_FAILED == (await client.open()).code
+        assert ResponseCode.PRECONDITION_FAILED == (await client.open()).code
         assert "until all nodes of the cluster are upgraded" in (await client.hear(Closed)).reason
 
         await nodes.stop(3)
-        nodes._nodes[3]._outside = replace(nodes._nodes[3]._outside, newest_format=4)
+        nodes._nodes[3]._environment = replace(nodes._nodes[3]._environment, newest_format=4)
         await nodes.start(3)
 
         await send(await with_stream(nodes), b"a")
@@ -161,7 +167,7 @@ async def test_a_consumer_that_never_answers_is_closed_and_replaced(
 
     assert "no answer to a consumer update" in (await silent.hear(Closed)).reason
     nameless = {"single-active-consumer": "true"}
-    assert Code.PRECONDITION_FAILED == await client.subscribe(0, "s", properties=nameless)
+    assert ResponseCode.PRECONDITION_FAILED == await client.subscribe(0, "s", properties=nameless)
 
 
 async def test_a_partition_moves_only_after_its_consumer_has_stopped(

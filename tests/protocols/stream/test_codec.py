@@ -12,10 +12,16 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from leveret.broker.queues.replicated.chunks import entries_in
+from leveret.broker.queues.replicated.chunks import iter_chunk_entries
 from leveret.protocols.stream import codec, frames
 from leveret.protocols.stream.codec import Decoder
-from leveret.protocols.stream.frames import Code, OffsetSpec, Publish, Refused, Start
+from leveret.protocols.stream.frames import (
+    OffsetSpec,
+    OffsetType,
+    Publish,
+    RequestRefused,
+    ResponseCode,
+)
 from tests.support.stream_client import batch, encode, entry, publish_frame
 
 QUICK = settings(max_examples=80, derandomize=True, deadline=None)
@@ -30,9 +36,9 @@ NUMBERS = {
     frames.U64: st.integers(0, 2**64 - 1),
 }
 SPECS = (
-    st.builds(OffsetSpec, st.sampled_from(list(Start)[:4]), st.just(0))
-    | st.builds(OffsetSpec, st.just(Start.OFFSET), NUMBERS[frames.U64])
-    | st.builds(OffsetSpec, st.just(Start.TIMESTAMP), st.integers(-(2**63), 2**63 - 1))
+    st.builds(OffsetSpec, st.sampled_from(list(OffsetType)[:4]), st.just(0))
+    | st.builds(OffsetSpec, st.just(OffsetType.OFFSET), NUMBERS[frames.U64])
+    | st.builds(OffsetSpec, st.just(OffsetType.TIMESTAMP), st.integers(-(2**63), 2**63 - 1))
 )
 
 
@@ -48,7 +54,7 @@ def values_of(kind):
 
 FRAMES = st.one_of(
     st.builds(kind, *map(values_of, codec.field_types(kind)))
-    for kind in dict.fromkeys(frames.FRAMES.values())
+    for kind in dict.fromkeys(frames.FRAME_CLASSES_BY_KEY.values())
     if kind is not Publish
 )
 BODIES = st.binary(max_size=40)
@@ -111,11 +117,11 @@ def test_a_damaged_frame_is_refused_or_consistent(data, at, removed, added, fits
 
     found = decoded(data + codec.HEARTBEAT)
 
-    assert not any(isinstance(frame, Refused) for frame in found[:-1])
+    assert not any(isinstance(frame, RequestRefused) for frame in found[:-1])
     for frame in found:
         if isinstance(frame, Publish):
-            inside = list(entries_in(frame.entries))
-            assert len(frame.ids) == len(inside) * codec.ID_BYTES
+            inside = list(iter_chunk_entries(frame.entries))
+            assert len(frame.ids) == len(inside) * codec.PUBLISHING_ID_BYTES
             assert frame.messages == sum(count for _, _, count in inside)
             assert len(frame.entries) == (inside[-1][1] if inside else 0)
 
@@ -159,13 +165,13 @@ def test_the_checksum_is_crc_32_at_every_length() -> None:
 @pytest.mark.parametrize(
     "data",
     [
-        codec.frame(99),
-        codec.frame(frames.Heartbeat.KEY, version=2),
+        codec.encode_frame(99),
+        codec.encode_frame(frames.Heartbeat.KEY, version=2),
         entry(b""),
-        codec.frame(frames.Delete.KEY, codec.u32(1), b"\0\x05abc"),
-        codec.frame(frames.Delete.KEY, codec.u32(1), b"\0\x01\xff"),
-        codec.frame(frames.Metadata.KEY, codec.u32(1), codec.u32(2**31)),
-        codec.frame(Publish.KEY, b"\0", codec.u32(2**32 - 1)),
+        codec.encode_frame(frames.Delete.KEY, codec.u32(1), b"\0\x05abc"),
+        codec.encode_frame(frames.Delete.KEY, codec.u32(1), b"\0\x01\xff"),
+        codec.encode_frame(frames.Metadata.KEY, codec.u32(1), codec.u32(2**31)),
+        codec.encode_frame(Publish.KEY, b"\0", codec.u32(2**32 - 1)),
         publish_frame(0, [1], [entry(b"abc")[:-1]]),
         publish_frame(0, [1], [entry(b"abc") + b"d"]),
         publish_frame(0, [1], [batch([b"abc"])[:-1]]),
@@ -174,15 +180,18 @@ def test_the_checksum_is_crc_32_at_every_length() -> None:
 def test_nothing_is_read_after_a_malformed_frame(data: bytes) -> None:
     (error,) = decoded(data + codec.HEARTBEAT, [len(data)])
 
-    assert Code.UNKNOWN_FRAME == error.code
+    assert ResponseCode.UNKNOWN_FRAME == error.code
 
 
 def test_a_large_frame_is_refused_by_its_first_bytes_and_the_limit_is_low_before_open() -> None:
     size = codec.u32(codec.LOGIN_FRAME_BYTES_MAX + 1)
 
-    assert Code.FRAME_TOO_LARGE == Decoder(100).receive(size)[0].code
+    assert ResponseCode.FRAME_TOO_LARGE == Decoder(100).receive(size)[0].code
     assert [] == opened().receive(size)
-    assert Code.FRAME_TOO_LARGE == opened().receive(codec.u32(codec.FRAME_BYTES_MAX + 1))[0].code
+    assert (
+        ResponseCode.FRAME_TOO_LARGE
+        == opened().receive(codec.u32(codec.FRAME_BYTES_MAX + 1))[0].code
+    )
 
 
 def test_entries_beyond_a_limit_are_set_apart() -> None:
@@ -196,6 +205,6 @@ def test_entries_beyond_a_limit_are_set_apart() -> None:
 
 
 def test_a_subscription_may_lack_its_properties() -> None:
-    whole = frames.Subscribe(1, 2, "s", OffsetSpec(Start.NEXT), 10, {})
+    whole = frames.Subscribe(1, 2, "s", OffsetSpec(OffsetType.NEXT), 10, {})
 
     assert [whole] == decoded(entry(encode(whole)[4:-4]))

@@ -12,7 +12,7 @@ from leveret.cli.local import nodes as local
 from leveret.client import Misuse, SuperStream, connect
 from leveret.node.configuration.sections import StreamSection
 from leveret.protocols.stream import frames
-from leveret.protocols.stream.frames import Code
+from leveret.protocols.stream.frames import ResponseCode
 from leveret.transport import Address
 from tests.protocols.stream.talk import SETTINGS, join, send, with_stream
 from tests.support.http_api import Managed, managed
@@ -26,7 +26,7 @@ async def names(client: StreamClient, kind: type[frames.Request], *fields: str) 
 
 async def ctl(nodes: Managed, do: str, **arguments: object) -> dict:
     request = json.dumps({"do": do, "vhost": "/", **arguments}).encode()
-    return json.loads(await nodes.controls[1].answer(request))
+    return json.loads(await nodes.controls[1].handle_line(request))
 
 
 async def test_a_super_stream_has_partitions_in_order_and_routes(
@@ -37,12 +37,12 @@ async def test_a_super_stream_has_partitions_in_order_and_routes(
     assert ["z", "y", "x"] == await names(client, frames.Partitions, "all")
     assert ["z", "x"] == await names(client, frames.Route, "eu", "all")
     assert [] == await names(client, frames.Route, "asia", "all")
-    assert Code.STREAM_EXISTS == await client.code(
+    assert ResponseCode.STREAM_EXISTS == await client.code(
         frames.CreateSuperStream, "all", ["w"], ["0"], {}
     )
     await client.do(frames.DeleteSuperStream, "all")
-    assert Code.NO_STREAM == await client.code(frames.Partitions, "all")
-    assert Code.NO_STREAM == (await client.metadata("y"))[0]
+    assert ResponseCode.NO_STREAM == await client.code(frames.Partitions, "all")
+    assert ResponseCode.NO_STREAM == (await client.metadata("y"))[0]
 
 
 async def test_a_refused_super_stream_leaves_nothing_behind(
@@ -52,11 +52,11 @@ async def test_a_refused_super_stream_leaves_nothing_behind(
         client = await with_stream(nodes.cluster)
         (await nodes.api.call("PUT", "/api/vhost-limits/%2F/max-queues", {"value": 2})).fields  # noqa: B018
         for partitions, keys, code in (
-            (["a", "s"], ["0", "1"], Code.STREAM_EXISTS),
-            (["a", "b"], ["0"], Code.PRECONDITION_FAILED),
-            (["a", "a"], ["0", "1"], Code.PRECONDITION_FAILED),
-            ([], [], Code.PRECONDITION_FAILED),
-            (["a", "b"], ["0", "1"], Code.PRECONDITION_FAILED),  # one queue too many
+            (["a", "s"], ["0", "1"], ResponseCode.STREAM_EXISTS),
+            (["a", "b"], ["0"], ResponseCode.PRECONDITION_FAILED),
+            (["a", "a"], ["0", "1"], ResponseCode.PRECONDITION_FAILED),
+            ([], [], ResponseCode.PRECONDITION_FAILED),
+            (["a", "b"], ["0", "1"], ResponseCode.PRECONDITION_FAILED),  # one queue too many
         ):
             assert code == await client.code(frames.CreateSuperStream, "all", partitions, keys, {})
 
@@ -106,7 +106,7 @@ async def test_every_request_needs_its_permission_and_losing_it_ends_the_use(
         await nodes.api.call("PUT", "/api/permissions/%2F/ada", rights)
         ada = await join(nodes.cluster, user="ada")
         await ada.do(frames.DeclarePublisher, 0, "", "s")
-        assert Code.ACCESS_REFUSED == await ada.code(frames.DeleteSuperStream, "all")
+        assert ResponseCode.ACCESS_REFUSED == await ada.code(frames.DeleteSuperStream, "all")
 
         await nodes.api.call("PUT", "/api/permissions/%2F/ada", dict.fromkeys(rights, ""))
 
@@ -123,10 +123,10 @@ async def test_every_request_needs_its_permission_and_losing_it_ends_the_use(
             (frames.Route, "0", "all"),
             (frames.CreateSuperStream, "more", ["q"], ["0"], {}),
         ):
-            assert Code.ACCESS_REFUSED == await ada.code(kind, *fields)
-        assert Code.ACCESS_REFUSED == await ada.subscribe(0, "s")
-        assert (Code.ACCESS_REFUSED, []) == await ada.metadata("s")
-        assert Code.NO_OFFSET == await admin.code(frames.QueryOffset, "ada", "s")
+            assert ResponseCode.ACCESS_REFUSED == await ada.code(kind, *fields)
+        assert ResponseCode.ACCESS_REFUSED == await ada.subscribe(0, "s")
+        assert (ResponseCode.ACCESS_REFUSED, []) == await ada.metadata("s")
+        assert ResponseCode.NO_OFFSET == await admin.code(frames.QueryOffset, "ada", "s")
 
 
 async def test_operators_see_and_close_the_clients_of_any_node(
@@ -189,7 +189,7 @@ async def test_a_paused_stream_delivers_nothing_and_a_purged_one_keeps_its_offse
 def test_processes_of_one_machine_get_ports_of_their_own() -> None:
     usual = StreamSection(listen=(Address("h", 5552),), tls_listen=(Address("h", 5551),))
 
-    all_of_them = [usual.of_process(number) for number in (1, 2, 3)]
+    all_of_them = [usual.for_process(number) for number in (1, 2, 3)]
 
     ports = [at.port for one in all_of_them for at in (*one.listen, *one.tls_listen)]
     assert [5552, 5551, 5553, 5550, 5554, 5549] == ports

@@ -11,14 +11,14 @@ from trio.testing import MockClock
 
 from leveret.amqp.delivery import Record
 from leveret.amqp.properties import Properties
-from leveret.broker.queues.leader.unpacking import Batch, Unreadable
+from leveret.broker.queues.leader.chunk_unpacker import BatchReader, UnreadableBatch
 from leveret.broker.queues.replicated.chunks import StoredChunk
 from leveret.client import connect
-from leveret.protocols.amqp10.messages import section, sections
+from leveret.protocols.amqp10.messages import encode_section, iter_sections
 from leveret.protocols.amqp10.values import Symbol, decode
 from leveret.protocols.stream import frames
-from leveret.protocols.stream.frames import OffsetSpec, Start
-from leveret.protocols.stream.messages import record_of
+from leveret.protocols.stream.frames import OffsetSpec, OffsetType
+from leveret.protocols.stream.messages import to_stored_record
 from leveret.testing import Cluster
 from tests.protocols.stream.talk import join, leader_of, send, with_stream
 from tests.support.stream_client import Delivered, StreamClient, batch, entry
@@ -27,7 +27,7 @@ ANNOTATIONS, PROPERTIES, APPLICATION, DATA, VALUE = 0x72, 0x73, 0x74, 0x75, 0x77
 
 
 def parts_of(message: bytes) -> dict:
-    return {code: decode(message, start)[0] for code, _, start, _ in sections(message)}
+    return {code: decode(message, start)[0] for code, _, start, _ in iter_sections(message)}
 
 
 async def consumed(url: str, offset: object = "first", **options) -> list:
@@ -76,8 +76,8 @@ async def test_a_subscription_starts_among_single_messages(
     await client.subscribe(0, "s")
     old, new = await client.hear(Delivered), await client.hear(Delivered)
 
-    await client.subscribe(1, "s", OffsetSpec(Start.TIMESTAMP, old.stamp_ms + 1_000))
-    await client.subscribe(2, "s", OffsetSpec(Start.LAST))
+    await client.subscribe(1, "s", OffsetSpec(OffsetType.TIMESTAMP, old.stamp_ms + 1_000))
+    await client.subscribe(2, "s", OffsetSpec(OffsetType.LAST))
 
     assert [1, 1, 2] == [new.offset] + [(await client.hear(Delivered)).offset for _ in range(2)]
     parts = parts_of(new.bodies[0])
@@ -121,13 +121,13 @@ async def test_a_subscription_counts_as_a_consumer_also_under_a_new_leader(
 
 def test_sections_become_properties_and_headers() -> None:
     message = (
-        section(ANNOTATIONS, {Symbol("x-trace"): "t", Symbol("other"): 1})
-        + section(PROPERTIES, [7, None, None, None, "answers", None, Symbol("text/plain")])
-        + section(APPLICATION, {"colour": "red"})
-        + section(DATA, b"hare")
+        encode_section(ANNOTATIONS, {Symbol("x-trace"): "t", Symbol("other"): 1})
+        + encode_section(PROPERTIES, [7, None, None, None, "answers", None, Symbol("text/plain")])
+        + encode_section(APPLICATION, {"colour": "red"})
+        + encode_section(DATA, b"hare")
     )
 
-    record = Record(record_of("s", message, "eu", b"guest"))
+    record = Record(to_stored_record("s", message, "eu", b"guest"))
 
     found = Properties.decode(record.header)
     assert (b"hare", "", "s") == (record.body, record.exchange, record.routing_key)
@@ -143,17 +143,17 @@ def test_sections_become_properties_and_headers() -> None:
         (b"", b""),
         (b"plain", b"plain"),
         (b"\0\x53\x75\xa0\x09cut", b"\0\x53\x75\xa0\x09cut"),
-        (section(PROPERTIES, ["m"]), b""),
-        (section(VALUE, "text"), section(VALUE, "text")),
+        (encode_section(PROPERTIES, ["m"]), b""),
+        (encode_section(VALUE, "text"), encode_section(VALUE, "text")),
     ],
 )
 def test_any_bytes_make_a_message(message: bytes, body: bytes) -> None:
-    assert body == Record(record_of("s", message, None, b"guest")).body
+    assert body == Record(to_stored_record("s", message, None, b"guest")).body
 
 
 def unpack_batch(entry: memoryview) -> list[bytes]:
-    reader, messages = Batch(entry), []
-    with suppress(Unreadable):
+    reader, messages = BatchReader(entry), []
+    with suppress(UnreadableBatch):
         while True:
             if (message := reader.step(entry)) is not None:
                 messages.append(message)
@@ -173,7 +173,7 @@ async def test_consumers_get_a_user_id_only_if_it_is_that_of_the_publisher(
     autojump_clock: MockClock, three: Cluster
 ) -> None:
     client = await with_stream(three)
-    messages = [section(PROPERTIES, [None, name]) for name in (b"guest", b"boss")]
+    messages = [encode_section(PROPERTIES, [None, name]) for name in (b"guest", b"boss")]
     await send(client, *messages)
     await client.publish(0, [3], [batch(messages, 1)])
 
@@ -188,4 +188,4 @@ def test_a_chunk_of_an_earlier_version_has_no_sender(stored: list[str | None]) -
     trailer = memoryview(msgpack.packb(stored))
     chunk = StoredChunk(1, 2, 2, 0, 0, 0, len(trailer), 0, 0)
 
-    assert (False, ["eu", None]) == chunk.sender_and_values(trailer)
+    assert (False, ["eu", None]) == chunk.user_id_and_filter_values(trailer)

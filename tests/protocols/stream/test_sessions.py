@@ -8,7 +8,7 @@ from trio.testing import MockClock
 
 from leveret.client import connect
 from leveret.protocols.stream import codec, frames
-from leveret.protocols.stream.frames import Code, OffsetSpec, Start
+from leveret.protocols.stream.frames import OffsetSpec, OffsetType, ResponseCode
 from leveret.testing import Cluster, cluster
 from tests.protocols.stream.talk import SETTINGS, dial, join, send, with_stream
 from tests.support.stream_client import (
@@ -42,9 +42,11 @@ async def test_a_wrong_password_mechanism_or_vhost_has_its_code(
     await second.do(frames.SaslHandshake)
     await third.log_in()
 
-    assert Code.UNKNOWN_MECHANISM == await second.code(frames.SaslAuthenticate, "MAGIC", b"")
-    assert Code.NO_ACCESS_TO_VHOST == (await third.open("nowhere")).code
-    assert Code.LOGIN_FAILED == await first.log_in(password="wrong")
+    assert ResponseCode.UNKNOWN_MECHANISM == await second.code(
+        frames.SaslAuthenticate, "MAGIC", b""
+    )
+    assert ResponseCode.NO_ACCESS_TO_VHOST == (await third.open("nowhere")).code
+    assert ResponseCode.LOGIN_FAILED == await first.log_in(password="wrong")
     for client in (first, second, third):
         with pytest.raises(Gone, match="hung up"):
             await client.read()
@@ -62,8 +64,10 @@ async def test_a_login_is_renewed_only_with_the_right_password(
 ) -> None:
     await client.do(frames.SaslAuthenticate, "PLAIN", b"\0guest\0guest")
 
-    assert Code.LOGIN_FAILED == await client.code(frames.SaslAuthenticate, "PLAIN", b"\0guest\0x")
-    assert Code.LOGIN_FAILED == (await client.hear(Closed)).code
+    assert ResponseCode.LOGIN_FAILED == await client.code(
+        frames.SaslAuthenticate, "PLAIN", b"\0guest\0x"
+    )
+    assert ResponseCode.LOGIN_FAILED == (await client.hear(Closed)).code
 
 
 @pytest.mark.parametrize("advertise", [None, "streams.example:7000"])
@@ -79,23 +83,26 @@ async def test_open_and_metadata_name_the_same_address(
         await client.do(frames.Create, "s", {})
         code, [(host, port)] = await client.metadata("s")
 
-        assert (Code.OK, {"advertised_host": host, "advertised_port": str(port)}) == (code, opened)
+        assert (ResponseCode.OK, {"advertised_host": host, "advertised_port": str(port)}) == (
+            code,
+            opened,
+        )
         assert (advertise or str(nodes._nodes[1].stream_addresses[0])) == f"{host}:{port}"
-        assert (Code.NO_STREAM, []) == await client.metadata("other")
+        assert (ResponseCode.NO_STREAM, []) == await client.metadata("other")
 
 
 @pytest.mark.parametrize(
     ("name", "arguments", "code"),
     [
-        ("s", {}, Code.STREAM_EXISTS),
-        ("s", {"max-age": "1h"}, Code.PRECONDITION_FAILED),
-        ("t", {"max-length-bytes": " 1000 ", "unknown": "x"}, Code.OK),
-        ("t", {"max-age": "zz"}, Code.PRECONDITION_FAILED),
-        ("t", {"max-length-bytes": "many"}, Code.PRECONDITION_FAILED),
-        ("t", {"max-length-bytes": "9" * 30}, Code.PRECONDITION_FAILED),
-        ("", {}, Code.PRECONDITION_FAILED),
-        ("amq.s", {}, Code.PRECONDITION_FAILED),
-        ("x" * 256, {}, Code.PRECONDITION_FAILED),
+        ("s", {}, ResponseCode.STREAM_EXISTS),
+        ("s", {"max-age": "1h"}, ResponseCode.PRECONDITION_FAILED),
+        ("t", {"max-length-bytes": " 1000 ", "unknown": "x"}, ResponseCode.OK),
+        ("t", {"max-age": "zz"}, ResponseCode.PRECONDITION_FAILED),
+        ("t", {"max-length-bytes": "many"}, ResponseCode.PRECONDITION_FAILED),
+        ("t", {"max-length-bytes": "9" * 30}, ResponseCode.PRECONDITION_FAILED),
+        ("", {}, ResponseCode.PRECONDITION_FAILED),
+        ("amq.s", {}, ResponseCode.PRECONDITION_FAILED),
+        ("x" * 256, {}, ResponseCode.PRECONDITION_FAILED),
     ],
 )
 async def test_create_checks_names_and_arguments(
@@ -110,10 +117,10 @@ async def test_a_queue_of_another_type_is_no_stream(
     async with connect(one.url) as connection, connection.channel() as channel:
         await channel.declare_queue("q", durable=True)
 
-    assert Code.NO_STREAM == await client.code(frames.Delete, "q")
-    assert Code.NO_STREAM == await client.code(frames.DeclarePublisher, 1, "", "q")
-    assert Code.NO_STREAM == await client.subscribe(0, "q")
-    assert Code.PRECONDITION_FAILED == await client.code(frames.Create, "q", {})
+    assert ResponseCode.NO_STREAM == await client.code(frames.Delete, "q")
+    assert ResponseCode.NO_STREAM == await client.code(frames.DeclarePublisher, 1, "", "q")
+    assert ResponseCode.NO_STREAM == await client.subscribe(0, "q")
+    assert ResponseCode.PRECONDITION_FAILED == await client.code(frames.Create, "q", {})
 
 
 async def test_a_frame_is_delivered_as_one_chunk_and_offsets_count_messages(
@@ -175,18 +182,18 @@ async def test_a_subscription_starts_where_its_spec_says(
     for bodies in ((b"a", b"b"), (b"c", b"d"), (b"e",)):
         await send(client, *bodies)
         await trio.sleep(0.01)
-    await client.subscribe(99, "s", OffsetSpec(Start.OFFSET, 2), credit=1)
+    await client.subscribe(99, "s", OffsetSpec(OffsetType.OFFSET, 2), credit=1)
     stamp_ms = (await client.hear(Delivered)).stamp_ms
     expected = {
-        OffsetSpec(Start.FIRST): 0,
-        OffsetSpec(Start.LAST): 4,
-        OffsetSpec(Start.NEXT): 5,
-        OffsetSpec(Start.OFFSET, 3): 2,
-        OffsetSpec(Start.OFFSET, 2**64 - 1): 5,
-        OffsetSpec(Start.TIMESTAMP, -1): 0,
-        OffsetSpec(Start.TIMESTAMP, stamp_ms): 2,
-        OffsetSpec(Start.TIMESTAMP, stamp_ms + 1): 4,
-        OffsetSpec(Start.TIMESTAMP, 2**63 - 1): 5,
+        OffsetSpec(OffsetType.FIRST): 0,
+        OffsetSpec(OffsetType.LAST): 4,
+        OffsetSpec(OffsetType.NEXT): 5,
+        OffsetSpec(OffsetType.OFFSET, 3): 2,
+        OffsetSpec(OffsetType.OFFSET, 2**64 - 1): 5,
+        OffsetSpec(OffsetType.TIMESTAMP, -1): 0,
+        OffsetSpec(OffsetType.TIMESTAMP, stamp_ms): 2,
+        OffsetSpec(OffsetType.TIMESTAMP, stamp_ms + 1): 4,
+        OffsetSpec(OffsetType.TIMESTAMP, 2**63 - 1): 5,
     }
     for number, spec in enumerate(expected):
         await client.subscribe(number, "s", spec, credit=1)
@@ -195,8 +202,8 @@ async def test_a_subscription_starts_where_its_spec_says(
     found = sorted([await client.hear(Delivered) for _ in expected])
 
     assert list(expected.values()) == [chunk.offset for chunk in found]
-    resolved = await client.do(frames.ResolveOffsetSpec, "s", OffsetSpec(Start.LAST), {})
-    assert (Start.OFFSET, 5) == (resolved.number(2), resolved.number(8))
+    resolved = await client.do(frames.ResolveOffsetSpec, "s", OffsetSpec(OffsetType.LAST), {})
+    assert (OffsetType.OFFSET, 5) == (resolved.number(2), resolved.number(8))
 
 
 async def test_a_named_publisher_stores_each_id_once_and_gets_all_confirms(
@@ -227,13 +234,13 @@ async def test_ids_and_references_are_checked(
 
     for number, reference in ((0, ""), (2, "till"), (2, "x" * 256)):
         code = await client.code(frames.DeclarePublisher, number, reference, "s")
-        assert Code.PRECONDITION_FAILED == code
-    assert Code.SUBSCRIPTION_ID_IN_USE == await client.subscribe(0, "s")
-    assert Code.NO_PUBLISHER == await client.code(frames.DeletePublisher, 9)
-    assert Code.NO_SUBSCRIPTION == await client.code(frames.Unsubscribe, 9)
+        assert ResponseCode.PRECONDITION_FAILED == code
+    assert ResponseCode.SUBSCRIPTION_ID_IN_USE == await client.subscribe(0, "s")
+    assert ResponseCode.NO_PUBLISHER == await client.code(frames.DeletePublisher, 9)
+    assert ResponseCode.NO_SUBSCRIPTION == await client.code(frames.Unsubscribe, 9)
     await client.write(publish_frame(9, [4], [entry(b"")]) + publish_frame(0, [5], [batch([])]))
-    assert NotStored(9, [(4, Code.NO_PUBLISHER)]) == await client.hear(NotStored)
-    assert NotStored(0, [(5, Code.PRECONDITION_FAILED)]) == await client.hear(NotStored)
+    assert NotStored(9, [(4, ResponseCode.NO_PUBLISHER)]) == await client.hear(NotStored)
+    assert NotStored(0, [(5, ResponseCode.PRECONDITION_FAILED)]) == await client.hear(NotStored)
     await client.say(frames.Credit, 9, 1)
     assert Response(0x8009, 0, b"\0\x04\x09") == await client.hear(Response)
 
@@ -255,7 +262,7 @@ async def test_a_deleted_publishers_confirms_do_not_reach_the_next_one(
 async def test_messages_and_offsets_survive_a_restart(
     autojump_clock: MockClock, client: StreamClient, one: Cluster, end
 ):
-    assert Code.NO_OFFSET == await client.code(frames.QueryOffset, "reader", "s")
+    assert ResponseCode.NO_OFFSET == await client.code(frames.QueryOffset, "reader", "s")
     await send(client, b"a", b"b")
     await client.say(frames.StoreOffset, "reader", "s", 9)
     await client.say(frames.StoreOffset, "reader", "s", 1)
@@ -314,8 +321,8 @@ async def test_clients_of_a_deleted_stream_are_told_once(
 
     assert Lost("s") == await client.hear(Lost)
     assert await client.stays_quiet()
-    assert Code.NO_PUBLISHER == await client.code(frames.DeletePublisher, 0)
-    assert Code.NO_STREAM == await client.subscribe(0, "s")
+    assert ResponseCode.NO_PUBLISHER == await client.code(frames.DeletePublisher, 0)
+    assert ResponseCode.NO_STREAM == await client.subscribe(0, "s")
 
 
 async def test_a_reader_that_does_not_read_holds_up_nobody(
@@ -333,7 +340,7 @@ async def test_a_reader_that_does_not_read_holds_up_nobody(
 async def test_an_unknown_frame_closes_the_connection_with_a_reason(
     autojump_clock: MockClock, client: StreamClient
 ) -> None:
-    await client.write(codec.frame(99))
+    await client.write(codec.encode_frame(99))
 
     assert Closed(13, "unknown frame: key 99, version 1") == await client.hear(Closed)
 

@@ -9,12 +9,12 @@ import trio
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from leveret.broker.queues.leader.unpacking import Cursor, Unpacking
+from leveret.broker.queues.interfaces import read_record
+from leveret.broker.queues.leader.chunk_unpacker import ChunkCursor, ChunkUnpacker
 from leveret.broker.queues.replicated import machine, stream_commands, stream_state
 from leveret.broker.queues.replicated.chunks import StoredChunk
-from leveret.broker.queues.replicated.incoming import Origin
+from leveret.broker.queues.replicated.incoming import PublisherRange
 from leveret.broker.queues.replicated.state import QueueState
-from leveret.broker.queues.seams import read_record
 from leveret.protocols.stream import codec
 from tests.support.stream_client import batch, entry
 
@@ -37,7 +37,7 @@ class Log:
         self.entries: dict[int, bytes] = {}
         self.index = 0
 
-    def apply(self, command: bytes) -> object:
+    def apply_command(self, command: bytes) -> object:
         self.index += 1
         self.entries[self.index] = b"head" + command
         reply = self.machine.apply(self.index, self.index * 400, command, 4)
@@ -47,12 +47,12 @@ class Log:
         self.entries = {index: self.entries[index] for index in self.machine.live_entries()}
         return reply
 
-    def read(self, index: int) -> memoryview:
+    def read_entry(self, index: int) -> memoryview:
         return memoryview(self.entries[index])
 
 
-async def read_all(reader: Unpacking, state: QueueState) -> list[tuple[int, memoryview]]:
-    steps = reader.messages_from(state, 1, Cursor())
+async def read_all(reader: ChunkUnpacker, state: QueueState) -> list[tuple[int, memoryview]]:
+    steps = reader.messages_from(state, 1, ChunkCursor())
     return [(number, read_record(reader, at)) for number, at in steps if at is not None]
 
 
@@ -67,37 +67,49 @@ def test_chunks_and_single_messages_form_one_sequence(steps) -> None:
             ids = b"".join(number.to_bytes(8) for number in contents)
             count = sum(map(len, contents.values()))
             facts = {"entries": len(entries), "messages": count, "crc": codec.checksum(entries)}
-            log.apply(stream_commands.append(UID, entries, **facts, reference=reference, ids=ids))
+            log.apply_command(
+                stream_commands.append_chunk(UID, entries, **facts, reference=reference, ids=ids)
+            )
             last = highest.get(reference, -1) if reference else -1
             highest[reference] = max(last, *what)
             if new := [body for n, one in contents.items() if n > last for body in one]:
                 parts.append(new)
         elif kind == "single":
-            log.apply(machine.enqueue_stream(UID, [b"single"] * what, [Origin("", 0, what)]))
+            log.apply_command(
+                machine.enqueue_stream(UID, [b"single"] * what, [PublisherRange("", 0, what)])
+            )
             parts += [[b"single"]] * what
         elif removed := sum(map(len, parts[:what])):
-            log.apply(machine.settle(UID, [(first, first + removed - 1)]))
+            log.apply_command(machine.settle(UID, [(first, first + removed - 1)]))
             parts, first = parts[what:], first + removed
         state = log.machine.queues.get(UID)
         if state is None:
             continue
-        reader = Unpacking(log, lambda message, *_: message)
+        reader = ChunkUnpacker(log, lambda message, *_: message)
         found = trio.run(read_all, reader, state)
         assert list(enumerate((body for part in parts for body in part), first)) == found
-        assert (first, len(found), first + len(found)) == (state.first, state.live, state.next)
-        assert sum(part.size for _, part in state.parts_from(1)) == state.size_bytes
-        for _, part in state.parts_from(1):
+        assert (first, len(found), first + len(found)) == (
+            state.first_sequence,
+            state.live_count,
+            state.next_sequence,
+        )
+        assert sum(part.size for _, part in state.messages_and_chunks_from(1)) == state.size_bytes
+        for _, part in state.messages_and_chunks_from(1):
             if isinstance(part, StoredChunk):
-                assert part.crc == zlib.crc32(log.read(part.log_entry)[part.offset :][: part.size])
+                assert part.crc == zlib.crc32(
+                    log.read_entry(part.log_entry)[part.offset :][: part.size]
+                )
 
 
 def test_older_programs_can_read_snapshots_until_the_protocol_writes_something() -> None:
     log = Log()
-    log.apply(machine.enqueue_stream(UID, [b"single"], [Origin("", 0, 1)]))
-    log.apply(stream_commands.command(stream_commands.QUERY, UID, "reader"))
+    log.apply_command(machine.enqueue_stream(UID, [b"single"], [PublisherRange("", 0, 1)]))
+    log.apply_command(stream_commands.encode_command(stream_commands.QUERY, UID, "reader"))
     assert 5 == msgpack.unpackb(log.machine.snapshot())[0]
 
-    log.apply(stream_commands.command(stream_commands.STORE_OFFSET, UID, "reader", 0))
+    log.apply_command(
+        stream_commands.encode_command(stream_commands.STORE_OFFSET, UID, "reader", 0)
+    )
 
     assert 6 == msgpack.unpackb(log.machine.snapshot())[0]
 
@@ -105,14 +117,18 @@ def test_older_programs_can_read_snapshots_until_the_protocol_writes_something()
 def test_a_group_survives_a_snapshot_and_ends_with_its_last_member() -> None:
     log, first, second = Log(), (1, 1, 1), (2, 1, 1)
     for member in (first, second):
-        log.apply(stream_commands.command(stream_commands.JOIN, UID, "g", member, 1))
+        log.apply_command(stream_commands.encode_command(stream_commands.JOIN, UID, "g", member, 1))
     group = log.machine.queues[UID].stream.groups["g"]
-    assert (first, second, {UID}) == (group.active, group.wanted, log.machine.grouped)
+    assert (first, second, {UID}) == (
+        group.active,
+        group.preferred_member,
+        log.machine.streams_with_groups,
+    )
 
     for member in (first, first, second):
-        log.apply(stream_commands.command(stream_commands.LEAVE, UID, "g", member))
+        log.apply_command(stream_commands.encode_command(stream_commands.LEAVE, UID, "g", member))
 
-    assert ({}, set()) == (log.machine.queues[UID].stream.groups, log.machine.grouped)
+    assert ({}, set()) == (log.machine.queues[UID].stream.groups, log.machine.streams_with_groups)
 
 
 def test_the_name_that_was_written_least_recently_is_forgotten(monkeypatch) -> None:
@@ -120,6 +136,8 @@ def test_the_name_that_was_written_least_recently_is_forgotten(monkeypatch) -> N
     log = Log()
 
     for name in "abac":
-        log.apply(stream_commands.command(stream_commands.STORE_OFFSET, UID, name, 1))
+        log.apply_command(
+            stream_commands.encode_command(stream_commands.STORE_OFFSET, UID, name, 1)
+        )
 
     assert ["a", "c"] == list(log.machine.queues[UID].stream.offsets)

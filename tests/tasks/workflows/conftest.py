@@ -2,7 +2,7 @@ from datetime import timedelta
 
 import pytest
 
-from leveret.tasks import clock
+from leveret.tasks.config import clock
 
 
 @pytest.fixture

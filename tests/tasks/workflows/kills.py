@@ -22,7 +22,7 @@ import trio
 from trio._core._run import _r
 from trio.testing import MockClock
 
-from chaos.simulation.mutations import Edit, edited
+from chaos.simulation.mutations import SourceEdit, source_edits_applied
 from leveret.testing import cluster
 from tests.tasks.kills import EPOCH, kill_nodes
 from tests.tasks.workflows.lives import Life
@@ -39,15 +39,19 @@ HERE = "leveret.tasks.workflows"
 MISTAKES = {
     "keys differ between workers": (
         "workers",
-        Edit("leveret.histories.history:History.key", "self.start.id,", "f'{id(self)}',"),
+        SourceEdit(
+            "leveret.histories.history:History.step_key", "self.start.id,", "f'{id(self)}',"
+        ),
     ),
     "two workers share a run": (
         "none",
-        Edit("leveret.client.channel:Channel.consume", "exclusive=exclusive", "exclusive=False"),
+        SourceEdit(
+            "leveret.client.channel:Channel.consume", "exclusive=exclusive", "exclusive=False"
+        ),
     ),
     "the last wake-up is acknowledged early": (
         "points",
-        Edit(
+        SourceEdit(
             f"{HERE}.activation:Activation._follow",
             "await self._ack_spare_wakeups()",
             "[await one.ack() for one in list(self._wakeups)]",
@@ -55,7 +59,7 @@ MISTAKES = {
     ),
     "a step that has begun counts as sent": (
         "points",
-        Edit(
+        SourceEdit(
             f"{HERE}.steps:Steps._next_action",
             "if not step.is_sent:",
             "if step.begun.number > self._inherited and not step.is_sent:",
@@ -63,15 +67,15 @@ MISTAKES = {
     ),
     "a timer lives only in the worker": (
         "none",
-        Edit(f"{HERE}.steps:Steps._set_timer", "await self._writer.wake_at(", "("),
+        SourceEdit(f"{HERE}.steps:Steps._set_timer", "await self._writer.wake_at(", "("),
     ),
     "a restart drops unread signals": (
         "none",
-        Edit("leveret.histories.history:History.used_by", "unread | ", ""),
+        SourceEdit("leveret.histories.history:History.consumed_ids_at", "unread | ", ""),
     ),
     "an end is reported only by the worker that recorded it": (
         "points",
-        Edit(
+        SourceEdit(
             f"{HERE}.activation:Activation._after_end",
             "if self.reader.marks or is_start_unsettled:",
             "if self.reader.marks:\n    pass\nelif is_start_unsettled:",
@@ -79,7 +83,7 @@ MISTAKES = {
     ),
     "the last outcome of a step counts": (
         "cuts",
-        Edit(
+        SourceEdit(
             "leveret.histories.history:History._add_step",
             "place = record.place",
             "place = record.place\nif place in self.outcomes and record.kind == records.DONE:\n"
@@ -184,8 +188,8 @@ def run(seed: int, fault: str) -> Scenario:
 
     with ExitStack() as stack:
         scenario = Scenario(seed, fault, stack.enter_context(closing(Payments())))
-        stack.enter_context(patch("leveret.tasks.clock.now", now))
-        stack.enter_context(patch("leveret.tasks.ids._counter", count()))
+        stack.enter_context(patch("leveret.tasks.config.clock.now", now))
+        stack.enter_context(patch("leveret.tasks.protocol.ids._counter", count()))
         if fault == "points":
             stack.enter_context(dying_at_each_write(scenario.is_new, scenario.die))
         trio.run(scenario.run, clock=passes)
@@ -195,7 +199,7 @@ def run(seed: int, fault: str) -> Scenario:
 def run_with_mistake(name: str, seed: int) -> list[str]:
     """Return what the simulation finds if this mistake is planted."""
     fault, edit = MISTAKES[name]
-    with edited([edit]), patch(f"{__name__}.WITHIN_S", 60.0):
+    with source_edits_applied([edit]), patch(f"{__name__}.WITHIN_S", 60.0):
         return run(seed, fault).wrong
 
 

@@ -62,8 +62,8 @@ class Life:
         """Have it end without a word, as SIGKILL does."""
         self._scope.cancel()
         if self._connection is not None:
-            self._connection._scope.cancel()
-            self._connection._core.end(ConnectionClosed("killed"))
+            self._connection._background_scope.cancel()
+            self._connection._core.close_with_error(ConnectionClosed("killed"))
 
     def cut_off(self) -> Callable[[], None]:
         """Have the broker lose it, while it goes on; return what brings it back."""

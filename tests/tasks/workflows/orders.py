@@ -154,6 +154,8 @@ def dying_at_each_write(is_new: Callable[[str], bool], die: Callable[[], Awaitab
     with (
         patch.object(Channel, "publish", one),
         patch.object(Channel, "publish_all", several),
-        patch.object(activation, "DEATHS_MAX", math.inf),  # or the run is paused as the cause
+        patch.object(
+            activation, "WORKER_CRASHES_MAX", math.inf
+        ),  # or the run is paused as the cause
     ):
         yield

@@ -66,7 +66,7 @@ def _work(folder: Path, url: str, how: str) -> None:
                 is_new(f"worker {os.getpid()}")
                 await die()
 
-    activation.DEATHS_MAX = math.inf  # or runs are paused as the cause of these deaths
+    activation.WORKER_CRASHES_MAX = math.inf  # or runs are paused as the cause of these deaths
     parent = os.getppid()
     while parent == os.getppid():
         if not os.fork():
@@ -206,7 +206,7 @@ def deploy(folder: Path, runs: int) -> None:
         assert (0, True) == (code, "Waiting in step 2: wait for approved until" in said), said
         assert 0 == leveret("ctl", "signal_run", "order", "0", "approved", *here)[0]
         for run in (*opened[1:], later):
-            run.signal("approved")
+            run.deliver_signal("approved")
         assert [["charged", "packed"]] * runs == [run.result(WITHIN_S) for run in opened]
         assert ["checked", "charged", "packed"] == later.result(WITHIN_S)
 
@@ -215,7 +215,7 @@ def _until_all_wait(app: App, runs: list) -> None:
     with app.link.channel() as channel:
         for run in runs:
             # The start, the first step, and the two records of the wait.
-            while channel.declare_queue(run._queue, passive=True).message_count < 4:
+            while channel.declare_queue(run._history_queue, passive=True).message_count < 4:
                 time.sleep(0.05)
 
 

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from leveret.client import Channel
-from leveret.tasks.workflows import runs
+from leveret.tasks.workflows import wakeup_consumer
 from leveret.tasks.workflows.activation import Activation
 
 
@@ -43,7 +43,7 @@ async def test_runs_that_follow_each_other_wait_for_nothing(
     async with leveret_worker(app):
         times = [await (await short.send()) for _ in range(5)]
 
-    assert times[-1] - times[0] < runs.GAP_S
+    assert times[-1] - times[0] < wakeup_consumer.BATCH_GAP_S
 
 
 async def test_runs_that_are_woken_in_quick_succession_begin_together(
@@ -65,4 +65,4 @@ async def test_runs_that_are_woken_in_quick_succession_begin_together(
         waits = [await one - sent for sent, one in started]
 
     assert len(began) <= 6
-    assert max(waits) <= runs.GATHER_S + 0.006
+    assert max(waits) <= wakeup_consumer.BATCH_WAIT_MAX_S + 0.006

@@ -11,7 +11,7 @@ from leveret.client import Properties, connect
 from leveret.histories import records
 from leveret.histories.records import Record
 from leveret.tasks.routing import Exchange, Queue
-from leveret.tasks.workflows import Cancelled, NoAnswer, UnknownRun, messages, runs
+from leveret.tasks.workflows import Cancelled, NoAnswer, UnknownRun, messages, wakeup_consumer
 from leveret.testing.tasks import worker
 
 KILLS = pytest.mark.parametrize("kill", [None, "during_step"])
@@ -78,8 +78,8 @@ async def test_cancelling_a_parent_lets_its_child_clean_up_first(
 
 @pytest.fixture
 def _four_places(monkeypatch):
-    monkeypatch.setattr(runs, "WAKEUPS_MAX", 4)
-    monkeypatch.setattr(runs, "CROWDED", 3)
+    monkeypatch.setattr(wakeup_consumer, "WAKEUP_PREFETCH", 4)
+    monkeypatch.setattr(wakeup_consumer, "BACKLOG_WAKEUPS_MIN", 3)
 
 
 @pytest.mark.usefixtures("_four_places")
@@ -184,7 +184,7 @@ async def test_a_restart_empties_the_history_and_loses_no_signal(
         for number in range(20):
             await run.signal_async("word", number)
         await trio.sleep(10)
-        history = await channel.declare_queue(run._queue, passive=True)
+        history = await channel.declare_queue(run._history_queue, passive=True)
         await run.signal_async("word", "end")
 
         assert list(range(20)) == await run
@@ -296,10 +296,12 @@ async def test_a_signal_counts_if_its_record_is_stored_long_after_its_wakeup(
 ):
     async with leveret_worker(app), channel_of(app) as channel:
         run = await cart.send()
-        signal = messages.with_value(Record(records.SIGNAL, "late", name="add"), "end", "json")
-        await publish(channel, messages.to_workers(signal, run._queue))
+        signal = messages.set_record_value(
+            Record(records.SIGNAL, "late", name="add"), "end", "json"
+        )
+        await publish(channel, messages.wakeup_message(signal, run._history_queue))
         await trio.sleep(40)
-        await publish(channel, messages.to_history(signal, run._queue))
+        await publish(channel, messages.history_message(signal, run._history_queue))
 
         with trio.fail_after(100):
             assert [] == await run
@@ -310,9 +312,9 @@ async def test_foreign_messages_in_the_queues_of_a_workflow_do_no_harm(
 ):
     async with leveret_worker(app), channel_of(app) as channel:
         run = await cart.send()
-        for queue in (run._queue, records.wakeups(cart.name)):
+        for queue in (run._history_queue, records.wakeup_queue_name(cart.name)):
             await channel.publish(b"junk", queue)
-            odd = Properties(type=records.DONE, headers={"run": 7, "after": "x"})
+            odd = Properties(type=records.STEP_DONE, headers={"run": 7, "after": "x"})
             await channel.publish(b"junk", queue, properties=odd)
         await run.signal_async("add", "end")
 
@@ -325,7 +327,7 @@ async def test_a_run_whose_history_has_lost_its_start_is_paused(
     async with leveret_worker(app), channel_of(app) as channel:
         run = await cart.send()
         await trio.sleep(5)
-        await channel.get(run._queue, no_ack=True)
+        await channel.get(run._history_queue, no_ack=True)
         await run.signal_async("add", "hay")
 
         assert "PAUSED" == await run.status_async()

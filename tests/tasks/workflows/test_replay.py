@@ -8,9 +8,9 @@ from leveret.histories.history import History
 from leveret.histories.records import Record
 from leveret.tasks import App, states
 from leveret.tasks.workflows import Cancelled, Mismatch, messages
-from leveret.tasks.workflows.flow import Definition
+from leveret.tasks.workflows.flow import WorkflowDefinition
 from leveret.tasks.workflows.replay import Replay
-from leveret.tasks.workflows.writer import meta_of
+from leveret.tasks.workflows.writer import to_task_meta
 
 CONF = App("farm", set_as_current=False).conf
 
@@ -24,12 +24,12 @@ class Run:
 
     def __init__(self, function, stored=()):
         self.stored = list(stored) or [
-            messages.with_value(Record(records.START, "id"), [[], {}], "json")
+            messages.set_record_value(Record(records.START, "id"), [[], {}], "json")
         ]
         self.history = History(self.stored)
         self.replay = Replay(self.history, CONF)
-        self.open = self.replay.scheduler.open
-        Definition(function, "main").begin(self.replay, "id")
+        self.open_steps = self.replay.scheduler.open_steps
+        WorkflowDefinition(function, "main").begin(self.replay, "id")
         self._catch_up()
 
     @property
@@ -41,23 +41,26 @@ class Run:
         self.history.add(record)
         self._catch_up()
 
-    def settle(self, place, value=None, name="step", epoch=None):
-        meta, after = meta_of(value), self.open[place].after if place in self.open else 0
-        kind = records.DONE if meta.status == states.SUCCESS else records.FAILED
+    def complete_step(self, place, value=None, name="step", epoch=None):
+        meta, after = (
+            to_task_meta(value),
+            self.open_steps[place].after_record_number if place in self.open_steps else 0,
+        )
+        kind = records.STEP_DONE if meta.status == states.SUCCESS else records.STEP_FAILED
         record = Record(kind, place=place, name=name, after=after)
         record.epoch = epoch or self.history.epoch
-        self.add(messages.with_value(record, meta.to_wire(), "json"))
+        self.add(messages.set_record_value(record, meta.to_wire(), "json"))
 
-    def signal(self, name, payload=None):
-        self.add(messages.with_value(Record(records.SIGNAL, name=name), payload, "json"))
+    def deliver_signal(self, name, payload=None):
+        self.add(messages.set_record_value(Record(records.SIGNAL, name=name), payload, "json"))
 
     def cancel(self, name=""):
         self.add(Record(records.CANCEL, name=name))
 
     def _catch_up(self):
         self.replay.catch_up(len(self.stored))
-        while self.replay.new_versions:
-            version = self.replay.new_versions.pop(0)
+        while self.replay.unstored_versions:
+            version = self.replay.unstored_versions.pop(0)
             version.epoch = self.history.epoch
             self.add(version)
 
@@ -77,9 +80,9 @@ def test_steps_are_named_by_their_positions():
 
     run = Run(main)
     seen = []
-    while run.open:
-        seen.append(sorted(run.open))
-        run.settle(seen[-1][0])
+    while run.open_steps:
+        seen.append(sorted(run.open_steps))
+        run.complete_step(seen[-1][0])
 
     assert [["1"], ["2.1.1", "2.2.1", "3"], ["2.1.2", "2.2.1", "3"], ["2.2.1", "3"], ["3"]] == (
         seen[:-1]
@@ -92,9 +95,9 @@ def test_the_first_outcome_of_a_step_counts():
         return [await flow.call(step), await flow.call(step)]
 
     run = Run(main)
-    run.settle("1", "first")
-    run.settle("1", "late")
-    run.settle("2", "second")
+    run.complete_step("1", "first")
+    run.complete_step("1", "late")
+    run.complete_step("2", "second")
 
     assert ["first", "second"] == run.outcome.unwrap()
 
@@ -104,7 +107,7 @@ def test_a_step_that_the_code_does_not_have_is_reported_with_its_line():
         await flow.call(step)
 
     with pytest.raises(Mismatch, match=r"'charge' as step 1, .* 'step' as step 1 \(.*\.py:\d+\)"):
-        Run(main).settle("1", name="charge")
+        Run(main).complete_step("1", name="charge")
 
 
 def test_a_step_after_the_end_of_the_code_is_reported():
@@ -112,7 +115,7 @@ def test_a_step_after_the_end_of_the_code_is_reported():
         pass
 
     with pytest.raises(Mismatch, match="the code ends before it"):
-        Run(main).settle("1", name="charge")
+        Run(main).complete_step("1", name="charge")
 
 
 def test_a_branch_that_fails_cancels_the_others_and_the_block():
@@ -137,12 +140,12 @@ def test_a_branch_that_fails_cancels_the_others_and_the_block():
         await flow.sleep(1)
 
     run = Run(main)
-    run.settle("1.2.1", LookupError())
-    assert ["1.1.2"] == list(run.open)
-    run.settle("1.1.2")
+    run.complete_step("1.2.1", LookupError())
+    assert ["1.1.2"] == list(run.open_steps)
+    run.complete_step("1.1.2")
 
     assert ["branch", "main"] == heard
-    assert ["3"] == list(run.open)
+    assert ["3"] == list(run.open_steps)
 
 
 def test_cancelling_reaches_all_branches_and_then_what_waits_for_them():
@@ -169,7 +172,7 @@ def test_cancelling_reaches_all_branches_and_then_what_waits_for_them():
     run.cancel()  # what it does about that is not cancelled
 
     assert ["first", "second", "Cancelled"] == heard
-    run.settle("2")
+    run.complete_step("2")
     with pytest.raises(Cancelled):
         run.outcome.unwrap()
 
@@ -196,9 +199,9 @@ def test_signals_are_kept_until_the_code_waits_for_them():
 
     run = Run(main)
     for word in ("a", "b"):
-        run.signal("word", word)
-    run.settle("1")
-    run.signal("word", "c")
+        run.deliver_signal("word", word)
+    run.complete_step("1")
+    run.deliver_signal("word", "c")
 
     assert ["a", "b", "c"] == run.outcome.unwrap()
 
@@ -252,11 +255,11 @@ def paying(undone):
 def test_a_cancel_waits_for_a_call_and_does_not_interrupt_the_clean_up(second):
     undone = []
     run = Run(paying(undone))
-    run.settle("1", "paid")
+    run.complete_step("1", "paid")
     run.cancel()
-    assert ["2"] == list(run.open)
-    run.settle("2", second)
-    run.settle(next(iter(run.open)))
+    assert ["2"] == list(run.open_steps)
+    run.complete_step("2", second)
+    run.complete_step(next(iter(run.open_steps)))
 
     assert [("paid", Cancelled)] == undone
 
@@ -265,16 +268,16 @@ def test_a_payment_that_is_under_way_at_a_cancel_is_refunded():
     undone = []
     run = Run(paying(undone))
     run.cancel()
-    run.settle("1", "paid")
-    assert ["3"] == list(run.open)
-    run.settle("3")
+    run.complete_step("1", "paid")
+    assert ["3"] == list(run.open_steps)
+    run.complete_step("3")
 
     assert [("paid", Cancelled)] == undone
 
 
 def test_a_forced_cancel_abandons_a_call_that_never_ends():
     run = Run(paying([]))
-    run.cancel(records.FORCED)
+    run.cancel(records.FORCED_CANCEL)
 
     with pytest.raises(Cancelled):
         run.outcome.unwrap()
@@ -296,25 +299,25 @@ async def new(flow):
 
 def test_a_run_that_has_passed_a_change_keeps_the_old_code():
     run = Run(old)
-    run.signal("go")
-    run.settle("2")
+    run.deliver_signal("go")
+    run.complete_step("2")
 
-    assert "step" == Run(new, run.stored).open["3"].name
+    assert "step" == Run(new, run.stored).open_steps["3"].name
 
 
 def test_a_run_that_has_not_reached_a_change_uses_the_new_code_in_every_replay():
     run = Run(old)
-    run.signal("go")
+    run.deliver_signal("go")
     run = Run(new, run.stored)
-    run.settle("2", name="sleep")
-    run.settle("3")
+    run.complete_step("2", name="sleep")
+    run.complete_step("3")
 
-    assert ["4"] == list(Run(new, run.stored).open)
+    assert ["4"] == list(Run(new, run.stored).open_steps)
 
 
 def test_old_code_does_not_continue_a_run_that_has_chosen_the_new_code():
     run = Run(new)
-    run.signal("go")
+    run.deliver_signal("go")
 
     with pytest.raises(Mismatch, match=r"no longer calls flow.version\('nap'\)"):
         Run(old, run.stored)
@@ -325,7 +328,7 @@ def test_the_call_of_a_retired_version_can_be_removed():
         flow.version("nap", retired=True)
         await old(flow)
 
-    assert ["1"] == list(Run(old, Run(retired).stored).open)
+    assert ["1"] == list(Run(old, Run(retired).stored).open_steps)
 
 
 def test_a_retry_repeats_a_step_with_a_new_key_and_keeps_its_siblings():
@@ -341,16 +344,16 @@ def test_a_retry_repeats_a_step_with_a_new_key_and_keeps_its_siblings():
 
     run, places = Run(main), ["1", "2.1.1", "2.2.1", "3"]
     for place, value in zip(places, [None, LookupError(), None, None], strict=True):
-        run.settle(place, value)
-    keys = [run.history.key(place) for place in places]
+        run.complete_step(place, value)
+    keys = [run.history.step_key(place) for place in places]
     retry = Record(records.RETRY, place="2.1.1", epoch="0.0")
     run = Run(main, [*run.stored, retry, retry])
 
-    assert ["2.1.1"] == list(run.open)
-    same = [run.history.key(place) == key for place, key in zip(places, keys, strict=True)]
+    assert ["2.1.1"] == list(run.open_steps)
+    same = [run.history.step_key(place) == key for place, key in zip(places, keys, strict=True)]
     assert [True, False, True, False] == same
-    run.settle("2.1.1", LookupError(), epoch="0.0")  # from a worker that was taken for dead
-    run.settle("2.1.1")
+    run.complete_step("2.1.1", LookupError(), epoch="0.0")  # from a worker that was taken for dead
+    run.complete_step("2.1.1")
     assert run.outcome.unwrap() is None
 
 

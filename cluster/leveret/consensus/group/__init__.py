@@ -1,1 +1,1 @@
-"""One group on one node."""
+"""One node's replica of a Raft group, and the actor that runs it."""

@@ -1,10 +1,10 @@
-"""One Raft group on one node, as others see it: an actor, and its face to the broker.
+"""The actor that runs one Raft group on one node, and the broker's interface to it.
 
-`member` does the work. Here is who asks for it, and when it is done: in `flush`, once a batch of
-messages, and as long as nobody has anything to say, not at all.
+`RaftMember` contains the Raft logic. This actor runs that logic once per batch of messages, in
+`flush`.
 
-There is no restart: a group that failed has a machine or a log in an unknown state, so its error
-ends the process.
+The actor is never restarted. After an error, its state machine or log is in an unknown state, so
+the process stops.
 """
 
 from __future__ import annotations
@@ -15,37 +15,37 @@ from typing import Any, NamedTuple
 from leveret.actors import Actor
 from leveret.consensus.config import COMMAND_BYTES_MAX
 from leveret.consensus.durability import Durability
-from leveret.consensus.entries import unseal
-from leveret.consensus.group.member import Member
+from leveret.consensus.entries import unframe_entry
+from leveret.consensus.group.member import RaftMember
+from leveret.consensus.group.reconciler import is_configuration_committed, is_reconciled
 from leveret.consensus.group.status import GroupStatus, PeerStatus
-from leveret.consensus.group.steering import is_settled, is_steered
 from leveret.consensus.membership import Configuration
 from leveret.consensus.messages import (
-    FOR_THE_LOG,
-    Beat,
-    EntriesPart,
+    REPLICATION_MESSAGES,
+    EntriesChunk,
     FetchEntries,
-    FetchState,
-    Heard,
-    Leads,
+    FetchSnapshot,
+    Heartbeat,
+    HeartbeatResponse,
+    LeaderAnnouncement,
     Message,
-    StatePart,
+    SnapshotChunk,
 )
-from leveret.consensus.raft.vouching import Vouching
-from leveret.consensus.snapshots.retention import STEP_BYTES
-from leveret.consensus.state.sessions import Done
+from leveret.consensus.raft.quiescence import CoalescedHeartbeats
+from leveret.consensus.snapshots.retention import BYTES_PER_WORK_UNIT
+from leveret.consensus.state.sessions import ReplyCallback
 from leveret.transport import NodeId
 
 
-class Received(NamedTuple):
-    """A message of a peer."""
+class PeerMessage(NamedTuple):
+    """A Raft message from another node."""
 
     sender: NodeId
     message: Message
 
 
 class LinkChanged(NamedTuple):
-    """The link to a peer is up or down. incarnation: of the data folder at its other end."""
+    """The link to a peer went up or down. `incarnation` identifies the peer's data folder."""
 
     node: NodeId
     is_up: bool
@@ -53,163 +53,178 @@ class LinkChanged(NamedTuple):
 
 
 class Tick(NamedTuple):
-    """Time has passed."""
+    """The periodic timer message that drives elections and heartbeats."""
 
 
 class Wake(NamedTuple):
-    """There is work: submissions, durability, or more of the last batch."""
+    """Tells the actor to check for work, such as new submissions or a finished sync."""
 
 
-GroupMessage = Received | LinkChanged | Tick | Wake
+GroupMessage = PeerMessage | LinkChanged | Tick | Wake
 
 TICK, WAKE = Tick(), Wake()
 
 
 class Group(Actor[GroupMessage]):
-    """The actor of one member. Use `Replicas`, which feeds it.
+    """The actor for one node's member of a Raft group. `Replicas` creates and drives it.
 
-    vouching: for which groups nodes beat, and which are awake; of all groups of this node.
+    heartbeats: the coalesced heartbeats, shared by all groups of this node.
     """
 
-    def __init__(self, member: Member, vouching: Vouching) -> None:
-        self.number = member.number
+    def __init__(self, member: RaftMember, heartbeats: CoalescedHeartbeats) -> None:
+        self.group_id = member.group_id
         self.member = member
         member.wake = self.wake
-        self.now_ms = member.stamps.now_ms
-        """Gives the time that an entry would be stamped with now."""
-        self._vouching, self.is_resting = vouching, False
-        """Whether nobody need look at it: nodes beat for it (see `vouching`)."""
-        vouching.awake.add(self.number)
-        self._was_started = self._is_awake = False
+        self.now_ms = member.clock.now_ms
+        """A function that returns the timestamp that a new log entry would get now."""
+        self._heartbeats, self.is_quiesced = heartbeats, False
+        """Whether the group is idle and gets no ticks. The node's coalesced heartbeats then stand
+        in for the group's own."""
+        heartbeats.active_groups.add(self.group_id)
+        self._was_started = self._is_wake_pending = False
 
-    # What the broker uses.
+    # The interface for the broker.
 
     @property
     def leader(self) -> NodeId | None:
-        """Who leads, as far as this node knows; perhaps without having the majority any more."""
+        """The last known leader, which may have lost its majority since."""
         member = self.member
-        return (member.visit or member.engine).leader
+        return (member.leader_hint or member.engine).leader
 
     @property
     def is_leader(self) -> bool:
-        """Whether this node leads and has applied everything before its own term."""
+        """Whether this node is the leader and has applied all entries of earlier terms."""
         return self.member.engine.is_ready
 
     @property
     def term(self) -> int:
-        """The Raft term."""
+        """The current Raft term."""
         return self.member.engine.term
 
     @property
     def applied_index(self) -> int:
-        """The last entry that the machine has seen."""
+        """The index of the last entry that the state machine has applied."""
         return self.member.engine.applied_index
 
     @property
-    def applied_steps(self) -> int:
-        """How much work that was: entries, and as many more as their commands are worth."""
+    def applied_work_units(self) -> int:
+        """A measure of how much work this node has applied so far.
+
+        Each log entry counts as one unit, and so do every `BYTES_PER_WORK_UNIT` bytes of entry
+        data.
+        """
         member = self.member
-        size_bytes = member.retention.applied_bytes + member.applied.size_bytes
-        return self.applied_index + size_bytes // STEP_BYTES
+        size_bytes = member.retention.applied_bytes + member.applier.bytes_since_snapshot
+        return self.applied_index + size_bytes // BYTES_PER_WORK_UNIT
 
     @property
     def pending_bytes(self) -> int:
-        """What was submitted here and is not applied here."""
+        """The size of the commands that this node has submitted but not yet applied."""
         return self.member.outbox.pending_bytes
 
     def submit(
         self,
         command: bytes,
-        done: Done,
+        on_done: ReplyCallback,
         durability: Durability = Durability.SYNCED,
         *,
-        needs: int = 1,
+        required_format: int = 1,
     ) -> None:
-        """Have the machine of every member apply `command`, once and in order of submission.
+        """Replicate `command`, so that every member applies it once, in submission order.
 
-        done: called on the loop with this node's reply once this node has applied it; must not
-            raise. Never called if the process ends first, which tells nothing of the command.
-        durability: what the command waits for before it is applied.
         command: not empty, and no larger than `COMMAND_BYTES_MAX`.
-        needs: the format that it takes, should it be later than the agreed one.
+        on_done: called in the event loop with the reply, once this node has applied the command. It
+            must not raise. If the process ends first, it is never called, but the command may still
+            be applied.
+        durability: what the command must wait for before it is applied.
+        required_format: the format version that the command needs, if that is newer than the
+            cluster's.
         """
         assert 0 < len(command) <= COMMAND_BYTES_MAX, "empty, or too large for a message"
-        self.member.outbox.add(command, done, durability, max(needs, self.member.formats.agreed()))
-        (self.rouse if durability.waits_for_batch else self.wake)()
+        self.member.outbox.add(
+            command, on_done, durability, max(required_format, self.member.formats.agreed())
+        )
+        (self.unquiesce if durability.waits_for_batch else self.wake)()
 
-    def barrier(self, done: Callable[[], None]) -> None:
-        """Call `done` once this node has applied all that was committed before now.
+    def barrier(self, on_done: Callable[[], None]) -> None:
+        """Call `on_done` once this node has applied everything that is committed now.
 
-        Costs a round of messages and no entry. Never called as long as no majority is in reach.
+        This costs one round trip and no log entry. It waits for as long as no majority is
+        reachable.
         """
-        self.member.reads.add(done)
+        self.member.reads.add(on_done)
         self.wake()
 
-    def submitted(self, done: Callable[[], None]) -> None:
-        """Call `done` once all that was submitted here before now is applied here."""
+    def call_after_pending_applied(self, on_done: Callable[[], None]) -> None:
+        """Call `on_done` once this node has applied all commands that it has submitted so far."""
         if self.member.outbox.pending_bytes:
-            self.submit_nothing(done)
+            self.submit_no_op(on_done)
         else:
-            done()
+            on_done()
 
-    def submit_nothing(self, done: Callable[[], None]) -> None:
-        """Submit a command that the machine never sees; call `done` once it is applied here."""
-        self.member.outbox.add(b"", lambda _: done())
+    def submit_no_op(self, on_done: Callable[[], None]) -> None:
+        """Submit an empty command, and call `on_done` once this node has applied it."""
+        self.member.outbox.add(b"", lambda _: on_done())
         self.wake()
 
-    async def room(self) -> None:
-        """Wait while too much is pending; for edges. Returns at once if there is room."""
+    async def wait_for_room(self) -> None:
+        """Wait while too many bytes are pending. Actors must not call this."""
         member = self.member
         while member.outbox.pending_bytes > member.config.pending_bytes_high:
-            await member.room.park()
+            await member.blocked_submitters.park()
 
-    def entry(self, index: int, *, is_passing: bool = False) -> memoryview:
-        """Return the content of log entry `index`, which the machine counts as live.
+    def read_entry(self, index: int, *, skip_cache: bool = False) -> memoryview:
+        """Return the payload of the log entry at `index`.
 
-        is_passing: see `GroupLog.command_at`.
+        skip_cache: don't cache the entry, because it won't be read again.
 
-        Raises:
-            NoSuchEntry: it is neither in the log nor live.
+        Raises `NoSuchEntry` unless the entry is in the log, or was trimmed but is still in use by
+        the state machine.
         """
-        return unseal(self.member.log.command_at(index, is_passing=is_passing))
+        return unframe_entry(self.member.log.command_at(index, skip_cache=skip_cache))
 
-    def on_role(self, listener: Callable[[], None]) -> None:
-        """Call `listener` after leader, term or readiness have changed."""
+    def on_role_change(self, listener: Callable[[], None]) -> None:
+        """Call `listener` whenever the leader, the term or the leader's readiness changes."""
         self.member.role_listeners.append(listener)
 
     def on_applied(self, listener: Callable[[], None]) -> None:
-        """Call `listener` once after a batch of entries was applied."""
+        """Call `listener` after each batch of applied entries."""
         self.member.applied_listeners.append(listener)
 
     @property
     def snapshot_index(self) -> int:
-        """The last entry that a saved snapshot covers; 0 without one."""
-        return self.member.retention.index
+        """The last index that a saved snapshot covers, or 0 if there is no snapshot."""
+        return self.member.retention.snapshot_index
 
-    def transfer(self, node: NodeId) -> bool:
-        """Begin to hand leadership over; False if this node does not lead or the other is down."""
-        self.member.submissions.hurry(self.member.engine, self.member.up)
-        is_begun = self.member.engine.transfer(node)
+    def transfer_leadership(self, node: NodeId) -> bool:
+        """Start to transfer the leadership to `node`.
+
+        Return False if this node isn't the leader, or if `node` is down.
+        """
+        self.member.submissions.propose_all(self.member.engine, self.member.connected_nodes)
+        has_started = self.member.engine.transfer_leadership(node)
         self.wake()
-        return is_begun
+        return has_started
 
     def step_down(self) -> None:
-        """Stop leading without a successor; the members then elect one."""
-        self.rouse()
+        """Give up the leadership without naming a successor."""
+        self.unquiesce()
         self.member.engine.step_down()
         self.wake()
 
-    def lend(self, request: FetchState | FetchEntries) -> StatePart | EntriesPart | None:
-        """Return a part of the newest snapshot, or of the log; None if there is none to be had."""
-        self.rouse()  # with time it gives back what it keeps for this
-        return self.member.lend(request)
+    def read_transfer_chunk(
+        self, request: FetchSnapshot | FetchEntries
+    ) -> SnapshotChunk | EntriesChunk | None:
+        """Return the requested chunk of the newest snapshot or the log, or None if unavailable."""
+        self.unquiesce()  # The group needs ticks to release the cached snapshot later.
+        return self.member.read_transfer_chunk(request)
 
     def status(self) -> GroupStatus:
-        """Return what there is to know, for operators."""
+        """Return the group's status, for operators."""
         engine, log = self.member.engine, self.member.log
         last, members = engine.last_index, self.configuration
         return GroupStatus(
-            number=self.number,
+            number=self.group_id,
             role=engine.role,
             term=engine.term,
             leader=self.leader,
@@ -221,95 +236,106 @@ class Group(Actor[GroupMessage]):
             durable_index=log.durable_index,
             snapshot_index=self.snapshot_index,
             pending_bytes=self.pending_bytes,
-            peers={node: PeerStatus(match, last - match) for node, match in engine.match().items()},
+            peers={
+                node: PeerStatus(match, last - match)
+                for node, match in engine.match_indexes().items()
+            },
             voters=dict(members.voters),
             learners=dict(members.learners),
-            is_settled=is_settled(engine),
-            is_installing=self.member.installing.is_any,
+            is_settled=is_configuration_committed(engine),
+            is_installing=self.member.snapshot_installer.is_active,
         )
 
     @property
     def configuration(self) -> Configuration:
-        """Who belongs to the group, as far as this node knows; nobody in a fresh data folder."""
+        """The group's members as far as this node knows; empty in a new data folder."""
         member = self.member
-        return (member.visit or member.engine).configuration
+        return (member.leader_hint or member.engine).configuration
 
     @property
-    def is_visited(self) -> bool:
-        """Whether this node has no vote, and so nothing of the group or not all; never group 0."""
-        return self.number > 0 and not self.member.engine.is_voter
+    def is_remote(self) -> bool:
+        """Whether this node isn't a voter of the group, and so has no complete replica.
 
-    # What `Replicas` uses.
+        This is always False for group 0, the catalog.
+        """
+        return self.group_id > 0 and not self.member.engine.is_voter
 
-    def became_durable(self) -> None:
-        """The journal is durable further: let go of what waited for it.
+    # The interface for `Replicas`.
 
-        What that allows is done at once, unless the actor is in the middle of something.
+    def on_durable(self) -> None:
+        """Continue the work that was waiting for the journal to be synced.
+
+        The work runs immediately, unless the actor is busy.
         """
         member = self.member
-        if not (member.engine.waits_for_disk or member.installing.is_any):
-            member.may_wait = False
-        elif self._is_at_work:
+        if not (member.engine.waits_for_disk or member.snapshot_installer.is_active):
+            member.may_need_sync = False
+        elif self._is_busy:
             self.wake()
-        elif member.engine.became_durable():
-            member.work()
+        elif member.engine.has_work_after_sync():
+            member.process_pending_work()
         else:
-            member.tell_peers()
+            member.send_outgoing()
 
     def wake(self) -> None:
-        """Let the actor look for work; cheap if it will anyway."""
-        if self._was_started and not self._is_awake:
-            self._is_awake = True
+        """Schedule the actor to check for work, unless it is already scheduled."""
+        if self._was_started and not self._is_wake_pending:
+            self._is_wake_pending = True
             self.ref.tell(WAKE)
 
-    def beat(self, desired: Configuration) -> bool:
-        """Do all that a tick would do, if that is a leader's beats at most; else return False.
+    def try_idle_tick(self, desired: Configuration) -> bool:
+        """Handle a tick without waking the actor. Return False if a full tick is needed.
 
-        Most groups have nothing to do most of the time, and there are many: so their actors are
-        not woken for it. desired: what `desired` gives, asked once for all groups.
+        This works if there is nothing to do except send heartbeats, which is true for most groups
+        most of the time.
+
+        desired: the desired membership, which the caller computes once for all groups.
         """
         member, engine = self.member, self.member.engine
         if (
-            self._is_at_work
+            self._is_busy
             or not engine.is_idle
             or not member.outbox.is_empty
             or not member.reads.is_idle
-            or member.lender.is_lending
-            or member.visitors.is_due
-            or not is_steered(engine, desired)
+            or member.snapshot_sender.is_sending
+            or member.non_members.needs_announcement
+            or not is_reconciled(engine, desired)
         ):
             return False
         engine.tick()
-        member.tell_peers()
-        if engine.is_idle and engine.rest():
-            self.is_resting = True
-            self._vouching.awake.discard(self.number)
+        member.send_outgoing()
+        if engine.is_idle and engine.try_quiesce():
+            self.is_quiesced = True
+            self._heartbeats.active_groups.discard(self.group_id)
         return engine.is_idle
 
-    def rouse(self) -> None:
-        """Have it looked at each tick again; before anything changes by which it rests."""
-        if self.is_resting:
-            self.is_resting = False
-            self._vouching.awake.add(self.number)
-            self.member.engine.rouse()
+    def unquiesce(self) -> None:
+        """Leave the quiesced (idle) state, so that the group gets ticks again.
 
-    def hear(self, sender: NodeId, message: Beat | Heard) -> None:
-        """Take a beat or its answer at once, if nothing waits that came before it."""
-        if self._is_at_work:
-            self.ref.tell(Received(sender, message))
+        Call this before any change that could give an idle group work to do.
+        """
+        if self.is_quiesced:
+            self.is_quiesced = False
+            self._heartbeats.active_groups.add(self.group_id)
+            self.member.engine.unquiesce()
+
+    def receive_heartbeat(self, sender: NodeId, message: Heartbeat | HeartbeatResponse) -> None:
+        """Handle a heartbeat or its response immediately, unless earlier messages are queued."""
+        if self._is_busy:
+            self.ref.tell(PeerMessage(sender, message))
             return
         self.member.engine.step(sender, message)
-        self.member.tell_peers()
-        if self.member.reads.are_asked_for:
+        self.member.send_outgoing()
+        if self.member.reads.has_open_rounds:
             self.wake()
 
     @property
-    def _is_at_work(self) -> bool:
-        """Whether the actor has messages, or waits for something in the middle of its work."""
-        is_waiting = self.member.installing.is_any or self.member.is_leaving
+    def _is_busy(self) -> bool:
+        """Whether the actor has queued messages or is in the middle of asynchronous work."""
+        is_waiting = self.member.snapshot_installer.is_active or self.member.is_leaving
         return not self._was_started or self.ref.queued > 0 or is_waiting
 
-    # The actor.
+    # The `Actor` interface.
 
     async def start(self) -> None:
         self._was_started = True
@@ -317,11 +343,11 @@ class Group(Actor[GroupMessage]):
 
     def receive(self, message: GroupMessage) -> None:
         member = self.member
-        if type(message) is Received and type(message.message) in FOR_THE_LOG:
+        if type(message) is PeerMessage and type(message.message) in REPLICATION_MESSAGES:
             if not member.is_leaving:
                 member.engine.step(message.sender, message.message)
             return
-        member.must_look = True
+        member.needs_processing = True
         match message:
             case Wake():
                 pass
@@ -329,26 +355,30 @@ class Group(Actor[GroupMessage]):
                 member.tick()
             case LinkChanged(node, is_up, incarnation):
                 if is_up:
-                    member.connected(node, incarnation)
+                    member.on_connected(node, incarnation)
                 else:
-                    member.disconnected(node)
-            case Received(sender, received) if not member.is_leaving or type(received) is Leads:
-                member.receive(sender, received)
+                    member.on_disconnected(node)
+            case PeerMessage(sender, peer_message) if (
+                not member.is_leaving or type(peer_message) is LeaderAnnouncement
+            ):
+                member.receive(sender, peer_message)
 
     def flush(self) -> Coroutine[Any, Any, None] | None:
-        self._is_awake = False
-        if self.is_resting:
-            self.rouse()
+        self._is_wake_pending = False
+        if self.is_quiesced:
+            self.unquiesce()
         member = self.member
-        if member.installing.is_any:
-            return member.install_and_work()
+        if member.snapshot_installer.is_active:
+            return member.continue_snapshot_install()
         if member.is_leaving:
-            return member.leave_and_work()
-        is_new = member.must_look or member.engine.is_role_new or member.log.is_taken_back
-        if is_new or not member.engine.is_idle:
-            member.work()
+            return member.leave_group()
+        needs_processing = (
+            member.needs_processing or member.engine.role_changed or member.log.needs_rollback
+        )
+        if needs_processing or not member.engine.is_idle:
+            member.process_pending_work()
         else:
-            member.tell_peers()
-            if member.retention.index > member.log.first_index + 1:
-                member.trim()
+            member.send_outgoing()
+            if member.retention.snapshot_index > member.log.first_index + 1:
+                member.trim_log()
         return None

@@ -1,8 +1,8 @@
-"""One member of one Raft group: what it does with what it is told, and all that it keeps.
+"""The state and logic of one member of a Raft group.
 
-Owns the engine, the machine's life (restore, apply, snapshot), the submissions of this node and,
-while it leads, those of all nodes. It knows the network as a `send` function and the disk as a
-log that becomes durable by itself. `group` says when it works.
+A member owns the Raft engine, the state machine (restore, apply, snapshot) and this node's
+submissions. As the leader, it also takes the submissions of the other nodes. It does no I/O itself,
+and its `Group` actor decides when it runs.
 """
 
 from __future__ import annotations
@@ -15,100 +15,99 @@ from random import Random
 import trio
 
 from leveret.consensus.config import GroupConfig
-from leveret.consensus.entries import Batch, seal_configuration
-from leveret.consensus.formats import Formats
-from leveret.consensus.group.reads import Reads
-from leveret.consensus.group.steering import Steering, is_abreast
-from leveret.consensus.group.submissions import Stamps, Submissions
-from leveret.consensus.group.visitors import Visit, forget
+from leveret.consensus.entries import Batch, frame_configuration
+from leveret.consensus.formats import FormatVersions
+from leveret.consensus.group.non_members import LeaderHint, delete_replica
+from leveret.consensus.group.reads import ReadIndexTracker
+from leveret.consensus.group.reconciler import MembershipReconciler, can_take_leadership
+from leveret.consensus.group.submissions import GroupClock, SubmissionPipeline
 from leveret.consensus.membership import Configuration
 from leveret.consensus.messages import (
     INDEX_MAX,
-    ApplyEarly,
-    AskHeld,
-    EntriesPart,
+    ApplySpeculatively,
+    BatchReplies,
+    EntriesChunk,
     FetchEntries,
-    FetchState,
-    Held,
-    Leads,
+    FetchSnapshot,
+    FindLeader,
+    LeaderAnnouncement,
+    LeadershipTransferRequest,
+    MemoryAck,
+    MemoryAckRequest,
     Message,
-    Offer,
     PreVoteRequest,
-    ReadGrant,
-    ReadRequest,
-    Replies,
-    Resume,
-    Seek,
-    Stale,
-    StatePart,
-    Submit,
-    TransferRequest,
+    ReadIndexRequest,
+    ReadIndexResponse,
+    ResumeSubmissions,
+    SnapshotChunk,
+    SnapshotOffer,
+    StaleTerm,
+    SubmitBatch,
 )
-from leveret.consensus.raft.engine import Engine, SnapshotMark, check_continues
-from leveret.consensus.raft.guard import Durability, Guard
-from leveret.consensus.raft.vouching import Resting, Vouching
-from leveret.consensus.snapshots.installs import (
-    Installing,
-    Lender,
+from leveret.consensus.raft.engine import RaftEngine, SnapshotPosition, check_log_matches_snapshot
+from leveret.consensus.raft.quiescence import CoalescedHeartbeats, Quiescence
+from leveret.consensus.raft.safety_guard import SafetyGuard, SyncProgress
+from leveret.consensus.snapshots.retention import LogRetention
+from leveret.consensus.snapshots.transfer import (
+    SnapshotInstaller,
+    SnapshotSender,
     SnapshotStore,
-    begin_log_anew,
-    check_whole,
-    finish_install,
+    check_log_intact,
+    finish_interrupted_install,
+    reset_log_to_snapshot,
 )
-from leveret.consensus.snapshots.retention import Retention
-from leveret.consensus.state.applying import Applied, Machine, PutAside
-from leveret.consensus.state.manifest import Manifest
+from leveret.consensus.state.applier import EntryApplier, PoisonCommand, StateMachine
+from leveret.consensus.state.manifest import SnapshotManifest
 from leveret.storage import GroupLog
 from leveret.transport import NodeId
 
 log = logging.getLogger(__name__)
 
 
-class Member:
-    """See the module. What has no underscore is for its `Group`.
+class RaftMember:
+    """One node's member of a Raft group. Its `Group` uses the public attributes.
 
-    incarnation: of this node's data folder (see `membership`).
-    desired: who is to be a member; whoever leads works towards it. Nobody if unknown.
-    boot: greater than at every earlier start of this node.
-    machine: fresh; restored and brought up to what is known to be committed before this returns.
-    snapshots: where the machine's state comes from at first, and a fetched one goes.
-    send: hands a message to the link of a node; False when there is none.
-    is_congested: whether so much is on its way to a node that what is large should wait.
-    vouching: for which groups nodes beat; of all groups of this node.
-    guard: another class only to show what a guard is for.
+    incarnation: identifies this node's data folder (see `membership`).
+    desired_membership: returns the membership that a leader should work towards; empty if unknown.
+    boot: increases with every start of this node.
+    machine: a new state machine, which the constructor restores up to the known commit index.
+    snapshots: the store for this group's snapshots.
+    send: sends a message to a node; returns False if there is no link.
+    is_congested: whether large messages to a node should wait.
+    heartbeats: the coalesced heartbeats, shared by all groups of this node.
+    guard_class: the class with Raft's safety checks. Tests pass a weakened one, to show why each
+        check is needed.
 
-    Raises:
-        BadSnapshot: log and snapshot do not fit, or the snapshot is not ours.
-        DamagedEntry: an entry is damaged that it needs to start.
-        MachineFailed: the machine raised while the log was replayed.
+    Raises `BadSnapshot` if the snapshot is malformed or doesn't match the log, `DamagedEntry` if a
+    needed entry is damaged, and `MachineFailed` if replaying the log fails.
     """
 
     def __init__(
         self,
-        number: int,
+        group_id: int,
         *,
         node: NodeId,
         incarnation: int,
-        desired: Callable[[], Configuration],
+        desired_membership: Callable[[], Configuration],
         boot: int,
         log: GroupLog,
-        durability: Durability,
+        sync_progress: SyncProgress,
         snapshots: SnapshotStore,
-        machine: Machine,
+        machine: StateMachine,
         send: Callable[[NodeId, int, Message], bool],
         is_congested: Callable[[NodeId], bool],
-        vouching: Vouching,
+        heartbeats: CoalescedHeartbeats,
         now_s: Callable[[], float],
         wall_clock_ms: Callable[[], int],
         rng: Random,
         config: GroupConfig | None = None,
-        formats: Formats | None = None,
-        put_aside: Callable[[PutAside], None] = lambda _: None,
-        guard: type[Guard] = Guard,
+        formats: FormatVersions | None = None,
+        quarantine: Callable[[PoisonCommand], None] = lambda _: None,
+        guard_class: type[SafetyGuard] = SafetyGuard,
     ) -> None:
-        self.number = number
+        self.group_id = group_id
         self.wake: Callable[[], None] = lambda: None
-        """Has it work soon. Its `Group` sets this."""
+        """A callback that schedules `process_pending_work`. The `Group` actor sets it."""
         self._node = node
         self._incarnation = incarnation
         self._boot = boot
@@ -116,444 +115,501 @@ class Member:
         self._snapshots = snapshots
         self._send = send
         self._is_congested = is_congested
-        self._vouching = vouching
+        self._heartbeats = heartbeats
         self._now_s = now_s
         self.config = config or GroupConfig()
-        self.formats = formats or Formats()
-        self._waits_at_gate = False
-        self.must_look = True
-        """Something has come that does not say what there is to do."""
-        self.may_wait = True
-        """For the disk; False saves all groups but one a look a sync."""
-        self.up: dict[NodeId, int] = {}
-        """Linked nodes, and their incarnations."""
-        self.visit: Visit | None = None
-        """Where this node is no member, who is and who leads."""
+        self.formats = formats or FormatVersions()
+        self._is_waiting_for_sync = False
+        self.needs_processing = True
+        """Whether the next flush must call `process_pending_work`, even if the engine is idle."""
+        self.may_need_sync = True
+        """Whether this member may be waiting for a disk sync. If not, it isn't notified when a sync
+        finishes."""
+        self.connected_nodes: dict[NodeId, int] = {}
+        """The incarnation of each connected node."""
+        self.leader_hint: LeaderHint | None = None
+        """The group's leader and members, if this node isn't a member."""
         self.is_leaving = False
-        self.room = trio.lowlevel.ParkingLot()
-        """Who waits until less is pending."""
+        self.blocked_submitters = trio.lowlevel.ParkingLot()
+        """The tasks that wait until fewer submitted bytes are pending."""
         self.role_listeners: list[Callable[[], None]] = []
         self.applied_listeners: list[Callable[[], None]] = []
-        self._role_seen: tuple[int, NodeId | None, bool] = (0, None, False)
-        self._applied_seen = 0
+        self._notified_role: tuple[int, NodeId | None, bool] = (0, None, False)
+        self._notified_applied_index = 0
 
-        def tell(to: NodeId, message: Message) -> bool:
-            return send(to, number, message)
+        def send_to_member(to: NodeId, message: Message) -> bool:
+            return send(to, group_id, message)
 
-        self.stamps = Stamps(wall_clock_ms)
-        self.applied = Applied(
-            number,
+        self.clock = GroupClock(wall_clock_ms)
+        self.applier = EntryApplier(
+            group_id,
             machine,
             node=node,
             boot=boot,
             log=log,
-            newest=snapshots.newest,
+            newest_snapshot=snapshots.newest,
             formats=self.formats,
-            put_aside=put_aside,
+            quarantine=quarantine,
         )
-        self.submissions = submissions = Submissions(
-            number,
+        self.submissions = submissions = SubmissionPipeline(
+            group_id,
             node,
             boot,
-            applied=self.applied,
-            stamps=self.stamps,
-            send=tell,
+            applier=self.applier,
+            clock=self.clock,
+            send=send_to_member,
             is_congested=is_congested,
             now_s=now_s,
             config=self.config,
             formats=self.formats,
         )
-        self.outbox, self.visitors = submissions.outbox, submissions.visitors
-        self.reads = Reads(node, boot, tell)
-        self.retention = Retention(self.config)
-        self.lender = Lender(log, snapshots.newest)
-        self.installing = Installing(log, durability, snapshots, tell)
-        self._steering = Steering(number, node, desired)
+        self.outbox, self.non_members = submissions.outbox, submissions.non_members
+        self.reads = ReadIndexTracker(node, boot, send_to_member)
+        self.retention = LogRetention(self.config)
+        self.snapshot_sender = SnapshotSender(log, snapshots.newest)
+        self.snapshot_installer = SnapshotInstaller(log, sync_progress, snapshots, send_to_member)
+        self._reconciler = MembershipReconciler(group_id, node, desired_membership)
         self._make_engine = partial(
-            Engine,
+            RaftEngine,
             node=node,
             incarnation=incarnation,
             log=log,
-            durability=durability,
-            apply=self._apply,
+            sync_progress=sync_progress,
+            apply=self._apply_entry,
             now_s=now_s,
             rng=rng,
             is_congested=is_congested,
             config=self.config.engine,
-            guard=guard,
-            resting=Resting(number, vouching),
+            guard_class=guard_class,
+            quiescence=Quiescence(group_id, heartbeats),
         )
 
-        self._load()
-        # Only now, as storage demands: the machine's state is that of the log.
-        log.live = machine.live_entries
-        # A gap in the journal leaves no trace of the old entries in it, but the state knows them.
-        missing = set(log.live()).difference(log.table.indexes, log.fetched)
+        self._load_state()
+        # Storage may ask which entries are still in use only after the state machine has caught up
+        # with the log.
+        log.live_entries = machine.live_entries
+        # If part of the journal is lost, the log doesn't know that entries are missing. The state
+        # machine still refers to them, so they are found this way.
+        missing = set(log.live_entries()).difference(log.table.indexes, log.fetched_entries)
         log.mark_damaged(dict.fromkeys(sorted(missing)))
 
-    def _load(self) -> None:
-        """Compute the state from the newest snapshot, and from what is committed after it."""
+    def _load_state(self) -> None:
+        """Restore the newest snapshot, and apply the committed entries after it."""
         snapshot = self._snapshots.newest()
-        check_whole(self.log, snapshot)
+        check_log_intact(self.log, snapshot)
         if snapshot is None:
-            self._renew_engine(None, Configuration())
+            self._restart_engine(None, Configuration())
         else:
-            finish_install(self.log, snapshot)
-            manifest = Manifest.decode(snapshot.state)
-            mark = SnapshotMark(snapshot.index, snapshot.term, snapshot.prev_term)
-            check_continues(self.log, mark)  # before the machine's state is touched
-            self._restore(mark, manifest, len(snapshot.state))
-            self._renew_engine(mark, manifest.configuration)
+            finish_interrupted_install(self.log, snapshot)
+            manifest = SnapshotManifest.decode(snapshot.state)
+            snapshot_position = SnapshotPosition(snapshot.index, snapshot.term, snapshot.prev_term)
+            # Check this before the state machine is changed.
+            check_log_matches_snapshot(self.log, snapshot_position)
+            self._restore_snapshot(snapshot_position, manifest, len(snapshot.state))
+            self._restart_engine(snapshot_position, manifest.configuration)
 
-    # Who leads.
+    # Leadership.
 
     @property
     def _leader(self) -> NodeId | None:
-        """Who leads, as far as this node knows."""
-        return (self.visit or self.engine).leader
+        """The last known leader."""
+        return (self.leader_hint or self.engine).leader
 
-    def seek_leadership(self) -> bool:
-        """Ask the leader to hand over to this node; False if that would not succeed now."""
+    def request_leadership(self) -> bool:
+        """Ask the leader to transfer the leadership to this node.
+
+        Return False if this node can't take over now.
+        """
         engine, leader = self.engine, self.engine.leader
         if leader is None or leader == self._node or self._node not in engine.configuration.voters:
             return False
-        is_able = engine.applied_index >= engine.commit_index
-        return is_able and self._send(leader, self.number, TransferRequest(engine.term))
+        is_caught_up = engine.applied_index >= engine.commit_index
+        return is_caught_up and self._send(
+            leader, self.group_id, LeadershipTransferRequest(engine.term)
+        )
 
-    # What it is told.
+    # Incoming events.
 
-    def connected(self, node: NodeId, incarnation: int) -> None:
-        """A link is up."""
-        self.up[node] = incarnation
-        self.engine.connected(node, incarnation)
-        self.visitors.is_due = True
+    def on_connected(self, node: NodeId, incarnation: int) -> None:
+        self.connected_nodes[node] = incarnation
+        self.engine.on_connected(node, incarnation)
+        self.non_members.needs_announcement = True
         if node == self._leader:
             self.outbox.rewind()
-            self.reads.rewind()
+            self.reads.retry()
 
-    def disconnected(self, node: NodeId) -> None:
-        """A link is down."""
-        self.up.pop(node, None)
-        self.engine.disconnected(node)
-        self.visitors.forget(node)
-        if self.visit is not None and self.visit.leader == node:
-            self.visit = self.visit._replace(leader=None)
+    def on_disconnected(self, node: NodeId) -> None:
+        self.connected_nodes.pop(node, None)
+        self.engine.on_disconnected(node)
+        self.non_members.forget(node)
+        if self.leader_hint is not None and self.leader_hint.leader == node:
+            self.leader_hint = self.leader_hint._replace(leader=None)
 
     def tick(self) -> None:
-        """Time has passed."""
+        """Run the timers for elections, membership changes and retries."""
         self.engine.tick()
-        self.visitors.is_due |= self._leader is None and not self.outbox.is_empty
-        if self.visitors.is_due:  # before the next step, behind which nobody is told for a while
-            self.submissions.greet(self.engine, self.up)
+        self.non_members.needs_announcement |= self._leader is None and not self.outbox.is_empty
+        if (
+            self.non_members.needs_announcement
+        ):  # Announce first, because a membership change would delay the announcement.
+            self.submissions.announce_or_find_leader(self.engine, self.connected_nodes)
         members = self.engine.configuration
-        self._steering.tick(self.engine)
-        self.visitors.is_due |= self.engine.configuration is not members
-        now_s, stall_s = self._now_s(), self.config.stall_s
+        self._reconciler.tick(self.engine)
+        self.non_members.needs_announcement |= self.engine.configuration is not members
+        now_s, stall_s = self._now_s(), self.config.resend_timeout_s
         self.outbox.tick(now_s, stall_s)
-        if not self.log.is_taken_back:
-            self.outbox.committed(self.log.commit_index)
+        if not self.log.needs_rollback:
+            self.outbox.on_committed(self.log.commit_index)
         self.reads.tick(self.engine, now_s, stall_s)
-        self.lender.forget(now_s)
+        self.snapshot_sender.expire_pins(now_s)
 
     def receive(self, sender: NodeId, message: Message) -> None:
-        """Take a message of a peer that is not for the log alone."""
+        """Handle any message from a peer except `AppendEntries` and its response."""
         match message:
-            case Submit():
+            case SubmitBatch():
                 if self.engine.is_ready:
-                    self.submissions.offer(Batch(sender, *message))
-            case AskHeld() | Held() | ApplyEarly():
-                self.engine.step_early(sender, message)
-            case Resume(term, boot, sequence):
+                    self.submissions.receive_batch(Batch(sender, *message))
+            case MemoryAckRequest() | MemoryAck() | ApplySpeculatively():
+                self.engine.step_speculative(sender, message)
+            case ResumeSubmissions(term, boot, sequence):
                 if term >= self.engine.term and sender == self._leader:
                     self.outbox.rewind(sequence if boot == self._boot else 0)
-            case Replies(boot, sequence, replies):
-                self.submissions.answered(boot, sequence, replies)
-            case Leads(term):
+            case BatchReplies(boot, sequence, replies):
+                self.submissions.on_replies(boot, sequence, replies)
+            case LeaderAnnouncement(term):
                 if term < self.engine.term:
-                    self._send(sender, self.number, Stale(self.engine.term))
-                elif self.visit is None or term >= self.visit.term:
-                    self.visit, self.is_leaving = Visit.of(sender, message), True
-                    self.installing.give_up()
-            case Seek():
-                # Who visits itself would ask in turn, and so they all would for ever.
-                self.visitors.is_due |= self.engine.is_ready
-            case ReadRequest(number):
+                    self._send(sender, self.group_id, StaleTerm(self.engine.term))
+                elif self.leader_hint is None or term >= self.leader_hint.term:
+                    self.leader_hint, self.is_leaving = (
+                        LeaderHint.from_announcement(sender, message),
+                        True,
+                    )
+                    self.snapshot_installer.cancel()
+            case FindLeader():
+                # Only the leader answers. Otherwise non-members would ask each other forever.
+                self.non_members.needs_announcement |= self.engine.is_ready
+            case ReadIndexRequest(request_id):
                 if self.engine.is_ready:
-                    self.reads.asked(sender, number)
-            case ReadGrant(number, index):
-                self.reads.granted(number, index)
-            case TransferRequest(term):
-                if term == self.engine.term and is_abreast(self.engine, sender):
-                    self.engine.transfer(sender)
-            case Offer(term, first_index):
+                    self.reads.on_request(sender, request_id)
+            case ReadIndexResponse(request_id, index):
+                self.reads.on_read_index_response(request_id, index)
+            case LeadershipTransferRequest(term):
+                if term == self.engine.term and can_take_leadership(self.engine, sender):
+                    self.engine.transfer_leadership(sender)
+            case SnapshotOffer(term, first_index):
                 self.engine.step(sender, message)
                 if term == self.engine.term and sender == self.engine.leader:
-                    self.installing.offered(self.engine, sender, first_index)
-            case FetchState() | FetchEntries():
-                answer = self.lend(message, is_congested=self._is_congested(sender))
-                if answer is not None:
-                    self._send(sender, self.number, answer)
-            case StatePart() | EntriesPart():
-                self.installing.take(message)
+                    self.snapshot_installer.on_snapshot_offer(self.engine, sender, first_index)
+            case FetchSnapshot() | FetchEntries():
+                response = self.read_transfer_chunk(
+                    message, is_congested=self._is_congested(sender)
+                )
+                if response is not None:
+                    self._send(sender, self.group_id, response)
+            case SnapshotChunk() | EntriesChunk():
+                self.snapshot_installer.receive(message)
             case _:
                 if isinstance(message, PreVoteRequest) and self.engine.is_ready:
-                    # Of one that has not heard that it left.
-                    known = self.visit or self.engine
-                    self.visitors.is_due |= sender not in known.configuration.voters
+                    # The sender may not know yet that it was removed.
+                    known = self.leader_hint or self.engine
+                    self.non_members.needs_announcement |= sender not in known.configuration.voters
                 self.engine.step(sender, message)
 
-    # What it does.
+    # Processing.
 
-    def work(self) -> None:
-        """Do all that can be done now; come back if entries are left to apply."""
-        self.must_look = False
-        if self.log.is_taken_back:
-            self._take_back()
+    def process_pending_work(self) -> None:
+        """Do all pending work, and schedule another call if entries remain to be applied."""
+        self.needs_processing = False
+        if self.log.needs_rollback:
+            self._roll_back()
         engine, submissions = self.engine, self.submissions
-        is_more = engine.advance()
-        # Most of the time most of this has nothing to do, which costs no call to find out.
-        if engine.is_role_new or self.visit is not None or self.applied.is_computed_again:
-            self._note_role()
+        has_more = engine.advance()
+        # Most of these steps usually have nothing to do, so their flags are checked here to save
+        # function calls.
+        if engine.role_changed or self.leader_hint is not None or self.applier.was_replayed:
+            self._check_role_change()
         if self.outbox.has_unsent:
-            if engine.is_alone and self.log.gate.is_closed and self.outbox.waits_for_idle_disk:
-                self._wait_at_gate()
+            if (
+                engine.is_only_voter
+                and self.log.sync_barrier.is_closed
+                and self.outbox.waits_for_idle_disk
+            ):
+                self._propose_after_sync()
             else:
                 self.outbox.waits_for_idle_disk = True
-                self.must_look = not submissions.hand_in(engine, self._reached_leader())
-        if submissions.intake.size_bytes and submissions.propose(engine, self.up):
-            is_more = engine.advance()
-        if self.reads.are_any:
-            leader, now_s = self._reached_leader(), self._now_s()
-            if self.reads.work(engine, leader, now_s):
-                is_more = engine.advance()
-        if submissions.resume:
-            submissions.send_resumes(engine)
-        self.tell_peers()
-        if self.retention.index > self.log.first_index + 1:
-            self.trim()
-        self._tell()
-        if is_more:
+                self.needs_processing = not submissions.send_to_leader(
+                    engine, self._reachable_leader()
+                )
+        if submissions.proposals.size_bytes and submissions.propose(engine, self.connected_nodes):
+            has_more = engine.advance()
+        if self.reads.has_work:
+            leader, now_s = self._reachable_leader(), self._now_s()
+            if self.reads.process_requests(engine, leader, now_s):
+                has_more = engine.advance()
+        if submissions.nodes_to_resume:
+            submissions.send_resume_requests(engine)
+        self.send_outgoing()
+        if self.retention.snapshot_index > self.log.first_index + 1:
+            self.trim_log()
+        self._notify_applied()
+        if has_more:
             self.wake()
 
-    def _take_back(self) -> None:
-        """Undo the early entries that the log has lost, and submit this node's part again."""
+    def _roll_back(self) -> None:
+        """Undo speculatively applied entries that the log has lost.
+
+        This node's commands in those entries are submitted again.
+        """
         log.warning(
             "several nodes failed at once. Queues that do not wait for the disk (x-durability: "
             "written) may have lost their newest messages",
-            extra={"group": self.number},
+            extra={"group": self.group_id},
         )
-        self.log.begin_again()
-        self.installing.give_up()
-        self.applied.forget()
-        self._load()
-        self.applied.is_computed_again = True
-        self._applied_seen = 0
-        self.outbox.take_back()
-        # Of the batches that the snapshot contains, nobody here knows the replies.
-        boot, sequence = self.applied.sessions.position(self._node)
-        self.submissions.answered(boot, sequence - len(self.applied.completed), ())
+        self.log.finish_rollback()
+        self.snapshot_installer.cancel()
+        self.applier.reset()
+        self._load_state()
+        self.applier.was_replayed = True
+        self._notified_applied_index = 0
+        self.outbox.requeue_speculative()
+        # The replies to the batches in the snapshot are no longer known.
+        boot, sequence = self.applier.sessions.last_applied_batch(self._node)
+        self.submissions.on_replies(boot, sequence - len(self.applier.completed_batches), ())
 
-    def _wait_at_gate(self) -> None:
-        """Have what comes while the disk is busy go together: no sooner would it be durable."""
-        if not self._waits_at_gate:
-            self._waits_at_gate = True
-            self.log.gate.between(self._pass_gate)
+    def _propose_after_sync(self) -> None:
+        """Hold new commands until the current disk sync ends, and then propose them together.
 
-    def _pass_gate(self) -> None:
-        self._waits_at_gate = self.outbox.waits_for_idle_disk = False
-        self.must_look = True
+        Proposing them now wouldn't make them durable any sooner.
+        """
+        if not self._is_waiting_for_sync:
+            self._is_waiting_for_sync = True
+            self.log.sync_barrier.call_after_current_sync(self._on_sync_finished)
+
+    def _on_sync_finished(self) -> None:
+        self._is_waiting_for_sync = self.outbox.waits_for_idle_disk = False
+        self.needs_processing = True
         self.wake()
 
-    def _reached_leader(self) -> NodeId | None:
-        """Return who takes submissions and requests now, if this node can reach it."""
+    def _reachable_leader(self) -> NodeId | None:
+        """Return the leader if it is reachable and takes requests, or else None."""
         if self.engine.is_ready:
             return self._node
         leader = self._leader
-        return leader if leader != self._node and leader in self.up else None
+        return leader if leader != self._node and leader in self.connected_nodes else None
 
-    def tell_peers(self) -> None:
-        """Send what may leave now."""
-        self.may_wait = True
-        if self.up or not self.engine.is_alone:
-            for node, message in self.engine.outgoing():
-                self._send(node, self.number, message)
+    def send_outgoing(self) -> None:
+        """Send the engine's outgoing messages."""
+        self.may_need_sync = True
+        if self.connected_nodes or not self.engine.is_only_voter:
+            for node, message in self.engine.take_outgoing():
+                self._send(node, self.group_id, message)
 
-    def _note_role(self) -> None:
-        """See what has changed, and begin anew with a new leader."""
+    def _check_role_change(self) -> None:
+        """Reset per-leader state and notify listeners if the leader, term or readiness changed."""
         engine = self.engine
-        engine.is_role_new = False
+        engine.role_changed = False
         term, leader, is_ready = engine.term, engine.leader, engine.is_ready
-        self._vouching.take_back(self.number, None if leader is None else term)
+        self._heartbeats.withdraw_stale_claims(self.group_id, None if leader is None else term)
         if leader is not None:
-            self.visit = None  # a member from now on
-        elif self.visit is not None:
-            term, leader = self.visit.term, self.visit.leader
+            self.leader_hint = None  # this node is a member now
+        elif self.leader_hint is not None:
+            term, leader = self.leader_hint.term, self.leader_hint.leader
         role = term, leader, is_ready
-        if role == self._role_seen:
-            if self.applied.is_computed_again:
-                self._tell_role()
+        if role == self._notified_role:
+            if self.applier.was_replayed:
+                self._notify_role_listeners()
             return
-        self._role_seen = role
-        self.submissions.begin_anew(engine, self.up)
-        self.reads.begin_anew()
-        self._steering.begin_anew()
-        about = {"group": self.number, "term": term, "leader": leader, "ready": is_ready}
-        level = logging.DEBUG if engine.is_alone else logging.INFO  # alone, it always leads
-        log.log(level, "the leadership of a Raft group changed", extra=about)
-        self._tell_role()
+        self._notified_role = role
+        self.submissions.on_role_change(engine, self.connected_nodes)
+        self.reads.on_role_change()
+        self._reconciler.on_role_change()
+        fields = {"group": self.group_id, "term": term, "leader": leader, "ready": is_ready}
+        level = (
+            logging.DEBUG if engine.is_only_voter else logging.INFO
+        )  # a single node always leads
+        log.log(level, "the leadership of a Raft group changed", extra=fields)
+        self._notify_role_listeners()
 
-    def _tell_role(self) -> None:
-        self.applied.is_computed_again = False
+    def _notify_role_listeners(self) -> None:
+        self.applier.was_replayed = False
         for listener in self.role_listeners:
             listener()
 
-    # Applying. Called by the engine, in the constructor too.
+    # The engine calls `_apply_entry`, even while the constructor is still running.
 
-    def _apply(self, index: int, payload: memoryview) -> None:
-        self.applied.apply(index, payload)
-        self.stamps.follow(self.applied.stamp_ms)
-        # While a ready leader has entries in flight, all that is applied is its own.
-        self.submissions.in_flight = max(self.submissions.in_flight - 1, 0)
+    def _apply_entry(self, index: int, payload: memoryview) -> None:
+        self.applier.apply(index, payload)
+        self.clock.advance_to(self.applier.timestamp_ms)
+        # If a ready leader has entries in flight, then the entry just applied is one of those
+        # entries.
+        self.submissions.entries_in_flight = max(self.submissions.entries_in_flight - 1, 0)
 
-    def _tell(self) -> None:
-        """Give replies, and tell that something was applied."""
+    def _notify_applied(self) -> None:
+        """Deliver replies, and notify the listeners and readers of newly applied entries."""
         applied_index = self.engine.applied_index
-        is_applied = self._applied_seen != applied_index
-        if is_applied:
-            if self.applied.completed:
-                early_index = applied_index if applied_index > self.log.commit_index else 0
-                for sequence, replies in self.applied.take_completed():
-                    self.submissions.applied(sequence, replies, early_index)
-            if self.visitors.nodes:
-                self.visitors.answer()
-            self._applied_seen = applied_index
+        has_new_entries = self._notified_applied_index != applied_index
+        if has_new_entries:
+            if self.applier.completed_batches:
+                speculative_index = applied_index if applied_index > self.log.commit_index else 0
+                for sequence, replies in self.applier.take_completed_batches():
+                    self.submissions.on_applied(sequence, replies, speculative_index)
+            if self.non_members.last_reply_by_node:
+                self.non_members.send_replies()
+            self._notified_applied_index = applied_index
             for listener in self.applied_listeners:
                 listener()
-        if self.reads.are_any:
-            is_visited = self.number > 0 and not self.engine.is_voter
-            self.reads.tell(INDEX_MAX if is_visited else applied_index)
-        if self.room and self.outbox.pending_bytes <= self.config.pending_bytes_high // 2:
-            self.room.unpark_all()
-        if is_applied and (self.outbox.may_send or self.submissions.intake.size_bytes):
-            # What gathered behind a full window may go now.
+        if self.reads.has_work:
+            is_remote = self.group_id > 0 and not self.engine.is_voter
+            self.reads.release_readers(INDEX_MAX if is_remote else applied_index)
+        if (
+            self.blocked_submitters
+            and self.outbox.pending_bytes <= self.config.pending_bytes_high // 2
+        ):
+            self.blocked_submitters.unpark_all()
+        if has_new_entries and (
+            self.outbox.can_make_batch or self.submissions.proposals.size_bytes
+        ):
+            # Commands that were held back by the limit on entries in flight can be sent now.
             self.wake()
 
-    # Snapshots, and the log before them.
+    # Snapshots and log trimming.
 
     def is_snapshot_due(self) -> bool:
-        """Whether enough was applied since the last snapshot, and one can be taken now."""
-        is_due = self.retention.is_due(self.applied.entries, self.applied.size_bytes)
+        """Return whether a snapshot is due and can be taken now."""
+        is_due = self.retention.is_snapshot_due(
+            self.applier.entries_since_snapshot, self.applier.bytes_since_snapshot
+        )
         return is_due and self._may_take_snapshot
 
     @property
     def _may_take_snapshot(self) -> bool:
-        """A snapshot must not run ahead of the durable log; for early entries, its saving waits."""
-        return self.engine.applied_index <= max(self.log.durable_index, self.log.early_index)
+        """Whether every applied entry is on disk or was applied speculatively.
 
-    def take_snapshot(self) -> tuple[SnapshotMark, bytes] | None:
-        """Return the state and where it was taken; None if that isn't possible now.
+        A snapshot with speculative entries is saved only after they are committed.
+        """
+        return self.engine.applied_index <= max(self.log.durable_index, self.log.speculative_index)
+
+    def take_snapshot(self) -> tuple[SnapshotPosition, bytes] | None:
+        """Return the snapshot's position and data, or None if that isn't possible now.
 
         Save it only if `GroupLog.wait_committed`, called right after this, returns True.
         """
         index = self.engine.applied_index
         if index <= self.log.first_index or not self._may_take_snapshot:
             return None
-        mark = SnapshotMark(index, self.log.term_at(index), self.log.term_at(index - 1))
-        size_bytes = self.applied.size_bytes
-        state = self.applied.manifest(self.engine.configuration_at(index)).encode()
-        self.retention.taken(len(state), size_bytes)
-        return mark, state
+        snapshot_position = SnapshotPosition(
+            index, self.log.term_at(index), self.log.term_at(index - 1)
+        )
+        size_bytes = self.applier.bytes_since_snapshot
+        state = self.applier.take_snapshot(self.engine.configuration_at(index)).encode()
+        self.retention.on_snapshot_taken(len(state), size_bytes)
+        return snapshot_position, state
 
-    def lend(
-        self, request: FetchState | FetchEntries, *, is_congested: bool = False
-    ) -> StatePart | EntriesPart | None:
-        """Return a part of the newest snapshot, or of the log; None if there is none to be had."""
-        # While an install is under way here, there is nothing.
-        applied = None if self.installing.is_any else self.engine.applied_index
-        return self.lender.answer(request, applied, self._now_s(), is_congested=is_congested)
+    def read_transfer_chunk(
+        self, request: FetchSnapshot | FetchEntries, *, is_congested: bool = False
+    ) -> SnapshotChunk | EntriesChunk | None:
+        """Return the requested chunk of the newest snapshot or the log, or None if unavailable."""
+        # Serve nothing while this member is installing a snapshot itself.
+        applied = None if self.snapshot_installer.is_active else self.engine.applied_index
+        return self.snapshot_sender.respond(
+            request, applied, self._now_s(), is_congested=is_congested
+        )
 
-    def snapshot_saved(self, mark: SnapshotMark) -> None:
-        """The snapshot is durable: the log may be trimmed behind it."""
-        if mark.index <= self.engine.applied_index and self.retention.saved(mark.index):
+    def on_snapshot_saved(self, snapshot_position: SnapshotPosition) -> None:
+        """Allow the log to be trimmed up to a snapshot that is now on disk."""
+        if (
+            snapshot_position.index <= self.engine.applied_index
+            and self.retention.on_snapshot_saved(snapshot_position.index)
+        ):
             self.wake()
 
-    def shorten_log(self) -> None:
-        """Keep less of the log for members that lag behind: the disk is low."""
-        self.retention.shorten()
+    def reduce_log_retention(self) -> None:
+        """Retain less of the log for lagging members, because disk space is low."""
+        self.retention.reduce_retained_log()
         self.wake()
 
-    def trim(self) -> None:
-        """Drop the log's beginning that a snapshot covers, in time.
+    def trim_log(self) -> None:
+        """Drop the log entries that a snapshot covers and that are no longer needed.
 
-        As long as a member lacks it, the log goes back further, so that short absences need no
-        snapshot. Who was away for longer gets one, and while it does the log goes back to that one.
+        Some entries are kept for lagging members, so that a short absence needs no snapshot. The
+        entries after a snapshot that is being sent are kept too.
         """
-        held = min(self.retention.index - 1, self.engine.safe_index)
-        target = self.lender.spare(max(held, self.retention.kept_from - 1))
+        trimmable = min(self.retention.snapshot_index - 1, self.engine.safe_index)
+        target = self.snapshot_sender.limit_trim_index(
+            max(trimmable, self.retention.first_retained_index - 1)
+        )
         if target > self.log.first_index:
             self.log.trim(target)
 
-    # To begin anew: from a snapshot, or with nothing.
+    # The following methods restart the member from a snapshot or from an empty log.
 
-    def found(self) -> None:
-        """Begin the group's history, with this node as its only member.
+    def bootstrap(self) -> None:
+        """Create the group, with this node as its only member.
 
-        Only where no node of the cluster has a history of it, which nobody here can know.
+        The caller must make sure that the group doesn't exist on any other node.
         """
-        alone = Configuration({self._node: self._incarnation})
+        sole_member = Configuration({self._node: self._incarnation})
         assert self.log.last_index == 1, "the group has a history"
-        self.log.append(seal_configuration(alone), 2, self.log.term_at(1))
-        self._renew_engine(None, Configuration())
+        self.log.append(frame_configuration(sole_member), 2, self.log.term_at(1))
+        self._restart_engine(None, Configuration())
 
-    def _restore(self, mark: SnapshotMark, manifest: Manifest, size_bytes: int) -> None:
-        """Become the state of a snapshot."""
-        self.applied.restore(manifest)
-        self.stamps.follow(manifest.stamp_ms)
-        # The log may not know it, and would give up what is not committed when it is begun anew.
-        self.log.save_commit(mark.index)
-        self.retention.restored(mark.index, self.log.first_index, size_bytes)
-
-    def _renew_engine(self, mark: SnapshotMark | None, configuration: Configuration) -> None:
-        """Begin anew on a log that was replaced, as after a start."""
-        left_at = self._snapshots.left_at
-        self.engine = self._make_engine(
-            snapshot=mark, configuration=configuration, votes_from=left_at
+    def _restore_snapshot(
+        self, snapshot_position: SnapshotPosition, manifest: SnapshotManifest, size_bytes: int
+    ) -> None:
+        """Restore the state machine from a snapshot."""
+        self.applier.restore(manifest)
+        self.clock.advance_to(manifest.timestamp_ms)
+        # The log may not have recorded this commit, and it drops uncommitted entries on a reset.
+        self.log.save_commit(snapshot_position.index)
+        self.retention.on_snapshot_restored(
+            snapshot_position.index, self.log.first_index, size_bytes
         )
-        for node, incarnation in self.up.items():
-            self.engine.connected(node, incarnation)
+
+    def _restart_engine(
+        self, snapshot_position: SnapshotPosition | None, configuration: Configuration
+    ) -> None:
+        """Create a new engine after the log was replaced."""
+        removed_at_index = self._snapshots.removed_at_index
+        self.engine = self._make_engine(
+            snapshot=snapshot_position,
+            configuration=configuration,
+            may_vote_from_index=removed_at_index,
+        )
+        for node, incarnation in self.connected_nodes.items():
+            self.engine.on_connected(node, incarnation)
         self.wake()
 
-    async def install_and_work(self) -> None:
-        """Go on with a snapshot that is fetched."""
-        fetched = await self.installing.go_on(self.engine, self._now_s())
+    async def continue_snapshot_install(self) -> None:
+        """Continue fetching a snapshot, install it if it is complete, then do pending work."""
+        fetched = await self.snapshot_installer.advance_download(self.engine, self._now_s())
         if fetched is not None:
-            mark, manifest, size_bytes = fetched
-            begin_log_anew(self.log, mark)
-            self._restore(mark, manifest, size_bytes)
-            self._renew_engine(mark, manifest.configuration)
-            self.installing.installed(self.engine.term, mark.index)
-            assert not self.applied.completed, "replies that nobody was told"
-            # It says of this node's commands that they were applied, and no more.
-            self.submissions.answered(*self.applied.sessions.position(self._node), ())
-        self.work()
+            snapshot_position, manifest, size_bytes = fetched
+            reset_log_to_snapshot(self.log, snapshot_position)
+            self._restore_snapshot(snapshot_position, manifest, size_bytes)
+            self._restart_engine(snapshot_position, manifest.configuration)
+            self.snapshot_installer.report_installed(self.engine.term, snapshot_position.index)
+            assert not self.applier.completed_batches, "replies that nobody was told"
+            # The snapshot shows which of this node's batches were applied, but not their replies.
+            self.submissions.on_replies(*self.applier.sessions.last_applied_batch(self._node), ())
+        self.process_pending_work()
 
-    async def leave_and_work(self) -> None:
-        """Forget all that a member holds, and go on as one that is none."""
-        assert self.visit is not None, "nobody said who leads"
-        visit = self.visit
+    async def leave_group(self) -> None:
+        """Delete this replica's data and continue as a non-member."""
+        assert self.leader_hint is not None, "nobody said who leads"
+        hint = self.leader_hint
         if self.log.last_index > 1 or self.engine.leader is not None:
-            if not await forget(visit, self.log, self.applied, self._snapshots):
+            if not await delete_replica(hint, self.log, self.applier, self._snapshots):
                 self.wake()
                 return
             log.info(
                 "this node is no longer a member of a Raft group, so it deleted its copy of the "
                 "group's data",
-                extra={"group": self.number, "leader": visit.leader},
+                extra={"group": self.group_id, "leader": hint.leader},
             )
-            self.retention = Retention(self.config)
-            self._renew_engine(None, Configuration())
-            await self._snapshots.remove()
+            self.retention = LogRetention(self.config)
+            self._restart_engine(None, Configuration())
+            await self._snapshots.delete_all()
         self.is_leaving = False
         self.outbox.rewind()
-        self.reads.rewind()
-        self.work()
+        self.reads.retry()
+        self.process_pending_work()

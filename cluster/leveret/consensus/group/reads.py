@@ -1,13 +1,12 @@
-"""Reading what is committed without an entry of one's own (Ongaro's thesis, 6.4).
+"""Linearizable reads without a log entry (ReadIndex; Ongaro's thesis, 6.4).
 
-Whoever wants to read asks the leader. That one notes how far the log is committed, makes sure by
-a round of beats that it still leads, and grants the read: up to that index. The asker reads when
-its own machine has come so far. Nothing here trusts a clock.
+A reader asks the leader. The leader notes its commit index, confirms its leadership with a round of
+heartbeats, and grants the read at that index. The reader proceeds once its own node has applied
+that index. No clock is trusted.
 
-A request or a grant may be lost, with a link or with a leadership. The asker asks again; a grant
-that comes late, even from an earlier leader, is true: it was asked for after the reader came. So
-it counts, also when it was asked for again meanwhile: on a long way every answer comes later than
-that. A grant to a former life of this node is none: numbers grow from one life to the next.
+Lost requests are retried. A late grant is still valid, even from an earlier leader, because it was
+requested after the reader arrived. This matters on slow links, where every grant arrives after a
+retry. Request IDs increase across restarts, so grants from an earlier boot are ignored.
 """
 
 from __future__ import annotations
@@ -17,161 +16,168 @@ from collections.abc import Callable
 from heapq import heappop, heappush
 from itertools import count
 
-from leveret.consensus.messages import Message, ReadGrant, ReadRequest
-from leveret.consensus.raft.engine import Engine
+from leveret.consensus.messages import Message, ReadIndexRequest, ReadIndexResponse
+from leveret.consensus.raft.engine import RaftEngine
 from leveret.transport import NodeId
 
-Reader = Callable[[], None]
+ReadCallback = Callable[[], None]
 
-NUMBER_BITS = 20
-"""Of a request's number, those below the boot of the node that makes it."""
+REQUEST_COUNTER_BITS = 20
+"""The number of low bits in a read request's ID that hold a counter. The higher bits hold the
+node's boot number."""
 
 
-class Reads:
-    """Of one member: what its node's `Readers` ask, and what it grants while it leads."""
+class ReadIndexTracker:
+    """Implements Raft's ReadIndex: sends this node's requests, and answers as the leader."""
 
     def __init__(self, node: NodeId, boot: int, send: Callable[[NodeId, Message], object]) -> None:
         self._node = node
         self._send = send
-        self._readers = Readers(boot)
-        # Requests whose round has not begun, and rounds under way: number, commit index, requests.
-        # Lost with the leadership.
-        self._asked: list[tuple[NodeId, int]] = []
-        self._rounds: deque[tuple[int, int, list[tuple[NodeId, int]]]] = deque()
-        self.are_any = False
-        """Whether there may be something to do: somebody came since all was done."""
+        self._readers = PendingReads(boot)
+        # Read requests wait here until the next round of heartbeats starts. They then move to
+        # `_heartbeat_rounds`, whose items are (round number, commit index, requests).
+        self._unconfirmed_requests: list[tuple[NodeId, int]] = []
+        self._heartbeat_rounds: deque[tuple[int, int, list[tuple[NodeId, int]]]] = deque()
+        self.has_work = False
+        """Whether a read has arrived since the tracker was last idle."""
 
     @property
     def is_idle(self) -> bool:
-        """Whether nobody waits, here or elsewhere."""
-        return self._readers.is_empty and not self.are_asked_for
+        """Whether no local or remote read is waiting."""
+        return self._readers.is_empty and not self.has_open_rounds
 
     @property
-    def are_asked_for(self) -> bool:
-        """Whether a round is under way."""
-        return bool(self._rounds)
+    def has_open_rounds(self) -> bool:
+        """Whether a heartbeat round for reads is in progress."""
+        return bool(self._heartbeat_rounds)
 
-    def add(self, reader: Reader) -> None:
-        """Have `reader` called once all is applied here that is committed now."""
-        self.are_any = True
+    def add(self, reader: ReadCallback) -> None:
+        """Call `reader` once this node has applied everything that is committed now."""
+        self.has_work = True
         self._readers.add(reader)
 
-    def asked(self, node: NodeId, number: int) -> None:
-        """As a ready leader, take another member's request."""
-        self.are_any = True
-        self._asked.append((node, number))
+    def on_request(self, node: NodeId, request_id: int) -> None:
+        """Queue another member's read request. Call this only on a ready leader."""
+        self.has_work = True
+        self._unconfirmed_requests.append((node, request_id))
 
-    def granted(self, number: int, index: int) -> None:
-        """Take the leader's answer."""
-        self._readers.granted(number, index)
+    def on_read_index_response(self, request_id: int, read_index: int) -> None:
+        """Handle the leader's response to a read request."""
+        self._readers.on_read_index_response(request_id, read_index)
 
-    def rewind(self) -> None:
-        """The link to the leader is another one."""
-        self._readers.rewind()
+    def retry(self) -> None:
+        """Resend unanswered requests, because the link to the leader has changed."""
+        self._readers.retry()
 
-    def begin_anew(self) -> None:
-        """Leader, term or readiness have changed."""
-        self._asked.clear()
-        self._rounds.clear()
-        self._readers.rewind()
+    def on_role_change(self) -> None:
+        """Reset after the leader, the term or the leader's readiness has changed."""
+        self._unconfirmed_requests.clear()
+        self._heartbeat_rounds.clear()
+        self._readers.retry()
 
-    def tick(self, engine: Engine, now_s: float, stall_s: float) -> None:
-        """Try again what may have been lost."""
-        if self._readers.is_stalled(now_s, stall_s):
-            self._readers.rewind()
-        if self._rounds:
-            # Somebody was not linked, or did not know yet who leads.
-            engine.begin_read()
+    def tick(self, engine: RaftEngine, now_s: float, resend_timeout_s: float) -> None:
+        """Retry requests and heartbeat rounds that may have been lost."""
+        if self._readers.is_stalled(now_s, resend_timeout_s):
+            self._readers.retry()
+        if self._heartbeat_rounds:
+            # A follower may have been disconnected, or may not have known the leader yet.
+            engine.start_read_round()
 
-    def work(self, engine: Engine, leader: NodeId | None, now_s: float) -> bool:
-        """Ask on behalf of this node's readers, and grant what others asked.
+    def process_requests(self, engine: RaftEngine, leader: NodeId | None, now_s: float) -> bool:
+        """Send this node's read requests and, as the leader, answer the confirmed ones.
 
-        leader: whom to ask, this node perhaps; None if there is nobody in reach.
-        Returns whether others were granted something, who may now have to hear of a commit.
+        Return whether another node got an answer. That node may need the new commit index.
+
+        leader: the leader (possibly this node), or None if none is reachable.
         """
-        number = None if leader is None else self._readers.ask(now_s)
-        if number is not None and leader is not None:
+        request_id = None if leader is None else self._readers.next_request_id(now_s)
+        if request_id is not None and leader is not None:
             if leader == self._node:
-                self._asked.append((leader, number))
+                self._unconfirmed_requests.append((leader, request_id))
             else:
-                self._send(leader, ReadRequest(number))
-        if self._asked and (begun := engine.begin_read()) is not None:
-            self._rounds.append((*begun, self._asked))
-            self._asked = []
-        is_any = False
-        confirmed = engine.confirmed_read if self._rounds else 0
-        while self._rounds and self._rounds[0][0] <= confirmed:
-            _, index, requests = self._rounds.popleft()
-            for node, asked in requests:
+                self._send(leader, ReadIndexRequest(request_id))
+        if self._unconfirmed_requests and (new_round := engine.start_read_round()) is not None:
+            self._heartbeat_rounds.append((*new_round, self._unconfirmed_requests))
+            self._unconfirmed_requests = []
+        has_granted = False
+        confirmed = engine.confirmed_read_round if self._heartbeat_rounds else 0
+        while self._heartbeat_rounds and self._heartbeat_rounds[0][0] <= confirmed:
+            _, index, requests = self._heartbeat_rounds.popleft()
+            for node, granted_id in requests:
                 if node == self._node:
-                    self._readers.granted(asked, index)
+                    self._readers.on_read_index_response(granted_id, index)
                 else:
-                    engine.awaits(node, index)
-                    self._send(node, ReadGrant(asked, index))
-                    is_any = True
-        return is_any
+                    engine.notify_on_commit(node, index)
+                    self._send(node, ReadIndexResponse(granted_id, index))
+                    has_granted = True
+        return has_granted
 
-    def tell(self, applied_index: int) -> None:
-        """Call those that may read now."""
-        readers = self._readers.reached(applied_index)
-        self.are_any = not self.is_idle or bool(self._asked)
+    def release_readers(self, applied_index: int) -> None:
+        """Run the callbacks of the reads whose read index this node has now applied."""
+        readers = self._readers.pop_ready(applied_index)
+        self.has_work = not self.is_idle or bool(self._unconfirmed_requests)
         for read in readers:
             read()
 
 
-class Readers:
-    """The asker's part: those of one node that wait to read.
+class PendingReads:
+    """This node's reads that wait for a read index from the leader, or for its apply.
 
-    boot: grows with each start of the node, by more than the thousandth part of the requests that
-        it makes in a life: it is a time in milliseconds.
+    boot: the node's start time in milliseconds, which keeps request IDs increasing across
+        restarts.
     """
 
     def __init__(self, boot: int) -> None:
-        self._numbers = count((boot << NUMBER_BITS) + 1)
-        self._open: list[Reader] = []
-        self._asked: dict[int, list[Reader]] = {}
-        """By the first request that asked for them, ascending."""
-        self._must_ask_again = False
-        self._granted: list[tuple[int, int, list[Reader]]] = []  # a heap by index, then number
-        self._asked_s = 0.0
+        self._request_ids = count((boot << REQUEST_COUNTER_BITS) + 1)
+        self._unsent_readers: list[ReadCallback] = []
+        self._readers_by_request: dict[int, list[ReadCallback]] = {}
+        """The waiting readers, keyed by the ID of the first request that was sent for them, in
+        ascending order."""
+        self._needs_retry = False
+        self._granted_readers: list[
+            tuple[int, int, list[ReadCallback]]
+        ] = []  # This is a heap, ordered by read index and then by request ID.
+        self._last_request_at_s = 0.0
 
-    def add(self, reader: Reader) -> None:
-        """Keep one more; it must not join those that have asked already."""
-        self._open.append(reader)
+    def add(self, reader: ReadCallback) -> None:
+        """Add a reader, which needs a new request because earlier read indexes may be stale."""
+        self._unsent_readers.append(reader)
 
     @property
     def is_empty(self) -> bool:
-        """Whether nobody waits."""
-        return not (self._open or self._asked or self._granted)
+        """Whether no reader is waiting."""
+        return not (self._unsent_readers or self._readers_by_request or self._granted_readers)
 
-    def ask(self, now_s: float) -> int | None:
-        """Return the number of the request to send to the leader now, if any."""
-        if not self._open and not self._must_ask_again:
+    def next_request_id(self, now_s: float) -> int | None:
+        """Return the ID of the request to send to the leader now, or None if none is needed."""
+        if not self._unsent_readers and not self._needs_retry:
             return None
-        number = next(self._numbers)
-        if self._open:
-            self._asked[number], self._open = self._open, []
-        self._must_ask_again = False
-        self._asked_s = now_s
-        return number
+        request_id = next(self._request_ids)
+        if self._unsent_readers:
+            self._readers_by_request[request_id], self._unsent_readers = self._unsent_readers, []
+        self._needs_retry = False
+        self._last_request_at_s = now_s
+        return request_id
 
-    def is_stalled(self, now_s: float, after_s: float) -> bool:
-        """Whether a request is without an answer for a time."""
-        return bool(self._asked) and now_s - self._asked_s > after_s
+    def is_stalled(self, now_s: float, timeout_s: float) -> bool:
+        """Return whether a request has been unanswered for more than `timeout_s`."""
+        return bool(self._readers_by_request) and now_s - self._last_request_at_s > timeout_s
 
-    def rewind(self) -> None:
-        """Have everybody ask again who has no answer."""
-        self._must_ask_again = bool(self._asked)
+    def retry(self) -> None:
+        """Schedule a new request for the readers that have no read index yet."""
+        self._needs_retry = bool(self._readers_by_request)
 
-    def granted(self, number: int, index: int) -> None:
-        """Take the leader's answer: for all that came before this request was made."""
-        for first in [first for first in self._asked if first <= number]:
-            heappush(self._granted, (index, first, self._asked.pop(first)))
-        self._must_ask_again = self._must_ask_again and bool(self._asked)
+    def on_read_index_response(self, request_id: int, read_index: int) -> None:
+        """Assign `read_index` to all readers that arrived before the request was sent."""
+        for first in [first for first in self._readers_by_request if first <= request_id]:
+            heappush(
+                self._granted_readers, (read_index, first, self._readers_by_request.pop(first))
+            )
+        self._needs_retry = self._needs_retry and bool(self._readers_by_request)
 
-    def reached(self, applied_index: int) -> list[Reader]:
-        """Return those that may read now."""
-        readers: list[Reader] = []
-        while self._granted and self._granted[0][0] <= applied_index:
-            readers += heappop(self._granted)[2]
+    def pop_ready(self, applied_index: int) -> list[ReadCallback]:
+        """Remove and return the readers whose read index this node has applied."""
+        readers: list[ReadCallback] = []
+        while self._granted_readers and self._granted_readers[0][0] <= applied_index:
+            readers += heappop(self._granted_readers)[2]
         return readers

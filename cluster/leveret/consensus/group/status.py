@@ -1,4 +1,4 @@
-"""What an operator may see of a group."""
+"""The status of a Raft group, as shown to operators."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from leveret.transport import NodeId
 
 @dataclass(frozen=True, slots=True)
 class PeerStatus:
-    """What the leader knows of a member. lag: entries that it lacks."""
+    """The leader's view of a follower. `lag` is the number of entries that it lacks."""
 
     match_index: int
     lag: int
@@ -18,7 +18,7 @@ class PeerStatus:
 
 @dataclass(frozen=True, slots=True)
 class GroupStatus:
-    """One group as seen from this node. `peers` is empty unless this node leads."""
+    """The status of a Raft group on this node. Only a leader fills in `peers`."""
 
     number: int
     role: Role
@@ -35,7 +35,7 @@ class GroupStatus:
     peers: dict[NodeId, PeerStatus]
     voters: dict[NodeId, int]
     learners: dict[NodeId, int]
-    """Nodes and their incarnations."""
+    """The incarnation of each learner, by node ID."""
     is_settled: bool
-    """Whether no change of the members is under way, as far as this node knows."""
+    """Whether no membership change is in progress, as far as this node knows."""
     is_installing: bool

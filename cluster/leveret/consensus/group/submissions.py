@@ -1,11 +1,11 @@
-"""Commands on their way: from this node to the leader, there into the log, and the replies back.
+"""Forwards commands to the leader, proposes them there, and delivers the replies.
 
-Each node keeps its own until their outcome is known (`sessions.Outbox`). While this node leads, it
-takes in those of all nodes, makes entries of them, and tells visitors the replies.
+Each node keeps its commands in an `CommandOutbox` until their outcome is known. The leader combines
+all nodes' batches into entries, and sends replies to non-voters.
 
-Entries are stamped with the time of the group. It is the node's clock, but never behind an entry.
-Who leads after one whose clock was ahead goes on from there, and comes back to its own clock by
-going slower: what was to last a second lasts hardly longer, on whatever leader it ends.
+Entries carry the group's time, which follows the node's clock but never goes back. If an earlier
+leader's clock was ahead, the group's time runs slightly slower until the local clock catches up. So
+durations stay nearly right across leader changes.
 """
 
 from __future__ import annotations
@@ -16,29 +16,36 @@ from operator import attrgetter
 from typing import Final
 
 from leveret.consensus.config import GroupConfig
-from leveret.consensus.entries import Batch, encode_entry, is_whole
-from leveret.consensus.formats import Formats
-from leveret.consensus.group.steering import is_settled
-from leveret.consensus.group.visitors import FORMAT, Visitors
-from leveret.consensus.messages import Message, Resume, Seek, Submit
-from leveret.consensus.raft.engine import Engine
-from leveret.consensus.state.applying import Applied
-from leveret.consensus.state.sessions import Admission, Intake, Outbox, Unknown
+from leveret.consensus.entries import Batch, encode_entry, is_valid_batch
+from leveret.consensus.formats import FormatVersions
+from leveret.consensus.group.non_members import NON_MEMBERS_FIRST_FORMAT, NonMembers
+from leveret.consensus.group.reconciler import is_configuration_committed
+from leveret.consensus.messages import FindLeader, Message, ResumeSubmissions, SubmitBatch
+from leveret.consensus.raft.engine import RaftEngine
+from leveret.consensus.state.applier import EntryApplier
+from leveret.consensus.state.sessions import (
+    BatchAdmission,
+    CommandOutbox,
+    ProposalQueue,
+    UnknownReply,
+)
 from leveret.transport import NodeId
 
 log = logging.getLogger(__name__)
 
-_node_of, _is_early = attrgetter("node"), attrgetter("is_early")
+_node_of, _applies_before_commit = attrgetter("node"), attrgetter("apply_before_commit")
 
-SLOWER: Final = 20
-"""One part of so many of the time that passes is left out while a group's time is ahead."""
+CLOCK_SLEW_DIVISOR: Final = 20
+"""While the group's time is ahead of the local clock, it loses 1 ms in every this many
+milliseconds, until the clock has caught up."""
 
 
-class Submissions:
-    """Of one group on one node.
+class SubmissionPipeline:
+    """Carries one group's commands from submission to reply.
 
-    in_flight: own entries, proposed in this term and not applied.
-    resume: nodes that are to be told where to go on.
+    entries_in_flight: the number of entries that this node proposed in this term and hasn't
+        applied.
+    nodes_to_resume: nodes that need a `ResumeSubmissions` message.
     """
 
     def __init__(
@@ -47,171 +54,178 @@ class Submissions:
         node: NodeId,
         boot: int,
         *,
-        applied: Applied,
-        stamps: Stamps,
+        applier: EntryApplier,
+        clock: GroupClock,
         send: Callable[[NodeId, Message], object],
         is_congested: Callable[[NodeId], bool],
         now_s: Callable[[], float],
         config: GroupConfig,
-        formats: Formats,
+        formats: FormatVersions,
     ) -> None:
         self._group = group
         self._node = node
-        self._applied = applied
-        self._stamps = stamps
+        self._applier = applier
+        self._clock = clock
         self._send = send
         self._is_congested = is_congested
         self._now_s = now_s
         self._config = config
         self._formats = formats
-        self.outbox = Outbox(node, boot)
-        self.intake = Intake()
-        self.in_flight = 0
-        self.resume: dict[NodeId, None] = {}
-        self.visitors = Visitors(applied.answers, send)
+        self.outbox = CommandOutbox(node, boot)
+        self.proposals = ProposalQueue()
+        self.entries_in_flight = 0
+        self.nodes_to_resume: dict[NodeId, None] = {}
+        self.non_members = NonMembers(applier.recent_replies, send)
 
-    def begin_anew(self, engine: Engine, linked: Iterable[NodeId]) -> None:
-        """Leader, term or readiness have changed."""
-        self.intake.clear()
-        self.in_flight = 0
+    def on_role_change(self, engine: RaftEngine, connected: Iterable[NodeId]) -> None:
+        """Reset after the leader, the term or the leader's readiness has changed."""
+        self.proposals.clear()
+        self.entries_in_flight = 0
         self.outbox.rewind()
-        self.visitors.clear()
+        self.non_members.clear()
         if engine.is_ready:
-            self.resume = dict.fromkeys(linked)
-            self.greet(engine, linked)
+            self.nodes_to_resume = dict.fromkeys(connected)
+            self.announce_or_find_leader(engine, connected)
 
-    def greet(self, engine: Engine, linked: Iterable[NodeId]) -> None:
-        """As the leader, tell those that are no members, once it is settled who is one.
+    def announce_or_find_leader(self, engine: RaftEngine, connected: Iterable[NodeId]) -> None:
+        """As the leader, announce this node to non-members; as a non-member, ask who leads.
 
-        Who is none asks. The catalog's group has no visitors: a node that is no member of that is
-        not in the cluster yet.
+        The announcement waits until the membership is committed. The catalog's group is skipped,
+        because all nodes of the cluster are its members.
         """
-        if not self._group or self._formats.agreed() < FORMAT:
-            self.visitors.is_due = False
+        if not self._group or self._formats.agreed() < NON_MEMBERS_FIRST_FORMAT:
+            self.non_members.needs_announcement = False
         elif not engine.is_ready:
-            self.visitors.is_due = False
+            self.non_members.needs_announcement = False
             if engine.configuration.incarnation(self._node) is None:
-                for node in linked:
-                    self._send(node, Seek())
-        elif is_settled(engine):
-            self.visitors.greet(engine, linked)
+                for node in connected:
+                    self._send(node, FindLeader())
+        elif is_configuration_committed(engine):
+            self.non_members.announce_leader(engine, connected)
 
-    def hand_in(self, engine: Engine, leader: NodeId | None) -> bool:
-        """Send this node's batches to the leader, be it this node; None if it is not in reach.
+    def send_to_leader(self, engine: RaftEngine, leader: NodeId | None) -> bool:
+        """Send this node's batches to `leader`, which may be this node.
 
-        Returns whether it takes any now; else the next message or tick is to try again.
+        Return False if the leader is None or congested; the caller must then retry later.
         """
         if leader is None or (leader != self._node and self._is_congested(leader)):
             return False
-        self.outbox.is_alone = engine.is_alone and leader == self._node
-        for batch in self.outbox.to_send(self._now_s()):
+        self.outbox.is_only_voter = engine.is_only_voter and leader == self._node
+        for batch in self.outbox.take_batches_to_send(self._now_s()):
             if leader == self._node:
-                self._take_in(batch)
+                self._enqueue(batch)
             else:
-                self._send(leader, Submit._make(batch[1:]))
+                self._send(leader, SubmitBatch._make(batch[1:]))
         return True
 
-    def offer(self, batch: Batch) -> None:
-        """As the leader, take in a batch."""
-        if not is_whole(batch):
+    def receive_batch(self, batch: Batch) -> None:
+        """As the leader, validate another node's batch and queue it for proposal."""
+        if not is_valid_batch(batch):
             log.warning(
                 "another node sent malformed commands for a Raft group, so this node ignored "
                 "them; please report this",
                 extra={"group": self._group, "node": batch.node},
             )
             return
-        self._take_in(batch)
+        self._enqueue(batch)
 
-    def _take_in(self, batch: Batch) -> None:
-        admission = self.intake.offer(batch, self._applied.sessions)
-        if admission is Admission.GAP:
-            self.resume[batch.node] = None
-        elif admission is Admission.REPEAT and self.visitors.nodes:
-            self.visitors.answer_again(batch, self._applied.sessions)
+    def _enqueue(self, batch: Batch) -> None:
+        admission = self.proposals.offer(batch, self._applier.sessions)
+        if admission is BatchAdmission.GAP:
+            self.nodes_to_resume[batch.node] = None
+        elif admission is BatchAdmission.DUPLICATE and self.non_members.last_reply_by_node:
+            self.non_members.resend_reply(batch, self._applier.sessions)
 
-    def send_resumes(self, engine: Engine) -> None:
-        """Tell those whose batches were not taken where to go on."""
-        resume, self.resume = self.resume, {}
+    def send_resume_requests(self, engine: RaftEngine) -> None:
+        """Tell each node whose batch was out of sequence which batch to send next."""
+        resume, self.nodes_to_resume = self.nodes_to_resume, {}
         if engine.is_ready:
             for node in resume:
-                boot, sequence = self.intake.next(node, self._applied.sessions)
-                self._send(node, Resume(engine.term, boot, sequence))
+                boot, sequence = self.proposals.next_expected(node, self._applier.sessions)
+                self._send(node, ResumeSubmissions(engine.term, boot, sequence))
 
-    def hurry(self, engine: Engine, linked: Iterable[NodeId]) -> None:
-        """As the leader, have all in the log that waits for company: another one is to lead.
+    def propose_all(self, engine: RaftEngine, connected: Iterable[NodeId]) -> None:
+        """Propose all waiting commands now, before the leadership is transferred.
 
-        It would deliver again what was acknowledged a moment ago.
+        Otherwise the next leader would redeliver messages that were just acknowledged.
         """
         if engine.is_ready and engine.transferring_to is None:
-            self.outbox.seal()
-            self.hand_in(engine, self._node)
-            self.propose(engine, linked, is_last=True)
+            self.outbox.batch_all()
+            self.send_to_leader(engine, self._node)
+            self.propose(engine, connected, force=True)
 
-    def propose(self, engine: Engine, linked: Iterable[NodeId], *, is_last: bool = False) -> bool:
-        """Make entries of what was taken in; True if any.
+    def propose(
+        self, engine: RaftEngine, connected: Iterable[NodeId], *, force: bool = False
+    ) -> bool:
+        """Propose the queued batches as log entries. Return whether any were proposed.
 
-        is_last: also of what could wait for more.
+        force: don't wait for more batches to fill an entry.
         """
-        intake = self.intake
-        is_any = False
-        while intake.size_bytes and engine.is_ready and engine.transferring_to is None:
-            if self.in_flight >= self._config.entries_in_flight_max:
+        proposals = self.proposals
+        has_proposed = False
+        while proposals.size_bytes and engine.is_ready and engine.transferring_to is None:
+            if self.entries_in_flight >= self._config.entries_in_flight_max:
                 break
-            if not is_last and not intake.is_worth_an_entry(self.in_flight):
+            if not force and not proposals.should_propose(self.entries_in_flight):
                 break
-            batches = intake.take()
-            # A node without a vote couldn't send its batch again, if the entry were lost.
-            is_early = all(map(_is_early, batches)) and all(
+            batches = proposals.pop_batches()
+            # A non-voter couldn't resend its batch if the entry were lost, so only the batches of
+            # voters may be applied before the commit.
+            apply_before_commit = all(map(_applies_before_commit, batches)) and all(
                 batch.node in engine.configuration.voters for batch in batches
             )
-            payload = encode_entry(self._stamps.now_ms(), batches)
-            is_taken = engine.propose(*payload, is_early=is_early)
-            assert is_taken, "a ready leader without a transfer refused an entry"
-            self.in_flight += 1
-            # What the catalog's group decides counts on all nodes, at once.
-            waiting = linked if self._group == 0 else set(map(_node_of, batches))
-            for node in waiting:
+            payload = encode_entry(self._clock.now_ms(), batches)
+            is_accepted = engine.propose(*payload, apply_before_commit=apply_before_commit)
+            assert is_accepted, "a ready leader without a transfer refused an entry"
+            self.entries_in_flight += 1
+            # All nodes need to learn of the catalog's commits immediately.
+            nodes_to_notify = connected if self._group == 0 else set(map(_node_of, batches))
+            for node in nodes_to_notify:
                 if node != self._node:
-                    engine.awaits(node, engine.last_index)
-            is_any = True
-        return is_any
+                    engine.notify_on_commit(node, engine.last_index)
+            has_proposed = True
+        return has_proposed
 
-    def answered(self, boot: int, sequence: int, replies: tuple[object, ...]) -> None:
-        """Take what the leader says of this node's batch, which it has applied."""
+    def on_replies(self, boot: int, sequence: int, replies: tuple[object, ...]) -> None:
+        """Complete this node's batches up to `sequence` with the replies from the leader."""
         now_s = self._now_s()
-        for then in self.outbox.skipped(boot, sequence - bool(replies), now_s):
-            then(Unknown.REPLY)
+        for callback in self.outbox.complete_up_to(boot, sequence - bool(replies), now_s):
+            callback(UnknownReply.REPLY)
         if replies and boot == self.outbox.boot:
-            self.applied(sequence, replies)
+            self.on_applied(sequence, replies)
 
-    def applied(self, sequence: int, replies: Iterable[object], early_index: int = 0) -> None:
-        """Tell the outcome of this node's batch, unless the leader has done so before."""
-        waiting = self.outbox.applied(sequence, self._now_s(), early_index)
-        for then, reply in zip(waiting, replies, strict=False):
-            then(reply)
+    def on_applied(
+        self, sequence: int, replies: Iterable[object], speculative_index: int = 0
+    ) -> None:
+        """Pass a batch's replies to its callbacks, unless the batch is already complete."""
+        callbacks = self.outbox.on_applied(sequence, self._now_s(), speculative_index)
+        for callback, reply in zip(callbacks, replies, strict=False):
+            callback(reply)
 
 
-class Stamps:
-    """The time of one group, in milliseconds; see the module."""
+class GroupClock:
+    """A group's time in milliseconds, which never goes back across leader changes."""
 
-    __slots__ = ("_ahead_ms", "_clock_ms", "_now_ms", "_since_ms")
+    __slots__ = ("_ahead_measured_at_ms", "_ahead_ms", "_clock_ms", "_now_ms")
 
     def __init__(self, clock_ms: Callable[[], int]) -> None:
-        """Go by the node's clock."""
         self._clock_ms = clock_ms
-        self._ahead_ms = self._since_ms = 0
-        """How far this was ahead of the clock, and when, by the clock."""
+        self._ahead_ms = self._ahead_measured_at_ms = 0
+        """The group's time was `_ahead_ms` ahead of the local clock at the local time
+        `_ahead_measured_at_ms`."""
         self._now_ms = 0
 
     def now_ms(self) -> int:
-        """Return the time, which never goes back."""
+        """Return the group's time."""
         clock_ms = self._clock_ms()
-        ahead_ms = self._ahead_ms - max(clock_ms - self._since_ms, 0) // SLOWER
+        ahead_ms = (
+            self._ahead_ms - max(clock_ms - self._ahead_measured_at_ms, 0) // CLOCK_SLEW_DIVISOR
+        )
         self._now_ms = max(self._now_ms, clock_ms + max(ahead_ms, 0))
         return self._now_ms
 
-    def follow(self, stamp_ms: int) -> None:
-        """Take note of the stamp of an entry that was applied: what comes is not before it."""
-        if stamp_ms > self._now_ms and stamp_ms > self.now_ms():
+    def advance_to(self, timestamp_ms: int) -> None:
+        """Advance the group's time to at least the timestamp of an applied entry."""
+        if timestamp_ms > self._now_ms and timestamp_ms > self.now_ms():
             clock_ms = self._clock_ms()
-            self._ahead_ms, self._since_ms = stamp_ms - clock_ms, clock_ms
+            self._ahead_ms, self._ahead_measured_at_ms = timestamp_ms - clock_ms, clock_ms

@@ -1,1 +1,1 @@
-"""The Raft core, and what makes it safe and fast."""
+"""The Raft engine: PySyncObj's core, and the code that makes it safe and fast."""

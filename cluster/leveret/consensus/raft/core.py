@@ -1,12 +1,11 @@
-"""PySyncObj's Raft core, version 0.3.17: it decides votes, terms and commits, and nothing else.
+"""Adapts PySyncObj 0.3.17, so that it decides only votes, terms and commits.
 
-This is all that knows its inside. The core is told what happens in its own messages, and heard
-through its own hooks: a transport (`guard`), a journal, its configuration. What it would do around
-its decisions is left out in the subclass here: the engine appends, applies, sends and saves
-snapshots itself. Its clock and its chance decide nothing, for its timers are set to years.
+Only this module uses PySyncObj's internals. The subclass here disables its appending, applying,
+sending and snapshots, which the engine does itself. Its timers are set to years, so its clock and
+random numbers have no effect.
 
-The version is pinned exactly, and a test pins the hash of `syncobj.py`: what is written here and
-in `guard` was read off those lines.
+This module and `guard` depend on the exact source, so the version is pinned and a test checks the
+hash of `syncobj.py`.
 """
 
 from __future__ import annotations
@@ -22,68 +21,74 @@ import pysyncobj
 from pysyncobj.journal import Journal
 from pysyncobj.transport import Transport
 
-from leveret.consensus.entries import configuration_in, holds_configuration
+from leveret.consensus.entries import is_configuration_entry, parse_configuration_entry
 from leveret.consensus.errors import SafetyViolation
-from leveret.consensus.membership import Configurations
+from leveret.consensus.membership import ConfigurationHistory
 from leveret.storage import GroupLog
 from leveret.transport import NodeId
 
-NEVER_S = 1e8
-"""Three years: for the core's own timers, which `elections` has taken over."""
+DISABLED_TIMEOUT_S = 1e8
+"""A timeout of three years, which disables PySyncObj's timers. `ElectionTimer` replaces them."""
 
-LEADER = 2
-"""The core's number for this role; a follower is 0 and a candidate 1."""
+LEADER_STATE = 2
+"""PySyncObj's number for the leader role. A follower is 0 and a candidate is 1."""
 
 CoreMessage = dict[str, Any]
 
 CoreEntry = tuple[bytes, int, int]
-"""Command, index, term."""
+"""A log entry as PySyncObj represents it: (command, index, term)."""
 
 
-def reading(name: str) -> Any:  # noqa: ANN401  # of whatever type that has
-    """Return a property that reads an attribute, without a call in Python."""
+def fast_property(name: str) -> Any:  # noqa: ANN401  # the attribute can have any type
+    """Return a read-only property for the attribute `name`, implemented in C for speed."""
     return property(attrgetter(name))
 
 
 class CoreNode(int):
-    """A node for the core. It is in sets and dicts there, where numbers are compared in C."""
+    """A node ID for PySyncObj. It is an int, so that set and dict lookups are fast."""
 
     id = property(int)
 
 
 class CoreJournal(Journal):  # type: ignore[misc]  # the base class is untyped
-    """A group's log for the core: each entry at its index, and without its command.
+    """Presents a group's log to PySyncObj, with indexes and terms but without commands.
 
-    The core would also clear its journal, for a snapshot of its own, and compact it. Either could
-    drop acknowledged entries; the base class refuses both.
+    Clearing and compacting could drop acknowledged entries, so they are left unimplemented.
     """
 
-    def __init__(self, log: GroupLog, configurations: Configurations) -> None:
+    def __init__(self, log: GroupLog, configurations: ConfigurationHistory) -> None:
         self._log = log
         self._configurations = configurations
         self.setRaftCommitIndex = log.save_commit
 
     def __getitem__(self, key: int) -> CoreEntry:
-        """Return the last entry, or what its first one is to the core, which counts from there."""
+        """Return the last entry, or a placeholder entry if `key` is 0.
+
+        PySyncObj computes log positions from the index of entry 0.
+        """
         last = self._log.last_index
         return (b"", last, self._log.term_at(last)) if key else (b"", 0, 0)
 
     def entries(self, start: int, count: int | None = None) -> list[CoreEntry]:
-        """Return the entries from `start` on; of a count of them, those that may be committed."""
+        """Return the entries from `start`. With `count`, return only committable entries."""
         log = self._log
         if start < log.first_index:
             return []
-        last = log.last_index if count is None else min(start + count - 1, self._committable())
+        last = (
+            log.last_index
+            if count is None
+            else min(start + count - 1, self._last_committable_index())
+        )
         return [(b"", index, log.term_at(index)) for index in range(start, last + 1)]
 
-    def _committable(self) -> int:
-        """Return up to where a leader may commit: it counts itself, so that must be durable."""
+    def _last_committable_index(self) -> int:
+        """Return the durable index, because the leader counts itself towards the majority."""
         return self._log.durable_index
 
     def add(self, command: bytes, idx: int, term: int) -> None:
         self._log.append(command, idx, term)
-        if holds_configuration(command):  # in force as soon as it is in the log
-            self._configurations.add(idx, configuration_in(command))
+        if is_configuration_entry(command):  # a configuration takes effect when it is appended
+            self._configurations.add(idx, parse_configuration_entry(command))
 
     def deleteEntriesFrom(self, entryFrom: int) -> None:
         if entryFrom <= self._log.commit_index:
@@ -92,17 +97,20 @@ class CoreJournal(Journal):  # type: ignore[misc]  # the base class is untyped
                 "committed; please report this"
             )
         self._log.truncate_from(entryFrom)
-        self._configurations.cut_from(entryFrom)
+        self._configurations.truncate_from(entryFrom)
 
     def setCurrentTerm(self, term: int, votedForNodeId: int | None) -> None:
         self._log.save_vote(term, votedForNodeId)
 
 
 class SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]  # the base class is untyped
-    """The core of one member; named as its base, so that private names are the same here.
+    """The PySyncObj instance of one member.
 
-    on_role: called when `is_leader` may have changed.
-    now_s: the time for all that belongs to this member. It stands still while that is at work.
+    The class has the same name as its base class, so that it can use the base's name-mangled
+    private attributes.
+
+    on_role_change: called when `is_leader` may have changed.
+    now_s: the member's current time, which the engine sets before each operation.
     """
 
     def __init__(
@@ -111,62 +119,66 @@ class SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]  # the base class is unt
         log: GroupLog,
         journal: CoreJournal,
         transport: Transport,
-        on_role: Callable[[], None],
+        on_role_change: Callable[[], None],
     ) -> None:
-        def note(_: int, state: int) -> None:
-            self.is_leader = state == LEADER
-            on_role()
+        def on_state_changed(_: int, state: int) -> None:
+            self.is_leader = state == LEADER_STATE
+            on_role_change()
 
         conf = pysyncobj.SyncObjConf(
             autoTick=False,
             appendEntriesUseBatch=True,
-            raftMinTimeout=NEVER_S,
-            raftMaxTimeout=2 * NEVER_S,
-            connectionTimeout=3 * NEVER_S,
+            raftMinTimeout=DISABLED_TIMEOUT_S,
+            raftMaxTimeout=2 * DISABLED_TIMEOUT_S,
+            connectionTimeout=3 * DISABLED_TIMEOUT_S,
             leaderFallbackTimeout=math.inf,
-            onStateChanged=note,
+            onStateChanged=on_state_changed,
         )
         self.is_leader = False
         self.now_s = 0.0
         super().__init__(CoreNode(node), [], conf, nodeClass=CoreNode, transport=transport)
         self._poller = SimpleNamespace(poll=bool)  # there are no sockets
-        # It has begun with an empty journal of its own; this is what it reads of one that is not.
+        # Replace PySyncObj's empty journal with the group's log, and set the state that PySyncObj
+        # would have loaded from that log.
         self.__raftLog = journal
         self.__raftCurrentTerm = max(log.term, log.term_at(log.last_index))
         self.__votedForNodeId = log.voted_for
         self.__raftCommitIndex = min(log.commit_index, log.last_index)
-        # In place of its own methods, as it asks often.
-        self.__getCurrentLogIndex = partial(attrgetter("last_index"), log)  # in C
+        # Replace the methods that PySyncObj calls most often with faster ones. The first avoids a
+        # Python call.
+        self.__getCurrentLogIndex = partial(attrgetter("last_index"), log)
         self.__getEntries = journal.entries
-        self.__connectedNodes.add(node)  # it stands only with a link; `guard` has the real ones
+        # PySyncObj starts an election only if at least one node is connected.
+        self.__connectedNodes.add(node)
 
     __dir__ = list
-    """Nothing: the core looks for replicated methods, which is half of its making."""
+    """Makes `dir()` empty. PySyncObj then skips its scan for replicated methods, which takes half
+    of the setup time."""
 
-    # What it would do around its decisions, which others do.
+    # Disable the steps that the engine does itself.
     _checkCommandsToApply = __applyLogEntries = __sendAppendEntries = __tryLogCompaction = bool
 
-    term: int = reading("_SyncObj__raftCurrentTerm")
-    leader: NodeId | None = reading("_SyncObj__raftLeader")
-    commit_index: int = reading("_SyncObj__raftCommitIndex")
-    role: int = reading("_SyncObj__raftState")
+    term: int = fast_property("_SyncObj__raftCurrentTerm")
+    leader: NodeId | None = fast_property("_SyncObj__raftLeader")
+    commit_index: int = fast_property("_SyncObj__raftCommitIndex")
+    role: int = fast_property("_SyncObj__raftState")
 
     receive = pysyncobj.SyncObj.__onMessageReceived
-    """Take a message of a node."""
+    """Handle a message from another node."""
 
     tick = pysyncobj.SyncObj._onTick
-    """Stand for election if told so; as the leader, commit what a majority holds."""
+    """Start an election if one was requested; as the leader, advance the commit index."""
 
     def step_down(self) -> None:
-        """Have it give up its leadership, as without a majority."""
+        """Give up the leadership, by simulating the loss of the majority."""
         self.conf.leaderFallbackTimeout = -math.inf
         self.tick()
         self.conf.leaderFallbackTimeout = math.inf
 
     def add_voter(self, node: NodeId) -> None:
-        """Count a node from now on."""
+        """Count `node` towards majorities from now on."""
         self.__doChangeCluster(("add", node))
 
     def drop_voter(self, node: NodeId) -> None:
-        """Count it no longer."""
+        """Stop counting `node` towards majorities."""
         self.__doChangeCluster(("rem", node))

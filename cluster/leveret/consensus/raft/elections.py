@@ -1,11 +1,10 @@
-"""When to stand for election: timers, pre-votes and leader stickiness. Pure; the clock is given.
+"""Decides when to start an election: timers, pre-votes and leader stickiness.
 
-PySyncObj's own election timers are set to years. This object says *when* an election may begin;
-the core then runs it (term, votes, log comparison).
+PySyncObj's own timers are disabled; it only runs the election that this module starts.
 
-A node that lost contact first asks around without raising its term (pre-vote), and nobody
-who still hears a leader agrees. So a node that comes back from isolation finds its own term
-unchanged and unseats nobody (Ongaro's thesis, 9.6; leader stickiness: 4.2.3).
+A node that has lost contact first runs a pre-vote, without raising its term. Nodes that still hear
+from a leader refuse. So a node that returns from isolation can't depose a healthy leader (Ongaro's
+thesis, 9.6 and 4.2.3).
 """
 
 from __future__ import annotations
@@ -17,23 +16,25 @@ from leveret.transport import NodeId
 
 NEVER_S = float("-inf")
 
-HINT_S = (0.02, 0.15)
-"""Wait after the link to the leader broke. Short, for a broken link is mostly a dead process;
-random, so that two followers seldom stand at once; a hint only, since the pre-vote decides."""
+LINK_LOSS_TIMEOUT_S = (0.02, 0.15)
+"""The range of the election timeout after the link to the leader broke. It is short, because a
+broken link usually means a dead process, and random, to avoid split votes."""
 
 
-CROSSING_S = 0.25
-"""Two members that ask each other within this time may both be agreed to: then one goes first."""
+CONCURRENT_PRE_VOTE_WINDOW_S = 0.25
+"""Pre-votes that start within this time count as concurrent, and the lower node ID wins."""
 
-SYNC_WAITS = 3
-SYNC_WAIT_MAX_S = 10.0
-"""If syncing a vote takes long, the election gets so many times as long, up to this limit."""
+SLOW_SYNC_EXTENSION_FACTOR = 3
+SLOW_SYNC_EXTENSION_MAX_S = 10.0
+"""The maximum time by which a slow disk sync of a vote extends the election timeout. The extension
+is the sync's duration times `SLOW_SYNC_EXTENSION_FACTOR`."""
 
 
-class Elections:
-    """The election clock of one member of one group. All times are of one monotonic clock.
+class ElectionTimer:
+    """One member's election timer and pre-vote state. All times are monotonic.
 
-    vouched_s: when the leader's node last beat for it, without a word to this member.
+    coalesced_heartbeat_s: returns when the last coalesced heartbeat for this group arrived from the
+        leader.
     """
 
     def __init__(
@@ -42,126 +43,135 @@ class Elections:
         *,
         rng: Random,
         timeout_s: tuple[float, float],
-        vouched_s: Callable[[], float] = lambda: NEVER_S,
+        coalesced_heartbeat_s: Callable[[], float] = lambda: NEVER_S,
     ) -> None:
         assert 0 < timeout_s[0] < timeout_s[1]
         self._node = node
         self._rng = rng
         self._timeout_s = timeout_s
-        self._vouched_s = vouched_s
-        self._heard_s = NEVER_S  # the last append of a leader of our term or a newer one
+        self._coalesced_heartbeat_s = coalesced_heartbeat_s
+        # This is when the last message from a current leader arrived.
+        self._leader_contact_s = NEVER_S
         self._deadline_s = NEVER_S
-        # The pre-vote under way: the term that was asked for, and who agreed, oneself included.
-        self._asked_term = 0
-        self._asked_s = NEVER_S
-        self._agreed: dict[NodeId, None] = {}
+        # These attributes describe the pre-vote in progress. `_pre_votes` holds the nodes that
+        # granted it, including this node.
+        self._pre_vote_term = 0
+        self._pre_vote_started_s = NEVER_S
+        self._pre_votes: dict[NodeId, None] = {}
         self._voters: Collection[NodeId] = ()
-        # The leader told us to stand: our vote requests pass by the others' stickiness.
-        self.is_transfer = False
+        # This is True while the leadership is being transferred to this node. Voters then accept
+        # its vote requests even if they still hear from the leader.
+        self.is_leadership_transfer = False
         self._syncing_since_s: float | None = None
-        self._undisturbed_until_s = NEVER_S
+        self._slow_election_until_s = NEVER_S
 
-    def start(self, now_s: float, *, is_alone: bool) -> None:
-        """Begin to wait. The only voter stands at once, for nobody else could lead."""
-        if not is_alone:
-            self.postpone(now_s)
+    def start(self, now_s: float, *, is_only_voter: bool) -> None:
+        """Start the timer. The only voter of a group campaigns immediately."""
+        if not is_only_voter:
+            self.reset(now_s)
 
-    def postpone(self, now_s: float) -> None:
-        """Wait for a whole random timeout from now."""
+    def reset(self, now_s: float) -> None:
+        """Restart the timer with a new random timeout."""
         low, high = self._timeout_s
         self._deadline_s = now_s + low + (high - low) * self._rng.random()
 
-    def heard(self, now_s: float, *, is_newer_term: bool) -> None:
-        """A leader spoke: it is alive, and a pre-vote under way is void."""
-        self._heard_s = now_s
-        self._undisturbed_until_s = NEVER_S
-        self._asked_term = 0
+    def on_leader_contact(self, now_s: float, *, is_newer_term: bool) -> None:
+        """Restart the timer and cancel any pre-vote, because the leader is alive."""
+        self._leader_contact_s = now_s
+        self._slow_election_until_s = NEVER_S
+        self._pre_vote_term = 0
         if is_newer_term:
-            self.is_transfer = False
+            self.is_leadership_transfer = False
         # While a transfer is under way the old leader's heartbeats must not postpone it.
-        if not self.is_transfer:
+        if not self.is_leadership_transfer:
             low, high = self._timeout_s
             self._deadline_s = now_s + low + (high - low) * self._rng.random()
 
-    def catch_up(self) -> None:
-        """Take what the leader's node said meanwhile for said by the leader."""
-        vouched_s = self._vouched_s()
-        if vouched_s > self._heard_s:
-            self.heard(vouched_s, is_newer_term=False)
+    def apply_coalesced_heartbeats(self) -> None:
+        """Count the latest coalesced heartbeat as contact with the leader."""
+        coalesced_heartbeat_s = self._coalesced_heartbeat_s()
+        if coalesced_heartbeat_s > self._leader_contact_s:
+            self.on_leader_contact(coalesced_heartbeat_s, is_newer_term=False)
 
-    def leader_unreachable(self, now_s: float) -> None:
-        """The link to the leader broke: ask around soon."""
-        self._heard_s = NEVER_S
-        low, high = HINT_S
+    def on_leader_unreachable(self, now_s: float) -> None:
+        """Shorten the timeout, because the link to the leader broke."""
+        self._leader_contact_s = NEVER_S
+        low, high = LINK_LOSS_TIMEOUT_S
         self._deadline_s = min(self._deadline_s, now_s + low + (high - low) * self._rng.random())
 
-    def told_to_stand(self) -> None:
-        """The leader hands over to us."""
-        self.is_transfer = True
-        self._asked_term = 0
+    def on_timeout_now(self) -> None:
+        """Record that the leader is transferring the leadership to this node."""
+        self.is_leadership_transfer = True
+        self._pre_vote_term = 0
 
-    def note_vote_sync(self, now_s: float, *, is_syncing: bool) -> None:
-        """Note at each tick whether a vote, or a request for votes, waits for the disk.
+    def extend_during_vote_sync(self, now_s: float, *, is_syncing: bool) -> None:
+        """Extend the timeout while a vote or vote request waits for the disk. Call each tick.
 
-        The other disks may be just as slow. Then a new election would overtake each one.
+        The other nodes' disks may be just as slow, and then no election would ever finish.
         """
         if not is_syncing:
             self._syncing_since_s = None
         elif self._syncing_since_s is None:
             self._syncing_since_s = now_s
         else:
-            wait_s = min(SYNC_WAITS * (now_s - self._syncing_since_s), SYNC_WAIT_MAX_S)
-            self._undisturbed_until_s = now_s + wait_s
-            self.postpone(self._undisturbed_until_s)
+            wait_s = min(
+                SLOW_SYNC_EXTENSION_FACTOR * (now_s - self._syncing_since_s),
+                SLOW_SYNC_EXTENSION_MAX_S,
+            )
+            self._slow_election_until_s = now_s + wait_s
+            self.reset(self._slow_election_until_s)
 
     def is_slow_election(self, now_s: float) -> bool:
-        """Whether an election that waits for slow disks may still be under way."""
-        return now_s < self._undisturbed_until_s
+        """Return whether an election that waits for slow disks may still be in progress."""
+        return now_s < self._slow_election_until_s
 
-    def is_due(self, now_s: float) -> bool:
-        """Whether the timeout has passed without a leader."""
-        self.catch_up()
+    def has_expired(self, now_s: float) -> bool:
+        """Return whether the election timeout has passed without contact with a leader."""
+        self.apply_coalesced_heartbeats()
         return now_s >= self._deadline_s
 
-    def ask(self, now_s: float, term: int, voters: Collection[NodeId]) -> bool:
-        """Begin a pre-vote for `term`; True when our own agreement is a majority already.
+    def start_pre_vote(self, now_s: float, term: int, voters: Collection[NodeId]) -> bool:
+        """Start a pre-vote for `term`. Return True if this node alone is a majority.
 
-        voters: whose agreement counts, ourselves included.
+        voters: all voters, including this node.
         """
-        self.is_transfer = False
-        self.postpone(now_s)
-        self._asked_term = term
-        self._asked_s = now_s
+        self.is_leadership_transfer = False
+        self.reset(now_s)
+        self._pre_vote_term = term
+        self._pre_vote_started_s = now_s
         self._voters = voters
-        self._agreed = {self._node: None}
+        self._pre_votes = {self._node: None}
         return self._is_majority()
 
-    def gives_way(self, peer: NodeId, term: int, now_s: float) -> bool:
-        """Whether a peer with as much of the log may stand; a pre-vote of our own is void then.
+    def yield_to_candidate(self, peer: NodeId, term: int, now_s: float) -> bool:
+        """Return whether to let `peer` campaign, and if so cancel this node's own pre-vote.
 
-        Clocks tick alike, so two often ask at once. Both would stand, each vote for itself, and all
-        wait for another timeout.
+        The peer's log must equal this node's. Two nodes often start a pre-vote at the same tick. If
+        both campaigned, they would split the vote.
         """
-        is_crossing = term == self._asked_term and now_s - self._asked_s < CROSSING_S
-        if is_crossing and self._node < peer:
+        is_concurrent = (
+            term == self._pre_vote_term
+            and now_s - self._pre_vote_started_s < CONCURRENT_PRE_VOTE_WINDOW_S
+        )
+        if is_concurrent and self._node < peer:
             return False
-        self._asked_term = 0
+        self._pre_vote_term = 0
         return True
 
-    def agreed(self, peer: NodeId, term: int) -> bool:
-        """Count one agreement; True once, when it makes the majority."""
-        if term != self._asked_term or peer not in self._voters:
+    def count_pre_vote(self, peer: NodeId, term: int) -> bool:
+        """Count a granted pre-vote. Return True only if this vote completes the majority."""
+        if term != self._pre_vote_term or peer not in self._voters:
             return False
-        self._agreed[peer] = None
+        self._pre_votes[peer] = None
         return self._is_majority()
 
     def _is_majority(self) -> bool:
-        if len(self._agreed) * 2 <= len(self._voters):
+        if len(self._pre_votes) * 2 <= len(self._voters):
             return False
-        self._asked_term = 0
+        self._pre_vote_term = 0
         return True
 
-    def hears_leader(self, now_s: float) -> bool:
-        """Whether a leader spoke within the shortest timeout."""
-        self.catch_up()
-        return now_s - self._heard_s < self._timeout_s[0]
+    def has_recent_leader_contact(self, now_s: float) -> bool:
+        """Return whether a leader was heard from within the shortest election timeout."""
+        self.apply_coalesced_heartbeats()
+        return now_s - self._leader_contact_s < self._timeout_s[0]

@@ -1,12 +1,10 @@
-"""The consensus engine: one member of a Raft group, as a group uses it.
+"""The Raft engine of one group member. It is synchronous and does no I/O.
 
-It is sans-IO and synchronous. Its caller hands in messages, link changes, time and durability,
-calls `advance`, and then sends what `outgoing` gives. Committed entries come out through the
-`apply` callable that the engine was built with.
+The caller passes in messages, link changes and ticks, calls `advance`, and then sends the messages
+from `take_outgoing`. Committed entries go to the `apply` callback.
 
-PySyncObj decides votes, terms and commits (`core`), behind a guard that makes it safe. Should a
-seed ever break it in a way that the guard cannot mend, another one is put behind this page; the
-log, the transport, the sessions and the simulator stay.
+PySyncObj decides votes, terms and commits (`core`), and `guard` makes it safe. Nothing outside the
+engine depends on PySyncObj, so it could be replaced.
 """
 
 from __future__ import annotations
@@ -19,58 +17,68 @@ from enum import Enum
 from leveret.consensus.config import EngineConfig
 from leveret.consensus.entries import (
     NO_OP,
-    PAYLOAD,
-    configuration_in,
-    holds_configuration,
-    seal,
-    seal_configuration,
+    PAYLOAD_SLICE,
+    frame_configuration,
+    frame_entry,
+    is_configuration_entry,
+    parse_configuration_entry,
 )
 from leveret.consensus.errors import BadSnapshot, ConsensusError, MachineFailed
-from leveret.consensus.membership import Configuration, Configurations, differ_by_one
-from leveret.consensus.messages import ApplyEarly, AskHeld, Beat, Heard, Held, Message, TimeoutNow
-from leveret.consensus.raft.core import CoreJournal, SyncObj, reading
-from leveret.consensus.raft.early import Early
-from leveret.consensus.raft.elections import Elections
-from leveret.consensus.raft.guard import Durability, Guard
-from leveret.consensus.raft.vouching import Resting, Vouching
+from leveret.consensus.membership import Configuration, ConfigurationHistory, differ_by_one_voter
+from leveret.consensus.messages import (
+    ApplySpeculatively,
+    Heartbeat,
+    HeartbeatResponse,
+    MemoryAck,
+    MemoryAckRequest,
+    Message,
+    TimeoutNow,
+)
+from leveret.consensus.raft.core import CoreJournal, SyncObj, fast_property
+from leveret.consensus.raft.elections import ElectionTimer
+from leveret.consensus.raft.quiescence import CoalescedHeartbeats, Quiescence
+from leveret.consensus.raft.safety_guard import SafetyGuard, SyncProgress
+from leveret.consensus.raft.speculative import SpeculativeApply
 from leveret.storage import GroupLog, NewerFormat
 from leveret.transport import NodeId
 
-SLICE_BYTES_MAX = 1024 * 1024
-"""Of entries that are read at once to be applied, unless a single one is larger."""
+APPLY_CHUNK_BYTES_MAX = 1024 * 1024
+"""The maximum number of bytes of entries that are read at once to be applied. A single larger entry
+is read on its own."""
 
-SLICES_MAX = 16
-"""Applied by one `advance`."""
+APPLY_CHUNKS_PER_ADVANCE_MAX = 16
+"""The maximum number of chunks of log entries that one call of `advance` applies."""
 
 
 class Role(Enum):
-    """What a member does in its term."""
+    """A member's Raft role."""
 
     FOLLOWER = "follower"
     CANDIDATE = "candidate"
     LEADER = "leader"
 
 
-_ROLES = tuple(Role)  # in the order of the core's numbers
+_ROLES = tuple(Role)  # in the order of PySyncObj's role numbers
 
 
 @dataclass(frozen=True, slots=True)
-class SnapshotMark:
-    """The last entry that a snapshot covers, and the term of the entry before it."""
+class SnapshotPosition:
+    """The index and term of a snapshot's last entry, and the term of the entry before it."""
 
     index: int
     term: int
     previous_term: int
 
 
-def check_continues(log: GroupLog, snapshot: SnapshotMark | None) -> None:
-    """Make sure that the log continues the snapshot, before a core sees either (hole H2).
+def check_log_matches_snapshot(log: GroupLog, snapshot: SnapshotPosition | None) -> None:
+    """Check that the log continues where the snapshot ends.
 
-    A snapshot is saved only once the log is durable up to it and the log is trimmed below it, so
-    a log that does not fit has lost acknowledged entries. Such a member must not vote on.
+    PySyncObj doesn't check this itself (gap H2). A snapshot is saved only once the log is durable
+    up to it, and the log is trimmed only below it. So a log that doesn't match has lost
+    acknowledged entries, and the member must not vote again.
 
-    Raises:
-        BadSnapshot: the log begins after the snapshot, ends before it, or differs at its end.
+    Raises `BadSnapshot` if the log starts after the snapshot, ends before it, or has different
+    terms at the snapshot's last entries.
     """
     if snapshot is None:
         if log.last_index and log.first_index > 1:
@@ -81,10 +89,10 @@ def check_continues(log: GroupLog, snapshot: SnapshotMark | None) -> None:
         return
     index = snapshot.index
     if not log.first_index < index <= log.last_index:
-        have = f"{log.first_index} to {log.last_index}"
+        log_range = f"{log.first_index} to {log.last_index}"
         raise BadSnapshot(
             f"the snapshot does not match the Raft log. The snapshot ends at entry {index}, but "
-            f"the log contains only the entries {have}"
+            f"the log contains only the entries {log_range}"
         )
     if (log.term_at(index - 1), log.term_at(index)) != (snapshot.previous_term, snapshot.term):
         raise BadSnapshot(
@@ -92,30 +100,29 @@ def check_continues(log: GroupLog, snapshot: SnapshotMark | None) -> None:
         )
 
 
-class Engine:
-    """See the module.
+class RaftEngine:
+    """The Raft state machine of one group member: elections, replication and commits.
 
-    apply: called with index and payload of each committed or early entry, in order, once;
-        configurations are the engine's own and left out.
+    apply: called once, in order, with the index and payload of each committed or speculative entry,
+        except for configurations.
     now_s: a monotonic clock.
-    is_congested: whether so much is on its way to a node that it gets no entries now.
-    incarnation: of this node's data folder (see `membership`).
-    votes_from: no configuration of an earlier entry gives this node a vote (see `visitors`).
-    configuration: what the snapshot says; without one, what holds before the log says anything.
-    snapshot: what the machine was restored from, if anything.
-    guard: another class only to show what a guard is for.
-    resting: how this member knows of the beats of nodes.
+    is_congested: whether sending entries to a node should pause.
+    incarnation: identifies this node's data folder (see `membership`).
+    may_vote_from_index: the index at which this node was last removed from the group. Earlier
+        configurations don't let it vote.
+    configuration: the membership in the snapshot, or the initial membership.
+    snapshot: the snapshot from which the state machine was restored, if any.
+    guard_class: the class with the safety checks. Tests pass a weakened one, to show why each check
+        is needed.
+    quiescence: this member's view of the coalesced heartbeats.
 
-    term, leader, commit_index: as the core knows them; a leader is of this term.
-    applied_index: the last entry that was given to `apply`.
-    is_ready: it leads, and has applied everything of the terms before its own.
-    is_role_new: whether `term`, `leader` or `is_ready` may have changed; for the caller to take
-        back.
-    is_alone: whether nobody else decides with this member.
-    transferring_to: who is to lead next, while a transfer is under way; proposals are refused then.
+    applied_index: the last entry that was passed to `apply`.
+    is_ready: this member is the leader and has applied all entries of earlier terms.
+    role_changed: `term`, `leader` or `is_ready` may have changed. The caller resets it.
+    is_only_voter: the group has no other voter.
+    transferring_to: the target of a leadership transfer. Proposals are refused during a transfer.
 
-    Raises:
-        BadSnapshot: log and snapshot do not fit.
+    Raises `BadSnapshot` if the log doesn't match the snapshot.
     """
 
     def __init__(
@@ -125,84 +132,85 @@ class Engine:
         incarnation: int,
         configuration: Configuration,
         log: GroupLog,
-        durability: Durability,
+        sync_progress: SyncProgress,
         apply: Callable[[int, memoryview], None],
         now_s: Callable[[], float],
         rng: random.Random,
         is_congested: Callable[[NodeId], bool] = lambda _: False,
         config: EngineConfig | None = None,
-        snapshot: SnapshotMark | None = None,
-        votes_from: int = 0,
-        guard: type[Guard] = Guard,
-        resting: Resting | None = None,
+        snapshot: SnapshotPosition | None = None,
+        may_vote_from_index: int = 0,
+        guard_class: type[SafetyGuard] = SafetyGuard,
+        quiescence: Quiescence | None = None,
     ) -> None:
-        check_continues(log, snapshot)
+        check_log_matches_snapshot(log, snapshot)
         self._node = node
-        self._incarnation, self._votes_from = incarnation, votes_from
+        self._incarnation, self._may_vote_from_index = incarnation, may_vote_from_index
         self._log = log
         self._config = config or EngineConfig()
         self._now_s = now_s
-        self._apply_to = apply
-        self._failed: Exception | None = None
-        self._is_due = True
-        """Something has come since the last `advance` that the others or the core must know."""
+        self._apply_callback = apply
+        self._error: Exception | None = None
+        self._needs_advance = True
+        """Whether something has happened since the last `advance` that it must process."""
         self._may_commit = False
         self.is_ready = False
-        self.is_role_new = True
-        self.is_alone = True
+        self.role_changed = True
+        self.is_only_voter = True
         self.transferring_to: NodeId | None = None
-        self._transfer_until_s = 0.0
-        self._is_transfer_sent = False
-        self._resting = resting or Resting(0, Vouching(self._config))
-        self._elections = Elections(
+        self._transfer_deadline_s = 0.0
+        self._is_timeout_now_sent = False
+        self._quiescence = quiescence or Quiescence(0, CoalescedHeartbeats(self._config))
+        self._election_timer = ElectionTimer(
             node,
             rng=rng,
             timeout_s=self._config.election_timeout_s,
-            vouched_s=self._resting.leader_heard_s,
+            coalesced_heartbeat_s=self._quiescence.leader_contact_s,
         )
-        self._guard = self._resting.guard = guard(
+        self._guard = self._quiescence.guard = guard_class(
             node=node,
             incarnation=incarnation,
             log=log,
-            durability=durability,
-            elections=self._elections,
+            sync_progress=sync_progress,
+            election_timer=self._election_timer,
             config=self._config,
             is_congested=is_congested,
         )
-        self.outgoing = self._guard.take
-        """Take the messages that may be sent now, in order."""
+        self.take_outgoing = self._guard.take_outgoing
+        """A function that returns and clears the messages that may be sent now, in order."""
         self._links, self._replication = self._guard.links, self._guard.replication
         if not log.last_index:
-            log.append(NO_OP, 1, 0)  # the same in every log
+            log.append(NO_OP, 1, 0)  # every log starts with this entry
         self.applied_index = snapshot.index if snapshot else 1
         log.save_commit(self.applied_index)
-        self._configurations = Configurations(snapshot.index if snapshot else 0, configuration)
+        self._configurations = ConfigurationHistory(
+            snapshot.index if snapshot else 0, configuration
+        )
         for index in range(log.commit_index + 1, log.last_index + 1):
             command = log.command_at(index)
-            if holds_configuration(command):
-                self._configurations.add(index, configuration_in(command))
+            if is_configuration_entry(command):
+                self._configurations.add(index, parse_configuration_entry(command))
         self._journal = CoreJournal(log, self._configurations)
-        self._core = SyncObj(node, log, self._journal, self._guard, self._note_role)
-        self._guard.attach(self._core)
-        self._early = Early(node, log, self._guard)
-        self._set_clock()
-        # First all is applied that is known to be committed, so that no vote is asked for or given
-        # by an old configuration.
+        self._core = SyncObj(node, log, self._journal, self._guard, self._on_role_change)
+        self._guard.attach_core(self._core)
+        self._speculative = SpeculativeApply(node, log, self._guard)
+        self._update_clock()
+        # Apply all committed entries first, so that no vote is based on an old configuration.
         while self._apply_committed():
             pass
-        self._mind_configuration()
-        is_alone = self.is_alone and self._links.has_vote
-        self._elections.start(self._core.now_s, is_alone=is_alone)
+        self._activate_configuration()
+        is_sole_voter = self.is_only_voter and self._links.has_vote
+        self._election_timer.start(self._core.now_s, is_only_voter=is_sole_voter)
 
-    def _set_clock(self) -> None:
-        """Let all parts see the time; before anything is asked of them."""
+    def _update_clock(self) -> None:
+        """Refresh the cached time that all parts of the engine read."""
         self._core.now_s = self._now_s()
 
     # State.
 
-    term: int = reading("_core.term")
-    commit_index: int = reading("_core.commit_index")
-    last_index: int = reading("_log.last_index")
+    term: int = fast_property("_core.term")
+    commit_index: int = fast_property("_core.commit_index")
+    last_index: int = fast_property("_log.last_index")
 
     @property
     def role(self) -> Role:
@@ -215,75 +223,78 @@ class Engine:
 
     @property
     def safe_index(self) -> int:
-        """Every member holds the log up to here durably, as the leader told; 0 if unknown."""
+        """The index up to which every member has the log on disk, or 0 if unknown."""
         return self._replication.safe_index
 
     @property
     def configuration(self) -> Configuration:
-        """Who belongs to the group: the newest in the log, committed or not."""
+        """The latest membership configuration in the log, committed or not."""
         return self._links.configuration
 
     @property
     def is_voter(self) -> bool:
-        """Whether this member has a vote by it."""
+        """Whether this member is a voter in the current configuration."""
         return self._links.has_vote
 
     @property
     def configuration_index(self) -> int:
-        """Where it stands in the log; 0 if nowhere."""
+        """The log index of the current configuration, or 0 if it isn't in the log."""
         return self._configurations.latest_index
 
     def configuration_at(self, index: int) -> Configuration:
-        """Return the configuration behind entry `index`, for a snapshot of it."""
-        return self._configurations.at(index)
+        """Return the configuration that was in effect after entry `index`."""
+        return self._configurations.at_index(index)
 
-    def is_linked(self, node: NodeId) -> bool:
-        """Whether a member is reached, in the incarnation that counts."""
-        return node == self._node or node in self._links.members
+    def is_connected(self, node: NodeId) -> bool:
+        """Return whether a member is connected, with the incarnation that the group expects."""
+        return node == self._node or node in self._links.connected_members
 
-    def match(self) -> dict[NodeId, int]:
-        """Return how far each other member is known to hold the leader's log, if we lead."""
+    def match_indexes(self) -> dict[NodeId, int]:
+        """Return each follower's match index; empty unless this member is the leader."""
         followers = self._replication.followers if self._core.is_leader else {}
         return {peer: follower.match_index for peer, follower in followers.items()}
 
     # Input.
 
-    def propose(self, *payload: bytes | memoryview, is_early: bool = False) -> bool:
-        """Append an entry if this member is a ready leader, else return False.
+    def propose(self, *payload: bytes | memoryview, apply_before_commit: bool = False) -> bool:
+        """Append an entry if this member is a ready leader; otherwise return False.
 
-        The entry may still be lost with the leadership; only `apply` tells that it is not.
+        The entry can still be lost in a leader change, until it is passed to `apply`.
 
-        is_early: members may apply it as soon as a majority has it in memory (see `early`).
+        apply_before_commit: members may apply the entry as soon as a majority has it in memory.
         """
-        is_taken = self._propose(seal(*payload))
-        if is_early and is_taken and not self.is_alone:
-            self._early.proposed(sum(map(len, payload)))
-        return is_taken
+        is_accepted = self._propose(frame_entry(*payload))
+        if apply_before_commit and is_accepted and not self.is_only_voter:
+            self._speculative.on_proposed(sum(map(len, payload)))
+        return is_accepted
 
     def propose_configuration(self, configuration: Configuration) -> bool:
-        """Append a configuration if this member is a ready leader and the last one is committed.
+        """Propose a membership change, and return whether it was appended to the log.
 
-        It is to differ from the present one by at most one voter, and to keep this member.
+        This member must be a ready leader, and the previous change must be committed. The new
+        configuration must differ from the current one by at most one voter, and must keep this
+        member as a voter.
         """
         if self.configuration_index > self.commit_index:
             return False
         assert self._node in configuration.voters, "a leader hands over before it goes"
-        assert differ_by_one(self.configuration, configuration), "two voters change at once"
-        is_taken = self._propose(seal_configuration(configuration))
-        self._mind_configuration()  # in force at once
+        assert differ_by_one_voter(self.configuration, configuration), "two voters change at once"
+        is_accepted = self._propose(frame_configuration(configuration))
+        # A configuration takes effect as soon as it is appended.
+        self._activate_configuration()
         for node in configuration.nodes:
-            self.awaits(node, self.last_index)
-        return is_taken
+            self.notify_on_commit(node, self.last_index)
+        return is_accepted
 
     def _propose(self, command: bytes) -> bool:
         if not self.is_ready or self.transferring_to is not None:
             return False
         self._journal.add(command, self._log.last_index + 1, self._core.term)
-        self._is_due = True
+        self._needs_advance = True
         return True
 
     def step(self, sender: NodeId, message: Message) -> None:
-        """Take one message of a peer.
+        """Handle a message from a peer.
 
         Raises:
             SafetyViolation: the message contradicts what is committed here.
@@ -293,103 +304,111 @@ class Engine:
         role = core.leader, core.term
         self._guard.receive(sender, message)
         kind = type(message)
-        if kind is Beat or kind is Heard:
+        if kind is Heartbeat or kind is HeartbeatResponse:
             return
         if core.is_leader:
-            self._is_due |= self.transferring_to is not None or self._replication.has_news()
+            self._needs_advance |= (
+                self.transferring_to is not None or self._replication.can_make_progress()
+            )
         if role != (core.leader, core.term):
-            self.is_role_new = True
+            self.role_changed = True
         if self._configurations.latest is not self._links.configuration:
-            self._mind_configuration()
+            self._activate_configuration()
 
-    def step_early(self, sender: NodeId, message: AskHeld | Held | ApplyEarly) -> None:
-        """Take a message of a peer about early entries."""
-        self._early.receive(sender, message)
-        self._is_due |= not isinstance(message, AskHeld)
+    def step_speculative(
+        self, sender: NodeId, message: MemoryAckRequest | MemoryAck | ApplySpeculatively
+    ) -> None:
+        """Handle a peer's message about entries that are applied before their commit."""
+        self._speculative.receive(sender, message)
+        self._needs_advance |= not isinstance(message, MemoryAckRequest)
 
-    def connected(self, node: NodeId, incarnation: int) -> None:
-        """A link is up; nothing of an older link arrives any more."""
-        self._is_due = True
-        self._set_clock()
-        self._guard.connected(node, incarnation)
+    def on_connected(self, node: NodeId, incarnation: int) -> None:
+        """Handle a new link to `node`. No more messages may arrive from an older link."""
+        self._needs_advance = True
+        self._update_clock()
+        self._guard.on_connected(node, incarnation)
 
-    def disconnected(self, node: NodeId) -> None:
-        self._is_due = True
-        self._set_clock()
-        self._guard.disconnected(node)
+    def on_disconnected(self, node: NodeId) -> None:
+        self._needs_advance = True
+        self._update_clock()
+        self._guard.on_disconnected(node)
 
-    def awaits(self, node: NodeId, index: int) -> None:
-        """As the leader, have `node` hear at once when `index` is committed."""
+    def notify_on_commit(self, node: NodeId, index: int) -> None:
+        """As the leader, notify `node` as soon as `index` is committed."""
         follower = self._replication.followers.get(node)
-        if follower is not None and follower.awaits(index):
-            self._is_due = True
+        if follower is not None and follower.request_commit_notice(index):
+            self._needs_advance = True
 
-    def cut_from(self, index: int) -> None:
-        """Drop the log from `index` on, where a snapshot shows another entry to be committed."""
+    def truncate_from(self, index: int) -> None:
+        """Drop the log from `index` on, because it conflicts with a committed snapshot."""
         self._log.truncate_from(index)
-        self._configurations.cut_from(index)
-        self._mind_configuration()
+        self._configurations.truncate_from(index)
+        self._activate_configuration()
 
     def tick(self) -> None:
-        """Time has passed: elections, heartbeats, a leader without a majority."""
-        self._set_clock()
-        self._resting.hear()
+        """Run the timers: start elections, send heartbeats, and step down without a quorum."""
+        self._update_clock()
+        self._quiescence.update_followers()
         self._guard.tick()
         if self._core.is_leader:
-            if not self._replication.hears_majority():
+            if not self._replication.has_active_quorum():
                 self._core.step_down()
             else:
                 if self.transferring_to is not None:
-                    self._mind_transfer()
-                self._replication.feed(self.applied_index)
+                    self._advance_transfer()
+                self._replication.replicate(self.applied_index)
 
     @property
     def is_idle(self) -> bool:
-        """Whether `advance` would do nothing, so that only `outgoing` need be looked at."""
-        return not self._is_due and self.applied_index >= self._core.commit_index
+        """Whether `advance` has nothing to do. There may still be outgoing messages."""
+        return not self._needs_advance and self.applied_index >= self._core.commit_index
 
-    def rest(self) -> bool:
-        """While idle, see whether nodes beat for this member; it needs no `tick` then.
+    def try_quiesce(self) -> bool:
+        """Return whether this idle member can stop ticking and rely on coalesced heartbeats.
 
-        True until `rouse` is called, which must be before anything else is asked or told here.
+        After it returns True, call `unquiesce` before using the engine again.
         """
         if self._core.is_leader:
-            # The last answer may have moved what is safe, and followers trim their logs by it.
-            self._replication.find_safe_index(self.applied_index)
-            if not self._replication.have_all():
+            # The last response may have raised the safe index, which followers need to trim their
+            # logs.
+            self._replication.update_safe_index(self.applied_index)
+            if not self._replication.are_followers_up_to_date():
                 return False
-        return not self.waits_for_disk and self._resting.can_begin()
+        return not self.waits_for_disk and self._quiescence.can_quiesce()
 
-    def rouse(self) -> None:
-        """Go on as if it had been told each beat."""
-        self._set_clock()
-        self._resting.hear()
-        self._elections.catch_up()
+    def unquiesce(self) -> None:
+        """Catch up on the coalesced heartbeats that arrived while this member was quiesced."""
+        self._update_clock()
+        self._quiescence.update_followers()
+        self._election_timer.apply_coalesced_heartbeats()
 
-    def begin_read(self) -> tuple[int, int] | None:
-        """As a ready leader, begin to make sure that it leads; else return None.
+    def start_read_round(self) -> tuple[int, int] | None:
+        """Start a round of heartbeats that confirms the leadership, for a linearizable read.
 
-        Returns a number, and the index of the last entry that anybody may have applied. Once
-        `confirmed_read` has reached the number, in the same term, that is certain.
+        Return None unless this member is a ready leader. Otherwise return the round's number and
+        the read index, which is the last entry that any member may have applied. The index is valid
+        once `confirmed_read_round` reaches that number in the same term.
         """
         if not self.is_ready:
             return None
-        self._set_clock()
-        return self._replication.begin_round(), max(self._core.commit_index, self.applied_index)
+        self._update_clock()
+        return self._replication.start_heartbeat_round(), max(
+            self._core.commit_index, self.applied_index
+        )
 
     @property
-    def confirmed_read(self) -> int:
-        """The last number of `begin_read` that a majority has confirmed in this term."""
+    def confirmed_read_round(self) -> int:
+        """The last round from `start_read_round` that a majority has confirmed in this term."""
         return self._replication.confirmed_round() if self._core.is_leader else 0
 
-    def transfer(self, node: NodeId) -> bool:
-        """Begin to hand leadership to a connected voter that keeps up; False if impossible."""
-        is_able = node in self.configuration.voters and node in self._links.members
-        if not self.is_ready or self.transferring_to is not None or not is_able:
+    def transfer_leadership(self, node: NodeId) -> bool:
+        """Start transferring the leadership to a connected voter. Return False if impossible."""
+        is_eligible = node in self.configuration.voters and node in self._links.connected_members
+        if not self.is_ready or self.transferring_to is not None or not is_eligible:
             return False
-        self.transferring_to, self._is_transfer_sent = node, False
-        self._transfer_until_s = self._now_s() + self._config.election_timeout_s[1]
-        self._is_due = True
+        self.transferring_to, self._is_timeout_now_sent = node, False
+        self._transfer_deadline_s = self._now_s() + self._config.election_timeout_s[1]
+        self._needs_advance = True
         return True
 
     def step_down(self) -> None:
@@ -401,126 +420,128 @@ class Engine:
 
     @property
     def waits_for_disk(self) -> bool:
-        """Whether `advance` has something to do once more of the journal is durable."""
-        if self._guard.held:
+        """Whether this member has work that waits for the next sync of the journal."""
+        if self._guard.messages_awaiting_sync:
             return True
         core, commit = self._core, self._core.commit_index
         is_committing = core.is_leader and commit < self._log.last_index
-        return is_committing and (self.is_alone or self._replication.is_beyond(commit))
+        return is_committing and (self.is_only_voter or self._replication.has_ack_beyond(commit))
 
-    def became_durable(self) -> bool:
-        """More of the journal is durable: whether `advance` has something to do.
-
-        Otherwise only `outgoing` need be looked at.
-        """
+    def has_work_after_sync(self) -> bool:
+        """Return whether `advance` has work to do, given the journal's current durable index."""
         core, commit = self._core, self._core.commit_index
         self._may_commit = (
             core.is_leader
             and commit < self._log.durable_index
-            and (self.is_alone or self._replication.is_beyond(commit))
+            and (self.is_only_voter or self._replication.has_ack_beyond(commit))
         )
-        last = max(commit, self._log.early_index)
-        return self._may_commit or self._is_due or self.applied_index < last
+        last = max(commit, self._log.speculative_index)
+        return self._may_commit or self._needs_advance or self.applied_index < last
 
     def advance(self) -> bool:
-        """Append, commit, apply and answer as far as possible now.
+        """Commit, apply and replicate as many entries as possible now.
 
-        Call it after anything else here, and whenever the journal's `durable` has grown.
-        Returns True if there is more to apply: yield to others and call again.
+        Call this after any input, and after each sync of the journal.
+        If it returns True, more entries remain to be applied: let other tasks run, then call it
+        again.
 
         Raises:
             MachineFailed: `apply` raised; the engine is unusable.
         """
-        if self._failed is not None:
+        if self._error is not None:
             raise MachineFailed(
                 "this Raft group stopped after an earlier error, so it cannot accept commands "
                 "any more"
-            ) from self._failed
-        if not self.became_durable():
+            ) from self._error
+        if not self.has_work_after_sync():
             return False
         core = self._core
         if self._may_commit:
-            self._is_due = True
+            self._needs_advance = True
             core.tick()
-        if self._early.sizes:
-            self._early.decide()
-        is_more = self._apply_committed()
+        if self._speculative.sizes_by_index:
+            self._speculative.advance_speculative_index()
+        has_more = self._apply_committed()
         if core.is_leader and not self.is_ready:
             # The first entry of a leader's own term is its no-op.
             self.is_ready = self._log.term_at(self.applied_index) == core.term
-            self.is_role_new |= self.is_ready
-        if core.is_leader and self._is_due:
+            self.role_changed |= self.is_ready
+        if core.is_leader and self._needs_advance:
             core.now_s = self._now_s()
             if self.transferring_to is not None:
-                self._mind_transfer()
+                self._advance_transfer()
             if self._replication.followers:
-                self._replication.feed(self.applied_index)
-                if self._early.sizes:
-                    self._early.tell()
+                self._replication.replicate(self.applied_index)
+                if self._speculative.sizes_by_index:
+                    self._speculative.notify_followers()
             else:
-                self._replication.find_safe_index(self.applied_index)
-        self._is_due = False
-        return is_more
+                self._replication.update_safe_index(self.applied_index)
+        self._needs_advance = False
+        return has_more
 
     def _apply_committed(self) -> bool:
-        """Apply what is committed or may be applied early; return whether there is more."""
+        """Apply committed and speculative entries. Return whether more remain."""
         log = self._log
-        last = max(self._core.commit_index, log.early_index)
-        for _ in range(SLICES_MAX):
+        last = max(self._core.commit_index, log.speculative_index)
+        for _ in range(APPLY_CHUNKS_PER_ADVANCE_MAX):
             if self.applied_index >= last:
                 return False
             start, stop = self.applied_index + 1, last + 1
-            entries = log.entries(start, stop, bytes_max=SLICE_BYTES_MAX)
+            entries = log.entries(start, stop, bytes_max=APPLY_CHUNK_BYTES_MAX)
             if not entries:
-                return False  # until the next one is repaired
+                return False  # the next entry is damaged and awaits repair
             for command, index, _ in entries:
-                if holds_configuration(command):
-                    # Noted when it was appended, unless that was before this process.
-                    self._configurations.add(index, configuration_in(command))
+                if is_configuration_entry(command):
+                    # The configuration is already recorded, unless it was appended before this
+                    # process started.
+                    self._configurations.add(index, parse_configuration_entry(command))
                 elif command != NO_OP:
-                    self._apply(index, memoryview(command)[PAYLOAD])
+                    self._apply_entry(index, memoryview(command)[PAYLOAD_SLICE])
                 self.applied_index = index
         return self.applied_index < last
 
-    def _apply(self, index: int, payload: memoryview) -> None:
+    def _apply_entry(self, index: int, payload: memoryview) -> None:
         try:
-            self._apply_to(index, payload)
+            self._apply_callback(index, payload)
         except (ConsensusError, NewerFormat) as error:
-            self._failed = error
+            self._error = error
             raise
         except Exception as error:
-            # Anything else is the machine's, whose state is unknown now.
-            self._failed = error
+            # Any other error comes from the state machine, whose state is now unknown.
+            self._error = error
             raise MachineFailed(
                 f"this Raft group has stopped, because a command in log entry {index} raised an "
                 "exception"
             ) from error
 
-    def _note_role(self) -> None:
-        """The core leads, or does no longer."""
+    def _on_role_change(self) -> None:
+        """Reset the leader's state after PySyncObj has changed its role."""
         self.is_ready = False
-        self.is_role_new = self._is_due = True
+        self.role_changed = self._needs_advance = True
         self.transferring_to = None
-        self._early.sizes.clear()
+        self._speculative.sizes_by_index.clear()
         if self._core.is_leader:
-            self._replication.begin()
+            self._replication.become_leader()
 
-    def _mind_configuration(self) -> None:
-        """Put the log's latest configuration in force, if it is not."""
+    def _activate_configuration(self) -> None:
+        """Switch to the latest configuration in the log, if it has changed."""
         latest = self._configurations.latest
         if latest is not self._links.configuration:
-            may_vote = self._configurations.latest_index >= self._votes_from
+            may_vote = self._configurations.latest_index >= self._may_vote_from_index
             self._links.incarnation = self._incarnation if may_vote else -1
             self._guard.reconfigure(latest)
-            self.is_alone = latest.voters.keys() <= {self._node}
-            self._is_due = True
+            self.is_only_voter = latest.voters.keys() <= {self._node}
+            self._needs_advance = True
 
-    def _mind_transfer(self) -> None:
-        """Hand over once the target has the whole log; give up when it takes too long."""
+    def _advance_transfer(self) -> None:
+        """Send `TimeoutNow` once the target has the whole log; abort after the deadline."""
         target = self.transferring_to
         assert target is not None, "nobody is to lead next"
-        if self._core.now_s >= self._transfer_until_s:
+        if self._core.now_s >= self._transfer_deadline_s:
             self.transferring_to = None
-        elif not self._is_transfer_sent and self.match().get(target) == self._log.last_index:
-            self._guard.tell(target, TimeoutNow(self._core.term))
-            self._is_transfer_sent = True
+        elif (
+            not self._is_timeout_now_sent
+            and self.match_indexes().get(target) == self._log.last_index
+        ):
+            self._guard.send_now(target, TimeoutNow(self._core.term))
+            self._is_timeout_now_sent = True

@@ -1,180 +1,188 @@
-"""What a leader knows of each other member, and a follower of what it told its leader."""
+"""Tracks each follower's progress on the leader, and drops duplicate append responses."""
 
 from __future__ import annotations
 
 from collections import deque
 
-from leveret.consensus.messages import Reply
+from leveret.consensus.messages import AppendEntriesResponse
 from leveret.transport import NodeId
 
-BEATS_MAX = 2
-"""Beats without an answer, after which a heartbeat is an append again: it says all there is."""
+UNANSWERED_HEARTBEATS_MAX = 2
+"""After this many unanswered heartbeats, the leader sends `AppendEntries` instead of a
+heartbeat."""
 
-APPEND_AGAIN_BEATS = 10
-"""Heartbeats after which one is an append again, though earlier ones are still under way: should
-the follower have dropped these, its answer shows it."""
+HEARTBEATS_PER_APPEND_MAX = 10
+"""After this many heartbeats in a row, the leader sends `AppendEntries` even if earlier appends are
+still in flight. The response shows whether the follower has lost those appends."""
 
 
-class Follower:
-    """What the leader of one term knows about one follower.
+class FollowerProgress:
+    """The leader's record of one follower's progress in the current term.
 
-    position: the last index sent on this connection.
-    sequence: of the last append; it grows for ever, over connections and terms.
-    reset_sequence: resets for appends up to this one are void.
-    in_flight: sequence and bytes of appends not yet answered.
-    match_index: what the follower acknowledged.
-    is_lost: it lacks what is trimmed here, and gets nothing until it has installed a snapshot.
-    commit_index, safe_index: what it was told last.
-    awaits_index: until this is committed somebody there waits to hear of it.
-    asked_index, held_index, early_index: up to which entry the leader has asked it, it holds the
-        log in memory, and it may apply the log (see `early`).
-    heard, heard_s: the last round of beats that it answered, and when it last said anything.
-    beats: sent since it said anything.
-    beats_in_row: sent since the last append.
-    is_vouched_for: its node beats for it (see `vouching`).
+    sent_index: the last index sent on this connection.
+    append_sequence: the sequence number of the last append. It is never reset.
+    reset_sequence: rejections of appends up to this sequence number are ignored.
+    in_flight: the sequence number and size of each unanswered append.
+    match_index: the last index that the follower has acknowledged.
+    needs_snapshot: the follower lacks trimmed entries, so it gets no appends.
+    commit_index, safe_index: the values that were last sent to the follower.
+    awaited_commit_index: a client on the follower's node is waiting for this index to commit.
+    memory_ack_requested_index: the last index for which the leader has requested a `MemoryAck`.
+    memory_acked_index: the last index that the follower has reported as being in memory.
+    speculative_index: the last index that the follower may apply before its commit.
+    confirmed_round: the last heartbeat round that the follower answered.
+    last_contact_s: when the follower last responded.
+    unanswered_heartbeats: the number of heartbeats sent since the last response.
+    heartbeats_since_append: the number of heartbeats sent since the last append.
+    has_coalesced_heartbeats: the node-to-node heartbeat covers this follower.
     """
 
     __slots__ = (
-        "_first",
-        "asked_index",
-        "awaits_index",
-        "beats",
-        "beats_in_row",
+        "_term_start_index",
+        "append_sequence",
+        "awaited_commit_index",
         "commit_index",
-        "early_index",
-        "heard",
-        "heard_s",
-        "held_index",
+        "confirmed_round",
+        "has_coalesced_heartbeats",
+        "heartbeats_since_append",
         "in_flight",
         "in_flight_bytes",
-        "is_lost",
-        "is_vouched_for",
+        "last_contact_s",
+        "last_sent_s",
         "match_index",
-        "position",
+        "memory_ack_requested_index",
+        "memory_acked_index",
+        "needs_snapshot",
         "reset_sequence",
         "safe_index",
-        "sent_s",
-        "sequence",
+        "sent_index",
+        "speculative_index",
+        "unanswered_heartbeats",
     )
 
     def __init__(self, last_index: int, now_s: float) -> None:
-        self.sequence = 0
-        self.is_vouched_for = False
-        self.begin(last_index, now_s)
+        self.append_sequence = 0
+        self.has_coalesced_heartbeats = False
+        self.reset_for_term(last_index, now_s)
 
-    def begin(self, last_index: int, now_s: float) -> None:
-        """Lead it from now on: nothing that was learnt before counts.
+    def reset_for_term(self, last_index: int, now_s: float) -> None:
+        """Forget the follower's progress, because this node has just become the leader.
 
-        last_index: where the log ends. Perhaps the follower has all of it.
+        last_index: the end of the leader's log, where replication starts.
         """
-        self._first = last_index
+        self._term_start_index = last_index
         self.match_index = 0
-        # Nobody knows who waits for what earlier leaders appended.
-        self.awaits_index = last_index
-        self.is_lost = False
-        self.heard = 0
-        self.heard_s = now_s
-        self.reconnect()
+        # Clients on the follower's node may be waiting for any entry that an earlier leader
+        # appended.
+        self.awaited_commit_index = last_index
+        self.needs_snapshot = False
+        self.confirmed_round = 0
+        self.last_contact_s = now_s
+        self.reset_for_new_connection()
 
-    def reconnect(self) -> None:
-        """A new connection: what was in flight is gone."""
-        self.sent_s = float("-inf")
+    def reset_for_new_connection(self) -> None:
+        """Reset for a new connection. Messages that were in flight are lost."""
+        self.last_sent_s = float("-inf")
         self.commit_index = self.safe_index = -1
-        self.beats = self.beats_in_row = 0
-        self.go_on(self.match_index or self._first)
+        self.unanswered_heartbeats = self.heartbeats_since_append = 0
+        self.resume_after(self.match_index or self._term_start_index)
 
-    def go_on(self, index: int) -> None:
-        """Send the log behind `index`, whatever was under way."""
-        self.position = index
-        self.asked_index = self.held_index = self.early_index = 0
-        self.reset_sequence = self.sequence
+    def resume_after(self, index: int) -> None:
+        """Continue sending after `index`, and forget the appends in flight."""
+        self.sent_index = index
+        self.memory_ack_requested_index = self.memory_acked_index = self.speculative_index = 0
+        self.reset_sequence = self.append_sequence
         self.in_flight: deque[tuple[int, int]] = deque()
         self.in_flight_bytes = 0
 
-    def awaits(self, index: int) -> bool:
-        """Note that somebody there waits for the commit of `index`; whether it is to be told now.
+    def request_commit_notice(self, index: int) -> bool:
+        """Record that the follower must be notified as soon as `index` is committed.
 
-        Everybody else hears of a commit with the next entry or heartbeat: telling all at once
-        would be a third of all messages.
+        Return whether it hasn't been notified yet. Other followers learn of a commit with the next
+        entry or heartbeat, because separate notices for all followers would make up a third of all
+        messages.
         """
-        self.awaits_index = max(self.awaits_index, index)
+        self.awaited_commit_index = max(self.awaited_commit_index, index)
         return self.commit_index < index
 
-    def must_hear(self, commit_index: int) -> bool:
-        """Whether somebody there waits for a commit that it was not told of."""
-        return commit_index != self.commit_index < self.awaits_index
+    def needs_commit_notice(self, commit_index: int) -> bool:
+        """Return whether the follower is waiting for a commit that it hasn't been sent."""
+        return commit_index != self.commit_index < self.awaited_commit_index
 
-    def hears_early(self, index: int) -> bool:
-        """Return whether to send it `ApplyEarly` for `index`; if so, count that as sent."""
-        if max(self.early_index, self.commit_index) >= min(index, self.awaits_index):
+    def should_send_speculative(self, index: int) -> bool:
+        """Return whether to send `ApplySpeculatively` for `index`, and if so mark it as sent."""
+        if max(self.speculative_index, self.commit_index) >= min(index, self.awaited_commit_index):
             return False
-        self.early_index = index
-        if self.awaits_index <= index:
-            self.awaits_index = 0  # the commit can come with the next entry
+        self.speculative_index = index
+        if self.awaited_commit_index <= index:
+            self.awaited_commit_index = 0  # The commit index can be sent along with the next entry.
         return True
 
-    def knows(self, last_index: int, commit_index: int, safe_index: int) -> bool:
-        """Whether it was told all this, has acknowledged the log, and answers."""
+    def is_up_to_date(self, last_index: int, commit_index: int, safe_index: int) -> bool:
+        """Return whether the follower is responsive and has nothing left to receive.
+
+        It must have the whole log, and know the commit index and the safe index.
+        """
         return (
-            self.match_index == last_index == self.position
+            self.match_index == last_index == self.sent_index
             and self.commit_index == commit_index
             and self.safe_index == safe_index
-            and self.beats < BEATS_MAX
+            and self.unanswered_heartbeats < UNANSWERED_HEARTBEATS_MAX
         )
 
-    def is_taking(self) -> bool:
-        """Whether it answers, and is busy with what it was sent: perhaps large, perhaps slow."""
+    def is_busy_receiving(self) -> bool:
+        """Return whether the follower is responsive but still working on appends in flight."""
         return (
             bool(self.in_flight)
-            and self.beats < BEATS_MAX
-            and self.beats_in_row < APPEND_AGAIN_BEATS
+            and self.unanswered_heartbeats < UNANSWERED_HEARTBEATS_MAX
+            and self.heartbeats_since_append < HEARTBEATS_PER_APPEND_MAX
         )
 
-    def appended(
-        self, position: int, commit_index: int, safe_index: int, now_s: float, size: int
+    def on_append_sent(
+        self, sent_index: int, commit_index: int, safe_index: int, now_s: float, size_bytes: int
     ) -> None:
-        """An append was sent, with so many bytes of entries; the log is sent up to `position`."""
-        self.sequence += 1
-        if size:
-            self.in_flight.append((self.sequence, size))
-            self.in_flight_bytes += size
-        self.position = position
+        """Record that an append was sent, with `size_bytes` of entries up to `sent_index`."""
+        self.append_sequence += 1
+        if size_bytes:
+            self.in_flight.append((self.append_sequence, size_bytes))
+            self.in_flight_bytes += size_bytes
+        self.sent_index = sent_index
         self.commit_index, self.safe_index = commit_index, safe_index
-        self.sent_s = now_s
-        self.beats_in_row = 0
+        self.last_sent_s = now_s
+        self.heartbeats_since_append = 0
 
-    def spoke(self, now_s: float) -> None:
-        """It said something that shows that it follows in this term."""
-        self.heard_s = now_s
-        self.beats = 0
+    def on_contact(self, now_s: float) -> None:
+        """Record that the follower has responded in this term."""
+        self.last_contact_s = now_s
+        self.unanswered_heartbeats = 0
 
-    def answered(self, sequence: int, now_s: float) -> None:
-        """It has answered the appends up to `sequence`."""
-        self.spoke(now_s)
+    def on_response(self, sequence: int, now_s: float) -> None:
+        """Record that the follower has answered the appends up to `sequence`."""
+        self.on_contact(now_s)
         while self.in_flight and self.in_flight[0][0] <= sequence:
             self.in_flight_bytes -= self.in_flight.popleft()[1]
 
 
-class LastReply:
-    """The last reply that a follower gave.
+class DuplicateResponseFilter:
+    """Suppresses a follower's repeated, identical append responses.
 
-    often_s: how often one that says nothing new is given all the same: it is a sign of life.
+    repeat_interval_s: how often a repeated response is still sent, to show liveness.
     """
 
-    def __init__(self, often_s: float) -> None:
-        self._often_s = often_s
-        self._content: tuple[NodeId, int, int] | None = None
-        self._at_s = 0.0
+    def __init__(self, repeat_interval_s: float) -> None:
+        self._repeat_interval_s = repeat_interval_s
+        self._last_response: tuple[NodeId, int, int] | None = None
+        self._last_sent_s = 0.0
 
-    def forget(self) -> None:
-        """Nobody is known to have heard it."""
-        self._content = None
+    def reset(self) -> None:
+        """Let the next response through, because the last one may have been lost."""
+        self._last_response = None
 
-    def is_news(self, leader: NodeId, reply: Reply, now_s: float) -> bool:
-        """Whether the leader must hear a reply: not each time that it tells a commit index."""
+    def should_send(self, leader: NodeId, reply: AppendEntriesResponse, now_s: float) -> bool:
+        """Return whether to send `reply`, and if so remember it."""
         content = (leader, reply.term, reply.next_index)
-        is_old = reply.is_success and not reply.is_reset and content == self._content
-        if is_old and now_s - self._at_s < self._often_s:
+        is_repeat = reply.is_success and not reply.is_reset and content == self._last_response
+        if is_repeat and now_s - self._last_sent_s < self._repeat_interval_s:
             return False
-        self._content, self._at_s = content, now_s
+        self._last_response, self._last_sent_s = content, now_s
         return True

@@ -1,7 +1,7 @@
-"""Who is at the other end of each link, and whom of them the configuration counts.
+"""Tracks which peers are connected, and which of them are members of the group.
 
-A member is a node in one incarnation (see `membership`): one that lost its disk has forgotten what
-it promised, and one that was replaced must not be heard.
+A member is a node with a specific incarnation (see `membership`). A node that lost its disk has
+forgotten its votes, and a node with an outdated data folder must be ignored.
 """
 
 from __future__ import annotations
@@ -10,56 +10,59 @@ from leveret.consensus.membership import Configuration
 from leveret.transport import NodeId
 
 
-class Links:
-    """Of one member of one group.
+class MemberLinks:
+    """One member's view of its connected peers.
 
-    incarnation: of this node, as a member; -1 as long as it must not vote.
-    configuration: the one in force.
-    up: the incarnation at the other end of each link.
-    heard: of these, whom it is worth to hear.
-    members: of these, who is the member that the configuration names.
+    incarnation: this node's incarnation, or -1 while it must not vote.
+    configuration: the current membership.
+    connected_nodes: the incarnation of each connected peer.
+    accepted_peers: the connected peers whose data folder hasn't been replaced.
+    connected_members: the connected peers whose incarnation is in the configuration.
     """
 
     def __init__(self, node: NodeId, incarnation: int) -> None:
         self._node = node
         self.incarnation = incarnation
         self.configuration = Configuration()
-        self.up: dict[NodeId, int] = {}
-        self.heard: set[NodeId] = set()
-        self.members: set[NodeId] = set()
+        self.connected_nodes: dict[NodeId, int] = {}
+        self.accepted_peers: set[NodeId] = set()
+        self.connected_members: set[NodeId] = set()
 
-    def connected(self, peer: NodeId, incarnation: int) -> None:
-        """A link is up."""
-        self.up[peer] = incarnation
-        self._look()
+    def on_connected(self, peer: NodeId, incarnation: int) -> None:
+        self.connected_nodes[peer] = incarnation
+        self._recompute_peer_sets()
 
-    def disconnected(self, peer: NodeId) -> None:
-        """A link is down."""
-        self.up.pop(peer, None)
-        self._look()
+    def on_disconnected(self, peer: NodeId) -> None:
+        self.connected_nodes.pop(peer, None)
+        self._recompute_peer_sets()
 
     def reconfigure(self, configuration: Configuration) -> None:
-        """Others count from now on."""
+        """Switch to a new membership."""
         self.configuration = configuration
-        self._look()
+        self._recompute_peer_sets()
 
-    def _look(self) -> None:
-        """See who is who, which each message asks for."""
-        self.heard = {peer for peer in self.up if not self._is_replaced(peer)}
-        self.members = {peer for peer, linked in self.up.items() if self._counts(peer, linked)}
+    def _recompute_peer_sets(self) -> None:
+        """Recompute the sets of peers, which are cached because every message checks them."""
+        self.accepted_peers = {
+            peer for peer in self.connected_nodes if not self._has_stale_data_folder(peer)
+        }
+        self.connected_members = {
+            peer
+            for peer, incarnation in self.connected_nodes.items()
+            if self._is_member(peer, incarnation)
+        }
 
-    def _counts(self, peer: NodeId, incarnation: int) -> bool:
-        """Whether this incarnation is the member; another one has forgotten what it promised."""
+    def _is_member(self, peer: NodeId, incarnation: int) -> bool:
+        """Return whether the configuration contains `peer` with this incarnation."""
         return self.configuration.incarnation(peer) == incarnation
 
-    def _is_replaced(self, peer: NodeId) -> bool:
-        """Whether a linked node's data folder was replaced by a newer one since."""
+    def _has_stale_data_folder(self, peer: NodeId) -> bool:
+        """Return whether a peer is using an older data folder than the configuration names."""
         known = self.configuration.incarnation(peer)
-        return known is not None and self.up[peer] < known
+        return known is not None and self.connected_nodes[peer] < known
 
-    def counts_vote_of(self, peer: NodeId) -> bool:
-        """Whether a linked node's vote counts."""
-        return peer in self.configuration.voters and peer in self.members
+    def is_connected_voter(self, peer: NodeId) -> bool:
+        return peer in self.configuration.voters and peer in self.connected_members
 
     @property
     def has_vote(self) -> bool:
@@ -67,9 +70,9 @@ class Links:
         return self._node in self.configuration.voters and self.may_vote()
 
     def may_vote(self) -> bool:
-        """Whether this node may give its vote: it is known to be a member.
+        """Return whether this node may grant votes, which requires being a known member.
 
-        That includes a learner, which may have become a voter without having heard of it. A
-        folder that is empty is in no configuration, and promises nothing.
+        Learners may vote, because they may have been promoted without knowing it. A node with an
+        empty data folder is in no configuration, so it may not.
         """
-        return self._counts(self._node, self.incarnation)
+        return self._is_member(self._node, self.incarnation)

@@ -1,12 +1,11 @@
-"""The leader's side of the log: what each follower is sent, and what its answers say.
+"""The leader's side of log replication: sending entries and handling responses.
 
-The core decides what is committed, by the acknowledgements that it is told of here. The rest is
-ours: a position for each connection, how much is under way, and who waits to hear of what. The
-closures of the core's holes are methods of their own, see the table in `guard`.
+PySyncObj only decides commits, from the acknowledgements that this module passes to it.
+`safety_guard.py` lists the safety gaps that are closed here.
 
-A leader that has nothing to say says it by a beat, in place of an empty append to a follower that
-has been told everything. It carries the number of a round; an answer to that number or a later one
-says that the follower followed in this term after the round had begun.
+A follower that is up to date gets a `Heartbeat` instead of an empty append. Each heartbeat carries
+a round number. A response proves that the follower still followed this leader after that round
+began.
 """
 
 from __future__ import annotations
@@ -15,26 +14,33 @@ from collections.abc import Callable, Sequence
 from operator import attrgetter, itemgetter
 
 from leveret.consensus.config import EngineConfig
-from leveret.consensus.messages import Append, Beat, Heard, Message, Offer, Reply
+from leveret.consensus.messages import (
+    AppendEntries,
+    AppendEntriesResponse,
+    Heartbeat,
+    HeartbeatResponse,
+    Message,
+    SnapshotOffer,
+)
 from leveret.consensus.raft.core import CoreEntry, SyncObj
-from leveret.consensus.raft.followers import Follower
-from leveret.consensus.raft.links import Links
+from leveret.consensus.raft.followers import FollowerProgress
+from leveret.consensus.raft.links import MemberLinks
 from leveret.storage import GroupLog
 from leveret.transport import NodeId
 
-_command = itemgetter(0)
-_term_and_command = itemgetter(2, 0)
-_match_index = attrgetter("match_index")
+_get_command = itemgetter(0)
+_get_term_and_command = itemgetter(2, 0)
+_get_match_index = attrgetter("match_index")
 
 
 class Replication:
-    """Of one member, for whenever it leads.
+    """Replicates the log to the followers whenever this member is the leader.
 
-    core: set right after the core was built.
-    outgoing: takes what may leave at once.
-    followers: every other member.
-    safe_index: every member holds the log durably up to here, as the leader knows or told.
-    round: the number of the present round of beats; they go on over its leaderships.
+    core: the PySyncObj instance, which is set right after it is created.
+    outgoing: the list to which outgoing messages are appended.
+    followers: the progress of every other member.
+    safe_index: every member has the log on disk up to this index.
+    heartbeat_round: the current heartbeat round. It keeps counting across terms.
     """
 
     core: SyncObj
@@ -42,7 +48,7 @@ class Replication:
     def __init__(
         self,
         node: NodeId,
-        links: Links,
+        links: MemberLinks,
         log: GroupLog,
         outgoing: list[tuple[NodeId, Message]],
         *,
@@ -55,193 +61,206 @@ class Replication:
         self._outgoing = outgoing
         self._config = config
         self._is_congested = is_congested
-        self.followers: dict[NodeId, Follower] = {}
+        self.followers: dict[NodeId, FollowerProgress] = {}
         self.safe_index = 0
-        self.round = 0
+        self.heartbeat_round = 0
 
-    def begin(self) -> None:
-        """Lead from now on; before anything of this term is in the log."""
+    def become_leader(self) -> None:
+        """Reset all followers' progress. Call this before appending anything in the new term."""
         for follower in self.followers.values():
-            follower.begin(self._log.last_index, self.core.now_s)
+            follower.reset_for_term(self._log.last_index, self.core.now_s)
 
-    def connected(self, peer: NodeId) -> None:
-        """The link to a member is up."""
+    def on_connected(self, peer: NodeId) -> None:
         follower = self.followers[peer]
-        follower.reconnect()
-        # What was appended while it was away may be waited for there, too.
-        follower.awaits_index = self._log.last_index
+        follower.reset_for_new_connection()
+        # Clients on that node may be waiting for entries appended while it was away.
+        follower.awaited_commit_index = self._log.last_index
 
     # To followers.
 
-    def feed(self, applied_index: int) -> None:
-        """Send each follower what it lacks, in order, at most once a connection."""
-        self.find_safe_index(applied_index)
+    def replicate(self, applied_index: int) -> None:
+        """Send each connected follower the entries that it hasn't been sent yet."""
+        self.update_safe_index(applied_index)
         for peer, follower in self.followers.items():
-            if peer in self._links.members:
-                self._feed(peer, follower)
+            if peer in self._links.connected_members:
+                self._replicate_to(peer, follower)
 
-    def _feed(self, peer: NodeId, follower: Follower) -> None:
-        log, commit, position = self._log, self.core.commit_index, follower.position
-        # It lacks what is trimmed here: before it was linked, or while its window was full.
-        follower.is_lost |= position < log.first_index
-        if follower.is_lost:
-            self._offer(peer, follower)
+    def _replicate_to(self, peer: NodeId, follower: FollowerProgress) -> None:
+        log, commit, position = self._log, self.core.commit_index, follower.sent_index
+        # The entries that the follower needs may have been trimmed while it was disconnected or had
+        # too many appends in flight.
+        follower.needs_snapshot |= position < log.first_index
+        if follower.needs_snapshot:
+            self._offer_snapshot(peer, follower)
             return
         entries: Sequence[CoreEntry] = ()
         last = log.last_index
         has_room = follower.in_flight_bytes < self._config.in_flight_bytes_max
         if position < last and has_room and not self._is_congested(peer):
-            most = self._config.append_bytes_max
-            entries = log.entries(position + 1, last + 1, bytes_max=most)
-        if not entries and not follower.must_hear(commit):
-            if self.core.now_s - follower.sent_s < self._config.heartbeat_s:
+            bytes_max = self._config.append_bytes_max
+            entries = log.entries(position + 1, last + 1, bytes_max=bytes_max)
+        if not entries and not follower.needs_commit_notice(commit):
+            if self.core.now_s - follower.last_sent_s < self._config.heartbeat_s:
                 return
-            if follower.knows(last, commit, self.safe_index) or follower.is_taking():
-                self._beat(peer, follower)
+            if (
+                follower.is_up_to_date(last, commit, self.safe_index)
+                or follower.is_busy_receiving()
+            ):
+                self._send_heartbeat(peer, follower)
                 return
         end, size = position, 0
         if entries:
-            end, size = entries[-1][1], sum(map(len, map(_command, entries)))
-        follower.appended(end, commit, self.safe_index, self.core.now_s, size)
-        append = Append(
+            end, size = entries[-1][1], sum(map(len, map(_get_command, entries)))
+        follower.on_append_sent(end, commit, self.safe_index, self.core.now_s, size)
+        append = AppendEntries(
             self.core.term,
-            follower.sequence,
+            follower.append_sequence,
             position,
             log.term_at(position),
             commit,
             self.safe_index,
-            tuple(map(_term_and_command, entries)),
+            tuple(map(_get_term_and_command, entries)),
         )
-        # At once, beside our own fsync: an append promises nothing about our own disk, since the
-        # core does not count us early.
+        # Send in parallel with the leader's own fsync. This is safe because PySyncObj counts the
+        # leader only after that fsync.
         self._outgoing.append((peer, append))
 
-    def _offer(self, peer: NodeId, follower: Follower) -> None:
-        """Tell a follower that it needs a snapshot, as often as a heartbeat.
+    def _offer_snapshot(self, peer: NodeId, follower: FollowerProgress) -> None:
+        """Tell a follower, once per heartbeat interval, that it needs a snapshot.
 
-        The core would send one that advances the commit index without a log match (H4). Ours is
-        fetched beside the core, whose log afterwards begins with it.
+        PySyncObj's own snapshots would advance the commit index without a log match (H4), so
+        snapshots bypass it.
         """
-        if self.core.now_s - follower.sent_s >= self._config.heartbeat_s:
-            follower.sent_s = self.core.now_s
-            self._outgoing.append((peer, Offer(self.core.term, self._log.first_index)))
+        if self.core.now_s - follower.last_sent_s >= self._config.heartbeat_s:
+            follower.last_sent_s = self.core.now_s
+            self._outgoing.append((peer, SnapshotOffer(self.core.term, self._log.first_index)))
 
     # From followers.
 
-    def receive_reply(self, peer: NodeId, message: Reply) -> None:
-        """Go on with a follower where it says, and have the core count what it has."""
-        if not self.core.is_leader or peer not in self._links.members:
+    def receive_append_response(self, peer: NodeId, message: AppendEntriesResponse) -> None:
+        """Update a follower's progress from its response to an append."""
+        if not self.core.is_leader or peer not in self._links.connected_members:
             return
-        if not self._is_of_term(message):
+        if not self._is_current_term(message):
             return
         follower = self.followers[peer]
-        follower.answered(message.sequence, self.core.now_s)
+        follower.on_response(message.sequence, self.core.now_s)
         index = min(message.next_index - 1, self._log.last_index)
         if message.is_success:
             if index > follower.match_index:
                 follower.match_index = index
-                self.count(peer)
-        elif message.is_reset and self._is_fresh(message, follower):
-            follower.go_on(index)
+                self.report_match_to_core(peer)
+        elif message.is_reset and self._is_fresh_rejection(message, follower):
+            follower.resume_after(index)
 
-    def count(self, peer: NodeId) -> None:
-        """Have the core know what a voter acknowledged."""
+    def report_match_to_core(self, peer: NodeId) -> None:
+        """Pass a voter's match index to PySyncObj, which decides what is committed."""
         if peer in self._links.configuration.voters:
             next_index = self.followers[peer].match_index + 1
             answer = {"next_node_idx": next_index, "success": True, "reset": False}
             self.core.receive(peer, {"type": "next_node_idx", **answer})
 
-    def receive_installed(self, peer: NodeId, term: int, index: int) -> None:
-        """A follower that was lost has the log up to `index`, or a snapshot in its place."""
-        if term != self.core.term or not self.core.is_leader or peer not in self._links.members:
+    def receive_snapshot_installed(self, peer: NodeId, term: int, index: int) -> None:
+        """Resume replication to a follower that has caught up to `index` with a snapshot."""
+        if (
+            term != self.core.term
+            or not self.core.is_leader
+            or peer not in self._links.connected_members
+        ):
             return
         follower = self.followers[peer]
-        if follower.is_lost and self._log.first_index <= index <= self._log.last_index:
-            follower.is_lost = False
-            follower.go_on(index)
+        if follower.needs_snapshot and self._log.first_index <= index <= self._log.last_index:
+            follower.needs_snapshot = False
+            follower.resume_after(index)
 
-    def _is_of_term(self, message: Reply) -> bool:
-        """Whether a reply answers this term's leadership, not an older one's (H5)."""
+    def _is_current_term(self, message: AppendEntriesResponse) -> bool:
+        """Return whether a response belongs to the current term. PySyncObj can't check this."""
         return message.term == self.core.term
 
-    def _is_fresh(self, message: Reply, follower: Follower) -> bool:
-        """Whether a reset answers an append that was sent after the last one honoured (H1)."""
+    def _is_fresh_rejection(
+        self, message: AppendEntriesResponse, follower: FollowerProgress
+    ) -> bool:
+        """Return whether a rejection is for an append sent after the follower's last reset.
+
+        Older rejections must be ignored, or the leader would resend the same entries again.
+        """
         return message.sequence > follower.reset_sequence
 
-    # What all of them know.
+    # Queries over all followers.
 
-    def is_beyond(self, index: int) -> bool:
-        """Whether a follower acknowledged more than this."""
-        return max(map(_match_index, self.followers.values()), default=0) > index
+    def has_ack_beyond(self, index: int) -> bool:
+        """Return whether any follower has acknowledged an entry after `index`."""
+        return max(map(_get_match_index, self.followers.values()), default=0) > index
 
-    def has_news(self) -> bool:
-        """Whether by what they said the core could commit something, or send them more."""
+    def can_make_progress(self) -> bool:
+        """Return whether an entry could be committed, or a follower could be sent more."""
         last, commit = self._log.last_index, self.core.commit_index
         may_commit = commit < self._log.durable_index
         for follower in self.followers.values():
-            if follower.position != last or (may_commit and follower.match_index > commit):
+            if follower.sent_index != last or (may_commit and follower.match_index > commit):
                 return True
         return False
 
-    def find_safe_index(self, applied_index: int) -> None:
-        """Find up to where every member holds the log durably, of what is applied here."""
-        held = min(self._log.durable_index, applied_index)
-        held = min([held, *map(_match_index, self.followers.values())])
-        self.safe_index = max(self.safe_index, held)
+    def update_safe_index(self, applied_index: int) -> None:
+        """Raise `safe_index` to the last applied entry that every member has on disk."""
+        stored_index = min(self._log.durable_index, applied_index)
+        stored_index = min([stored_index, *map(_get_match_index, self.followers.values())])
+        self.safe_index = max(self.safe_index, stored_index)
 
-    def have_all(self) -> bool:
-        """Whether a majority is linked, and all who are were told everything, and know it."""
-        told = self._log.last_index, self.core.commit_index, self.safe_index
-        linked, configuration = self._links.members, self._links.configuration
-        voters = sum(voter in linked or voter == self._node for voter in configuration.voters)
+    def are_followers_up_to_date(self) -> bool:
+        """Return whether a majority is connected and all connected followers are up to date."""
+        indexes = self._log.last_index, self.core.commit_index, self.safe_index
+        connected, configuration = self._links.connected_members, self._links.configuration
+        voters = sum(voter in connected or voter == self._node for voter in configuration.voters)
         return configuration.is_majority(voters) and all(
-            self.followers[peer].knows(*told) for peer in linked
+            self.followers[peer].is_up_to_date(*indexes) for peer in connected
         )
 
-    def hears_majority(self) -> bool:
-        """Whether enough voters spoke lately for a leader to stay one."""
-        lately_s = self.core.now_s - self._config.quorum_timeout_s
+    def has_active_quorum(self) -> bool:
+        """Return whether a majority has responded within the quorum timeout."""
+        cutoff_s = self.core.now_s - self._config.quorum_timeout_s
         voters = self._links.configuration.voters
-        heard = sum(f.heard_s > lately_s for peer, f in self.followers.items() if peer in voters)
-        return self._links.configuration.is_majority(heard + (self._node in voters))
+        responsive_count = sum(
+            f.last_contact_s > cutoff_s for peer, f in self.followers.items() if peer in voters
+        )
+        return self._links.configuration.is_majority(responsive_count + (self._node in voters))
 
-    # Beats and reads.
+    # Heartbeats and reads.
 
-    def _beat(self, peer: NodeId, follower: Follower) -> None:
-        follower.sent_s = self.core.now_s
-        follower.beats += 1
-        follower.beats_in_row += 1
-        self._outgoing.append((peer, Beat(self.core.term, self.round)))
+    def _send_heartbeat(self, peer: NodeId, follower: FollowerProgress) -> None:
+        follower.last_sent_s = self.core.now_s
+        follower.unanswered_heartbeats += 1
+        follower.heartbeats_since_append += 1
+        self._outgoing.append((peer, Heartbeat(self.core.term, self.heartbeat_round)))
 
-    def begin_round(self) -> int:
-        """As the leader, ask all voters whether they follow; return the number of the round."""
-        self.round += 1
+    def start_heartbeat_round(self) -> int:
+        """Send a new round of heartbeats to all voters, and return the round's number."""
+        self.heartbeat_round += 1
         for peer in self._links.configuration.voters:
-            if peer != self._node and peer in self._links.members:
+            if peer != self._node and peer in self._links.connected_members:
                 follower = self.followers[peer]
-                sent_s = follower.sent_s
-                self._beat(peer, follower)
+                sent_s = follower.last_sent_s
+                self._send_heartbeat(peer, follower)
                 if follower.commit_index != self.core.commit_index:
-                    follower.sent_s = sent_s  # the heartbeat that tells of it is due as before
-        return self.round
+                    follower.last_sent_s = sent_s  # don't delay the append that reports the commit
+        return self.heartbeat_round
 
     def confirmed_round(self) -> int:
-        """Return the last round in which a majority of the voters followed in this term.
+        """Return the last heartbeat round that a majority has answered in this term.
 
-        A later leader needs a vote of that majority. So when the round began there was none, and
-        all that was committed then was known here.
+        A later leader would need a vote from that majority. So none existed when the round began,
+        and this leader knew every commit at that time.
         """
         voters = self._links.configuration.voters
-        heard = [self.followers[peer].heard for peer in voters if peer != self._node]
+        rounds = [self.followers[peer].confirmed_round for peer in voters if peer != self._node]
         if self._node in voters:
-            heard.append(self.round)
-        heard.sort(reverse=True)
-        return heard[len(voters) // 2]
+            rounds.append(self.heartbeat_round)
+        rounds.sort(reverse=True)
+        return rounds[len(voters) // 2]
 
-    def receive_heard(self, peer: NodeId, message: Heard) -> None:
-        """A follower answers a beat."""
-        is_told = self.core.is_leader and peer in self._links.members
-        if is_told and message.term == self.core.term:
+    def receive_heartbeat_response(self, peer: NodeId, message: HeartbeatResponse) -> None:
+        is_from_follower = self.core.is_leader and peer in self._links.connected_members
+        if is_from_follower and message.term == self.core.term:
             follower = self.followers[peer]
-            follower.heard = max(follower.heard, message.number)
-            follower.spoke(self.core.now_s)
+            follower.confirmed_round = max(follower.confirmed_round, message.round_number)
+            follower.on_contact(self.core.now_s)

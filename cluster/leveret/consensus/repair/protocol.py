@@ -1,6 +1,6 @@
-"""How nodes ask each other for whole copies of entries and snapshots.
+"""The protocol with which nodes fetch intact copies of damaged entries and snapshots.
 
-This runs beside Raft and needs no leader, so replicas that are all damaged can repair each other.
+It runs outside Raft and needs no leader, so replicas that are all damaged can repair each other.
 An entry is identified by its index and term. If the term is lost, too, another entry must prove it:
 both nodes know that the index is committed, or both have the same later entry (the *anchor*), so
 that their logs are equal up to there.
@@ -18,59 +18,69 @@ from typing import Annotated, Final, NamedTuple, Protocol
 import trio
 from msgspec import Meta, ValidationError, convert
 
-from leveret.consensus.entries import is_entry
+from leveret.consensus.entries import is_valid_entry
 from leveret.consensus.membership import Configuration
-from leveret.consensus.messages import FETCH_MAX, FetchState, Number, StatePart
-from leveret.consensus.snapshots.installs import PART_BYTES_MAX
+from leveret.consensus.messages import (
+    FETCH_ENTRIES_MAX,
+    FetchSnapshot,
+    NonNegativeInt,
+    SnapshotChunk,
+)
+from leveret.consensus.snapshots.transfer import CHUNK_BYTES_MAX
 from leveret.storage import DamagedEntry, GroupLog
 from leveret.transport import NodeId, Peers
 
 log = logging.getLogger(__name__)
 
 CHANNEL: Final = "repair"
-FORMAT: Final = 5
-"""Older programs ignore the channel."""
-ANSWER_WITHIN_S: Final = 5.0
+REPAIR_FIRST_FORMAT: Final = 5
+"""The first format version with repair. Older nodes ignore the channel."""
+RESPONSE_TIMEOUT_S: Final = 5.0
 
 
-class Request(NamedTuple):
-    """Asks for the state of a replica, and for copies.
+class RepairRequest(NamedTuple):
+    """Asks a replica for its status, and for copies of log entries or of its snapshot.
 
-    wanted: indexes, with their terms if these are known.
-    commit_index, snapshot_index: the asker's. Up to its snapshot, it needs only live entries.
-    anchor: index and term of an entry at or after the wanted ones.
+    wanted_entries: the entries' indexes, with their terms if known.
+    commit_index, snapshot_index: the values of the requesting node. Up to its snapshot, it needs
+        only entries that its state machine still uses.
+    anchor_entry: the index and term of an entry at or after the wanted ones. If the replica has
+        this entry too, the two logs are equal up to there.
     """
 
-    group: Number
-    wanted: Annotated[tuple[tuple[Number, Number | None], ...], Meta(max_length=FETCH_MAX)] = ()
-    commit_index: Number = 0
-    snapshot_index: Number = 0
-    anchor: tuple[Number, Number] | None = None
-    state: FetchState | None = None
+    group: NonNegativeInt
+    wanted_entries: Annotated[
+        tuple[tuple[NonNegativeInt, NonNegativeInt | None], ...], Meta(max_length=FETCH_ENTRIES_MAX)
+    ] = ()
+    commit_index: NonNegativeInt = 0
+    snapshot_index: NonNegativeInt = 0
+    anchor_entry: tuple[NonNegativeInt, NonNegativeInt] | None = None
+    snapshot_request: FetchSnapshot | None = None
 
 
-class Response(NamedTuple):
-    """The state of a replica, and the first of the wanted entries that it has.
+class RepairResponse(NamedTuple):
+    """A replica's status, and as many of the requested entries as fit into one message.
 
-    is_consistent: its log is whole from its snapshot on, so `last` and the members are true.
-    last: term and index of its last entry, in the order in which Raft compares logs.
-    entries: index, term and command. damaged: wanted entries that it has, but can't read.
+    is_consistent: the replica's log is intact after its snapshot, so its last entry and membership
+        are reliable.
+    entries: (index, term, command) tuples.
+    damaged_indexes: the requested entries that the replica has but can't read.
     """
 
     is_consistent: bool
-    term: Number
-    first_index: Number
-    last: tuple[Number, Number]
-    snapshot_index: Number
+    term: NonNegativeInt
+    first_index: NonNegativeInt
+    last_term_and_index: tuple[NonNegativeInt, NonNegativeInt]
+    snapshot_index: NonNegativeInt
     voters: tuple[NodeId, ...] = ()
     learners: tuple[NodeId, ...] = ()
-    entries: tuple[tuple[Number, Number, bytes], ...] = ()
-    damaged: tuple[Number, ...] = ()
-    state: StatePart | None = None
+    entries: tuple[tuple[NonNegativeInt, NonNegativeInt, bytes], ...] = ()
+    damaged_indexes: tuple[NonNegativeInt, ...] = ()
+    snapshot_chunk: SnapshotChunk | None = None
 
 
-class Replica(Protocol):
-    """A group on this node, while it runs or while it is recovered."""
+class RepairSource(Protocol):
+    """A local replica, running or in recovery, that can answer repair requests."""
 
     @property
     def log(self) -> GroupLog: ...
@@ -80,27 +90,27 @@ class Replica(Protocol):
     def snapshot_index(self) -> int: ...
     @property
     def members(self) -> Configuration: ...
-    def lend_state(self, request: FetchState) -> StatePart | None: ...
+    def read_snapshot_chunk(self, request: FetchSnapshot) -> SnapshotChunk | None: ...
 
 
-def respond(replica: Replica, request: Request) -> Response:
-    """Return a replica's answer."""
+def build_response(replica: RepairSource, request: RepairRequest) -> RepairResponse:
+    """Return a replica's response to a repair request."""
     group_log, entries, damaged = replica.log, [], []
     size = 0
-    for index, term in request.wanted:
-        if not _may_be(group_log, index, term, request):
+    for index, term in request.wanted_entries:
+        if not _may_be_wanted_entry(group_log, index, term, request):
             continue
         with suppress(DamagedEntry):
-            command = group_log.command_at(index, is_passing=True)
-        if index in group_log.damaged:
+            command = group_log.command_at(index, skip_cache=True)
+        if index in group_log.damaged_entries:
             damaged.append(index)
             continue
         entries.append((index, group_log.term_at(index), command))
         size += len(command)
-        if size >= PART_BYTES_MAX:
+        if size >= CHUNK_BYTES_MAX:
             break
     last, members = group_log.last_index, replica.members
-    return Response(
+    return RepairResponse(
         replica.is_consistent,
         group_log.term,
         group_log.first_index,
@@ -110,23 +120,27 @@ def respond(replica: Replica, request: Request) -> Response:
         tuple(members.learners),
         tuple(entries),
         tuple(damaged),
-        None if request.state is None else replica.lend_state(request.state),
+        None
+        if request.snapshot_request is None
+        else replica.read_snapshot_chunk(request.snapshot_request),
     )
 
 
-def _may_be(group_log: GroupLog, index: int, term: int | None, request: Request) -> bool:
-    """Whether this log's entry is the wanted one, or is damaged and could have been."""
-    known = group_log.known_term(index)
-    if known is None:
-        return index in group_log.damaged
+def _may_be_wanted_entry(
+    group_log: GroupLog, index: int, term: int | None, request: RepairRequest
+) -> bool:
+    """Return whether the local entry is the wanted one, or is damaged and might be."""
+    local_term = group_log.known_term(index)
+    if local_term is None:
+        return index in group_log.damaged_entries
     if term is not None:
-        return known == term
-    # Below its start, a log may still have a dead entry that a later leader had replaced.
+        return local_term == term
+    # Before its first index, a log may still hold an entry that a later leader replaced.
     if index < group_log.first_index and index > request.snapshot_index:
         return False
     if index <= min(request.commit_index, group_log.commit_index):
         return True
-    anchor = request.anchor
+    anchor = request.anchor_entry
     return (
         anchor is not None
         and group_log.first_index <= index <= anchor[0]
@@ -134,102 +148,121 @@ def _may_be(group_log: GroupLog, index: int, term: int | None, request: Request)
     )
 
 
-class RepairLinks:
-    """Answers the requests of other nodes, and sends those of this one.
+class RepairRpc:
+    """Sends this node's repair requests, and answers those of other nodes.
 
-    peers: None for a node that has no links, and gets no answers.
-    replicas: by group; a group that isn't there has no data on this node.
+    peers: None if the node has no links.
+    replicas: the local replicas by group number.
     """
 
-    def __init__(self, peers: Peers | None, replicas: Mapping[int, Replica]) -> None:
+    def __init__(self, peers: Peers | None, replicas: Mapping[int, RepairSource]) -> None:
         self._peers = peers
         self._replicas = replicas
-        self._numbers = count(1)
-        self._waiting: dict[int, trio.MemorySendChannel[tuple[NodeId, Response | None]]] = {}
+        self._request_ids = count(1)
+        self._pending_requests: dict[
+            int, trio.MemorySendChannel[tuple[NodeId, RepairResponse | None]]
+        ] = {}
         if peers is not None:
             peers.on_message(CHANNEL, partial(self._receive, peers))
 
     @property
-    def outdated(self) -> list[NodeId]:
-        """The linked nodes whose programs can't answer."""
+    def unsupported_nodes(self) -> list[NodeId]:
+        """The connected nodes that are too old to answer repair requests."""
         peers = self._peers
-        identities = () if peers is None else map(peers.identity, sorted(peers.linked))
-        return [one.node for one in identities if one and one.newest_format < FORMAT]
+        identities = () if peers is None else map(peers.identity, sorted(peers.linked_nodes))
+        return [one.node for one in identities if one and one.newest_format < REPAIR_FIRST_FORMAT]
 
-    async def ask(
+    async def query(
         self,
-        request: Request,
+        request: RepairRequest,
         nodes: Collection[NodeId] | None = None,
         *,
-        is_enough: Callable[[Response], bool] = lambda _: False,
-    ) -> dict[NodeId, Response]:
-        """Ask some nodes, or all; return when all have answered, one is enough, or time is up."""
-        number, peers = next(self._numbers), self._peers
-        answers: dict[NodeId, Response] = {}
+        is_sufficient: Callable[[RepairResponse], bool] = lambda _: False,
+    ) -> dict[NodeId, RepairResponse]:
+        """Send `request` to `nodes` (default: all) and return their responses.
+
+        Stop waiting once all have responded, a response satisfies `is_sufficient`, or the timeout
+        expires.
+        """
+        request_id, peers = next(self._request_ids), self._peers
+        responses: dict[NodeId, RepairResponse] = {}
         if peers is None:
-            return answers
-        asked = set(peers.linked if nodes is None else nodes).difference(self.outdated)
-        self._waiting[number], arrived = trio.open_memory_channel(len(asked))
+            return responses
+        awaited_nodes = set(peers.linked_nodes if nodes is None else nodes).difference(
+            self.unsupported_nodes
+        )
+        self._pending_requests[request_id], response_channel = trio.open_memory_channel(
+            len(awaited_nodes)
+        )
         try:
-            payload = "request", number, request
-            asked = {node for node in sorted(asked) if peers.send(node, CHANNEL, payload)}
-            with trio.move_on_after(ANSWER_WITHIN_S):
+            payload = "request", request_id, request
+            awaited_nodes = {
+                node for node in sorted(awaited_nodes) if peers.send(node, CHANNEL, payload)
+            }
+            with trio.move_on_after(RESPONSE_TIMEOUT_S):
                 await trio.lowlevel.checkpoint()
-                while asked := asked & peers.linked:
-                    with trio.move_on_after(ANSWER_WITHIN_S / 50):
-                        node, response = await arrived.receive()
-                        asked.discard(node)
+                while awaited_nodes := awaited_nodes & peers.linked_nodes:
+                    with trio.move_on_after(RESPONSE_TIMEOUT_S / 50):
+                        node, response = await response_channel.receive()
+                        awaited_nodes.discard(node)
                         if response is not None:
-                            answers[node] = response
-                            if is_enough(response):
+                            responses[node] = response
+                            if is_sufficient(response):
                                 break
         finally:
-            del self._waiting[number]
-        return answers
+            del self._pending_requests[request_id]
+        return responses
 
-    async def fetch(
-        self, group_log: GroupLog, request: Request, nodes: Collection[NodeId] | None = None
-    ) -> tuple[int, dict[NodeId, Response]]:
-        """Repair the wanted entries that others have; return how many, and the last answers."""
+    async def repair_entries(
+        self, group_log: GroupLog, request: RepairRequest, nodes: Collection[NodeId] | None = None
+    ) -> tuple[int, dict[NodeId, RepairResponse]]:
+        """Repair the requested entries with copies from other nodes.
+
+        Return the number of repaired entries, and the nodes' last responses.
+        """
         repaired = 0
         while True:
-            answers = await self.ask(request, nodes, is_enough=lambda one: bool(one.entries))
-            before = len(group_log.damaged)
-            for index, term, command in (e for one in answers.values() for e in one.entries):
-                if (index, group_log.damaged.get(index, -1)) in request.wanted:
+            responses = await self.query(
+                request, nodes, is_sufficient=lambda one: bool(one.entries)
+            )
+            before = len(group_log.damaged_entries)
+            for index, term, command in (e for one in responses.values() for e in one.entries):
+                if (index, group_log.damaged_entries.get(index, -1)) in request.wanted_entries:
                     group_log.repair(command, index, term)
-            repaired += before - len(group_log.damaged)
-            wanted = tuple(one for one in request.wanted if one[0] in group_log.damaged)
-            if not wanted or wanted == request.wanted:
-                return repaired, answers
-            request = request._replace(wanted=wanted)
+            repaired += before - len(group_log.damaged_entries)
+            wanted = tuple(
+                one for one in request.wanted_entries if one[0] in group_log.damaged_entries
+            )
+            if not wanted or wanted == request.wanted_entries:
+                return repaired, responses
+            request = request._replace(wanted_entries=wanted)
 
     def _receive(self, peers: Peers, sender: NodeId, payload: object) -> None:
         try:
             match payload:
-                case ("request", int(number), fields):
-                    request = convert(fields, Request)
-                    response = None if peers.congested(sender) else self._answer(request)
-                    peers.send(sender, CHANNEL, ("response", number, response))
-                case ("response", int(number), fields) if number in self._waiting:
-                    response = None if fields is None else _response(fields)
+                case ("request", int(request_id), fields):
+                    request = convert(fields, RepairRequest)
+                    response = None if peers.is_congested(sender) else self._handle_request(request)
+                    peers.send(sender, CHANNEL, ("response", request_id, response))
+                case ("response", int(request_id), fields) if request_id in self._pending_requests:
+                    response = None if fields is None else _parse_response(fields)
                     with suppress(trio.WouldBlock):
-                        self._waiting[number].send_nowait((sender, response))
+                        self._pending_requests[request_id].send_nowait((sender, response))
         except ValidationError as error:
             log.warning(
                 "ignored a message from another node, because it is malformed; please report this",
                 extra={"peer": sender, "error": str(error)},
             )
 
-    def _answer(self, request: Request) -> Response:
+    def _handle_request(self, request: RepairRequest) -> RepairResponse:
         replica = self._replicas.get(request.group)
         if replica is None:
-            return Response(True, 0, 1, (0, 0), 0)
-        return respond(replica, request)
+            return RepairResponse(True, 0, 1, (0, 0), 0)
+        return build_response(replica, request)
 
 
-def _response(fields: object) -> Response:
-    response = convert(fields, Response, builtin_types=(bytes,))
-    if not all(is_entry(command) for _, _, command in response.entries):
+def _parse_response(fields: object) -> RepairResponse:
+    response = convert(fields, RepairResponse, builtin_types=(bytes,))
+    if not all(is_valid_entry(command) for _, _, command in response.entries):
         raise ValidationError("a log entry has a malformed command")
     return response

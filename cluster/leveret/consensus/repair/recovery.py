@@ -1,13 +1,14 @@
-"""Makes the groups of a damaged data folder fit to run, before any of them does.
+"""Repairs the Raft groups of a damaged data folder, before any of them starts.
 
 The steps follow "Protocol-Aware Recovery for Consensus-Based Storage" (FAST 2018). For each group:
 
-1. The log becomes *consistent*: there is a snapshot, and all entries after it are whole. They come
-   from any node. If the others have trimmed an entry, their snapshot replaces ours. An entry is
-   given up only if it wasn't known to be committed and all other voters say that they lack it.
-2. If the journal is incomplete, this node may have forgotten votes and acknowledgements. So it asks
-   all other voters, takes the highest term without voting in it, and copies the most up-to-date
-   log. Whatever it has promised is in there.
+1. Make the log *consistent*: a snapshot, followed by intact entries. Any node may supply them. If
+the others have trimmed an entry, their snapshot replaces ours. An entry is dropped only if it
+wasn't known to be committed and no other voter has it.
+
+2. If the journal is incomplete, this node may have forgotten votes and acknowledgements. So it
+queries all other voters, adopts the highest term without voting in it, and copies the most
+up-to-date log, which contains everything that this node acknowledged.
 
 Damaged entries that a snapshot covers are left to the `repairer`.
 """
@@ -21,318 +22,362 @@ from typing import Final, NamedTuple
 
 import trio
 
-from leveret.consensus.entries import configuration_in, holds_configuration
+from leveret.consensus.entries import is_configuration_entry, parse_configuration_entry
 from leveret.consensus.membership import Configuration
-from leveret.consensus.messages import FETCH_MAX, FetchState, StatePart
-from leveret.consensus.repair.protocol import RepairLinks, Request, Response, respond
-from leveret.consensus.repair.repairer import correct
-from leveret.consensus.snapshots.installs import Lender, is_left_over
-from leveret.consensus.state.manifest import Manifest
-from leveret.storage import CorruptSnapshot, DamagedEntry, Journal, Snapshot, Snapshots
+from leveret.consensus.messages import FETCH_ENTRIES_MAX, FetchSnapshot, SnapshotChunk
+from leveret.consensus.repair.protocol import (
+    RepairRequest,
+    RepairResponse,
+    RepairRpc,
+    build_response,
+)
+from leveret.consensus.repair.repairer import correct_flipped_bit
+from leveret.consensus.snapshots.transfer import SnapshotSender, is_leftover_snapshot
+from leveret.consensus.state.manifest import SnapshotManifest
+from leveret.storage import CorruptSnapshot, DamagedEntry, Journal, Snapshot, SnapshotFiles
 from leveret.transport import NodeId
 
 log = logging.getLogger(__name__)
 
-RETRY_S: Final = 0.25
+RETRY_DELAY_S: Final = 0.25
 
 
-class Obstacle(NamedTuple):
-    """Why a group can't be recovered now.
+class RecoveryBlocker(NamedTuple):
+    """The reason why a group can't be recovered yet.
 
-    silent: the nodes that might help, but don't answer or aren't consistent themselves.
-    longer: a node whose log goes further than this one, if there is any.
+    unavailable_nodes: nodes that could help, but don't respond or are damaged themselves.
+    node_with_longer_log: a node whose log is more up to date than this one, if any.
     """
 
     reason: str
-    silent: tuple[NodeId, ...]
-    longer: NodeId | None = None
+    unavailable_nodes: tuple[NodeId, ...]
+    node_with_longer_log: NodeId | None = None
 
 
 class GroupRecovery:
-    """One group on a node that hasn't started yet. It is a `Replica` for the other nodes.
+    """Recovers one Raft group's damaged data before the node starts.
+
+    It also answers other nodes' repair requests during the recovery.
 
     nodes: the other members of the cluster.
-    snapshot: the newest one that is whole and fits the log, after `look`.
-    has_base: there is such a snapshot, or the log needs none.
-    needs_quorum: this node may have promised more than it has.
+    snapshot: the newest intact snapshot that matches the log; set by `load_snapshot`.
+    has_valid_log_start: such a snapshot exists, or the log needs none.
+    needs_catch_up: this node may have lost votes or acknowledged entries.
     """
 
     def __init__(
         self,
-        number: int,
+        group_id: int,
         journal: Journal,
-        snapshots: Snapshots,
+        snapshots: SnapshotFiles,
         *,
         node: NodeId,
         nodes: Collection[NodeId],
     ) -> None:
-        self.log = journal.log(number)
+        self.log = journal.log(group_id)
         self._journal = journal
         self._snapshots = snapshots
         self._node = node
         self._nodes = nodes
-        self._lender = Lender(self.log, lambda: self.snapshot)
-        self._searched: set[int] = set()
-        self._has_bad_left_file = False
-        self._members: tuple[object, Configuration] | None = None
+        self._snapshot_sender = SnapshotSender(self.log, lambda: self.snapshot)
+        self._bit_flip_tried_indexes: set[int] = set()
+        self._is_removal_file_damaged = False
+        self._members_cache: tuple[object, Configuration] | None = None
         self.snapshot: Snapshot | None = None
-        self.has_base = False
-        self.needs_quorum = journal.is_incomplete
-        self.obstacle: Obstacle | None = None
+        self.has_valid_log_start = False
+        self.needs_catch_up = journal.is_incomplete
+        self.blocker: RecoveryBlocker | None = None
 
     @property
     def snapshot_index(self) -> int:
-        """The last entry that the snapshot covers; 0 without one."""
+        """The last index that the snapshot covers, or 0 without a snapshot."""
         return 0 if self.snapshot is None else self.snapshot.index
 
     @property
-    def needed(self) -> list[int]:
-        """The damaged entries that a start would have to apply, ascending."""
-        return sorted(index for index in self.log.damaged if index > self.snapshot_index)
+    def entries_to_repair(self) -> list[int]:
+        """The indexes of the damaged entries after the snapshot, in ascending order."""
+        return sorted(index for index in self.log.damaged_entries if index > self.snapshot_index)
 
     @property
     def is_consistent(self) -> bool:
-        """Whether step 1 is done."""
-        return self.has_base and not self.needed
+        """Whether the log has a valid snapshot, and no damaged entries after it."""
+        return self.has_valid_log_start and not self.entries_to_repair
 
     @property
     def members(self) -> Configuration:
-        """The newest configuration that can be read."""
+        """The newest readable membership configuration."""
         group_log = self.log
-        key = self.snapshot_index, group_log.last_index, len(group_log.damaged)
-        if self._members is None or self._members[0] != key:
-            self._members = key, self._read_members()
-        return self._members[1]
+        key = self.snapshot_index, group_log.last_index, len(group_log.damaged_entries)
+        if self._members_cache is None or self._members_cache[0] != key:
+            self._members_cache = key, self._read_members()
+        return self._members_cache[1]
 
     def _read_members(self) -> Configuration:
         start = max(self.snapshot_index + 1, self.log.first_index)
         for index in reversed(range(start, self.log.last_index + 1)):
             with suppress(DamagedEntry):
-                if holds_configuration(command := self.log.command_at(index, is_passing=True)):
-                    return configuration_in(command)
+                if is_configuration_entry(command := self.log.command_at(index, skip_cache=True)):
+                    return parse_configuration_entry(command)
         snapshot = self.snapshot
-        return Manifest.decode(snapshot.state).configuration if snapshot else Configuration()
+        return (
+            SnapshotManifest.decode(snapshot.state).configuration if snapshot else Configuration()
+        )
 
-    def lend_state(self, request: FetchState) -> StatePart | None:
-        """Return a part of the snapshot."""
-        part = self._lender.answer(request, 0, trio.current_time())
-        return part if isinstance(part, StatePart) else None
+    def read_snapshot_chunk(self, request: FetchSnapshot) -> SnapshotChunk | None:
+        """Return the requested chunk of the snapshot."""
+        chunk = self._snapshot_sender.respond(request, 0, trio.current_time())
+        return chunk if isinstance(chunk, SnapshotChunk) else None
 
-    async def look(self) -> None:
-        """Find the snapshot, and make the log continue it; the journal must run."""
-        group_log, number = self.log, self.log.number
+    async def load_snapshot(self) -> None:
+        """Find a usable snapshot and align the log with it. The journal must be running."""
+        group_log, group_id = self.log, self.log.group_id
         try:
-            left_at = self._snapshots.left_at(number)
+            removed_at = self._snapshots.removed_at_index(group_id)
         except CorruptSnapshot:
-            left_at, self._has_bad_left_file, self.needs_quorum = 0, True, True
+            removed_at, self._is_removal_file_damaged, self.needs_catch_up = 0, True, True
         try:
-            snapshot = self._snapshots.newest(number, log_first_index=group_log.first_index)
+            snapshot = self._snapshots.newest(group_id, log_first_index=group_log.first_index)
         except CorruptSnapshot:
             if group_log.first_index == 1:
-                self._snapshots.remove(number)
-            elif not await self._snapshots.repair(number, log_first_index=group_log.first_index):
+                self._snapshots.remove(group_id)
+            elif not await self._snapshots.repair(group_id, log_first_index=group_log.first_index):
                 return
-            snapshot = self._snapshots.newest(number, log_first_index=group_log.first_index)
-        if snapshot is not None and is_left_over(group_log, snapshot, left_at):
-            self._snapshots.remove(number)
+            snapshot = self._snapshots.newest(group_id, log_first_index=group_log.first_index)
+        if snapshot is not None and is_leftover_snapshot(group_log, snapshot, removed_at):
+            self._snapshots.remove(group_id)
             snapshot = None
         if snapshot is not None:
-            await self._continue(snapshot, is_ours=True)
-        self.has_base = True
+            await self._align_log_with(snapshot, is_local=True)
+        self.has_valid_log_start = True
 
-    async def _continue(self, snapshot: Snapshot, *, is_ours: bool) -> None:
+    async def _align_log_with(self, snapshot: Snapshot, *, is_local: bool) -> None:
         group_log, index = self.log, snapshot.index
-        if is_ours:
-            group_log.learn_terms({index - 1: snapshot.prev_term, index: snapshot.term})
-        if not group_log.agrees(index, snapshot.term):
-            is_unsure = index in group_log.damaged and index < group_log.last_index
-            if is_unsure or (is_ours and index not in group_log.fetched):
-                await self._doubt_promises()
+        if is_local:
+            group_log.set_damaged_entry_terms({index - 1: snapshot.prev_term, index: snapshot.term})
+        if not group_log.matches_committed(index, snapshot.term):
+            is_unsure = index in group_log.damaged_entries and index < group_log.last_index
+            if is_unsure or (is_local and index not in group_log.fetched_entries):
+                await self._mark_incomplete()
         if snapshot.term > group_log.term:
             group_log.save_vote(snapshot.term, self._node)
-        group_log.realign(index, snapshot.term, snapshot.prev_term)
-        self._snapshots.remove(group_log.number, after=index)
+        group_log.align_with_snapshot(index, snapshot.term, snapshot.prev_term)
+        self._snapshots.remove(group_log.group_id, after=index)
         self.snapshot = snapshot
 
-    async def _doubt_promises(self) -> None:
-        self.needs_quorum = True
+    async def _mark_incomplete(self) -> None:
+        self.needs_catch_up = True
         await self._journal.mark_incomplete()
 
-    async def run(self, links: RepairLinks) -> None:
-        """Do both steps, for however long that takes. `obstacle` says what it waits for."""
-        while not await self.attempt(links):  # noqa: ASYNC110 - other nodes may change
-            await trio.sleep(RETRY_S)
+    async def run(self, rpc: RepairRpc) -> None:
+        """Retry the recovery until it succeeds. Until then, `blocker` says what is missing."""
+        while not await self.try_recover(rpc):  # noqa: ASYNC110 - other nodes may change
+            await trio.sleep(RETRY_DELAY_S)
 
-    async def attempt(self, links: RepairLinks) -> bool:
-        """Go as far as is possible now; return whether the group can run."""
+    async def try_recover(self, rpc: RepairRpc) -> bool:
+        """Recover as much as possible now, and return whether the group can start."""
         while not self.is_consistent:
-            step = self._restore_entries if self.has_base else self._restore_snapshot
-            if not await step(links):
+            step = self._restore_entries if self.has_valid_log_start else self._restore_snapshot
+            if not await step(rpc):
                 return False
-            await self._journal.wait_durable(self._journal.appended)
-        if self.needs_quorum and not await self._catch_up(links):
+            await self._journal.wait_durable(self._journal.appended_count)
+        if self.needs_catch_up and not await self._catch_up_with_voters(rpc):
             return False
-        self.needs_quorum, self.obstacle = False, None
+        self.needs_catch_up, self.blocker = False, None
         return True
 
-    # Step 1. Each method returns whether it has made progress.
+    # Step 1: make the log consistent. Each method returns whether it made progress.
 
-    async def _restore_snapshot(self, links: RepairLinks) -> bool:
-        answers = await links.ask(Request(self.log.number))
-        for node, answer in sorted(answers.items(), key=lambda one: -one[1].snapshot_index):
-            is_source = answer.snapshot_index or answer.last[1] >= self.log.first_index
-            if is_source and await self._adopt(links, node, answer):
+    async def _restore_snapshot(self, rpc: RepairRpc) -> bool:
+        responses = await rpc.query(RepairRequest(self.log.group_id))
+        for node, response in sorted(responses.items(), key=lambda one: -one[1].snapshot_index):
+            is_source = (
+                response.snapshot_index or response.last_term_and_index[1] >= self.log.first_index
+            )
+            if is_source and await self._adopt_snapshot(rpc, node, response):
                 return True
-        return self._wait("its snapshot is damaged", answers)
+        return self._set_blocker("its snapshot is damaged", responses)
 
-    async def _restore_entries(self, links: RepairLinks) -> bool:
-        group_log, needed = self.log, self.needed[:FETCH_MAX]
+    async def _restore_entries(self, rpc: RepairRpc) -> bool:
+        group_log, needed = self.log, self.entries_to_repair[:FETCH_ENTRIES_MAX]
         first = needed[0]
         known = ((at, group_log.known_term(at)) for at in range(first, group_log.last_index + 1))
-        request = Request(
-            group_log.number,
-            tuple((index, group_log.damaged[index]) for index in needed),
+        request = RepairRequest(
+            group_log.group_id,
+            tuple((index, group_log.damaged_entries[index]) for index in needed),
             group_log.commit_index,
-            anchor=next(((at, term) for at, term in known if term is not None), None),
+            anchor_entry=next(((at, term) for at, term in known if term is not None), None),
         )
-        repaired, answers = await links.fetch(group_log, request)
+        repaired, responses = await rpc.repair_entries(group_log, request)
         if repaired:
             log.warning(
                 "repaired damaged entries in the log of a Raft group; no message is lost",
-                extra={"group": group_log.number, "entries": repaired},
+                extra={"group": group_log.group_id, "entries": repaired},
             )
             return True
-        for node, answer in sorted(answers.items()):
-            if answer.snapshot_index >= first and await self._adopt(links, node, answer):
+        for node, response in sorted(responses.items()):
+            if response.snapshot_index >= first and await self._adopt_snapshot(rpc, node, response):
                 return True
         voters = self._other_voters(self.members.voters)
-        is_certain = group_log.damaged[first] is not None
-        if first not in self._searched and (is_certain or not voters):
-            self._searched.add(first)
-            if await correct(self._journal, group_log, first):
+        is_certain = group_log.damaged_entries[first] is not None
+        if first not in self._bit_flip_tried_indexes and (is_certain or not voters):
+            self._bit_flip_tried_indexes.add(first)
+            if await correct_flipped_bit(self._journal, group_log, first):
                 return True
-        if first > group_log.commit_index and voters and self._is_nowhere(first, voters, answers):
-            await self._doubt_promises()
+        if (
+            first > group_log.commit_index
+            and voters
+            and self._is_entry_absent_on_all_voters(first, voters, responses)
+        ):
+            await self._mark_incomplete()
             group_log.truncate_from(first)
             return True
-        return self._wait(f"entry {first} of its log is damaged", answers)
+        return self._set_blocker(f"entry {first} of its log is damaged", responses)
 
-    def _is_nowhere(self, index: int, voters: set[NodeId], answers: dict[NodeId, Response]) -> bool:
-        """Whether an entry can't have been committed: no other voter has it, whole or not."""
-        return voters <= answers.keys() and not any(
-            index in answer.damaged or index <= answer.snapshot_index for answer in answers.values()
+    def _is_entry_absent_on_all_voters(
+        self, index: int, voters: set[NodeId], responses: dict[NodeId, RepairResponse]
+    ) -> bool:
+        """Return whether no other voter has the entry, which proves that it wasn't committed."""
+        return voters <= responses.keys() and not any(
+            index in response.damaged_indexes or index <= response.snapshot_index
+            for response in responses.values()
         )
 
-    async def _adopt(self, links: RepairLinks, node: NodeId, answer: Response) -> bool:
-        """Replace the snapshot by that of another node, or by its log if it has no snapshot."""
+    async def _adopt_snapshot(self, rpc: RepairRpc, node: NodeId, response: RepairResponse) -> bool:
+        """Replace the local snapshot with that of `node`, or with its log if it has none."""
         group_log, snapshot = self.log, None
-        if answer.snapshot_index and (snapshot := await self._fetch_snapshot(links, node)) is None:
+        if response.snapshot_index and (snapshot := await self._fetch_snapshot(rpc, node)) is None:
             return False
         start = 1 if snapshot is None else snapshot.index - 1
         earlier = range(start, group_log.first_index)
         group_log.mark_damaged(dict.fromkeys(earlier))
-        for at in range(0, len(earlier), FETCH_MAX):
-            wanted = tuple((index, None) for index in earlier[at : at + FETCH_MAX])
-            await links.fetch(group_log, Request(group_log.number, wanted, earlier.stop), [node])
-        if any(index in group_log.damaged for index in earlier):
+        for at in range(0, len(earlier), FETCH_ENTRIES_MAX):
+            wanted = tuple((index, None) for index in earlier[at : at + FETCH_ENTRIES_MAX])
+            await rpc.repair_entries(
+                group_log, RepairRequest(group_log.group_id, wanted, earlier.stop), [node]
+            )
+        if any(index in group_log.damaged_entries for index in earlier):
             return False
-        await self._journal.wait_durable(self._journal.appended)
+        await self._journal.wait_durable(self._journal.appended_count)
         if snapshot is None:
-            group_log.realign(2, group_log.term_at(2), 0)
-            await self._journal.wait_durable(self._journal.appended)
-            self._snapshots.remove(group_log.number)
+            group_log.align_with_snapshot(2, group_log.term_at(2), 0)
+            await self._journal.wait_durable(self._journal.appended_count)
+            self._snapshots.remove(group_log.group_id)
         else:
             await self._snapshots.save(
-                group_log.number, snapshot.index, snapshot.term, snapshot.prev_term, snapshot.state
+                group_log.group_id,
+                snapshot.index,
+                snapshot.term,
+                snapshot.prev_term,
+                snapshot.state,
             )
-            await self._continue(snapshot, is_ours=False)
-        self.has_base = True
+            await self._align_log_with(snapshot, is_local=False)
+        self.has_valid_log_start = True
         log.warning(
             "replaced the damaged data of a Raft group by that of another node; no message is lost",
-            extra={"group": group_log.number, "from": node},
+            extra={"group": group_log.group_id, "from": node},
         )
         return True
 
-    async def _fetch_snapshot(self, links: RepairLinks, node: NodeId) -> Snapshot | None:
+    async def _fetch_snapshot(self, rpc: RepairRpc, node: NodeId) -> Snapshot | None:
         state, index = bytearray(), 0
         while True:
-            request = Request(self.log.number, state=FetchState(index, len(state)))
-            answer = (await links.ask(request, [node])).get(node)
-            if answer is None or (part := answer.state) is None or part.offset != len(state):
+            request = RepairRequest(
+                self.log.group_id, snapshot_request=FetchSnapshot(index, len(state))
+            )
+            response = (await rpc.query(request, [node])).get(node)
+            if (
+                response is None
+                or (chunk := response.snapshot_chunk) is None
+                or chunk.offset != len(state)
+            ):
                 return None
-            state += part.part
-            index = part.snapshot_index
-            if len(state) >= part.size:
-                return Snapshot(self.log.number, index, part.term, part.previous_term, bytes(state))
+            state += chunk.data
+            index = chunk.snapshot_index
+            if len(state) >= chunk.size:
+                return Snapshot(
+                    self.log.group_id, index, chunk.term, chunk.previous_term, bytes(state)
+                )
 
-    # Step 2.
+    # Step 2: recover lost votes and acknowledged entries.
 
-    async def _catch_up(self, links: RepairLinks) -> bool:
-        group_log, request = self.log, Request(self.log.number)
-        answers = {n: one for n, one in (await links.ask(request)).items() if one.is_consistent}
-        ranked = [(self._node, respond(self, request)), *sorted(answers.items())]
-        source, best = max(ranked, key=lambda one: one[1].last)
+    async def _catch_up_with_voters(self, rpc: RepairRpc) -> bool:
+        group_log, request = self.log, RepairRequest(self.log.group_id)
+        responses = {n: one for n, one in (await rpc.query(request)).items() if one.is_consistent}
+        ranked = [(self._node, build_response(self, request)), *sorted(responses.items())]
+        source, best = max(ranked, key=lambda one: one[1].last_term_and_index)
         voters = self._other_voters(best.voters)
-        if not voters or not voters <= answers.keys():
+        if not voters or not voters <= responses.keys():
             reason = "the end of the journal is damaged or missing"
-            self.obstacle = Obstacle(reason, tuple(sorted(voters - answers.keys())))
+            self.blocker = RecoveryBlocker(reason, tuple(sorted(voters - responses.keys())))
             return False
-        self._abstain(max(answer.term for _, answer in ranked))
+        self._abstain_from_voting(max(response.term for _, response in ranked))
         is_member = self._node in (*best.voters, *best.learners)
-        if is_member and source != self._node and not await self._copy(links, source, best.last):
+        if (
+            is_member
+            and source != self._node
+            and not await self._copy_log(rpc, source, best.last_term_and_index)
+        ):
             return False
-        if self._has_bad_left_file and is_member:
-            self._snapshots.stay(group_log.number)
-        elif self._has_bad_left_file:
-            await self._snapshots.leave(group_log.number, best.last[1])
+        if self._is_removal_file_damaged and is_member:
+            self._snapshots.clear_removed(group_log.group_id)
+        elif self._is_removal_file_damaged:
+            await self._snapshots.mark_removed(group_log.group_id, best.last_term_and_index[1])
         return True
 
-    def give_up_quorum(self) -> None:
-        """Skip step 2, because an operator accepts that the newest entries may be lost."""
-        self._abstain(self.log.term)
-        if self._has_bad_left_file:
-            self._snapshots.stay(self.log.number)
+    def skip_catch_up(self) -> None:
+        """Skip catching up with the other voters, because an operator accepts the data loss."""
+        self._abstain_from_voting(self.log.term)
+        if self._is_removal_file_damaged:
+            self._snapshots.clear_removed(self.log.group_id)
 
-    def _abstain(self, term: int) -> None:
-        """Give no vote up to this term, in which this node may have voted already."""
+    def _abstain_from_voting(self, term: int) -> None:
+        """Refuse to vote in terms up to `term`, because this node may have voted in them."""
         if term > self.log.term or self.log.voted_for is None:
             self.log.save_vote(term, self._node)
 
-    async def _copy(self, links: RepairLinks, node: NodeId, last: tuple[int, int]) -> bool:
-        """Make the log equal to that of another node, up to the entry of this term and index."""
+    async def _copy_log(self, rpc: RepairRpc, node: NodeId, last: tuple[int, int]) -> bool:
+        """Copy the log of `node` up to the entry `last`, given as (term, index)."""
         group_log, (last_term, last_index) = self.log, last
-        at = group_log.commit_index + 1
-        while at <= last_index:
-            wanted = tuple((i, None) for i in range(at, min(last_index + 1, at + FETCH_MAX)))
-            request = Request(group_log.number, wanted, anchor=(last_index, last_term))
-            answer = (await links.ask(request, [node])).get(node)
-            if answer is None:
+        next_index = group_log.commit_index + 1
+        while next_index <= last_index:
+            wanted = tuple(
+                (i, None)
+                for i in range(next_index, min(last_index + 1, next_index + FETCH_ENTRIES_MAX))
+            )
+            request = RepairRequest(
+                group_log.group_id, wanted, anchor_entry=(last_index, last_term)
+            )
+            response = (await rpc.query(request, [node])).get(node)
+            if response is None:
                 return False
-            if not answer.entries or answer.entries[0][0] != at:
-                if answer.snapshot_index >= at:
-                    await self._adopt(links, node, answer)
+            if not response.entries or response.entries[0][0] != next_index:
+                if response.snapshot_index >= next_index:
+                    await self._adopt_snapshot(rpc, node, response)
                 return False
-            for index, term, command in answer.entries:
-                if index != at:
+            for index, term, command in response.entries:
+                if index != next_index:
                     break
                 if index <= group_log.last_index and group_log.term_at(index) != term:
                     group_log.truncate_from(index)
                 if index > group_log.last_index:
                     group_log.append(command, index, term)
-                at += 1
-            await self._journal.wait_durable(self._journal.appended)
+                next_index += 1
+            await self._journal.wait_durable(self._journal.appended_count)
         return True
 
     def _other_voters(self, voters: Collection[NodeId]) -> set[NodeId]:
-        """Return who may have counted on this node; all nodes, if nobody knows the members."""
+        """Return the other voters, or all other nodes if the voters are unknown."""
         return set(voters or self._nodes) - {self._node}
 
-    def _wait(self, reason: str, answers: dict[NodeId, Response]) -> bool:
-        silent = self._other_voters(self.members.voters) - answers.keys()
+    def _set_blocker(self, reason: str, responses: dict[NodeId, RepairResponse]) -> bool:
+        unavailable = self._other_voters(self.members.voters) - responses.keys()
         last = self.log.known_term(self.log.last_index) or 0, self.log.last_index
-        ends = [(last, self._node), *((answer.last, node) for node, answer in answers.items())]
+        ends = [
+            (last, self._node),
+            *((response.last_term_and_index, node) for node, response in responses.items()),
+        ]
         longest = max(ends, key=lambda end: (end[0], -end[1]))[1]
-        self.obstacle = Obstacle(
-            reason, tuple(sorted(silent)), None if longest == self._node else longest
+        self.blocker = RecoveryBlocker(
+            reason, tuple(sorted(unavailable)), None if longest == self._node else longest
         )
         return False

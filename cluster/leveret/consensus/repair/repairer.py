@@ -1,8 +1,8 @@
 """Repairs damaged entries and snapshots while the groups run.
 
-An entry comes from another replica, or else by correcting a flipped bit. An entry that was applied
-and holds no waiting message needs no repair: a snapshot replaces it. A snapshot is saved again from
-the state in memory.
+An entry is fetched from another replica or, failing that, fixed by correcting a flipped bit. An
+applied entry that holds no waiting message needs no repair, because a snapshot can replace it. A
+damaged snapshot is saved again from memory.
 """
 
 from __future__ import annotations
@@ -15,21 +15,22 @@ import trio
 
 from leveret.consensus.group.group import Group
 from leveret.consensus.membership import Configuration
-from leveret.consensus.messages import FETCH_MAX, FetchState, StatePart
-from leveret.consensus.repair.protocol import RepairLinks, Request, Response
+from leveret.consensus.messages import FETCH_ENTRIES_MAX, FetchSnapshot, SnapshotChunk
+from leveret.consensus.repair.protocol import RepairRequest, RepairResponse, RepairRpc
 from leveret.storage import CorruptJournal, GroupLog, Journal
 from leveret.transport import NodeId, Peers
 
 log = logging.getLogger(__name__)
 
-RETRY_S: Final = (0.2, 10.0)
-"""The first and the longest pause before the next attempt."""
-ATTEMPTS: Final = 3
-"""Before an entry counts as lost: a member that is catching up may be about to settle it."""
+RETRY_DELAY_RANGE_S: Final = (0.2, 10.0)
+"""The initial and the maximum delay between attempts."""
+ATTEMPTS_BEFORE_LOST: Final = 3
+"""The number of failed repair attempts after which an entry counts as lost. There are several
+attempts because a lagging member may still find that it doesn't need the entry."""
 
 
-class _Running:
-    """A running group as a `Replica`."""
+class _RunningGroupSource:
+    """Adapts a running group to the `RepairSource` interface."""
 
     is_consistent = True
 
@@ -45,16 +46,16 @@ class _Running:
     def members(self) -> Configuration:
         return self._group.member.engine.configuration
 
-    def lend_state(self, request: FetchState) -> StatePart | None:
-        part = self._group.lend(request)
-        return part if isinstance(part, StatePart) else None
+    def read_snapshot_chunk(self, request: FetchSnapshot) -> SnapshotChunk | None:
+        part = self._group.read_transfer_chunk(request)
+        return part if isinstance(part, SnapshotChunk) else None
 
 
 class Repairer:
-    """Of all groups of a node.
+    """Repairs the damaged entries and snapshots of all groups on a node.
 
-    save_snapshot: saves one of a group, due or not.
-    repaired: entries and snapshots so far.
+    save_snapshot: saves a snapshot of the given group now.
+    repaired_count: the number of entries and snapshots repaired so far.
     """
 
     def __init__(
@@ -68,140 +69,161 @@ class Repairer:
         self._node = node
         self._groups = groups
         self._journal = journal
-        self._links = RepairLinks(peers, {group.number: _Running(group) for group in groups})
+        self._rpc = RepairRpc(
+            peers, {group.group_id: _RunningGroupSource(group) for group in groups}
+        )
         self._save_snapshot = save_snapshot
-        self._woken = trio.Event()
-        self._bad_snapshots: set[int] = set()
-        self._failures: dict[tuple[int, int], int] = {}
-        """How often all replicas have answered without an entry, by group and index."""
-        self._searched: set[tuple[int, int]] = set()
-        self.repaired = 0
+        self._wake_event = trio.Event()
+        self._groups_with_damaged_snapshot: set[int] = set()
+        self._failed_attempts: dict[tuple[int, int], int] = {}
+        """The number of times that no replica could supply an entry, by (group, index)."""
+        self._bit_flip_tried_entries: set[tuple[int, int]] = set()
+        self.repaired_count = 0
         for group in groups:
             group.member.log.on_damage = self.wake
-            group.member.lender.on_damage = self.note_bad_snapshot
+            group.member.snapshot_sender.on_damage = self.on_snapshot_damaged
 
     @property
-    def damaged(self) -> int:
-        """Entries and snapshots that wait for their repair."""
-        entries = sum(len(group.member.log.damaged) for group in self._groups)
-        return entries + len(self._bad_snapshots)
+    def damaged_count(self) -> int:
+        """The number of entries and snapshots that need repair."""
+        entries = sum(len(group.member.log.damaged_entries) for group in self._groups)
+        return entries + len(self._groups_with_damaged_snapshot)
 
     def wake(self) -> None:
-        """Try at once."""
-        self._woken.set()
+        """Start the next repair attempt now."""
+        self._wake_event.set()
 
-    def note_bad_snapshot(self, group: int) -> None:
-        """Have a group's snapshot saved again."""
-        if group not in self._bad_snapshots:
+    def on_snapshot_damaged(self, group: int) -> None:
+        """Schedule a new snapshot for a group whose snapshot is damaged."""
+        if group not in self._groups_with_damaged_snapshot:
             log.warning(
                 "the snapshot of a Raft group is damaged; check this node's disk. The node saves "
                 "a new snapshot",
                 extra={"group": group},
             )
-            self._bad_snapshots.add(group)
+            self._groups_with_damaged_snapshot.add(group)
             self.wake()
 
     async def run(self) -> None:
         """Repair until cancelled.
 
         Raises:
-            CorruptJournal: a group can't go on without an entry, which only a start can replace.
+            CorruptJournal: a group needs an entry that only the recovery at startup can replace.
         """
-        pause_s = RETRY_S[0]
+        pause_s = RETRY_DELAY_RANGE_S[0]
         while True:
-            self._woken = trio.Event()
-            for number in sorted(self._bad_snapshots):
-                if await self._save_snapshot(number):
-                    self._bad_snapshots.discard(number)
-                    self.repaired += 1
+            self._wake_event = trio.Event()
+            for group_id in sorted(self._groups_with_damaged_snapshot):
+                if await self._save_snapshot(group_id):
+                    self._groups_with_damaged_snapshot.discard(group_id)
+                    self.repaired_count += 1
             for group in self._groups:
-                if group.member.log.damaged:
-                    await self._repair(group)
-            if not self.damaged:
-                self._failures.clear()
-                self._searched.clear()
-            with trio.move_on_after(pause_s if self.damaged else float("inf")):
-                await self._woken.wait()
-            pause_s = RETRY_S[0] if self._woken.is_set() else min(2 * pause_s, RETRY_S[1])
+                if group.member.log.damaged_entries:
+                    await self._repair_group(group)
+            if not self.damaged_count:
+                self._failed_attempts.clear()
+                self._bit_flip_tried_entries.clear()
+            with trio.move_on_after(pause_s if self.damaged_count else float("inf")):
+                await self._wake_event.wait()
+            pause_s = (
+                RETRY_DELAY_RANGE_S[0]
+                if self._wake_event.is_set()
+                else min(2 * pause_s, RETRY_DELAY_RANGE_S[1])
+            )
 
-    async def _repair(self, group: Group) -> None:
-        group_log, before = group.member.log, self.repaired
-        live = frozenset(group_log.live() if group_log.live else ())
+    async def _repair_group(self, group: Group) -> None:
+        group_log, before = group.member.log, self.repaired_count
+        live = frozenset(group_log.live_entries() if group_log.live_entries else ())
         if await group_log.wait_committed():
-            group_log.forget_damaged(live)
-        indexes = sorted(group_log.damaged)
-        for start in range(0, len(indexes), FETCH_MAX):
-            wanted = [at for at in indexes[start : start + FETCH_MAX] if at in group_log.damaged]
-            request = Request(
-                group.number,
-                tuple((index, group_log.damaged[index]) for index in wanted),
+            group_log.drop_unneeded_damaged(live)
+        indexes = sorted(group_log.damaged_entries)
+        for start in range(0, len(indexes), FETCH_ENTRIES_MAX):
+            wanted = [
+                at
+                for at in indexes[start : start + FETCH_ENTRIES_MAX]
+                if at in group_log.damaged_entries
+            ]
+            request = RepairRequest(
+                group.group_id,
+                tuple((index, group_log.damaged_entries[index]) for index in wanted),
                 group_log.commit_index,
                 group_log.first_index,
             )
-            repaired, answers = await self._links.fetch(
+            repaired, responses = await self._rpc.repair_entries(
                 group_log, request, set(group.configuration.nodes) - {self._node}
             )
-            self.repaired += repaired
+            self.repaired_count += repaired
             group.wake()
             for index in wanted:
-                if index in group_log.damaged:
-                    await self._without_copy(group, index, answers, is_live=index in live)
-            await self._journal.wait_durable(self._journal.appended)
-        group_log.lost &= group_log.damaged.keys()
-        if self.repaired > before:
+                if index in group_log.damaged_entries:
+                    await self._repair_locally(group, index, responses, is_live=index in live)
+            await self._journal.wait_durable(self._journal.appended_count)
+        group_log.lost_indexes &= group_log.damaged_entries.keys()
+        if self.repaired_count > before:
             log.warning(
                 "repaired damaged entries in the log of a Raft group; no message is lost",
-                extra={"group": group.number, "entries": self.repaired - before},
+                extra={"group": group.group_id, "entries": self.repaired_count - before},
             )
 
-    async def _without_copy(
-        self, group: Group, index: int, answers: dict[NodeId, Response], *, is_live: bool
+    async def _repair_locally(
+        self, group: Group, index: int, responses: dict[NodeId, RepairResponse], *, is_live: bool
     ) -> None:
-        """Do what is left for an entry that no other node has sent."""
-        group_log, key = group.member.log, (group.number, index)
+        """Handle a damaged entry that no other node supplied: drop it, fix it or mark it lost."""
+        group_log, key = group.member.log, (group.group_id, index)
         is_applied = index <= group.applied_index
         if is_applied and group.snapshot_index < min(index + 2, group.applied_index):
-            await self._save_snapshot(group.number)  # a start must not need it
+            # With a snapshot, a restart doesn't need the damaged entry.
+            await self._save_snapshot(group.group_id)
         if is_applied and not is_live:
             if index + 1 < group.snapshot_index <= group_log.last_index:
                 group_log.trim(index + 1)
             elif group.applied_index < index + 2 and group.leader and not group.pending_bytes:
-                group.submit_nothing(self.wake)  # a log keeps the last two entries of a snapshot
+                # The log always keeps a snapshot's last two entries, so add an entry to move the
+                # snapshot past the damaged one.
+                group.submit_no_op(self.wake)
             return
-        have_all_answered = group.configuration.voters.keys() - {self._node} <= answers.keys()
-        if key not in self._searched and await self._correct(group_log, index, have_all_answered):
-            self.repaired += 1
+        have_all_answered = group.configuration.voters.keys() - {self._node} <= responses.keys()
+        if key not in self._bit_flip_tried_entries and await self._try_bit_correction(
+            group_log, index, have_all_answered
+        ):
+            self.repaired_count += 1
             group.wake()
             return
-        is_trimmed = any(answer.first_index > index for answer in answers.values())
+        is_trimmed = any(answer.first_index > index for answer in responses.values())
         if not have_all_answered and (is_applied or not is_trimmed):
             return
-        failures = self._failures[key] = self._failures.get(key, 0) + 1
-        if failures < ATTEMPTS or index not in group_log.damaged:
+        failures = self._failed_attempts[key] = self._failed_attempts.get(key, 0) + 1
+        if failures < ATTEMPTS_BEFORE_LOST or index not in group_log.damaged_entries:
             return
         if index > group.applied_index:
-            reason = f"entry {index} of Raft group {group.number} is damaged"
+            reason = f"entry {index} of Raft group {group.group_id} is damaged"
             raise CorruptJournal("the journal", 0, reason)
-        if is_live and not group_log.lost:
+        if is_live and not group_log.lost_indexes:
             log.error(
                 "some waiting messages are damaged, and no node has a whole copy. Their queues "
                 "stop at them. To see what is lost and go on without it, run `leveret ctl repair`",
-                extra={"group": group.number, "entry": index},
+                extra={"group": group.group_id, "entry": index},
             )
         if is_live:
-            group_log.lost.add(index)
+            group_log.lost_indexes.add(index)
 
-    async def _correct(self, group_log: GroupLog, index: int, is_last_resort: bool) -> bool:  # noqa: FBT001
-        if group_log.damaged.get(index) is None and not is_last_resort:
-            return False  # whole or not, it may be one that a later leader has replaced
-        self._searched.add((group_log.number, index))
-        return await correct(self._journal, group_log, index)
+    async def _try_bit_correction(
+        self,
+        group_log: GroupLog,
+        index: int,
+        is_last_resort: bool,  # noqa: FBT001
+    ) -> bool:
+        if group_log.damaged_entries.get(index) is None and not is_last_resort:
+            # The entry's term is unknown, so a later leader may have replaced the entry.
+            return False
+        self._bit_flip_tried_entries.add((group_log.group_id, index))
+        return await correct_flipped_bit(self._journal, group_log, index)
 
 
-async def correct(journal: Journal, group_log: GroupLog, index: int) -> bool:
-    """Repair an entry from its own record, if that has a single flipped bit."""
-    row = group_log.row(index)
-    found = None if row is None else await journal.files.correct(group_log.number, row)
-    if found is not None and group_log.row(index) == row:
-        group_log.repair(found[0], index, found[1])
-    return index not in group_log.damaged
+async def correct_flipped_bit(journal: Journal, group_log: GroupLog, index: int) -> bool:
+    """Repair an entry whose record has a single flipped bit. Return whether it worked."""
+    row = group_log.locate(index)
+    corrected = None if row is None else await journal.files.read_corrected(group_log.group_id, row)
+    if corrected is not None and group_log.locate(index) == row:
+        group_log.repair(corrected[0], index, corrected[1])
+    return index not in group_log.damaged_entries

@@ -1,1 +1,1 @@
-"""All groups of one node."""
+"""Runs all Raft groups of one node."""

@@ -1,8 +1,8 @@
-"""Which groups a node leads: it takes its turn, gives work away, and hands all over at its end.
+"""Balances the leadership of Raft groups across nodes, and hands it over at shutdown.
 
-Every group has one member whose turn it is to lead, by its placement or its number. That one asks
-for it, unless the work would be uneven by that (see `spreading`). A node whose disk is slow
-gives its groups to nodes with faster disks, and asks for none until its disk has recovered.
+Each group has a preferred leader, chosen by its placement or its number. That node requests the
+leadership, unless this would unbalance the load (see `leader_load`). A node with a slow disk gives
+its groups to faster nodes, and requests none until it has recovered.
 """
 
 from __future__ import annotations
@@ -13,34 +13,36 @@ from collections.abc import Callable, Collection, Sequence
 
 import trio
 
-from leveret.consensus.config import TRANSFER_LAG_MAX, ReplicasConfig
+from leveret.consensus.config import LEADERSHIP_TRANSFER_LAG_MAX, ReplicasConfig
 from leveret.consensus.group.group import Group
-from leveret.consensus.replicas.disk_health import HANG_S, DiskHealth
-from leveret.consensus.replicas.spreading import Loads, is_much
+from leveret.consensus.replicas.disk_health import SLOW_TOTAL_S, DiskHealth
+from leveret.consensus.replicas.leader_load import LoadTracker, is_high_load
 from leveret.transport import NodeId, Peers
 
 log = logging.getLogger(__name__)
 
-LOADS = "loads"
-"""What a node does as a leader, in steps a second, from it to all others; only if that is much."""
+LOAD_CHANNEL = "loads"
+"""The peer channel on which busy nodes broadcast the load of the groups that they lead."""
 
-HAND_OVER_LOOK_S = 0.02
-"""How often a node that hands over looks whether another one leads."""
+TRANSFER_POLL_INTERVAL_S = 0.02
+"""How often a stopping node checks whether its leadership transfer has finished."""
 
-SLOW_GRACE_S = 0.15
-"""How long a node with a slow disk keeps its groups, to hear whether other disks are slow too."""
+SLOW_DISK_GRACE_S = 0.15
+"""How long a node with a slow disk keeps leading its groups, in case the other nodes' disks turn
+out to be slow too."""
 
-RELAPSE_S = (30.0, 600.0)
-"""If a disk turns slow again, its node waits before it asks for groups. The time doubles with each
-relapse, up to the second value, and is forgotten after that long without one."""
+SLOW_DISK_BACKOFF_RANGE_S = (30.0, 600.0)
+"""The minimum and maximum time before a node whose disk was repeatedly slow may request leadership
+again. The time doubles each time the disk turns slow again, and is reset once the disk has been
+fast for the maximum time."""
 
 
-class Leadership:
-    """Of one node.
+class LeaderBalancer:
+    """Decides which Raft groups this node should lead.
 
-    placed: as for `Replicas`.
-    leaving: gives the nodes that are let go now.
-    full: gives those that are to lead no more than they do.
+    placement: returns the nodes that should hold a group's replicas, preferred leader first.
+    draining_nodes: returns the nodes that are being drained for removal.
+    full_nodes: returns the nodes that must not lead any more groups.
     """
 
     def __init__(
@@ -50,9 +52,9 @@ class Leadership:
         peers: Peers,
         disk: DiskHealth,
         *,
-        placed: Callable[[int], Sequence[int] | None],
-        leaving: Callable[[], Collection[NodeId]],
-        full: Callable[[], Collection[int]],
+        placement: Callable[[int], Sequence[int] | None],
+        draining_nodes: Callable[[], Collection[NodeId]],
+        full_nodes: Callable[[], Collection[int]],
         config: ReplicasConfig,
     ) -> None:
         self._node = node
@@ -61,152 +63,185 @@ class Leadership:
         self._disk = disk
         self._slow_since_s: float | None = None
         self._slow_until_s = -math.inf
-        self._probation_s = 0.0
-        self._turns: dict[int, int] = {}
-        self._placed = placed
-        self._leaving = leaving
-        self._full = full
+        self._slow_disk_backoff_s = 0.0
+        self._next_candidate: dict[int, int] = {}
+        self._placement = placement
+        self._draining_nodes = draining_nodes
+        self._full_nodes = full_nodes
         self._config = config
-        self._preferred: dict[int, NodeId] = {}
-        self._asked_s: dict[int, float] = {}
-        self._loads = Loads(node, lambda group: groups[group].leader, fresh_s=3 * config.spread_s)
-        self._relieved_s = 0.0
-        self._is_at_end = False
-        peers.on_message(LOADS, self._receive_load)
+        self._preferred_leader_overrides: dict[int, NodeId] = {}
+        self._leadership_requested_at_s: dict[int, float] = {}
+        self._loads = LoadTracker(
+            node, lambda group: groups[group].leader, report_ttl_s=3 * config.balance_interval_s
+        )
+        self._last_shed_s = 0.0
+        self._is_stopping = False
+        peers.on_message(LOAD_CHANNEL, self._receive_load)
 
-    def prefer(self, group: int, node: NodeId | None) -> None:
-        """Have `node` seek to lead a group, instead of the member whose turn it is by number.
+    def set_preferred_leader(self, group: int, node: NodeId | None) -> None:
+        """Override a group's preferred leader, or restore the default if `node` is None.
 
-        None ends that. All nodes must be told the same; one that starts again has forgotten it.
+        Call this on every node. The override is lost when a node restarts.
         """
         if node is None:
-            self._preferred.pop(group, None)
+            self._preferred_leader_overrides.pop(group, None)
         else:
-            self._preferred[group] = node
+            self._preferred_leader_overrides[group] = node
 
-    # At the node's end.
+    # Shutdown.
 
-    async def hand_over(self, within_s: float) -> None:
-        """Have other members lead what this node leads; the first step of its stop.
+    async def transfer_all(self, within_s: float) -> None:
+        """Transfer the leadership of all groups to other nodes, as the first step of a stop.
 
-        Returns when they do, when there is nobody who could, or after `within_s`. From the call
-        on this node does not seek to lead, but does if it is elected.
+        Return when that is done or impossible, or after `within_s` seconds. From now on this node
+        requests no leadership, although it can still be elected.
         """
-        self._is_at_end = True
+        self._is_stopping = True
         with trio.move_on_after(within_s):
             async with trio.open_nursery() as nursery:
                 for group in self._groups:
                     if group.is_leader:
-                        nursery.start_soon(self._hand_over, group)
+                        nursery.start_soon(self._transfer_and_wait, group)
 
-    async def _hand_over(self, group: Group) -> None:
+    async def _transfer_and_wait(self, group: Group) -> None:
         while group.leader is None or group.leader == self._node:
             if group.leader == self._node:
-                linked = self._abreast(group, lag_max=None)
-                if not linked:
+                connected = self._caught_up_voters(group, lag_max=None)
+                if not connected:
                     return
-                self._transfer(group, [n for n in linked if not self._disk.is_slow_on(n)] or linked)
-            await trio.sleep(HAND_OVER_LOOK_S)
+                self._start_transfer(
+                    group, [n for n in connected if not self._disk.is_slow_on(n)] or connected
+                )
+            await trio.sleep(TRANSFER_POLL_INTERVAL_S)
 
-    def _transfer(self, group: Group, candidates: Sequence[NodeId]) -> None:
-        """Begin to hand a group over to one of `candidates`: one that keeps up, if any does."""
-        able = [node for node in self._abreast(group) if node in candidates] or candidates
-        turn = self._turns.get(group.number, group.number)  # so that not one node gets all groups
-        # False while one is under way; the next goes to another member.
-        self._turns[group.number] = turn + group.transfer(able[turn % len(able)])
+    def _start_transfer(self, group: Group, candidates: Sequence[NodeId]) -> None:
+        """Start a leadership transfer to one of `candidates`, preferring those that keep up."""
+        eligible = [
+            node for node in self._caught_up_voters(group) if node in candidates
+        ] or candidates
+        # Rotate through the candidates, to spread the groups over the nodes.
+        rotation = self._next_candidate.get(group.group_id, group.group_id)
+        # Move to the next candidate only if this transfer started.
+        self._next_candidate[group.group_id] = rotation + group.transfer_leadership(
+            eligible[rotation % len(eligible)]
+        )
 
-    def _abreast(self, group: Group, *, lag_max: int | None = TRANSFER_LAG_MAX) -> list[NodeId]:
-        """Return the other voters of a group that is led here, as far as linked and not behind."""
+    def _caught_up_voters(
+        self, group: Group, *, lag_max: int | None = LEADERSHIP_TRANSFER_LAG_MAX
+    ) -> list[NodeId]:
+        """Return the other connected voters that lag by at most `lag_max` entries."""
         peers, voters = group.status().peers, group.configuration.voters
-        linked = sorted(node for node in peers if node in self._peers.up and node in voters)
-        return [node for node in linked if lag_max is None or peers[node].lag <= lag_max]
+        connected = sorted(
+            node for node in peers if node in self._peers.up_nodes and node in voters
+        )
+        return [node for node in connected if lag_max is None or peers[node].lag <= lag_max]
 
-    # Until then.
+    # Normal operation.
 
     def tick(self, now_s: float) -> None:
-        """Watch the disk, and give up this node's groups while it is slow."""
+        """Check the disk's speed, and give up this node's leaderships while the disk is slow."""
         self._disk.tick(now_s)
         if not self._disk.is_slow:
             self._slow_since_s = None
             return
         if self._slow_since_s is None:
-            least_s, most_s = RELAPSE_S
-            is_relapse = now_s < self._slow_until_s + self._probation_s + most_s
-            self._probation_s = min(max(2 * self._probation_s, least_s), most_s) * is_relapse
+            minimum_s, maximum_s = SLOW_DISK_BACKOFF_RANGE_S
+            is_relapse = now_s < self._slow_until_s + self._slow_disk_backoff_s + maximum_s
+            self._slow_disk_backoff_s = (
+                min(max(2 * self._slow_disk_backoff_s, minimum_s), maximum_s) * is_relapse
+            )
             self._slow_since_s = now_s
         self._slow_until_s = now_s
-        if now_s - self._slow_since_s >= SLOW_GRACE_S:
+        if now_s - self._slow_since_s >= SLOW_DISK_GRACE_S:
             for group in self._groups:
                 if group.leader == self._node:
-                    self._give_up(group)
+                    self._yield_to_faster_node(group)
 
-    def _give_up(self, group: Group) -> None:
-        """Let another node lead a group, if a majority of faster disks can do without this one."""
+    def _yield_to_faster_node(self, group: Group) -> None:
+        """Give up a group's leadership if the nodes with faster disks form a majority."""
         members = group.configuration
-        faster = sorted(filter(self._disk.is_faster_on, self._peers.up & members.voters.keys()))
+        faster = sorted(
+            filter(self._disk.is_faster_on, self._peers.up_nodes & members.voters.keys())
+        )
         if not members.is_majority(len(faster)):
             return
         if group.is_leader:
-            self._transfer(group, faster)
-        elif self._disk.sync_s >= HANG_S:
-            group.step_down()  # it can't hand over before its first entry is on its disk
+            self._start_transfer(group, faster)
+        elif self._disk.longest_sync_s >= SLOW_TOTAL_S:
+            # A transfer isn't possible until the first entry of this term is on disk.
+            group.step_down()
 
-    async def spread(self) -> None:
-        """Seek to lead what is this node's turn, and give away what is too much for it."""
+    async def run(self) -> None:
+        """Periodically request the groups that this node should lead, and shed excess load."""
         while True:
-            await trio.sleep(self._config.spread_s)
-            if self._is_at_end:
+            await trio.sleep(self._config.balance_interval_s)
+            if self._is_stopping:
                 return
             now_s = trio.current_time()
-            self._loads.look({group.number: group.applied_steps for group in self._groups}, now_s)
-            if self._node in self._leaving():
+            self._loads.sample(
+                {group.group_id: group.applied_work_units for group in self._groups}, now_s
+            )
+            if self._node in self._draining_nodes():
                 continue
-            self._relieve(now_s)
-            if self._disk.sync_s or now_s < self._slow_until_s + self._probation_s:
+            self._shed_load(now_s)
+            if self._disk.longest_sync_s or now_s < self._slow_until_s + self._slow_disk_backoff_s:
                 continue
             for group in self._groups:
-                if self._is_to_ask(group, now_s) and group.member.seek_leadership():
-                    self._asked_s[group.number] = now_s
-                    self._loads.takes(group.number)
+                if (
+                    self._should_request_leadership(group, now_s)
+                    and group.member.request_leadership()
+                ):
+                    self._leadership_requested_at_s[group.group_id] = now_s
+                    self._loads.record_leadership_request(group.group_id)
 
-    def _is_to_ask(self, group: Group, now_s: float) -> bool:
-        """Whether it is this node's turn to lead a group that another one leads."""
-        number, voters = group.number, sorted(group.configuration.voters)
+    def _should_request_leadership(self, group: Group, now_s: float) -> bool:
+        """Return whether this node is the preferred leader and may request the group now."""
+        group_id, voters = group.group_id, sorted(group.configuration.voters)
         if len(voters) < 2 or group.leader == self._node:
             return False
-        # Also as long as it has no copy: clients notice each change of leader.
-        first = next(iter(self._placed(number) or ()), None)
-        turn = voters[number % len(voters)] if first is None else NodeId(first)
-        if self._preferred.get(number, turn) != self._node:
+        # Wait for the preferred leader even if it has no replica yet, because clients notice each
+        # change of leader.
+        first = next(iter(self._placement(group_id) or ()), None)
+        default_leader = voters[group_id % len(voters)] if first is None else NodeId(first)
+        if self._preferred_leader_overrides.get(group_id, default_leader) != self._node:
             return False
-        if now_s - self._asked_s.get(number, -1e9) < self._config.spread_retry_s:
+        if (
+            now_s - self._leadership_requested_at_s.get(group_id, -1e9)
+            < self._config.balance_retry_s
+        ):
             return False
-        return number in self._preferred or self._loads.may_take(number)
+        return group_id in self._preferred_leader_overrides or self._loads.may_take_leadership(
+            group_id
+        )
 
-    def _relieve(self, now_s: float) -> None:
-        """Tell the others if this node does much, and have one of them lead a busy group."""
-        load = self._loads.of(self._node)
-        if not is_much(load):
+    def _shed_load(self, now_s: float) -> None:
+        """If this node is busy, broadcast its load and transfer a busy group to another node."""
+        load = self._loads.node_load(self._node)
+        if not is_high_load(load):
             return
-        for node in sorted(self._peers.up):
-            self._peers.send(node, LOADS, int(load))
-        if now_s - self._relieved_s < self._config.spread_retry_s:
+        for node in sorted(self._peers.up_nodes):
+            self._peers.send(node, LOAD_CHANNEL, int(load))
+        if now_s - self._last_shed_s < self._config.balance_retry_s:
             return
-        spared = {*self._leaving(), *self._full(), *filter(self._disk.is_slow_on, self._peers.up)}
-        able = {
-            group.number: [node for node in self._abreast(group) if node not in spared]
-            for group in self._groups
-            if group.is_leader and group.number not in self._preferred
+        excluded = {
+            *self._draining_nodes(),
+            *self._full_nodes(),
+            *filter(self._disk.is_slow_on, self._peers.up_nodes),
         }
-        relief = self._loads.relief(able)
-        if relief is not None and self._groups[relief[0]].transfer(relief[1]):
-            self._relieved_s = now_s
+        eligible = {
+            group.group_id: [node for node in self._caught_up_voters(group) if node not in excluded]
+            for group in self._groups
+            if group.is_leader and group.group_id not in self._preferred_leader_overrides
+        }
+        transfer = self._loads.best_transfer(eligible)
+        if transfer is not None and self._groups[transfer[0]].transfer_leadership(transfer[1]):
+            self._last_shed_s = now_s
             log.info(
                 "this node is busy, so it is handing over the leadership of a Raft group to "
                 "another node",
-                extra={"group": relief[0], "to": relief[1], "load": int(load)},
+                extra={"group": transfer[0], "to": transfer[1], "load": int(load)},
             )
 
     def _receive_load(self, sender: NodeId, payload: object) -> None:
         if isinstance(payload, int):
-            self._loads.tell(sender, payload, trio.current_time())
+            self._loads.record_report(sender, payload, trio.current_time())

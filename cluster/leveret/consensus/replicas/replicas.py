@@ -1,7 +1,7 @@
-"""All groups of one node: their clock, their mail, and whom each is to consist of.
+"""Runs all Raft groups of a node: their ticks, their messages and their membership.
 
-Owns the tasks; the groups own all state. Whoever composes a node opens the journal, the links and
-the machines, then this, and runs all of them in one nursery: an error here ends the process.
+This module owns the tasks, and the groups own the state. Run it in the same nursery as the journal
+and the peer links, because an error here must stop the process.
 """
 
 from __future__ import annotations
@@ -14,86 +14,83 @@ from random import Random
 
 import trio
 
-from leveret.actors import ActorStopped, Probe, supervise, this_turn
+from leveret.actors import ActorObserver, ActorStopped, current_turn, supervise
 from leveret.consensus.config import ReplicasConfig
 from leveret.consensus.errors import BadMessage
-from leveret.consensus.formats import Formats
-from leveret.consensus.group.group import TICK, Group, GroupMessage, LinkChanged, Received
-from leveret.consensus.group.member import Member
-from leveret.consensus.membership import Configuration, Members, voting
+from leveret.consensus.formats import FormatVersions
+from leveret.consensus.group.group import TICK, Group, GroupMessage, LinkChanged, PeerMessage
+from leveret.consensus.group.member import RaftMember
+from leveret.consensus.membership import Configuration, Members, desired_voters
 from leveret.consensus.messages import (
-    Append,
-    ApplyEarly,
-    AskHeld,
-    Beat,
-    EntriesPart,
+    AppendEntries,
+    ApplySpeculatively,
+    EntriesChunk,
     FetchEntries,
-    FetchState,
-    Heard,
-    Leads,
+    FetchSnapshot,
+    Heartbeat,
+    HeartbeatResponse,
+    LeaderAnnouncement,
+    MemoryAckRequest,
     Message,
-    Offer,
-    StatePart,
-    Submit,
+    SnapshotChunk,
+    SnapshotOffer,
+    SubmitBatch,
     parse,
     to_wire,
 )
-from leveret.consensus.raft.vouching import Vouching
+from leveret.consensus.raft.quiescence import CoalescedHeartbeats
 from leveret.consensus.repair.repairer import Repairer
 from leveret.consensus.replicas.disk_health import DiskHealth
-from leveret.consensus.replicas.leadership import Leadership
-from leveret.consensus.replicas.moving import Newcomers
-from leveret.consensus.replicas.saving import Saving, Store
-from leveret.consensus.state.applying import Machine, PutAside
-from leveret.storage import Journal, Snapshots
+from leveret.consensus.replicas.leadership import LeaderBalancer
+from leveret.consensus.replicas.snapshotter import GroupSnapshotStore, Snapshotter
+from leveret.consensus.replicas.throttle import NewReplicaThrottle
+from leveret.consensus.state.applier import PoisonCommand, StateMachine
+from leveret.storage import Journal, SnapshotFiles
 from leveret.transport import NodeId, Peers
 
 log = logging.getLogger(__name__)
 
 CHANNEL = "raft"
-"""All groups' messages that are small; the group's number is in each message."""
+"""The channel for the small messages of all groups. Each message names its group."""
 
-LOG, SUBMIT = "raft log", "raft submit"
-"""With a group's number: what may be large, which holds up nothing but what must come behind it."""
+LOG_CHANNEL_PREFIX, SUBMIT_CHANNEL_PREFIX = "raft log", "raft submit"
+"""Large messages use separate channels for each group, so that they don't delay other groups."""
 
-_PREFIXES: dict[type[Message], str] = {
-    Append: LOG,
-    StatePart: LOG,
-    EntriesPart: LOG,
-    Submit: SUBMIT,
-    # Behind the entries that were sent before.
-    Offer: LOG,
-    Leads: LOG,
-    AskHeld: LOG,
-    ApplyEarly: LOG,
+_CHANNEL_PREFIXES: dict[type[Message], str] = {
+    AppendEntries: LOG_CHANNEL_PREFIX,
+    SnapshotChunk: LOG_CHANNEL_PREFIX,
+    EntriesChunk: LOG_CHANNEL_PREFIX,
+    SubmitBatch: SUBMIT_CHANNEL_PREFIX,
+    # These must not overtake the entries that were sent before them.
+    SnapshotOffer: LOG_CHANNEL_PREFIX,
+    LeaderAnnouncement: LOG_CHANNEL_PREFIX,
+    MemoryAckRequest: LOG_CHANNEL_PREFIX,
+    ApplySpeculatively: LOG_CHANNEL_PREFIX,
 }
 
-BEATS = "beats"
-"""Several of `CHANNEL`'s in one, that nobody waits for: a tick's beats, and the answers to those
-that came since the tick before."""
+HEARTBEAT_BATCH_CHANNEL = "beats"
+"""The channel for each tick's batch of heartbeats and heartbeat responses."""
 
-NODE_BEATS = "node beats"
-"""What `vouching` says: one beat for all groups that rest."""
+COALESCED_HEARTBEAT_CHANNEL = "node beats"
+"""The channel for the single heartbeat that covers all quiesced groups."""
 
-IDLE_TICKS = 10
-"""How often a leader whose group rests looks whether the catalog has placed it elsewhere."""
+PLACEMENT_CHECK_TICKS = 10
+"""The number of ticks between two checks of whether a quiesced group's placement has changed."""
 
 
 class Replicas:
-    """The groups of a node, number 0 the catalog's.
+    """All Raft groups of a node. Group 0 is the catalog.
 
-    machines: fresh ones, one a group.
-    incarnation: of this node's data folder: greater than that of any earlier one of this node.
-    desired: which nodes are to be members, with their incarnations; empty if nobody knows yet.
-        Each group's leader works towards it.
-    placed: which of them are to have a copy of a group, the one first that is to lead it; all if it
-        names nobody, and whoever has one if that is None. All nodes have the catalog, but only
-        those that it names decide there.
-    boot: greater than at every earlier start of this node.
+    machines: a new state machine for each group.
+    incarnation: identifies this node's data folder; greater than for any earlier folder.
+    cluster_members: returns the cluster's nodes and their incarnations; empty if not yet known.
+    placement: returns the nodes that should hold a group's replicas, preferred leader first. Empty
+        means all nodes, and None means no change. Every node has the catalog, but only these nodes
+        vote in it.
+    boot: increases with every start of this node.
 
-    Raises:
-        BadSnapshot, CorruptSnapshot, DamagedEntry: a group's state cannot be rebuilt here.
-        MachineFailed: a machine raised while its log was replayed.
+    Raises `BadSnapshot`, `CorruptSnapshot` or `DamagedEntry` if a group's state can't be rebuilt,
+    and `MachineFailed` if replaying a log fails.
     """
 
     def __init__(
@@ -101,286 +98,292 @@ class Replicas:
         *,
         node: NodeId,
         incarnation: int,
-        desired: Callable[[], Members],
-        placed: Callable[[int], Sequence[int] | None] = lambda _: (),
+        cluster_members: Callable[[], Members],
+        placement: Callable[[int], Sequence[int] | None] = lambda _: (),
         boot: int,
         journal: Journal,
-        snapshots: Snapshots,
-        machines: Sequence[Machine],
+        snapshots: SnapshotFiles,
+        machines: Sequence[StateMachine],
         peers: Peers,
         wall_clock_ms: Callable[[], int],
         rng: Random,
         config: ReplicasConfig | None = None,
-        formats: Formats | None = None,
-        put_aside: Callable[[PutAside], None] = lambda _: None,
+        formats: FormatVersions | None = None,
+        quarantine: Callable[[PoisonCommand], None] = lambda _: None,
     ) -> None:
         self._node = node
         self._incarnation = incarnation
         self._peers = peers
         self._config = config or ReplicasConfig()
-        self._let_go_until_s: dict[NodeId, float] = {}
-        self.full: Collection[int] = ()
-        """Nodes that are to lead no more than they do."""
-        self._newcomers = Newcomers(
+        self._draining_until_s: dict[NodeId, float] = {}
+        self.full_nodes: Collection[int] = ()
+        """Nodes that must not lead any more groups."""
+        self._throttle = NewReplicaThrottle(
             peers,
             lambda group: self.groups[group].configuration,
-            lambda group, fetch: self._tell(self.groups[group], fetch),
+            lambda group, fetch: self._tell_group(self.groups[group], fetch),
             bytes_per_s=self._config.move_bytes_per_s,
         )
-        self._desired = desired
-        self._placed = placed
-        stores = [Store(snapshots, journal, journal.log(n)) for n in range(len(machines))]
-        self._vouching = Vouching(self._config.group.engine, rouse=self._rouse)
+        self._cluster_members = cluster_members
+        self._placement = placement
+        stores = [
+            GroupSnapshotStore(snapshots, journal, journal.log(n)) for n in range(len(machines))
+        ]
+        self._heartbeats = CoalescedHeartbeats(self._config.group.engine, unquiesce=self._unquiesce)
         members = (
-            Member(
-                number,
+            RaftMember(
+                group_id,
                 node=node,
                 incarnation=incarnation,
-                desired=partial(self._wanted, number),
+                desired_membership=partial(self._desired_configuration, group_id),
                 boot=boot,
-                log=journal.log(number),
-                durability=journal,
-                snapshots=stores[number],
+                log=journal.log(group_id),
+                sync_progress=journal,
+                snapshots=stores[group_id],
                 machine=machine,
                 send=self._send,
-                is_congested=partial(self._newcomers.is_held_back, number),
-                vouching=self._vouching,
-                now_s=this_turn().now_s,
+                is_congested=partial(self._throttle.should_delay, group_id),
+                heartbeats=self._heartbeats,
+                now_s=current_turn().now_s,
                 wall_clock_ms=wall_clock_ms,
                 rng=Random(rng.random()),  # noqa: S311
                 config=self._config.group,
                 formats=formats,
-                put_aside=put_aside,
+                quarantine=quarantine,
             )
-            for number, machine in enumerate(machines)
+            for group_id, machine in enumerate(machines)
         )
-        self.groups = tuple(Group(member, self._vouching) for member in members)
+        self.groups = tuple(Group(member, self._heartbeats) for member in members)
         self.disk_health = DiskHealth(journal, peers, tick_s=self._config.tick_s)
-        self._leadership = Leadership(
+        self._balancer = LeaderBalancer(
             node,
             self.groups,
             peers,
             self.disk_health,
-            placed=placed,
-            leaving=lambda: self.leaving,
-            full=lambda: self.full,
+            placement=placement,
+            draining_nodes=lambda: self.draining_nodes,
+            full_nodes=lambda: self.full_nodes,
             config=self._config,
         )
-        self._saving = Saving(self.groups, stores)
-        self.repairer = Repairer(node, self.groups, journal, peers, self._saving.take)
+        self._snapshotter = Snapshotter(self.groups, stores)
+        self.repairer = Repairer(node, self.groups, journal, peers, self._snapshotter.save)
         self._is_running = False
-        # What goes to each node with the next tick.
-        self._beats: dict[NodeId, list[tuple[object, ...]]] = {}
-        self._is_gathering = False
-        # Of groups that had nothing to do: where they were placed, what they consisted of, and what
-        # they are to consist of by that.
-        self._idle: dict[int, tuple[Sequence[int] | None, Configuration, Configuration]] = {}
-        # Of these, who rests and is led here.
-        self._led: set[int] = set()
-        self._looked_for: tuple[Members, set[NodeId]] = {}, set()
+        # The heartbeats to send to each node at the next tick.
+        self._heartbeat_batches: dict[NodeId, list[tuple[object, ...]]] = {}
+        self._is_batching_heartbeats = False
+        # For each idle group, this caches its placement, its current membership, and the desired
+        # membership that was computed from them.
+        self._idle_groups: dict[int, tuple[Sequence[int] | None, Configuration, Configuration]] = {}
+        # The quiesced groups that this node leads.
+        self._quiesced_leaders: set[int] = set()
+        self._last_cluster_state: tuple[Members, set[NodeId]] = {}, set()
         self._channels = [
-            {kind: f"{prefix} {group.number}" for kind, prefix in _PREFIXES.items()}
+            {kind: f"{prefix} {group.group_id}" for kind, prefix in _CHANNEL_PREFIXES.items()}
             for group in self.groups
         ]
         for channel in {CHANNEL, *(name for of in self._channels for name in of.values())}:
             peers.on_message(channel, self._receive)
-        peers.on_message(BEATS, self._receive_beats)
-        peers.on_message(NODE_BEATS, self._receive_node_beat)
-        peers.on_up(self._link_up)
-        peers.on_down(self._link_down)
-        journal.on_durable(self._became_durable)
+        peers.on_message(HEARTBEAT_BATCH_CHANNEL, self._receive_heartbeat_batch)
+        peers.on_message(COALESCED_HEARTBEAT_CHANNEL, self._receive_coalesced_heartbeat)
+        peers.on_up(self._on_link_up)
+        peers.on_down(self._on_link_down)
+        journal.on_durable(self._on_durable)
 
     @property
     def is_fresh(self) -> bool:
-        """Whether this node's data folder holds nothing of any group yet."""
+        """Whether this node's data folder has no data of any group yet."""
         return not any(group.configuration.voters for group in self.groups)
 
-    def found(self) -> None:
-        """Begin the history of all groups that have none here, with this node as only member.
+    def bootstrap(self) -> None:
+        """Create every group that doesn't exist yet, with this node as its only member.
 
-        To be called only where no node holds data of the cluster; again after a crash within it.
+        Call this only if no other node has data of the cluster. It is safe to repeat after a crash.
         """
         for group in self.groups:
             if not group.configuration.voters:
-                group.member.found()
-                self._tell(group, TICK)  # alone it stands for election at once
+                group.member.bootstrap()
+                self._tell_group(group, TICK)  # the only voter campaigns immediately
 
-    def found_group(self, number: int) -> None:
-        """Begin the history of one group that nobody has, with this node as only member."""
-        group = self.groups[number]
+    def bootstrap_group(self, group_id: int) -> None:
+        """Create a group that exists on no node, with this node as its only member."""
+        group = self.groups[group_id]
         if not group.configuration.voters:
-            group.member.found()
-            self._tell(group, TICK)
+            group.member.bootstrap()
+            self._tell_group(group, TICK)
 
     def are_voters(self, nodes: Collection[NodeId]) -> bool:
-        """Whether all of `nodes` are voters where each is to be one, as far as this node knows.
+        """Return whether `nodes` are voters in every group in which they should be.
 
-        Groups that are placed are left aside: a node serves their queues without a copy, too.
-        Itself only in its present incarnation: a snapshot may be of a time before its disk was
-        lost, and says that it votes.
+        Shards with a placement are skipped, because a node can serve their queues without a
+        replica. This node counts only with its current incarnation, since an old snapshot may list
+        an earlier one.
         """
         for group in self.groups:
-            if group.number and self._placed(group.number) != ():
+            if group.group_id and self._placement(group.group_id) != ():
                 continue
             known = group.configuration.voters
-            voters = set(nodes) & self._voting(group.number, nodes)
+            voters = set(nodes) & self._desired_voters(group.group_id, nodes)
             if not known.keys() >= voters:
                 return False
             if self._node in voters and known[self._node] != self._incarnation:
                 return False
         return True
 
-    def let_go(self, node: NodeId, for_s: float) -> None:
-        """Have no group count on `node` for so long: it keeps the log, and has no vote.
+    def drain_node(self, node: NodeId, duration_s: float) -> None:
+        """Demote `node` to a learner in all groups for `duration_s`, before its removal.
 
-        For a node that is to be removed. All nodes must be told, and again before the time is
-        over; after that it gets its votes back. 0 ends it at once.
+        Call this on every node, and repeat it before the time runs out; otherwise the node becomes
+        a voter again. A duration of 0 ends the drain.
         """
-        self._let_go_until_s[node] = trio.current_time() + for_s
+        self._draining_until_s[node] = trio.current_time() + duration_s
 
-    def _wanted(self, group: int, desired: Members | None = None) -> Configuration:
-        """Return what a group is to consist of now; desired: what `desired` gives."""
-        desired = self._desired() if desired is None else desired
-        chosen = self._voting(group, desired)
-        voters = {node: i for node, i in desired.items() if node in chosen}
-        learners = {} if group or not voters else {n: desired[n] for n in desired.keys() - voters}
-        leaving, placed = self.leaving, self._placed(group)
-        # Where somebody else can take its place, the catalog will say so: nothing goes before.
-        if not desired.keys() - leaving - set(placed or voters):
-            for node in leaving & voters.keys():
+    def _desired_configuration(self, group: int, members: Members | None = None) -> Configuration:
+        """Return the membership that a group should have now, given the cluster's nodes."""
+        members = self._cluster_members() if members is None else members
+        chosen = self._desired_voters(group, members)
+        voters = {node: i for node, i in members.items() if node in chosen}
+        learners = {} if group or not voters else {n: members[n] for n in members.keys() - voters}
+        draining, placement = self.draining_nodes, self._placement(group)
+        # If another node can replace a draining node, wait for the catalog to reassign the group.
+        if not members.keys() - draining - set(placement or voters):
+            for node in draining & voters.keys():
                 learners[node] = voters.pop(node)
         return Configuration(voters, learners)
 
-    def _voting(self, group: int, nodes: Collection[NodeId]) -> set[NodeId]:
-        """Return the nodes that are to vote in a group now; `nodes` are all."""
-        placed = self._placed(group)
-        if placed == ():
+    def _desired_voters(self, group: int, nodes: Collection[NodeId]) -> set[NodeId]:
+        """Return which of the cluster's `nodes` should be voters in a group now."""
+        placement = self._placement(group)
+        if placement == ():
             return set(nodes)
-        now = self.groups[group].configuration
-        return set(now.voters) if placed is None else voting(now, nodes, placed)
+        current = self.groups[group].configuration
+        return (
+            set(current.voters) if placement is None else desired_voters(current, nodes, placement)
+        )
 
     @property
-    def leaving(self) -> set[NodeId]:
-        """Nodes that are let go now."""
+    def draining_nodes(self) -> set[NodeId]:
+        """The nodes that are being drained for removal."""
         now_s = trio.current_time()
-        self._let_go_until_s = {n: s for n, s in self._let_go_until_s.items() if s > now_s}
-        return set(self._let_go_until_s)
+        self._draining_until_s = {n: s for n, s in self._draining_until_s.items() if s > now_s}
+        return set(self._draining_until_s)
 
     async def run(
         self,
-        probe: Probe | None = None,
+        observer: ActorObserver | None = None,
         *,
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
-        """Run all groups until cancelled; the journal and the links must run beside it.
+        """Run all groups until cancelled; the journal and the links must be running.
 
         Raises:
-            ExceptionGroup: of the error that stopped a group; the process must end.
+            ExceptionGroup: holds the error that stopped a group; the process must end.
         """
-        async with supervise(probe) as supervisor, trio.open_nursery() as nursery:
+        async with supervise(observer) as supervisor, trio.open_nursery() as nursery:
             for group in self.groups:
                 supervisor.spawn(
                     lambda group=group: group,  # type: ignore[misc]
-                    f"group {group.number}",
-                    escalates=lambda _: True,
+                    f"group {group.group_id}",
+                    is_fatal=lambda _: True,
                 )
-            # Actors take messages once their tasks have begun. Trio runs the tasks of a turn in any
-            # order, this one too, so a node that is linked already waits for a second turn.
+            # Actors accept messages only after their tasks have started. Trio runs ready tasks in
+            # any order, so wait one more iteration if links are already up.
             await trio.lowlevel.checkpoint()
-            if self._peers.up:
+            if self._peers.up_nodes:
                 await trio.lowlevel.checkpoint()
             self._is_running = True
-            for peer in sorted(self._peers.up):
-                self._link_up(peer)
-            nursery.start_soon(self._tick)
-            nursery.start_soon(self._saving.run, self._config.snapshot_check_s)
-            nursery.start_soon(self._leadership.spread)
+            for peer in sorted(self._peers.up_nodes):
+                self._on_link_up(peer)
+            nursery.start_soon(self._run_ticks)
+            nursery.start_soon(self._snapshotter.run, self._config.snapshot_check_s)
+            nursery.start_soon(self._balancer.run)
             nursery.start_soon(self.repairer.run)
             task_status.started()
 
-    def prefer(self, group: int, node: NodeId | None) -> None:
-        """See `Leadership.prefer`."""
-        self._leadership.prefer(group, node)
+    def set_preferred_leader(self, group: int, node: NodeId | None) -> None:
+        """Override a group's preferred leader, or restore the default if `node` is None."""
+        self._balancer.set_preferred_leader(group, node)
 
-    async def hand_over(self, within_s: float) -> None:
-        """See `Leadership.hand_over`."""
-        await self._leadership.hand_over(within_s)
+    async def transfer_all_leadership(self, within_s: float) -> None:
+        """Transfer the leadership of all groups to other nodes, before this node stops."""
+        await self._balancer.transfer_all(within_s)
 
-    async def save_snapshots(self, *, for_room: bool = False) -> None:
-        """Save a snapshot of each group that applied anything since its last one, due or not.
+    async def save_snapshots(self, *, free_space: bool = False) -> None:
+        """Save a snapshot of every group that has applied entries since its last snapshot.
 
-        for_room: for a disk that is low: the log before a snapshot can go.
+        free_space: also trim the logs further, because disk space is low.
         """
-        await self._saving.take_all(for_room=for_room)
+        await self._snapshotter.save_all(free_space=free_space)
 
     async def save_snapshot(self, group: int) -> None:
-        """Save one of this group, due or not."""
-        await self._saving.take(group)
+        """Save a snapshot of `group` now."""
+        await self._snapshotter.save(group)
 
-    # Mail.
+    # Messages.
 
     def _send(self, node: NodeId, group: int, message: Message) -> bool:
         payload = to_wire(group, message)
-        if self._is_gathering and isinstance(message, Beat | Heard):
-            self._beats.setdefault(node, []).append(payload)
+        if self._is_batching_heartbeats and isinstance(message, Heartbeat | HeartbeatResponse):
+            self._heartbeat_batches.setdefault(node, []).append(payload)
             return True
-        if group in self._newcomers.unsteady:
-            self._newcomers.sent(node, group, message)
+        if group in self._throttle.changing_groups:
+            self._throttle.on_sent(node, group, message)
         return self._peers.send(node, self._channels[group].get(type(message), CHANNEL), payload)
 
     def _receive(self, sender: NodeId, payload: object) -> None:
-        found = self._parse(sender, payload)
-        if found is None:
+        parsed = self._parse_message(sender, payload)
+        if parsed is None:
             return
-        group, message = found
-        is_fetch = isinstance(message, FetchState | FetchEntries)
-        if is_fetch and self._newcomers.has(group.number, sender):
-            self._newcomers.ask(group.number, Received(sender, message))
+        group, message = parsed
+        is_fetch = isinstance(message, FetchSnapshot | FetchEntries)
+        if is_fetch and self._throttle.is_throttled_replica(group.group_id, sender):
+            self._throttle.queue_fetch(group.group_id, PeerMessage(sender, message))
         else:
-            self._tell(group, Received(sender, message))
+            self._tell_group(group, PeerMessage(sender, message))
 
-    def _parse(self, sender: NodeId, payload: object) -> tuple[Group, Message] | None:
+    def _parse_message(self, sender: NodeId, payload: object) -> tuple[Group, Message] | None:
         try:
-            number, message = parse(payload)
+            group_id, message = parse(payload)
         except BadMessage as error:
             log.warning(
                 "ignored a message from another node, because it is malformed; please report this",
                 extra={"peer": sender, "error": str(error)},
             )
             return None
-        if number < len(self.groups):
-            return self.groups[number], message
+        if group_id < len(self.groups):
+            return self.groups[group_id], message
         log.warning(
             "ignored a message from another node, because it is for a Raft group that this "
             "node does not have",
-            extra={"peer": sender, "group": number},
+            extra={"peer": sender, "group": group_id},
         )
         return None
 
-    def _receive_beats(self, sender: NodeId, payload: object) -> None:
+    def _receive_heartbeat_batch(self, sender: NodeId, payload: object) -> None:
         if not self._is_running or not isinstance(payload, tuple):
             return
-        self._is_gathering = True
-        for beat in payload:
-            found = self._parse(sender, beat)
-            if found is not None and isinstance(found[1], Beat | Heard):
-                self._hear(found[0], sender, found[1])
-        self._is_gathering = False
+        self._is_batching_heartbeats = True
+        for heartbeat in payload:
+            parsed = self._parse_message(sender, heartbeat)
+            if parsed is not None and isinstance(parsed[1], Heartbeat | HeartbeatResponse):
+                self._deliver_heartbeat(parsed[0], sender, parsed[1])
+        self._is_batching_heartbeats = False
 
-    def _hear(self, group: Group, sender: NodeId, beat: Beat | Heard) -> None:
+    def _deliver_heartbeat(
+        self, group: Group, sender: NodeId, heartbeat: Heartbeat | HeartbeatResponse
+    ) -> None:
         try:
-            group.hear(sender, beat)
+            group.receive_heartbeat(sender, heartbeat)
         except ActorStopped:
             log.debug(
                 "ignored a heartbeat, because its Raft group has stopped on this node",
-                extra={"group": group.number},
+                extra={"group": group.group_id},
             )
 
-    def _receive_node_beat(self, sender: NodeId, payload: object) -> None:
+    def _receive_coalesced_heartbeat(self, sender: NodeId, payload: object) -> None:
         if not self._is_running:
             return
         try:
-            self._vouching.receive(sender, payload, trio.current_time())
+            self._heartbeats.receive(sender, payload, trio.current_time())
         except BadMessage as error:
             log.warning(
                 "ignored a heartbeat from another node, because it is malformed; please report "
@@ -388,106 +391,106 @@ class Replicas:
                 extra={"peer": sender, "error": str(error)},
             )
 
-    def _rouse(self, number: int) -> None:
-        if number < len(self.groups):  # others may have more of them
-            self.groups[number].rouse()
+    def _unquiesce(self, group_id: int) -> None:
+        if group_id < len(self.groups):  # other nodes may have more groups
+            self.groups[group_id].unquiesce()
 
-    def _link_up(self, peer: NodeId) -> None:
-        self._vouching.connected(peer)
+    def _on_link_up(self, peer: NodeId) -> None:
+        self._heartbeats.on_connected(peer)
         incarnation = self._peers.incarnation(peer)
-        self._tell_all(LinkChanged(peer, is_up=True, incarnation=incarnation))
+        self._tell_all_groups(LinkChanged(peer, is_up=True, incarnation=incarnation))
 
-    def _link_down(self, peer: NodeId) -> None:
-        self._vouching.disconnected(peer)
-        self._tell_all(LinkChanged(peer, is_up=False))
+    def _on_link_down(self, peer: NodeId) -> None:
+        self._heartbeats.on_disconnected(peer)
+        self._tell_all_groups(LinkChanged(peer, is_up=False))
 
-    def _tell_all(self, message: GroupMessage) -> None:
+    def _tell_all_groups(self, message: GroupMessage) -> None:
         for group in self.groups:
-            self._tell(group, message)
+            self._tell_group(group, message)
 
-    def _tell(self, group: Group, message: GroupMessage) -> None:
+    def _tell_group(self, group: Group, message: GroupMessage) -> None:
         if not self._is_running:
             return
         try:
             group.ref.tell(message)
         except ActorStopped:
-            # The node is stopping; the others treat it like one that is gone.
+            # This node is stopping, so its peers will treat it as down.
             log.debug(
                 "ignored a message, because its Raft group has stopped on this node",
-                extra={"group": group.number},
+                extra={"group": group.group_id},
             )
 
-    def _became_durable(self) -> None:
-        for number in sorted(self._vouching.awake):
-            group = self.groups[number]
-            if not group.member.may_wait:
+    def _on_durable(self) -> None:
+        for group_id in sorted(self._heartbeats.active_groups):
+            group = self.groups[group_id]
+            if not group.member.may_need_sync:
                 continue
             try:
-                group.became_durable()
+                group.on_durable()
             except ActorStopped:
                 log.debug(
                     "ignored a wake-up, because its Raft group has stopped on this node",
-                    extra={"group": group.number},
+                    extra={"group": group.group_id},
                 )
 
     # Tasks.
 
-    async def _tick(self) -> None:
+    async def _run_ticks(self) -> None:
         for tick in count():
-            desired, leaving = self._desired(), self.leaving
-            if (desired, leaving) != self._looked_for:
-                self._looked_for = desired, leaving
-                self._idle.clear()
-                self._greet_again()
-            if tick % IDLE_TICKS == 0 or not self._idle:
-                self._rouse_led()
-            self._newcomers.unsteady.clear()
-            self._is_gathering = True
-            awake = sorted(self._vouching.awake)
-            self._saving.unsaved.update(awake)
-            for number in awake:
-                self._tick_group(self.groups[number], desired)
-            self._is_gathering = False
-            self._newcomers.pass_time(trio.current_time())
-            beats, self._beats = self._beats, {}
-            for node, gathered in beats.items():
-                self._peers.send(node, BEATS, tuple(gathered))
-            for node, beat in self._vouching.tick(trio.current_time()):
-                self._peers.send(node, NODE_BEATS, beat)
-            self._leadership.tick(trio.current_time())
+            members, draining = self._cluster_members(), self.draining_nodes
+            if (members, draining) != self._last_cluster_state:
+                self._last_cluster_state = members, draining
+                self._idle_groups.clear()
+                self._reannounce_leaders()
+            if tick % PLACEMENT_CHECK_TICKS == 0 or not self._idle_groups:
+                self._unquiesce_moved_groups()
+            self._throttle.changing_groups.clear()
+            self._is_batching_heartbeats = True
+            active_groups = sorted(self._heartbeats.active_groups)
+            self._snapshotter.dirty_groups.update(active_groups)
+            for group_id in active_groups:
+                self._tick_group(self.groups[group_id], members)
+            self._is_batching_heartbeats = False
+            self._throttle.tick(trio.current_time())
+            heartbeats, self._heartbeat_batches = self._heartbeat_batches, {}
+            for node, batch in heartbeats.items():
+                self._peers.send(node, HEARTBEAT_BATCH_CHANNEL, tuple(batch))
+            for node, heartbeat in self._heartbeats.tick(trio.current_time()):
+                self._peers.send(node, COALESCED_HEARTBEAT_CHANNEL, heartbeat)
+            self._balancer.tick(trio.current_time())
             await trio.sleep(self._config.tick_s)
 
-    def _greet_again(self) -> None:
-        """Tell nodes without a replica who leads what this node leads.
+    def _reannounce_leaders(self) -> None:
+        """Announce this node's leadership to the non-members again.
 
-        A node whose disk is new may lead before it knows the catalog, and with it that there are
-        such nodes.
+        A node with a new disk may become a leader before it has the catalog, and so before it knows
+        which nodes are non-members.
         """
         for group in self.groups[1:]:
             if group.is_leader:
-                self._rouse(group.number)
-                group.member.visitors.is_due = True
+                self._unquiesce(group.group_id)
+                group.member.non_members.needs_announcement = True
 
-    def _tick_group(self, group: Group, desired: Members) -> None:
-        number, now = group.number, group.configuration
-        known, placed = self._idle.get(number), self._placed(number)
-        if known is None or known[0] != placed or known[1] is not now:
-            known = placed, now, self._wanted(number, desired)
-        wanted = known[2]
-        if group.beat(wanted):
-            self._idle[number] = known
-            if group.is_resting and group.is_leader:
-                self._led.add(number)
+    def _tick_group(self, group: Group, members: Members) -> None:
+        group_id, current = group.group_id, group.configuration
+        cached, placement = self._idle_groups.get(group_id), self._placement(group_id)
+        if cached is None or cached[0] != placement or cached[1] is not current:
+            cached = placement, current, self._desired_configuration(group_id, members)
+        wanted = cached[2]
+        if group.try_idle_tick(wanted):
+            self._idle_groups[group_id] = cached
+            if group.is_quiesced and group.is_leader:
+                self._quiesced_leaders.add(group_id)
         else:
-            self._idle.pop(number, None)
-            if number and group.is_leader and now != wanted:
-                self._newcomers.unsteady.add(number)
-            self._tell(group, TICK)
+            self._idle_groups.pop(group_id, None)
+            if group_id and group.is_leader and current != wanted:
+                self._throttle.changing_groups.add(group_id)
+            self._tell_group(group, TICK)
 
-    def _rouse_led(self) -> None:
-        """Have groups that rest looked at by their leader, if they may have to change members."""
-        for number in sorted(self._led):
-            known = self._idle.get(number)
-            if known is None or known[0] != self._placed(number):
-                self._led.discard(number)
-                self._rouse(number)
+    def _unquiesce_moved_groups(self) -> None:
+        """Wake each quiesced group that this node leads, if its placement may have changed."""
+        for group_id in sorted(self._quiesced_leaders):
+            known = self._idle_groups.get(group_id)
+            if known is None or known[0] != self._placement(group_id):
+                self._quiesced_leaders.discard(group_id)
+                self._unquiesce(group_id)

@@ -1,1 +1,1 @@
-"""How snapshots are kept, fetched and copied."""
+"""Retains, transfers and backs up the snapshots of Raft groups."""

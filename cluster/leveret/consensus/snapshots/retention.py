@@ -1,8 +1,8 @@
-"""When a group's next snapshot is worth its cost, and how much of the log stays behind it.
+"""Decides when a group takes a snapshot, and how much of the log it keeps.
 
-A start applies again all that came after the last snapshot, so that one is due after little work,
-as long as the state is small beside it. What members may lack that were away for a while is
-another question: for them the log goes back by the configured limits.
+A restart replays everything after the last snapshot. So a small state is snapshotted often, to keep
+restarts fast. Regardless of snapshots, enough of the log is kept for lagging members, up to the
+configured limits.
 """
 
 from __future__ import annotations
@@ -12,71 +12,77 @@ from typing import Final
 
 from leveret.consensus.config import GroupConfig
 
-STEPS: Final = 2_000
-"""Entries that a start may apply again, if a snapshot costs less: 0.1 to 0.2 s a group."""
-STEP_BYTES: Final = 8 * 1024
-"""Commands of this size take as long as the entry that they are in."""
-STATE_BYTES: Final = 64
-"""Of a snapshot, that are written for each step which a start is spared."""
+REPLAY_WORK_UNITS_MAX: Final = 2_000
+"""If snapshots are cheap, one is due after this many work units (log entries, or their equivalent
+in bytes). Replaying them takes 0.1 to 0.2 s."""
+BYTES_PER_WORK_UNIT: Final = 8 * 1024
+"""Replaying this many bytes of commands takes as long as replaying one log entry. Each counts as
+one work unit."""
+SNAPSHOT_BYTES_PER_WORK_UNIT: Final = 64
+"""A snapshot counts as cheap if its size is at most this many bytes per work unit that a restart
+would otherwise replay."""
 
 
-class Retention:
-    """See the module. Of one group on one node.
+class LogRetention:
+    """The snapshot schedule and log retention of one group on one node.
 
-    index: the last entry that a saved snapshot covers; 0 without one.
-    kept_from: where the log begins for members that lag behind.
-    state_bytes: the size of the last snapshot.
+    snapshot_index: the last index that a saved snapshot covers, or 0.
+    first_retained_index: the first index that is kept for lagging members.
+    snapshot_size_bytes: the size of the last snapshot.
     """
 
     def __init__(self, config: GroupConfig) -> None:
         self._config = config
-        self.index = self.kept_from = 0
-        self.state_bytes = 0
+        self.snapshot_index = self.first_retained_index = 0
+        self.snapshot_size_bytes = 0
         self.applied_bytes = 0
-        """In all, until the last snapshot."""
-        # Earlier snapshots, and what had been applied then.
-        self._earlier: deque[tuple[int, int]] = deque()
-        self._bytes_at_index = 0
+        """The total bytes applied up to the last snapshot."""
+        # The index of each earlier snapshot, and the total bytes applied up to it.
+        self._earlier_snapshots: deque[tuple[int, int]] = deque()
+        self._applied_bytes_at_snapshot = 0
 
-    def is_due(self, entries: int, size_bytes: int) -> bool:
-        """Whether to take one now, so much having been applied since the last."""
-        steps = entries + size_bytes // STEP_BYTES
+    def is_snapshot_due(self, entry_count: int, size_bytes: int) -> bool:
+        """Return whether a snapshot is due, given the work applied since the last one."""
+        work_units = entry_count + size_bytes // BYTES_PER_WORK_UNIT
         return (
-            entries >= self._config.snapshot_entries
+            entry_count >= self._config.snapshot_entries
             or size_bytes >= self._config.snapshot_bytes
-            or (steps >= STEPS and self.state_bytes <= steps * STATE_BYTES)
+            or (
+                work_units >= REPLAY_WORK_UNITS_MAX
+                and self.snapshot_size_bytes <= work_units * SNAPSHOT_BYTES_PER_WORK_UNIT
+            )
         )
 
-    def taken(self, state_bytes: int, size_bytes: int) -> None:
-        """Note a snapshot of so many bytes, and what was applied since the one before."""
-        self.state_bytes = state_bytes
+    def on_snapshot_taken(self, state_bytes: int, size_bytes: int) -> None:
+        """Record a snapshot's size, and the bytes applied since the previous snapshot."""
+        self.snapshot_size_bytes = state_bytes
         self.applied_bytes += size_bytes
 
-    def saved(self, index: int) -> bool:
-        """Note that the snapshot of `index` is durable; whether that is news."""
-        if index <= self.index:
+    def on_snapshot_saved(self, index: int) -> bool:
+        """Record that the snapshot at `index` is on disk. Return whether it is the newest."""
+        if index <= self.snapshot_index:
             return False
-        earlier, config = self._earlier, self._config
-        earlier.append((self.index, self._bytes_at_index))
-        self.index, self._bytes_at_index = index, self.applied_bytes
+        earlier, config = self._earlier_snapshots, self._config
+        earlier.append((self.snapshot_index, self._applied_bytes_at_snapshot))
+        self.snapshot_index, self._applied_bytes_at_snapshot = index, self.applied_bytes
         while len(earlier) > 1 and (
             index - earlier[1][0] >= config.snapshot_entries
             or self.applied_bytes - earlier[1][1] >= config.snapshot_bytes
         ):
             earlier.popleft()
-        self.kept_from = earlier[0][0]
+        self.first_retained_index = earlier[0][0]
         return True
 
-    def shorten(self) -> None:
-        """Keep the log back to the snapshot before the last one only: its room is wanted."""
-        while len(self._earlier) > 1:
-            self._earlier.popleft()
-        if self._earlier:
-            self.kept_from = self._earlier[0][0]
+    def reduce_retained_log(self) -> None:
+        """Keep the log only back to the second-newest snapshot, to free disk space."""
+        while len(self._earlier_snapshots) > 1:
+            self._earlier_snapshots.popleft()
+        if self._earlier_snapshots:
+            self.first_retained_index = self._earlier_snapshots[0][0]
 
-    def restored(self, index: int, first_index: int, state_bytes: int) -> None:
-        """Begin anew with a snapshot, behind a log that begins at `first_index`."""
-        self.index, self.kept_from = index, first_index
-        self.state_bytes = state_bytes
-        self._earlier = deque([(first_index, self.applied_bytes)])
-        self._bytes_at_index = self.applied_bytes
+    def on_snapshot_restored(self, index: int, first_index: int, state_bytes: int) -> None:
+        """Reset to a restored snapshot, with a log that starts at `first_index`."""
+        self.snapshot_index, self.first_retained_index = index, first_index
+        self.snapshot_size_bytes = state_bytes
+        self._earlier_snapshots = deque([(first_index, self.applied_bytes)])
+        self._applied_bytes_at_snapshot = self.applied_bytes

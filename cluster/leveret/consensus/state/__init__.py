@@ -1,1 +1,1 @@
-"""What every member computes from the log."""
+"""Applies a group's log to its state machine, exactly once per command."""

@@ -1,8 +1,8 @@
-"""A group's snapshot as bytes: its state, and which entries of the log it still refers to. Pure.
+"""The binary format of a group's snapshot.
 
-`<BQI` version, stamp in ms, bytes of the configuration; the configuration; the sessions; `<Q`
-count and the indexes of the live entries, `<Q` each; the rest is the machine's state. Bodies of
-messages are not in it: they stay in the log's segments, under the indexes that are listed.
+In order: `<BQI` (version, timestamp in ms, size of the configuration), the configuration, the
+session table, a `<Q` count of live entries and their `<Q` indexes, and the state machine's state.
+Message bodies aren't included; they stay in the live entries.
 """
 
 from __future__ import annotations
@@ -21,75 +21,71 @@ from leveret.consensus.membership import (
 from leveret.consensus.state.sessions import SessionTable
 from leveret.storage import NewerFormat
 
-VERSION = 2
-_HEAD = struct.Struct("<BQI")
-_COUNT = struct.Struct("<Q")
+MANIFEST_VERSION = 2
+_HEADER = struct.Struct("<BQI")
+_COUNT_FIELD = struct.Struct("<Q")
 
 
 @dataclass(frozen=True, slots=True)
-class Manifest:
-    """The state of a group behind one entry.
+class SnapshotManifest:
+    """A group's complete state after one log entry.
 
-    stamp_ms: of that entry.
-    live: indexes of the entries whose bytes the machine refers to, ascending.
+    timestamp_ms: that entry's timestamp.
+    live_indexes: the entries whose bytes the state machine still refers to, ascending.
     """
 
-    stamp_ms: int
+    timestamp_ms: int
     configuration: Configuration
     sessions: SessionTable
-    live: array[int]
-    machine: bytes
+    live_indexes: array[int]
+    machine_state: bytes
 
     def encode(self) -> bytes:
-        """Return it as bytes; equal states give equal bytes."""
+        """Encode the snapshot. Equal states give equal bytes."""
         configuration = encode_configuration(self.configuration)
         return b"".join(
             (
-                _HEAD.pack(VERSION, self.stamp_ms, len(configuration)),
+                _HEADER.pack(MANIFEST_VERSION, self.timestamp_ms, len(configuration)),
                 configuration,
                 self.sessions.encode(),
-                _COUNT.pack(len(self.live)),
-                _little(self.live).tobytes(),
-                self.machine,
+                _COUNT_FIELD.pack(len(self.live_indexes)),
+                _to_little_endian(self.live_indexes).tobytes(),
+                self.machine_state,
             )
         )
 
     @classmethod
-    def decode(cls, state: bytes) -> Manifest:
-        """Return what `encode` made.
-
-        Raises:
-            BadSnapshot: another version, or bytes that do not add up.
-        """
+    def decode(cls, state: bytes) -> SnapshotManifest:
+        """Decode a snapshot, or raise `BadSnapshot` if it is malformed."""
         try:
-            version, stamp_ms, size = _HEAD.unpack_from(state)
-            if version > VERSION:
+            version, timestamp_ms, size = _HEADER.unpack_from(state)
+            if version > MANIFEST_VERSION:
                 raise NewerFormat(
                     "the snapshot of a Raft group is too new for this version of Leveret",
                     version,
-                    VERSION,
+                    MANIFEST_VERSION,
                 )
-            if version != VERSION:
+            if version != MANIFEST_VERSION:
                 raise BadSnapshot(
                     f"the snapshot has version {version}, but this program can read only "
-                    f"version {VERSION}"
+                    f"version {MANIFEST_VERSION}"
                 )
-            offset = _HEAD.size + size
-            configuration = decode_configuration(state[_HEAD.size : offset])
+            offset = _HEADER.size + size
+            configuration = decode_configuration(state[_HEADER.size : offset])
             sessions, offset = SessionTable.decode(state, offset)
-            (count,) = _COUNT.unpack_from(state, offset)
+            (count,) = _COUNT_FIELD.unpack_from(state, offset)
         except (struct.error, BadEntry) as error:
             raise BadSnapshot("the header of the snapshot is incomplete") from error
-        offset += _COUNT.size
-        end = offset + count * _COUNT.size
+        offset += _COUNT_FIELD.size
+        end = offset + count * _COUNT_FIELD.size
         if end > len(state):
             raise BadSnapshot("the snapshot's list of log entries is incomplete")
         live = array("Q")
         live.frombytes(state[offset:end])
-        return cls(stamp_ms, configuration, sessions, _little(live), state[end:])
+        return cls(timestamp_ms, configuration, sessions, _to_little_endian(live), state[end:])
 
 
-def _little(numbers: array[int]) -> array[int]:
+def _to_little_endian(numbers: array[int]) -> array[int]:
     if sys.byteorder == "big":
         numbers = numbers[:]
         numbers.byteswap()

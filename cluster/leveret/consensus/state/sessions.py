@@ -1,14 +1,11 @@
-"""Exactly-once submission: what a submitter keeps, what the leader admits, what all replicate.
+"""Client sessions, which make each submitted command apply exactly once and in order.
 
-A node gathers commands to batches and numbers them 1, 2, 3 … within its boot. It keeps each one
-until it has applied it itself, and sends it as often as needed. The replicated table holds the
-last applied number of each node's newest boot; at apply it drops repeats and whatever leaves a
-gap. The leader looks ahead in the same way, so that hardly anything is dropped at apply.
+A node groups its commands into batches, numbered 1, 2, 3 … within each boot. It keeps and resends
+each batch until the batch is applied. The replicated `SessionTable` holds each node's last applied
+number, so duplicate and out-of-order batches are dropped when they are applied. The leader makes
+the same check earlier, to keep most of them out of the log.
 
-So a command is applied once however often its batch is sent, in the order of submission, and
-nobody has to find out what became of an entry whose leader fell.
-
-Pure: no clock but the one given, no network.
+So after a leader change, a node simply resends its pending batches.
 """
 
 from __future__ import annotations
@@ -20,357 +17,396 @@ from collections.abc import Callable
 
 from leveret.consensus.durability import Durability
 from leveret.consensus.entries import (
-    BATCH_HEAD_SIZE,
-    BATCHES_MAX,
-    COMMAND_HEAD_SIZE,
+    BATCH_HEADER_SIZE,
+    BATCHES_PER_ENTRY_MAX,
+    COMMAND_HEADER_SIZE,
     Batch,
+    batch_from_tuple,
     encode_commands,
-    new_batch,
 )
 from leveret.consensus.errors import BadSnapshot
-from leveret.consensus.raft import early
+from leveret.consensus.raft import speculative
 from leveret.transport import NodeId
 
 BATCH_BYTES_MAX = 1024 * 1024
-"""Commands of one batch, unless a single one is larger."""
+"""The maximum size of a batch. A single larger command gets a batch of its own."""
 
-SLOW_BYTES_PER_S = 4 * 1024 * 1024
-"""What a busy cluster carries all the same: what is large may take so long until it is applied.
-Sent again meanwhile, it would queue behind itself and never come to an end."""
+ASSUMED_THROUGHPUT_BYTES_PER_S = 4 * 1024 * 1024
+"""The throughput that a busy cluster is assumed to reach. It is used to extend the resend timeout
+for large batches. If a batch were resent too early, the copy would queue up behind the original,
+and the batch would never finish."""
 
 SEND_BYTES_MAX = 16 * 1024 * 1024
-"""Batches sent at once, unless a single one is larger."""
+"""The maximum number of bytes of batches that are sent at once. A single larger batch is sent on
+its own."""
 
 BATCHES_IN_FLIGHT_MAX = 8
-"""Batches of one node sent and not yet applied; with the size of a batch it bounds what a leader
-holds for each node."""
+"""The maximum number of a node's batches that are sent but not yet applied. It bounds the leader's
+memory use."""
 
-GATHER_BYTES = 64 * 1024
-"""A batch of this size waits for no others."""
+FULL_BATCH_BYTES = 64 * 1024
+"""A batch of this size is sent without waiting for more commands."""
 
-WORTH_BYTES = (0, 2 * 1024, 8 * 1024)
-"""What a batch, or an entry, must hold to go while none, one or two are under way, and while more
-are `GATHER_BYTES`: it costs every member the same whether it is full or not. With messages that
-come one by one, 1,000 a second, that is a quarter less time to a confirm."""
+SEND_THRESHOLDS_BYTES = (0, 2 * 1024, 8 * 1024)
+"""The minimum size at which a batch is sent, or an entry is proposed, while 0, 1 or 2 earlier ones
+are in flight. With more in flight, the minimum is `FULL_BATCH_BYTES`. Waiting pays off because a
+small entry costs as much as a full one: at 1,000 single messages per second, these thresholds
+cut the confirm latency by a quarter."""
 
-Done = Callable[[object], None]
-
-
-def _worth_bytes(under_way: int) -> int:
-    return WORTH_BYTES[under_way] if under_way < len(WORTH_BYTES) else GATHER_BYTES
+ReplyCallback = Callable[[object], None]
 
 
-class Unknown(enum.Enum):
-    """The reply to a command that was applied while this node was away.
+def _send_threshold(in_flight: int) -> int:
+    return (
+        SEND_THRESHOLDS_BYTES[in_flight]
+        if in_flight < len(SEND_THRESHOLDS_BYTES)
+        else FULL_BATCH_BYTES
+    )
 
-    A snapshot brought its effect, and the replies are with those who applied it. It is certain
-    that the command was applied, once.
+
+class UnknownReply(enum.Enum):
+    """The reply to a command that was applied exactly once, but whose result is unknown.
+
+    This happens when a node receives the command's effect through a snapshot.
     """
 
     REPLY = "unknown"
 
 
-_COUNT = struct.Struct("<H")
-_SESSION = struct.Struct("<HQQ")
+_COUNT_FIELD = struct.Struct("<H")
+_SESSION_ROW = struct.Struct("<HQQ")
 
 
 class SessionTable:
-    """The replicated part: for each node its newest boot and last applied batch."""
+    """The replicated record of each node's newest boot and last applied batch."""
 
     def __init__(self) -> None:
-        self._last: dict[NodeId, tuple[int, int]] = {}
+        self._last_applied: dict[NodeId, tuple[int, int]] = {}
 
-    def position(self, node: NodeId) -> tuple[int, int]:
-        """Return boot and last sequence of a node; (0, 0) for one never seen."""
-        return self._last.get(node, (0, 0))
+    def last_applied_batch(self, node: NodeId) -> tuple[int, int]:
+        """Return a node's (boot, last sequence number), or (0, 0) for an unknown node."""
+        return self._last_applied.get(node, (0, 0))
 
     def admit(self, batch: Batch) -> bool:
-        """Whether to apply a batch: the next of the newest boot, or the first of a newer one."""
-        boot, last = self._last.get(batch.node, (0, 0))
+        """Return whether `batch` is next in its node's sequence, and if so record it as applied."""
+        boot, last = self._last_applied.get(batch.node, (0, 0))
         if batch.boot > boot:
             last = 0
         if batch.boot < boot or batch.sequence != last + 1:
             return False
-        self._last[batch.node] = batch.boot, batch.sequence
+        self._last_applied[batch.node] = batch.boot, batch.sequence
         return True
 
     def skip_to(self, batch: Batch) -> None:
-        """Take the batches before this one for applied, because they are lost."""
+        """Mark the batches before `batch` as applied, because they are lost."""
         before = batch.boot, batch.sequence - 1
-        self._last[batch.node] = max(self.position(batch.node), before)
+        self._last_applied[batch.node] = max(self.last_applied_batch(batch.node), before)
 
     def encode(self) -> bytes:
-        """Return the table for a snapshot."""
-        rows = [_SESSION.pack(node, *last) for node, last in sorted(self._last.items())]
-        return b"".join((_COUNT.pack(len(rows)), *rows))
+        """Encode the table for a snapshot."""
+        rows = [_SESSION_ROW.pack(node, *last) for node, last in sorted(self._last_applied.items())]
+        return b"".join((_COUNT_FIELD.pack(len(rows)), *rows))
 
     @classmethod
     def decode(cls, data: bytes, offset: int) -> tuple[SessionTable, int]:
         """Return the table at `offset` and the offset after it.
 
         Raises:
-            BadSnapshot: `data` ends within it.
+            BadSnapshot: the table is truncated.
         """
         table = cls()
         try:
-            (count,) = _COUNT.unpack_from(data, offset)
-            offset += _COUNT.size
+            (count,) = _COUNT_FIELD.unpack_from(data, offset)
+            offset += _COUNT_FIELD.size
             for _ in range(count):
-                node, boot, sequence = _SESSION.unpack_from(data, offset)
-                table._last[NodeId(node)] = boot, sequence
-                offset += _SESSION.size
+                node, boot, sequence = _SESSION_ROW.unpack_from(data, offset)
+                table._last_applied[NodeId(node)] = boot, sequence
+                offset += _SESSION_ROW.size
         except struct.error as error:
             raise BadSnapshot("the snapshot's list of sessions is incomplete") from error
         return table, offset
 
 
-class Admission(enum.Enum):
-    """What became of a batch at the leader."""
+class BatchAdmission(enum.Enum):
+    """The leader's decision about a submitted batch."""
 
-    TAKEN = "taken"
-    REPEAT = "repeat"
+    ACCEPTED = "taken"
+    DUPLICATE = "repeat"
     GAP = "gap"
 
 
-class Intake:
-    """The leader's part: batches admitted and not yet in an entry. Lost with the leadership.
+class ProposalQueue:
+    """The batches that the leader has accepted but not yet proposed as entries.
 
-    What is in the leader's log of this term is applied in order or not at all, so it suffices to
-    look at what was admitted in this term; before that the table is exact, because a leader
-    admits nothing until it has applied all earlier terms.
+    It only has to track this term's batches. The session table covers the earlier ones, because a
+    leader accepts nothing until it has applied all earlier terms.
     """
 
     def __init__(self) -> None:
-        self._next: dict[NodeId, tuple[int, int]] = {}
+        self._next_expected_by_node: dict[NodeId, tuple[int, int]] = {}
         self._batches: deque[Batch] = deque()
         self.size_bytes = 0
 
     def clear(self) -> None:
-        """Forget everything: leadership was lost or won."""
-        self._next.clear()
+        """Forget all batches, because the leadership has changed."""
+        self._next_expected_by_node.clear()
         self._batches.clear()
         self.size_bytes = 0
 
-    def next(self, node: NodeId, table: SessionTable) -> tuple[int, int]:
-        """Return boot and sequence of the batch that would be taken next from a node."""
-        boot, last = table.position(node)
-        return self._next.get(node, (boot, last + 1))
+    def next_expected(self, node: NodeId, table: SessionTable) -> tuple[int, int]:
+        """Return the (boot, sequence) of the batch that is expected next from `node`."""
+        boot, last = table.last_applied_batch(node)
+        return self._next_expected_by_node.get(node, (boot, last + 1))
 
-    def offer(self, batch: Batch, table: SessionTable) -> Admission:
-        """Take a batch if it is the next one of its node."""
-        boot, expected = self.next(batch.node, table)
+    def offer(self, batch: Batch, table: SessionTable) -> BatchAdmission:
+        """Queue `batch` if it is next in its node's sequence, and return the decision."""
+        boot, expected = self.next_expected(batch.node, table)
         if batch.boot > boot:
             expected = 1
         elif batch.boot < boot:
-            return Admission.REPEAT
+            return BatchAdmission.DUPLICATE
         if batch.sequence != expected:
-            return Admission.REPEAT if batch.sequence < expected else Admission.GAP
-        self._next[batch.node] = batch.boot, expected + 1
+            return BatchAdmission.DUPLICATE if batch.sequence < expected else BatchAdmission.GAP
+        self._next_expected_by_node[batch.node] = batch.boot, expected + 1
         self._batches.append(batch)
-        self.size_bytes += len(batch.body) + BATCH_HEAD_SIZE
-        return Admission.TAKEN
+        self.size_bytes += len(batch.body) + BATCH_HEADER_SIZE
+        return BatchAdmission.ACCEPTED
 
-    def is_worth_an_entry(self, under_way: int) -> bool:
-        """Whether to make an entry now, while so many are under way."""
-        return not under_way or self.size_bytes >= _worth_bytes(under_way)
+    def should_propose(self, in_flight: int) -> bool:
+        """Return whether enough data is queued to propose an entry now.
 
-    def take(self) -> list[Batch]:
-        """Take batches for one entry: up to `BATCH_BYTES_MAX`, but at least one if any."""
+        in_flight: the number of entries that are proposed but not yet applied.
+        """
+        return not in_flight or self.size_bytes >= _send_threshold(in_flight)
+
+    def pop_batches(self) -> list[Batch]:
+        """Remove and return the batches for one entry: at least one, up to `BATCH_BYTES_MAX`."""
         taken: list[Batch] = []
         size = 0
-        while self._batches and len(taken) < BATCHES_MAX:
-            more = len(self._batches[0].body) + BATCH_HEAD_SIZE
-            if taken and size + more > BATCH_BYTES_MAX:
+        while self._batches and len(taken) < BATCHES_PER_ENTRY_MAX:
+            next_size = len(self._batches[0].body) + BATCH_HEADER_SIZE
+            if taken and size + next_size > BATCH_BYTES_MAX:
                 break
             taken.append(self._batches.popleft())
-            size += more
+            size += next_size
         self.size_bytes -= size
         return taken
 
 
-class _Pending:
-    __slots__ = ("batch", "done", "size")
+class _PendingBatch:
+    __slots__ = ("batch", "callbacks", "size")
 
-    def __init__(self, batch: Batch, done: list[Done], size: int) -> None:
-        self.batch, self.done, self.size = batch, done, size
+    def __init__(self, batch: Batch, callbacks: list[ReplyCallback], size: int) -> None:
+        self.batch, self.callbacks, self.size = batch, callbacks, size
 
 
-class Outbox:
-    """The submitter's part: commands on their way, until this node has applied them.
+class CommandOutbox:
+    """Holds the commands that this node has submitted, until this node has applied them.
 
-    boot: of this node.
-    pending_bytes: commands not yet applied, headers included.
-    is_alone: whether no other node has a say: then a batch waits for one sync and nothing else, and
-        while it does a second one would be no sooner.
-    waits_for_idle_disk: whether all commands that weren't sent yet wait for a running sync to end.
+    boot: this node's boot number, which increases with each start.
+    pending_bytes: the size of the commands that aren't applied yet, including headers.
+    is_only_voter: whether this node is the group's only voter. A batch then waits only for one disk
+        sync, so sending a second batch during that sync would gain nothing.
+    waits_for_idle_disk: whether all unsent commands may wait for a running sync to end.
     """
 
     def __init__(self, node: NodeId, boot: int) -> None:
         self._node = node
         self.boot = boot
-        self._needs = 1
-        self._open: deque[tuple[bytes, Done, bool]] = deque()
-        self._open_bytes = 0
-        self._is_urgent = False
-        # Invariant: contiguous sequences; those up to `_sent` went to the present leader.
-        self._pending: deque[_Pending] = deque()
-        self._uncommitted: deque[tuple[int, _Pending]] = deque()
-        """Batches that were applied early, each with the entry after whose commit it is safe."""
+        self._required_format = 1
+        self._unbatched_commands: deque[tuple[bytes, ReplyCallback, bool]] = deque()
+        self._unbatched_bytes = 0
+        self._has_urgent_command = False
+        # The batches have consecutive sequence numbers. Those up to `_sent_sequence` were sent to
+        # the current leader.
+        self._pending_batches: deque[_PendingBatch] = deque()
+        self._uncommitted_batches: deque[tuple[int, _PendingBatch]] = deque()
+        """The batches that were applied before their commit. Each is stored with the log index that
+        must be committed before the batch can be dropped."""
         self._last_sequence = 0
-        self._sent = 0
-        self._progress_s = 0.0
+        self._sent_sequence = 0
+        self._last_progress_s = 0.0
         self.pending_bytes = 0
-        self.is_alone = False
+        self.is_only_voter = False
         self.waits_for_idle_disk = True
 
     def add(
         self,
         command: bytes,
-        done: Done,
+        on_done: ReplyCallback,
         durability: Durability = Durability.SYNCED,
-        needs: int = 1,
+        required_format: int = 1,
     ) -> None:
-        """Keep a command; it goes with the next batch, which one that is urgent calls for.
+        """Queue a command for the next batch.
 
-        needs: the format that it takes, and from now on all that follows, as formats never go back.
+        If `durability` doesn't allow the command to wait, a batch is sent as soon as possible.
+
+        required_format: the format version that the command needs. It also applies to all later
+            commands, because the version never decreases.
         """
-        self._needs = max(self._needs, needs)
-        self._is_urgent |= not durability.waits_for_batch
+        self._required_format = max(self._required_format, required_format)
+        self._has_urgent_command |= not durability.waits_for_batch
         self.waits_for_idle_disk &= durability.waits_for_idle_disk
-        is_early = not durability.waits_for_sync and needs >= early.FORMAT
-        self._open.append((command, done, is_early))
-        size = len(command) + COMMAND_HEAD_SIZE
-        self._open_bytes += size
+        apply_before_commit = (
+            not durability.waits_for_sync
+            and required_format >= speculative.SPECULATIVE_APPLY_FIRST_FORMAT
+        )
+        self._unbatched_commands.append((command, on_done, apply_before_commit))
+        size = len(command) + COMMAND_HEADER_SIZE
+        self._unbatched_bytes += size
         self.pending_bytes += size
 
-    def tick(self, now_s: float, stall_s: float) -> None:
-        """Let go what waits for company, and send again what was sent and of which nothing comes.
+    def tick(self, now_s: float, resend_timeout_s: float) -> None:
+        """Make the deferred commands due for sending, and resend batches that have stalled.
 
-        stall_s: how long nothing may be applied, besides the time that large batches take.
+        resend_timeout_s: how long to wait without progress. Large batches get extra time.
         """
-        self._is_urgent = bool(self._open)
-        under_way = self.pending_bytes - self._open_bytes
-        if self._pending and now_s - self._progress_s > stall_s + under_way / SLOW_BYTES_PER_S:
+        self._has_urgent_command = bool(self._unbatched_commands)
+        in_flight = self.pending_bytes - self._unbatched_bytes
+        if (
+            self._pending_batches
+            and now_s - self._last_progress_s
+            > resend_timeout_s + in_flight / ASSUMED_THROUGHPUT_BYTES_PER_S
+        ):
             self.rewind()
 
     @property
     def is_empty(self) -> bool:
-        """Whether nothing is on its way, or waits to be."""
-        return not (self._open or self._pending or self._uncommitted)
+        """Whether no command is queued, in flight or awaiting its commit."""
+        return not (self._unbatched_commands or self._pending_batches or self._uncommitted_batches)
 
     @property
     def has_unsent(self) -> bool:
-        """Whether there is something for `to_send` to give, now or once less is under way."""
+        """Whether a batch needs to be sent, now or as soon as fewer batches are in flight."""
         return (
-            self._is_urgent or self._open_bytes >= GATHER_BYTES or self._sent < self._last_sequence
+            self._has_urgent_command
+            or self._unbatched_bytes >= FULL_BATCH_BYTES
+            or self._sent_sequence < self._last_sequence
         )
 
     def rewind(self, sequence: int = 0) -> None:
-        """Send again from `sequence` on, or everything that is not applied."""
-        self._sent = max(sequence - 1, self._last_sequence - len(self._pending))
-        self._sent = min(self._sent, self._last_sequence)
+        """Resend the batches from `sequence` on; by default, all unapplied batches."""
+        self._sent_sequence = max(sequence - 1, self._last_sequence - len(self._pending_batches))
+        self._sent_sequence = min(self._sent_sequence, self._last_sequence)
 
-    def to_send(self, now_s: float) -> list[Batch]:
-        """Give the batches to send to the leader now, and count them as sent.
+    def take_batches_to_send(self, now_s: float) -> list[Batch]:
+        """Return the batches to send to the leader now, and mark them as sent.
 
-        Those beyond `SEND_BYTES_MAX` come with the next call.
+        Batches beyond `SEND_BYTES_MAX` are left for the next call.
         """
-        while self._open and self.may_send:
-            if not self._pending:
-                self._progress_s = now_s
-            self._seal()
-        if self._sent == self._last_sequence - 1:  # the newest one is left, most often
-            self._sent += 1
-            if len(self._pending) == 1:
-                self._progress_s = now_s
-            return [self._pending[-1].batch]
-        first = self._last_sequence - len(self._pending)
+        while self._unbatched_commands and self.can_make_batch:
+            if not self._pending_batches:
+                self._last_progress_s = now_s
+            self._make_batch()
+        if (
+            self._sent_sequence == self._last_sequence - 1
+        ):  # fast path: only the newest batch is unsent
+            self._sent_sequence += 1
+            if len(self._pending_batches) == 1:
+                self._last_progress_s = now_s
+            return [self._pending_batches[-1].batch]
+        first = self._last_sequence - len(self._pending_batches)
         batches: list[Batch] = []
         size = 0
-        for pending in self._pending:
-            if pending.batch.sequence > self._sent and size < SEND_BYTES_MAX:
+        for pending in self._pending_batches:
+            if pending.batch.sequence > self._sent_sequence and size < SEND_BYTES_MAX:
                 batches.append(pending.batch)
                 size += pending.size
-        if batches and self._sent <= first:
-            self._progress_s = now_s
+        if batches and self._sent_sequence <= first:
+            self._last_progress_s = now_s
         if batches:
-            self._sent = batches[-1].sequence
+            self._sent_sequence = batches[-1].sequence
         return batches
 
     @property
-    def may_send(self) -> bool:
-        """Whether a batch could be made now."""
-        if not self._open or len(self._pending) >= BATCHES_IN_FLIGHT_MAX:
+    def can_make_batch(self) -> bool:
+        """Whether the queued commands should be made into a batch now."""
+        if not self._unbatched_commands or len(self._pending_batches) >= BATCHES_IN_FLIGHT_MAX:
             return False
-        if self._open_bytes >= GATHER_BYTES:
+        if self._unbatched_bytes >= FULL_BATCH_BYTES:
             return True
-        if not self._is_urgent or (self.is_alone and self._pending):
+        if not self._has_urgent_command or (self.is_only_voter and self._pending_batches):
             return False
-        return not self._pending or self._open_bytes >= _worth_bytes(len(self._pending))
+        return not self._pending_batches or self._unbatched_bytes >= _send_threshold(
+            len(self._pending_batches)
+        )
 
-    def seal(self) -> None:
-        """Make batches of all there is, whatever is under way."""
-        while self._open:
-            self._seal()
+    def batch_all(self) -> None:
+        """Put all queued commands into batches, regardless of the limits on batches in flight."""
+        while self._unbatched_commands:
+            self._make_batch()
 
-    def _seal(self) -> None:
+    def _make_batch(self) -> None:
         commands: list[bytes] = []
-        done: list[Done] = []
-        size, is_early = 0, True
-        while self._open:
-            command, then, may_be_early = self._open[0]
-            more = len(command) + COMMAND_HEAD_SIZE
-            if commands and size + more > BATCH_BYTES_MAX:
+        callbacks: list[ReplyCallback] = []
+        size, apply_before_commit = 0, True
+        while self._unbatched_commands:
+            command, callback, is_speculative = self._unbatched_commands[0]
+            next_size = len(command) + COMMAND_HEADER_SIZE
+            if commands and size + next_size > BATCH_BYTES_MAX:
                 break
-            self._open.popleft()
+            self._unbatched_commands.popleft()
             commands.append(command)
-            done.append(then)
-            is_early &= may_be_early
-            size += more
-        self._open_bytes -= size
-        self._is_urgent &= bool(self._open)
+            callbacks.append(callback)
+            apply_before_commit &= is_speculative
+            size += next_size
+        self._unbatched_bytes -= size
+        self._has_urgent_command &= bool(self._unbatched_commands)
         self._last_sequence += 1
         body = encode_commands(commands)
         origin = self._node, self.boot, self._last_sequence
-        batch = new_batch((*origin, len(commands), body, self._needs, is_early))
-        self._pending.append(_Pending(batch, done, size))
+        batch = batch_from_tuple(
+            (*origin, len(commands), body, self._required_format, apply_before_commit)
+        )
+        self._pending_batches.append(_PendingBatch(batch, callbacks, size))
 
-    def applied(self, sequence: int, now_s: float, early_index: int = 0) -> list[Done]:
-        """Drop the oldest batch, which is applied now; return whom to tell.
+    def on_applied(
+        self, sequence: int, now_s: float, speculative_index: int = 0
+    ) -> list[ReplyCallback]:
+        """Remove the applied batch `sequence`, and return its callbacks.
 
-        Nobody, if the leader has told the outcome before this node applied it.
+        The list is empty if the leader's replies have already completed the batch.
 
-        early_index: if it was applied early, it is kept until this entry is committed.
+        speculative_index: if not 0, keep the batch until this index is committed.
         """
-        if not self._pending or self._pending[0].batch.sequence > sequence:
+        if not self._pending_batches or self._pending_batches[0].batch.sequence > sequence:
             return []
-        pending = self._pending.popleft()
+        pending = self._pending_batches.popleft()
         assert pending.batch.sequence == sequence, "applied out of order"
-        self._sent = max(self._sent, sequence)
-        self._progress_s = now_s
+        self._sent_sequence = max(self._sent_sequence, sequence)
+        self._last_progress_s = now_s
         self.pending_bytes -= pending.size
-        if early_index:
-            self._uncommitted.append((early_index, _Pending(pending.batch, [], pending.size)))
+        if speculative_index:
+            self._uncommitted_batches.append(
+                (speculative_index, _PendingBatch(pending.batch, [], pending.size))
+            )
         else:
-            self._uncommitted.clear()
-        return pending.done
+            self._uncommitted_batches.clear()
+        return pending.callbacks
 
-    def committed(self, index: int) -> None:
-        """Drop the batches that were applied early and are committed by now."""
-        while self._uncommitted and self._uncommitted[0][0] <= index:
-            self._uncommitted.popleft()
+    def on_committed(self, index: int) -> None:
+        """Drop the speculatively applied batches that are committed up to `index`."""
+        while self._uncommitted_batches and self._uncommitted_batches[0][0] <= index:
+            self._uncommitted_batches.popleft()
 
-    def take_back(self) -> None:
-        """Send the batches that were applied early again, since the log may have lost them."""
-        while self._uncommitted:
-            _, pending = self._uncommitted.pop()
-            self._pending.appendleft(pending)
+    def requeue_speculative(self) -> None:
+        """Resend the speculatively applied batches, because the log may have lost them."""
+        while self._uncommitted_batches:
+            _, pending = self._uncommitted_batches.pop()
+            self._pending_batches.appendleft(pending)
             self.pending_bytes += pending.size
         self.rewind()
 
-    def skipped(self, boot: int, sequence: int, now_s: float) -> list[Done]:
-        """Drop the batches of `boot` up to `sequence`, applied elsewhere; return whom to tell."""
-        done: list[Done] = []
-        while boot == self.boot and self._pending and self._pending[0].batch.sequence <= sequence:
-            done += self.applied(self._pending[0].batch.sequence, now_s)
-        return done
+    def complete_up_to(self, boot: int, sequence: int, now_s: float) -> list[ReplyCallback]:
+        """Remove the batches up to `sequence`, and return their callbacks.
+
+        Use this for batches that other nodes have applied, but this node hasn't.
+        """
+        callbacks: list[ReplyCallback] = []
+        while (
+            boot == self.boot
+            and self._pending_batches
+            and self._pending_batches[0].batch.sequence <= sequence
+        ):
+            callbacks += self.on_applied(self._pending_batches[0].batch.sequence, now_s)
+        return callbacks

@@ -1,1 +1,1 @@
-"""What the broker itself publishes: events, and copies of traced messages."""
+"""Messages that the broker publishes itself: events and firehose copies."""

@@ -1,8 +1,8 @@
-"""The firehose: copies of what is published and delivered in virtual hosts that are traced.
+"""The firehose tracer, which copies the publishes and deliveries of traced vhosts.
 
-They go to the exchange `amq.rabbitmq.trace` with the keys `publish.EXCHANGE` and `deliver.QUEUE`;
-the headers are RabbitMQ 3.10's.  Where nothing is traced it costs one look at a set for each run
-of messages.
+The copies go to the exchange `amq.rabbitmq.trace` with the routing keys `publish.EXCHANGE` and
+`deliver.QUEUE`, and have RabbitMQ 3.10's headers. When tracing is off, the cost is one set lookup
+per batch.
 """
 
 from __future__ import annotations
@@ -15,64 +15,70 @@ from leveret.amqp.delivery import Record
 from leveret.amqp.errors import AmqpError
 from leveret.amqp.fields import Long, Value
 from leveret.amqp.properties import Properties
-from leveret.broker.publishing.run import Origin, PublishRun
+from leveret.broker.publishing.batch import ChannelIdentity, PublishBatch
 from leveret.catalog import Catalog
 from leveret.catalog.commands import Changed, Created, Deleted, Event, Restored
 from leveret.catalog.model import VirtualHost
 
-from .announcer import Announcer, headers_only
+from .system_publisher import SystemPublisher, properties_with_headers
 
 TRACE_EXCHANGE: Final = "amq.rabbitmq.trace"
 
 
 class Firehose:
-    """The taps of one node."""
+    """Publishes copies of a node's publishes and deliveries to the trace exchange."""
 
-    def __init__(self, catalog: Catalog, announcer: Announcer, *, node: int) -> None:
+    def __init__(self, catalog: Catalog, publisher: SystemPublisher, *, node: int) -> None:
         self._catalog = catalog
-        self._announcer = announcer
+        self._publisher = publisher
         self._node = node
-        self.traced: frozenset[str] = frozenset()
-        """Virtual hosts whose messages are copied, if somebody gets the copies."""
-        self._look()
-        catalog.on_change(self._catalog_changed)
+        self.traced_vhosts: frozenset[str] = frozenset()
+        """The virtual hosts that have tracing turned on."""
+        self._refresh_traced_vhosts()
+        catalog.on_change(self._on_catalog_changed)
 
-    def is_open(self, vhost: str) -> bool:
-        """Whether the messages of a virtual host are copied, and somebody gets the copies."""
-        return vhost in self.traced and self._announcer.is_heard(vhost, TRACE_EXCHANGE)
+    def is_active(self, vhost: str) -> bool:
+        """Return whether `vhost` is traced and its trace exchange has bindings."""
+        return vhost in self.traced_vhosts and self._publisher.has_bindings(vhost, TRACE_EXCHANGE)
 
-    def published(self, origin: Origin, run: PublishRun, queues: Iterable[str]) -> None:
-        """Copy messages that were published and go to these queues."""
+    def trace_publish(
+        self, origin: ChannelIdentity, batch: PublishBatch, queues: Iterable[str]
+    ) -> None:
+        """Publish copies of messages that were routed to `queues`."""
         routed: list[Value] = list(queues)
-        for octets in run.records:
-            record = Record(octets)
-            headers = self._headers(origin, record, [run.routing_key, *run.copies])
+        for data in batch.records:
+            record = Record(data)
+            headers = self._trace_headers(origin, record, [batch.routing_key, *batch.cc_keys])
             headers["routed_queues"] = routed
-            self._copy(origin, f"publish.{run.exchange}", record, headers)
+            self._publish_copy(origin, f"publish.{batch.exchange}", record, headers)
 
-    def delivered(
+    def trace_delivery(
         self,
-        origin: Origin,
+        origin: ChannelIdentity,
         queue: str,
         records: Iterable[bytes | memoryview],
         redelivered: Iterable[bool],
     ) -> None:
-        """Copy messages that are delivered from a queue; copies themselves are not copied."""
-        for octets, again in zip(records, redelivered, strict=False):
-            record = Record(octets)
+        """Publish copies of deliveries from `queue`, except those that are firehose copies."""
+        for data, is_redelivered in zip(records, redelivered, strict=False):
+            record = Record(data)
             if record.exchange == TRACE_EXCHANGE:
                 continue
-            headers = self._headers(origin, record, [record.routing_key])
-            headers["redelivered"] = int(again)
-            self._copy(origin, f"deliver.{queue}", record, headers)
+            headers = self._trace_headers(origin, record, [record.routing_key])
+            headers["redelivered"] = int(is_redelivered)
+            self._publish_copy(origin, f"deliver.{queue}", record, headers)
 
-    def _copy(self, origin: Origin, key: str, record: Record, headers: dict[str, Value]) -> None:
-        self._announcer.publish(
-            origin.vhost, TRACE_EXCHANGE, key, headers_only(headers), bytes(record.body)
+    def _publish_copy(
+        self, origin: ChannelIdentity, key: str, record: Record, headers: dict[str, Value]
+    ) -> None:
+        self._publisher.publish(
+            origin.vhost, TRACE_EXCHANGE, key, properties_with_headers(headers), bytes(record.body)
         )
 
-    def _headers(self, origin: Origin, record: Record, keys: list[str]) -> dict[str, Value]:
-        properties = _properties(record)
+    def _trace_headers(
+        self, origin: ChannelIdentity, record: Record, keys: list[str]
+    ) -> dict[str, Value]:
+        properties = _decode_properties(record)
         own = properties.get("headers")
         if len(keys) == 1 and isinstance(own, dict) and isinstance(own.get("CC"), list):
             keys = keys + [key for key in own["CC"] if isinstance(key, str)]
@@ -88,19 +94,19 @@ class Firehose:
             "user": origin.user,
         }
 
-    def _catalog_changed(self, event: Event) -> None:
+    def _on_catalog_changed(self, event: Event) -> None:
         match event:
             case (
                 Created(VirtualHost()) | Changed(VirtualHost()) | Deleted(VirtualHost())
             ) | Restored():
-                self._look()
+                self._refresh_traced_vhosts()
 
-    def _look(self) -> None:
-        self.traced = frozenset(v.name for v in self._catalog.model.vhosts() if v.is_traced)
+    def _refresh_traced_vhosts(self) -> None:
+        self.traced_vhosts = frozenset(v.name for v in self._catalog.model.vhosts() if v.is_traced)
 
 
-def _properties(record: Record) -> dict[str, Value]:
-    """Return the properties that a message has, by their names; none if they are malformed."""
+def _decode_properties(record: Record) -> dict[str, Value]:
+    """Return a message's properties by name, or {} if they are malformed."""
     try:
         properties = Properties.decode(record.header)
         values = {name: getattr(properties, name) for name, _ in PROPERTIES}

@@ -1,1 +1,1 @@
-"""A channel: what a client's methods mean, and what it has published, holds and settles."""
+"""AMQP channels: handling of methods, publishes, deliveries and acknowledgements."""

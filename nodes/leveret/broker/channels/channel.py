@@ -18,32 +18,32 @@ import trio
 from leveret.actors import tell
 from leveret.amqp import errors
 from leveret.amqp.events import split_route
-from leveret.broker.publishing.numbering import Numbering
-from leveret.broker.publishing.run import MESSAGE_BYTES
+from leveret.broker.publishing.batch import MESSAGE_OVERHEAD_BYTES
+from leveret.broker.publishing.publisher_sequence import PublisherSequence
 from leveret.broker.queues.messages import ConsumerTimedOut, LocalConsumer, QueueFailed
 from leveret.catalog.catalog import ChangeRefused
 
-from .operations.asking import error_of
-from .operations.exchanges import find_exchange
-from .seams import Connection
+from .interfaces import Connection
+from .operations.exchanges import ensure_exchange_exists
+from .operations.requests import to_amqp_error
 from .state import ChannelState
-from .transaction import End
+from .transaction import AckOutcome
 
 log = logging.getLogger(__name__)
 
-Reply: TypeAlias = Callable[[], None]
+ReplyWriter: TypeAlias = Callable[[], None]
 """Writes the reply to a request. It is called inside the connection's actor."""
 
 
 class OperationDone(NamedTuple):
-    """Tells a connection that the operation of one of its channels has finished."""
+    """An actor message telling a connection that a channel's background operation has finished."""
 
     channel: Channel
-    outcome: Reply | errors.AmqpError | None
+    outcome: ReplyWriter | errors.AmqpError | None
 
 
 class Channel(ChannelState):
-    """Publishes, settles and runs operations, in the order in which the client asked for them."""
+    """A channel, which handles a client's publishes, acks and other requests in order."""
 
     def __init__(
         self,
@@ -51,94 +51,103 @@ class Channel(ChannelState):
         epoch: int,
         connection: Connection,
         *,
-        numbering: Numbering | None = None,
+        publisher_sequence: PublisherSequence | None = None,
     ) -> None:
-        super().__init__(number, epoch, connection, numbering=numbering)
+        super().__init__(number, epoch, connection, publisher_sequence=publisher_sequence)
         self._backlog: deque[tuple[Callable[[], None], int]] = deque()
-        """The requests that wait for the operation, each with the memory that it takes."""
-        self._is_busy = False
-        """An operation is running."""
-        self._operation = trio.CancelScope()
-        self._operated = trio.Event()
-        self._untold_cancels: list[str] = []
-        """Consumers that the client hears of behind the answer to the operation."""
+        """The requests that wait for the running operation to finish, each with its size in
+        bytes."""
+        self._is_operation_running = False
+        self._operation_scope = trio.CancelScope()
+        self._operations_done = trio.Event()
+        self._deferred_cancels: list[str] = []
+        """The tags of cancelled consumers that are reported after the running operation's reply."""
 
     def publish(self, route: bytes, header: bytes, body: bytes, *, mandatory: bool) -> None:
-        """Publish a message after all earlier requests. See `Publishing.publish`.
+        """Publish a message after all earlier requests. See `PublishHandler.publish`.
 
         Raises:
             AmqpError: the message is refused at once. A later refusal goes to `fail`.
         """
-        if not self._is_busy and self.publishing.publish(route, header, body, mandatory=mandatory):
+        if not self._is_operation_running and self.publish_handler.publish(
+            route, header, body, mandatory=mandatory
+        ):
             return
-        self._defer(partial(self.publish, route, header, body, mandatory=mandatory), body)
-        if not self._is_busy:
+        self._add_to_backlog(partial(self.publish, route, header, body, mandatory=mandatory), body)
+        if not self._is_operation_running:
             # The exchange may be so new that this node doesn't know it yet. Look it up, and then
             # try this message again before any other request.
             self._backlog.rotate()
-            self._operate(find_exchange(self, split_route(route)[0]))
+            self._start_operation(ensure_exchange_exists(self, split_route(route)[0]))
 
-    def settle(self, tag: int, end: End) -> None:
+    def settle(self, tag: int, outcome: AckOutcome) -> None:
         """Acknowledge, reject or requeue a delivery after all earlier requests.
 
         Raises:
-            AmqpError: see `Settling.take`. A later refusal goes to `fail`.
+            AmqpError: see `AckHandler.settle`. A later refusal goes to `fail`.
         """
-        if self._is_busy:
-            self._defer(partial(self.settle, tag, end))
+        if self._is_operation_running:
+            self._add_to_backlog(partial(self.settle, tag, outcome))
             return
-        if end != "ack":
-            self.publishing.send_run()
-        self.settling.take(tag, end, multiple=False)
+        if outcome != "ack":
+            self.publish_handler.flush_batch()
+        self.ack_handler.settle(tag, outcome, multiple=False)
 
     def fail(self, error: errors.AmqpError) -> None:
         """Report that a request has failed, after the confirms of all earlier messages."""
-        if self.publishing.owes:
-            self._operate(_refuse(error))
+        if self.publish_handler.has_pending_responses:
+            self._start_operation(_error_operation(error))
         else:
             self._report_error(error)
 
     def flush(self) -> None:
         """Pass the buffered publishes to their exchange, and the settlements to their queues."""
-        self.publishing.send_run()
-        self.settling.settle_now()
+        self.publish_handler.flush_batch()
+        self.ack_handler.flush_acks()
 
     def _report_error(self, error: errors.AmqpError) -> None:
         self.connection.on_channel_error(self.number, error)
 
-    def _forget_transaction(self) -> None:
-        self.connection.flow.unheld(self.transaction.cost_bytes)
+    def _discard_transaction(self) -> None:
+        self.connection.flow.release_transaction(self.transaction.cost_bytes)
         self.transaction.clear()
 
     # Operations
 
-    def _defer(self, request: Callable[[], None], body: bytes | None = None) -> None:
-        """Add a request to the backlog. `body` is the message's, if the request is a publish."""
-        size_bytes = MESSAGE_BYTES + len(body or b"")
+    def _add_to_backlog(self, request: Callable[[], None], body: bytes | None = None) -> None:
+        """Queue a request until the running operation ends.
+
+        For a publish, pass the message body.
+        """
+        size_bytes = MESSAGE_OVERHEAD_BYTES + len(body or b"")
         self._backlog.append((request, size_bytes))
-        self.connection.flow.kept(size_bytes, is_published=body is not None)
+        self.connection.flow.charge_backlog(size_bytes, is_published=body is not None)
 
-    def _operate(self, operation: Awaitable[Reply | None]) -> None:
-        """Run an operation beside the connection's actor; its outcome comes back as a message."""
-        self._is_busy, self._operation = True, trio.CancelScope()
-        self.connection.beside(self._run(self._operation, operation))
+    def _start_operation(self, operation: Awaitable[ReplyWriter | None]) -> None:
+        """Run an operation in the background. Its outcome arrives as `OperationDone`."""
+        self._is_operation_running, self._operation_scope = True, trio.CancelScope()
+        self.connection.start_background(self._run_operation(self._operation_scope, operation))
 
-    async def _run(self, scope: trio.CancelScope, operation: Awaitable[Reply | None]) -> None:
-        outcome: Reply | errors.AmqpError | None = None
+    async def _run_operation(
+        self, scope: trio.CancelScope, operation: Awaitable[ReplyWriter | None]
+    ) -> None:
+        outcome: ReplyWriter | errors.AmqpError | None = None
         with scope:
-            outcome = await self._outcome(operation)
+            outcome = await self._capture_outcome(operation)
             if outcome is not None:
-                await self.publishing.all_answered()
+                await self.publish_handler.wait_for_responses()
         tell(self.connection.ref, OperationDone(self, outcome))
 
-    async def _outcome(self, operation: Awaitable[Reply | None]) -> Reply | errors.AmqpError | None:
+    async def _capture_outcome(
+        self, operation: Awaitable[ReplyWriter | None]
+    ) -> ReplyWriter | errors.AmqpError | None:
         try:
             return await operation
         except errors.AmqpError as error:
             return error
         except (ChangeRefused, QueueFailed) as error:
-            return error_of(error)
-        except Exception:  # a bug ends this connection, not the node
+            return to_amqp_error(error)
+        except Exception:  # A bug should close only this connection, not stop the node.
             log.exception(
                 "an error in Leveret interrupted a client's request, so the node closed the "
                 "client's connection; please report the stack trace",
@@ -146,74 +155,74 @@ class Channel(ChannelState):
             )
             return errors.internal_error()
 
-    def operated(self, outcome: Reply | errors.AmqpError | None) -> None:
+    def on_operation_done(self, outcome: ReplyWriter | errors.AmqpError | None) -> None:
         """Report the outcome of the operation, and continue with the backlog."""
-        self._is_busy = False
+        self._is_operation_running = False
         if outcome is not None:
-            self.publishing.answer()
+            self.publish_handler.flush_responses()
             if isinstance(outcome, errors.AmqpError):
                 self._report_error(outcome)
                 return
             outcome()
-        untold, self._untold_cancels = self._untold_cancels, []
-        for tag in untold:
+        deferred, self._deferred_cancels = self._deferred_cancels, []
+        for tag in deferred:
             self.connection.on_cancel(self.number, tag)
-        while self._backlog and not self._is_busy:
+        while self._backlog and not self._is_operation_running:
             request, size_bytes = self._backlog.popleft()
-            self.connection.flow.taken(size_bytes)
+            self.connection.flow.release(size_bytes)
             try:
                 request()
             except errors.AmqpError as error:
                 self.fail(error)
                 return
-        if not self._is_busy:
-            self._operated.set()
+        if not self._is_operation_running:
+            self._operations_done.set()
 
-    async def idle(self) -> None:
-        """Wait until all that the client asked for on this channel is done."""
+    async def wait_idle(self) -> None:
+        """Wait until all operations and publishes on this channel have finished."""
         while not self.is_closed:
-            if self._is_busy:
-                if self._operated.is_set():
-                    self._operated = trio.Event()
-                await self._operated.wait()
-            elif self.publishing.under_way:
-                await self.publishing.all_taken()
+            if self._is_operation_running:
+                if self._operations_done.is_set():
+                    self._operations_done = trio.Event()
+                await self._operations_done.wait()
+            elif self.publish_handler.in_flight:
+                await self.publish_handler.wait_stored()
             else:
                 return
 
-    # What the queues say of its consumers
+    # Notifications from queues about consumers
 
-    def cancelled(self, uid: int, consumer: LocalConsumer) -> None:
-        """Take out a consumer that its queue does not serve any more, and tell the client."""
-        if not self.consuming.cancelled(uid, consumer):
+    def on_consumer_cancelled(self, uid: int, consumer: LocalConsumer) -> None:
+        """Remove a consumer that its queue has cancelled, and notify the client."""
+        if not self.delivery_handler.on_cancelled(uid, consumer):
             return
         tag = consumer.tag or ""
-        if not self._is_busy:
+        if not self._is_operation_running:
             self.connection.on_cancel(self.number, tag)
         else:
-            # Who deletes the queue hears that first, as of RabbitMQ: py-amqp's consumers fail else.
-            self._untold_cancels.append(tag)
+            # Like RabbitMQ, send delete-ok before the cancel. Otherwise py-amqp's consumers fail.
+            self._deferred_cancels.append(tag)
 
-    def timed_out(self, message: ConsumerTimedOut) -> None:
-        """Take out a consumer that held messages for too long, and those messages from it."""
-        self.consuming.timed_out(message)
-        self.cancelled(message.uid, message.consumer)
+    def on_consumer_timed_out(self, message: ConsumerTimedOut) -> None:
+        """Cancel a consumer that missed its ack timeout, and revoke the overdue messages."""
+        self.delivery_handler.on_timed_out(message)
+        self.on_consumer_cancelled(message.uid, message.consumer)
 
     def close(self, *, has_crashed: bool) -> None:
-        """Return everything that is not settled, and forget the rest.
+        """Requeue all unacknowledged messages and discard the channel's state.
 
-        has_crashed: its connection has, and what is known here may be less than the client has.
+        has_crashed: whether the connection crashed. If so, the client may hold unrecorded messages.
         """
         self.is_closed = True
-        self._operation.cancel()
+        self._operation_scope.cancel()
         self.flush()
-        self.consuming.close(has_crashed=has_crashed)
-        self._forget_transaction()
-        self.connection.flow.taken(sum(size_bytes for _, size_bytes in self._backlog))
+        self.delivery_handler.close(has_crashed=has_crashed)
+        self._discard_transaction()
+        self.connection.flow.release(sum(size_bytes for _, size_bytes in self._backlog))
         self._backlog.clear()
-        self.publishing.close()
-        self._operated.set()
+        self.publish_handler.close()
+        self._operations_done.set()
 
 
-async def _refuse(error: errors.AmqpError) -> None:
+async def _error_operation(error: errors.AmqpError) -> None:
     raise error

@@ -1,7 +1,7 @@
-"""Publisher confirms of one channel: in the order of its messages, in few frames. Pure.
+"""Orders a channel's publisher confirms and combines them into few frames. No I/O.
 
-A message that takes very long must not hold up the others forever: its queue may have no leader.
-Then `go_ahead` has the later ones confirmed out of their turn, until that message is done.
+A slow message must not delay the others forever, because its queue may have no leader. After
+`skip_oldest`, later messages are confirmed out of order until that message is done.
 """
 
 from __future__ import annotations
@@ -17,19 +17,19 @@ class Confirm(NamedTuple):
     multiple: bool
     refused: bool
     returned: bytes | None = None
-    """The message, if it was mandatory and no queue took it."""
+    """The message to return to the publisher, if it was mandatory and unroutable."""
 
 
-class Done(NamedTuple):
-    """The outcome of the messages `first` to `last`."""
+class PublishOutcome(NamedTuple):
+    """The outcome of the published messages with the confirm tags `first` to `last`."""
 
     first: int
     last: int
     refused: bool
     returned: tuple[bytes, ...]
 
-    def frames(self) -> list[Confirm]:
-        """Return a frame for each message."""
+    def to_confirms(self) -> list[Confirm]:
+        """Return a separate confirm for each message."""
         messages = self.returned or (None,) * (self.last - self.first + 1)
         return [
             Confirm(tag, multiple=False, refused=self.refused, returned=message)
@@ -37,66 +37,78 @@ class Done(NamedTuple):
         ]
 
 
-class Confirms:
-    """Collects the outcomes of numbered messages; `take` gives the frames to send.
+class ConfirmTracker:
+    """Collects the outcomes of publishes and turns them into confirm frames.
 
-    Acknowledged messages in a row become one frame with `multiple`. What is refused or returned,
-    and what is confirmed out of its turn, gets a frame a message.
+    Consecutive acks become one frame with `multiple`. Messages that are refused, returned or
+    confirmed out of order get one frame each.
     """
 
-    __slots__ = ("_early", "_late", "issued", "next", "waiting")
+    __slots__ = (
+        "_confirmed_ahead",
+        "_skipped_tag",
+        "last_issued_tag",
+        "next_unconfirmed",
+        "unsent_outcomes",
+    )
 
     def __init__(self) -> None:
-        self.issued = 0
-        """The number of the last message that came in."""
-        self.next = 1
-        """The lowest number without an outcome."""
-        self.waiting: list[Done] = []
-        """A heap of outcomes that are to be told; after `take`, those that miss an earlier one."""
-        self._early: list[tuple[int, int]] = []
-        """A heap of ranges above `next` that were told already."""
-        self._late = 0
-        """The message for which the others do not wait."""
+        self.last_issued_tag = 0
+        """The confirm tag of the most recently published message."""
+        self.next_unconfirmed = 1
+        """The lowest confirm tag for which no confirm has been sent."""
+        self.unsent_outcomes: list[PublishOutcome] = []
+        """A heap of the outcomes that haven't been sent to the client yet.
 
-    def done(
+        After `take_frames`, it holds only outcomes that wait for an earlier message."""
+        self._confirmed_ahead: list[tuple[int, int]] = []
+        """A heap of the ranges above `next_unconfirmed` that were already confirmed out of
+        order."""
+        self._skipped_tag = 0
+        """The confirm tag of the slow message that later confirms may overtake."""
+
+    def record_outcome(
         self, first: int, count: int, *, refused: bool, returned: tuple[bytes, ...] = ()
     ) -> None:
-        """Note the outcome of `count` messages from number `first`.
+        """Record the outcome of `count` messages, starting at number `first`.
 
-        returned: the messages, if no queue was there for them and their publisher wants them back.
+        returned: the messages, if they were mandatory and unroutable.
         """
-        heappush(self.waiting, Done(first, first + count - 1, refused, returned))
+        heappush(self.unsent_outcomes, PublishOutcome(first, first + count - 1, refused, returned))
 
-    def go_ahead(self) -> None:
-        """Wait no longer for the lowest message without an outcome."""
-        self._late = self.next
+    def skip_oldest(self) -> None:
+        """Let later confirms overtake the oldest message that has no outcome yet."""
+        self._skipped_tag = self.next_unconfirmed
 
-    def take(self) -> list[Confirm]:
-        """Return what to tell the publisher now."""
+    def take_frames(self) -> list[Confirm]:
+        """Return the confirms that can be sent now."""
         frames: list[Confirm] = []
-        told, acknowledged = self.next - 1, 0
+        last_sent, acknowledged = self.next_unconfirmed - 1, 0
         while True:
-            if self.waiting and self.waiting[0].first == self.next:
-                done = heappop(self.waiting)
-                self.next = done.last + 1
+            if self.unsent_outcomes and self.unsent_outcomes[0].first == self.next_unconfirmed:
+                done = heappop(self.unsent_outcomes)
+                self.next_unconfirmed = done.last + 1
                 if not done.refused and not done.returned:
                     acknowledged = done.last
                     continue
                 if acknowledged:
                     frames.append(
-                        Confirm(acknowledged, multiple=acknowledged > told + 1, refused=False)
+                        Confirm(acknowledged, multiple=acknowledged > last_sent + 1, refused=False)
                     )
-                frames += done.frames()
-                told, acknowledged = done.last, 0
-            elif self._early and self._early[0][0] == self.next:
-                # Told before; a frame that spans it says nothing new about it.
-                self.next = heappop(self._early)[1] + 1
+                frames += done.to_confirms()
+                last_sent, acknowledged = done.last, 0
+            elif self._confirmed_ahead and self._confirmed_ahead[0][0] == self.next_unconfirmed:
+                # This range was already confirmed out of order. It is harmless if a confirm with
+                # `multiple` covers the range again.
+                self.next_unconfirmed = heappop(self._confirmed_ahead)[1] + 1
             else:
                 break
         if acknowledged:
-            frames.append(Confirm(acknowledged, multiple=acknowledged > told + 1, refused=False))
-        while self.waiting and self._late == self.next:
-            done = heappop(self.waiting)
-            frames += done.frames()
-            heappush(self._early, (done.first, done.last))
+            frames.append(
+                Confirm(acknowledged, multiple=acknowledged > last_sent + 1, refused=False)
+            )
+        while self.unsent_outcomes and self._skipped_tag == self.next_unconfirmed:
+            done = heappop(self.unsent_outcomes)
+            frames += done.to_confirms()
+            heappush(self._confirmed_ahead, (done.first, done.last))
         return frames

@@ -1,4 +1,4 @@
-"""What an operator is told of a channel."""
+"""Descriptions of channels and consumers, for the management API."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
 
 class ConsumerDescription(msgspec.Struct, frozen=True):
-    """A consumer of a channel; `uid` is its queue's, `prefetch` its own, 0 without limit."""
+    """A consumer. `uid` identifies its queue, and a `prefetch` of 0 means no limit."""
 
     uid: int
     tag: str
@@ -22,7 +22,7 @@ class ConsumerDescription(msgspec.Struct, frozen=True):
 
 
 class ChannelDescription(msgspec.Struct, frozen=True):
-    """A channel; `prefetch` is for consumers to come, `global_prefetch` the channel's own limit."""
+    """A channel. `prefetch` is for new consumers, `global_prefetch` for the whole channel."""
 
     number: int
     confirm: bool
@@ -31,21 +31,21 @@ class ChannelDescription(msgspec.Struct, frozen=True):
     prefetch: int
     global_prefetch: int
     consumers: list[ConsumerDescription]
-    """Without that of direct reply-to."""
+    """The channel's consumers, except for the direct reply-to consumer."""
     counts: dict[str, int]
-    """See `ChannelCounts.seen`."""
+    """The channel's nonzero message counters, by name."""
 
 
-def describe(channel: ChannelState) -> ChannelDescription:
-    """Return what a channel is and has now."""
-    settling = channel.settling
+def describe_channel(channel: ChannelState) -> ChannelDescription:
+    """Return a snapshot of a channel's settings, consumers and counters."""
+    settling = channel.ack_handler
     return ChannelDescription(
         number=channel.number,
-        confirm=channel.publishing.confirms is not None,
+        confirm=channel.publish_handler.confirms is not None,
         transactional=channel.transaction.is_selected,
         unacknowledged=len(settling.unacked),
         prefetch=channel.prefetch,
-        global_prefetch=0 if settling.sharing is None else settling.sharing.limit,
+        global_prefetch=0 if settling.shared_prefetch is None else settling.shared_prefetch.limit,
         consumers=[
             ConsumerDescription(
                 uid=entry.uid,
@@ -57,5 +57,5 @@ def describe(channel: ChannelState) -> ChannelDescription:
             )
             for tag, entry in channel.consumers.items()
         ],
-        counts=channel.counts.seen(),
+        counts=channel.counts.nonzero(),
     )

@@ -1,20 +1,20 @@
-"""What a channel is made of: on this its operations work, while it takes nothing else."""
+"""The state of a channel, which is shared with its background operations."""
 
 from __future__ import annotations
 
 from leveret.broker.clients.counters import ChannelCounts
-from leveret.broker.publishing.numbering import Numbering
+from leveret.broker.publishing.publisher_sequence import PublisherSequence
 
-from .consuming import Consuming
-from .entries import ConsumerEntry
-from .publishing import Publishing
-from .seams import Connection
-from .settling import Settling
+from .ack_handler import AckHandler
+from .consumer_entry import ConsumerEntry
+from .delivery_handler import DeliveryHandler
+from .interfaces import Connection
+from .publish_handler import PublishHandler
 from .transaction import Transaction
 
 
 class ChannelState:
-    """See the module."""
+    """A channel's settings, consumers and handlers, without the method dispatch."""
 
     def __init__(
         self,
@@ -22,35 +22,37 @@ class ChannelState:
         epoch: int,
         connection: Connection,
         *,
-        numbering: Numbering | None = None,
+        publisher_sequence: PublisherSequence | None = None,
     ) -> None:
         self.number = number
         self.epoch = epoch
-        """Tells this opening of the number from earlier ones, for what comes late."""
+        """A number that distinguishes this channel from earlier ones with the same channel number.
+
+        It lets the connection ignore late messages for a closed channel."""
         self.connection = connection
         self.services = connection.services
         self.vhost = connection.session.vhost
         self.is_closed = False
-        self.last_queue = ""
-        """The queue declared last: what an empty name means."""
+        self.last_declared_queue = ""
+        """The name of the last declared queue, which an empty queue name refers to."""
         self.prefetch = 0
-        """For consumers to come."""
+        """The prefetch limit for new consumers."""
         self.consumers: dict[str, ConsumerEntry] = {}
-        """By tag."""
+        """The channel's consumers, by consumer tag."""
         self.transaction = Transaction()
         self.counts = ChannelCounts()
-        self.settling = Settling(
+        self.ack_handler = AckHandler(
             connection, number, self.consumers, self.transaction, counts=self.counts
         )
-        self.consuming = Consuming(
-            connection, number, self.consumers, self.settling, counts=self.counts
+        self.delivery_handler = DeliveryHandler(
+            connection, number, self.consumers, self.ack_handler, counts=self.counts
         )
-        self.publishing = Publishing(
+        self.publish_handler = PublishHandler(
             connection,
             number,
             epoch,
-            numbering=numbering,
-            consuming=self.consuming,
+            publisher_sequence=publisher_sequence,
+            delivery_handler=self.delivery_handler,
             transaction=self.transaction,
             counts=self.counts,
         )

@@ -1,4 +1,4 @@
-"""What a transactional channel holds until the client says tx.commit or tx.rollback. Pure."""
+"""The publishes and acks that a channel holds until tx.commit or tx.rollback. No I/O."""
 
 from __future__ import annotations
 
@@ -9,43 +9,43 @@ from leveret.amqp import errors
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-    from leveret.broker.publishing.run import PublishRun
+    from leveret.broker.publishing.batch import PublishBatch
 
-    from .unacked import Unacked
+    from .unacked import UnackedMessage
 
 
-End = Literal["ack", "reject", "requeue"]
-"""What becomes of a delivered message."""
+AckOutcome = Literal["ack", "reject", "requeue"]
+"""How the client settles a delivered message."""
 
 
 class Settlement(NamedTuple):
-    """One basic.ack, nack or reject that does not count yet."""
+    """A basic.ack, nack or reject that takes effect at the commit."""
 
-    end: End
-    messages: Mapping[int, Unacked]
-    """By delivery tag."""
+    outcome: AckOutcome
+    messages: Mapping[int, UnackedMessage]
+    """The settled messages, by delivery tag."""
 
 
 class Transaction:
-    """The publishes and settlements since the last commit or rollback, each kind in order."""
+    """The publishes and acknowledgements that a channel holds until the next commit or rollback."""
 
-    __slots__ = ("is_partial", "is_selected", "runs", "settlements")
+    __slots__ = ("batches", "has_refused_publish", "is_selected", "settlements")
 
     def __init__(self) -> None:
         self.is_selected = False
-        """The client said tx.select; else nothing is held."""
-        self.runs: list[PublishRun] = []
+        """Whether the client has sent tx.select."""
+        self.batches: list[PublishBatch] = []
         self.settlements: list[Settlement] = []
-        self.is_partial = False
-        """A queue refused one of its publishes, while others may be stored."""
+        self.has_refused_publish = False
+        """Whether a queue refused one of the publishes. Others may have been stored."""
 
     @property
     def cost_bytes(self) -> int:
-        """What the held publishes count for their connection."""
-        return sum(run.cost_bytes for run in self.runs)
+        """The size of the held publishes, as counted by flow control."""
+        return sum(batch.cost_bytes for batch in self.batches)
 
-    def check(self) -> None:
-        """Refuse to end what has not begun.
+    def check_selected(self) -> None:
+        """Check that the client has sent tx.select.
 
         Raises:
             AmqpError: 406, the channel is not transactional.
@@ -53,11 +53,11 @@ class Transaction:
         if not self.is_selected:
             raise errors.precondition_failed("channel is not transactional")
 
-    def settled(self) -> Iterator[tuple[int, Unacked]]:
-        """Yield the messages that it settles, by delivery tag; the client has them until then."""
+    def settled_messages(self) -> Iterator[tuple[int, UnackedMessage]]:
+        """Yield (delivery tag, message) for the messages that the commit will settle."""
         for settlement in self.settlements:
             yield from settlement.messages.items()
 
     def clear(self) -> None:
-        """Begin anew."""
-        self.runs, self.settlements, self.is_partial = [], [], False
+        """Discard the held publishes and settlements."""
+        self.batches, self.settlements, self.has_refused_publish = [], [], False

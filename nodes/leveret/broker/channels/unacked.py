@@ -1,4 +1,4 @@
-"""What a channel's client was delivered and has not settled. Pure."""
+"""A channel's delivered but unacknowledged messages. No I/O."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ if TYPE_CHECKING:
     from leveret.broker.queues.messages import LocalConsumer
 
 
-NOWHERE: Final = 0
-"""In the place of a queue's uid: the message was taken from the client already."""
+REVOKED_UID: Final = 0
+"""The placeholder queue uid of a message that was taken back after a consumer timeout."""
 
 
-class Unacked:
+class UnackedMessage:
     """A delivered message that the client has not settled."""
 
     __slots__ = ("consumer", "sequence", "uid")
@@ -28,16 +28,16 @@ class Unacked:
         self.consumer = consumer
 
     @property
-    def counts(self) -> bool:
-        """Whether it counts for the channel's limit: what basic.get took does not."""
+    def counts_toward_limit(self) -> bool:
+        """Whether the channel's prefetch limit applies. basic.get and streams are exempt."""
         return self.consumer.tag is not None and self.consumer.stream is None
 
 
-class UnackedMessages(OrderedDict[int, Unacked]):
-    """By delivery tag, ascending."""
+class UnackedMessages(OrderedDict[int, UnackedMessage]):
+    """Unacknowledged messages by delivery tag, in ascending order."""
 
-    def take(self, tag: int, *, multiple: bool) -> Sequence[Unacked]:
-        """Take out what a settlement of `tag` means.
+    def take(self, tag: int, *, multiple: bool) -> Sequence[UnackedMessage]:
+        """Remove and return the messages that an ack or nack of `tag` covers.
 
         Raises:
             AmqpError: 406, there is no such delivery (any more).
@@ -58,8 +58,8 @@ class UnackedMessages(OrderedDict[int, Unacked]):
             if first == tag:
                 return taken
 
-    def take_all(self) -> Sequence[Unacked]:
-        """Take out everything."""
+    def take_all(self) -> Sequence[UnackedMessage]:
+        """Remove and return all messages."""
         taken = list(self.values())
         self.clear()
         return taken

@@ -1,1 +1,1 @@
-"""A client that was let in, whatever it speaks: who it is, what it may, and what it has."""
+"""The identity, permissions and flow control of a logged-in client, for all protocols."""

@@ -1,4 +1,4 @@
-"""What the connections of one node did since it started, for operators."""
+"""Counters of client activity on one node since it started, for metrics."""
 
 from __future__ import annotations
 
@@ -6,12 +6,21 @@ from bisect import bisect_left
 from collections import defaultdict
 from typing import Final
 
-BODY_SIZES: Final = (100, 1_000, 10_000, 100_000, 1_000_000, 10_000_000, 50_000_000, 100_000_000)
-"""Up to so many bytes bodies are counted together, and at last those that are longer."""
+BODY_SIZE_BUCKETS: Final = (
+    100,
+    1_000,
+    10_000,
+    100_000,
+    1_000_000,
+    10_000_000,
+    50_000_000,
+    100_000_000,
+)
+"""The upper bounds, in bytes, of the body size histogram. A final bucket counts larger bodies."""
 
 
-class Deliveries:
-    """Messages sent to clients, and acknowledged by them."""
+class DeliveryCounts:
+    """Counters of the messages that were delivered to clients and acknowledged by them."""
 
     __slots__ = (
         "acknowledged",
@@ -25,22 +34,21 @@ class Deliveries:
 
     def __init__(self) -> None:
         self.delivered = 0
-        """Sent to consumers, and to clients that got them one by one."""
+        """The number of messages sent to consumers or fetched with basic.get."""
         self.delivered_no_ack = 0
-        """Of these, to consumers that do not acknowledge."""
+        """The number of messages delivered to no-ack consumers."""
         self.got = 0
-        """Of these, to clients that got them one by one."""
+        """The number of messages fetched with basic.get."""
         self.got_no_ack = 0
         self.got_empty = 0
-        """How often there was none to get."""
+        """The number of basic.get calls that found the queue empty."""
         self.redelivered = 0
-        """Of those delivered, not for the first time."""
+        """The number of deliveries that had the redelivered flag."""
         self.acknowledged = 0
-        """Acknowledged by clients."""
 
 
-class ChannelCounts(Deliveries):
-    """What one channel did, by the names that `Counters` has."""
+class ChannelCounts(DeliveryCounts):
+    """The message counters of one channel. The names match those of `NodeCounters`."""
 
     __slots__ = ("confirmed", "dropped", "published", "returned")
 
@@ -51,14 +59,14 @@ class ChannelCounts(Deliveries):
         self.returned = 0
         self.dropped = 0
 
-    def seen(self) -> dict[str, int]:
-        """Return those that are not 0."""
-        names = (*Deliveries.__slots__, *self.__slots__)
+    def nonzero(self) -> dict[str, int]:
+        """Return the counters that aren't 0, by name."""
+        names = (*DeliveryCounts.__slots__, *self.__slots__)
         return {name: count for name in names if (count := getattr(self, name))}
 
 
-class Counters(Deliveries):
-    """Plain numbers of messages; connections add to them once a batch, never once a message."""
+class NodeCounters(DeliveryCounts):
+    """A node's activity counters. Connections update them per batch, not per message."""
 
     __slots__ = (
         "body_bytes",
@@ -82,70 +90,72 @@ class Counters(Deliveries):
 
     def __init__(self) -> None:
         super().__init__()
-        self.queues: defaultdict[int, Deliveries] = defaultdict(Deliveries)
-        """The same numbers for each queue, by its uid."""
+        self.queues: defaultdict[int, DeliveryCounts] = defaultdict(DeliveryCounts)
+        """The delivery counters of each queue, by uid."""
         self.published = 0
-        """Taken from clients."""
+        """Messages received from clients."""
         self.published_to_confirm = 0
-        """Of these, by those that asked for confirms."""
+        """Messages published in confirm mode."""
         self.confirmed = 0
-        """Acknowledged to them."""
+        """Messages confirmed to their publishers."""
         self.returned = 0
-        """Sent back: they were mandatory, and no queue took them."""
+        """Unroutable mandatory messages that were returned."""
         self.dropped = 0
-        """Those that no queue took, and that were not."""
+        """Unroutable messages that were dropped because they weren't mandatory."""
         self.settled = 0
-        """Acknowledged or rejected by clients, or by no_ack."""
+        """Messages that were acknowledged, rejected, or delivered with no_ack."""
         self.connections_opened = 0
         self.connections_closed = 0
         self.channels_opened = 0
         self.channels_closed = 0
         self.consumers = 0
-        """How many there are now."""
+        """The current number of consumers."""
         self.publishers = 0
-        """Channels that are open and have published."""
-        self.body_sizes = [0] * (len(BODY_SIZES) + 1)
+        """The number of open channels that have published at least one message."""
+        self.body_sizes = [0] * (len(BODY_SIZE_BUCKETS) + 1)
         self.body_bytes = 0
-        """Of all messages published."""
+        """The total size of all published bodies."""
         self.queues_declared = 0
-        """How often queue.declare was asked for."""
+        """The number of queue.declare requests."""
         self.stalls = 0
-        """Steps for which all clients had to wait over 100 ms."""
+        """The number of times that the event loop was blocked for more than 100 ms."""
 
     def count_stall(self) -> None:
-        """Count a step that held up the event loop."""
+        """Record that the event loop was blocked for too long."""
         self.stalls += 1
 
-    def take(self, size_bytes: int, count: int = 1) -> None:
-        """Count the bodies of messages of one size that a client published."""
-        self.body_sizes[bisect_left(BODY_SIZES, size_bytes)] += count
+    def count_bodies(self, size_bytes: int, count: int = 1) -> None:
+        """Add `count` published bodies of one size to the histogram."""
+        self.body_sizes[bisect_left(BODY_SIZE_BUCKETS, size_bytes)] += count
         self.body_bytes += size_bytes * count
 
-    def deliver(
+    def count_deliveries(
         self,
         channel: ChannelCounts,
         uid: int,
         count: int,
         redelivered: int = 0,
         *,
-        is_held: bool = True,
+        needs_ack: bool = True,
     ) -> None:
         """Count messages of a queue that were sent to a consumer."""
         for counts in (self, self.queues[uid], channel):
             counts.delivered += count
             counts.redelivered += redelivered
-            if not is_held:
+            if not needs_ack:
                 counts.delivered_no_ack += count
 
-    def get(self, channel: ChannelCounts, uid: int, *, redelivered: bool, no_ack: bool) -> None:
-        """Count a message of a queue that a client got."""
+    def count_get(
+        self, channel: ChannelCounts, uid: int, *, redelivered: bool, no_ack: bool
+    ) -> None:
+        """Count a message that a client fetched with basic.get."""
         for counts in (self, self.queues[uid], channel):
             counts.delivered += 1
             counts.got += 1
             counts.redelivered += redelivered
             counts.got_no_ack += no_ack
 
-    def get_nothing(self, channel: ChannelCounts, uid: int) -> None:
-        """Count a look into a queue that was empty."""
+    def count_empty_get(self, channel: ChannelCounts, uid: int) -> None:
+        """Count a basic.get that found the queue empty."""
         for counts in (self, self.queues[uid], channel):
             counts.got_empty += 1

@@ -1,4 +1,4 @@
-"""The queues that only one connection can use, and that go with it."""
+"""Exclusive queues, which belong to one connection and are deleted when it closes."""
 
 from __future__ import annotations
 
@@ -12,46 +12,46 @@ from leveret.catalog.model import Queue
 
 
 class ExclusiveQueues:
-    """See the module."""
+    """The exclusive queues that one connection owns."""
 
     def __init__(self, catalog: Catalog) -> None:
         self._catalog = catalog
         self._queues: dict[int, Queue] = {}
-        self._is_over = False
+        self._is_closed = False
 
     def __len__(self) -> int:
-        """How many there are."""
+        """Return the number of queues."""
         return len(self._queues)
 
-    def own(self, queue: Queue) -> None:
-        """Take charge of a queue; where the connection is over already, it is deleted at once."""
-        if self._is_over:
-            self._delete(queue, lambda _: None)
+    def add(self, queue: Queue) -> None:
+        """Take ownership of a queue. If the connection has already closed, delete it now."""
+        if self._is_closed:
+            self._delete_queue(queue, lambda _: None)
         else:
             self._queues[queue.uid] = queue
 
     def forget(self, uid: int) -> None:
-        """Leave a queue alone that the client has deleted."""
+        """Stop tracking a queue that the client has deleted."""
         self._queues.pop(uid, None)
 
-    async def delete(self) -> None:
-        """Delete them, and wait until they are gone."""
+    async def delete_all(self) -> None:
+        """Delete all the queues and wait until the catalog has done so."""
         queues, self._queues = self._queues, {}
         for queue in queues.values():
-            gone = trio.Event()
-            # In order of submission, so the last one to go is the last one to wait for.
-            self._delete(queue, lambda _, gone=gone: gone.set())  # type: ignore[misc]
+            deleted = trio.Event()
+            # Commands are applied in order, so waiting for the last one is enough.
+            self._delete_queue(queue, lambda _, deleted=deleted: deleted.set())  # type: ignore[misc]
         if queues:
-            await gone.wait()
+            await deleted.wait()
 
-    def release(self) -> None:
-        """Have them deleted, and wait for nothing."""
+    def delete_all_nowait(self) -> None:
+        """Start deleting all the queues, without waiting."""
         while self._queues:
-            self._delete(self._queues.popitem()[1], lambda _: None)
+            self._delete_queue(self._queues.popitem()[1], lambda _: None)
 
-    def end(self) -> None:
-        """Take charge of no queue any more: the connection is over."""
-        self._is_over = True
+    def close(self) -> None:
+        """Mark the connection as closed, so that queues added later are deleted at once."""
+        self._is_closed = True
 
-    def _delete(self, queue: Queue, done: Callable[[object], None]) -> None:
-        self._catalog.submit(DeleteQueue(queue.vhost, queue.name, queue.uid), done)
+    def _delete_queue(self, queue: Queue, on_done: Callable[[object], None]) -> None:
+        self._catalog.submit(DeleteQueue(queue.vhost, queue.name, queue.uid), on_done)

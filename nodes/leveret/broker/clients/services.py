@@ -1,39 +1,41 @@
-"""What connections and their channels need of their node."""
+"""The node's services that connections and channels use."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from leveret.storage import Gate
+from leveret.storage import SyncBarrier
 
-from .counters import Counters
+from .counters import NodeCounters
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from leveret.actors import Timers
-    from leveret.broker.access import Access
-    from leveret.broker.directory import Directory
+    from leveret.actors import TimerWheel
+    from leveret.broker.access import AccessControl
+    from leveret.broker.directory import ActorDirectory
     from leveret.catalog import Catalog
 
 
-class Services:
-    """See the module."""
+class BrokerServices:
+    """The catalog, actor directory, timers and other services that all connections share."""
 
     def __init__(
         self,
         *,
         catalog: Catalog,
-        directory: Directory,
-        access: Access,
-        timers: Timers,
+        directory: ActorDirectory,
+        access: AccessControl,
+        timers: TimerWheel,
         random_bytes: Callable[[int], bytes],
         consumer_timeout_ms: int = 0,
-        gate: Gate | None = None,
+        sync_barrier: SyncBarrier | None = None,
     ) -> None:
-        """consumer_timeout_ms: of consumers for which nothing else says it; 0: none.
+        """Bundle the services.
 
-        gate: where clients' news waits for the disk; None: it never does.
+        consumer_timeout_ms: the default ack timeout. 0 means none.
+        sync_barrier: holds output to clients until the disk is synced. If None, output is never
+            held.
         """
         self.catalog = catalog
         self.directory = directory
@@ -41,5 +43,5 @@ class Services:
         self.timers = timers
         self.random_bytes = random_bytes
         self.consumer_timeout_ms = consumer_timeout_ms
-        self.gate = Gate() if gate is None else gate
-        self.counters = Counters()
+        self.sync_barrier = SyncBarrier() if sync_barrier is None else sync_barrier
+        self.counters = NodeCounters()

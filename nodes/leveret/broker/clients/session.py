@@ -1,4 +1,4 @@
-"""Who is on the other side of a connection."""
+"""The identity of a logged-in client."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from leveret.amqp.fields import Long, Value
 
 
 class Session:
-    """A client, as its log-in found out."""
+    """A client's identity and the settings negotiated at login."""
 
     def __init__(
         self,
@@ -28,39 +28,39 @@ class Session:
         protocol: str,
     ) -> None:
         self.number = number
-        """Unique on this node until it restarts."""
+        """The connection number, unique on this node until it restarts."""
         self.name = name
-        """`client host:port -> server host:port`, and the name that the client gave itself."""
+        """The connection's name: `client host:port -> server host:port (client-provided name)`."""
         self.user = user
         self.vhost = vhost
         self.client_name = client_name
-        """The name that the client gave itself alone; empty if it gave none."""
-        self.place = name.removesuffix(f" ({client_name})")
-        """`client host:port -> server host:port` alone."""
+        """The client-provided connection name, or ""."""
+        self.endpoints = name.removesuffix(f" ({client_name})")
+        """`client host:port -> server host:port`, without the client-provided name."""
         self.heartbeat_s = heartbeat_s
         self.client_properties = client_properties or {}
         self.protocol = protocol
-        """What it speaks, as lists call it."""
+        """The protocol's name, as shown in connection lists."""
         self.mechanism = mechanism
-        """By which it logged in."""
+        """The SASL mechanism used to log in."""
         self.channel_max = channel_max
         self.frame_max = frame_max
-        self.since_ms = 0
-        """When it was let in, in milliseconds since 1970."""
+        self.connected_at_ms = 0
+        """The time of the login, in milliseconds since 1970."""
         self.sent_bytes = 0
-        self.can_cancel = can_cancel
-        """The client wants to be told when the broker cancels one of its consumers."""
-        self.can_block = can_block
-        """The client wants to be told when an alarm blocks its publishes."""
+        self.supports_cancel_notify = can_cancel
+        """Whether the client wants to be notified when the broker cancels one of its consumers."""
+        self.supports_blocked_notify = can_block
+        """Whether the client wants to be notified when an alarm blocks its publishes."""
 
-    def facts_of(self, channel: int) -> dict[str, Value]:
-        """Return what events tell of a channel."""
-        name = f"{self.place} ({channel})"
+    def channel_event_headers(self, channel: int) -> dict[str, Value]:
+        """Return the headers that identify a channel in events."""
+        name = f"{self.endpoints} ({channel})"
         return {
             "name": name,
             "pid": name,
             "number": Long(channel),
-            "connection": self.place,
+            "connection": self.endpoints,
             "user": self.user,
             "vhost": self.vhost,
         }

@@ -1,1 +1,1 @@
-"""A client's connection: the edge where it comes in, its handshake, and its actor."""
+"""Client connections: the listener, the handshake, and each connection's actor."""

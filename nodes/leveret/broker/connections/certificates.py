@@ -1,7 +1,7 @@
-"""The user whom a client's certificate names, as RabbitMQ reads it. Pure.
+"""Extracts the user name from a client certificate, as RabbitMQ does. No I/O.
 
-The distinguished name is text after RFC 4514, with RabbitMQ's labels, and its escapes for all that
-is not printable ASCII: it is what operators have in their lists of users.
+A distinguished name is formatted according to RFC 4514, with RabbitMQ's labels and its escapes for
+everything but printable ASCII, so that existing user lists keep working.
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ _SAN_TYPES: Final[
     "email": x509.RFC822Name,
     "uri": x509.UniformResourceIdentifier,
 }
-"""Kinds of alternative names that may name the user."""
+"""The types of subject alternative names that can identify a user."""
 
 
-class LoginFrom(NamedTuple):
-    """Which part of a certificate names the user.
+class UserNameSource(NamedTuple):
+    """The part of a certificate that contains the user name.
 
-    source: one of the names above. san_type: dns, email or uri; san_index: which of that type, from
-    0 on; both for alternative names only.
+    source: `DISTINGUISHED_NAME`, `COMMON_NAME` or `SUBJECT_ALTERNATIVE_NAME`.
+    san_type, san_index: the type (dns, email or uri) and zero-based index of the alternative name.
     """
 
     source: str = DISTINGUISHED_NAME
@@ -42,9 +42,9 @@ class LoginFrom(NamedTuple):
     san_index: int = 0
 
 
-BY_DISTINGUISHED_NAME: Final = LoginFrom()
+BY_DISTINGUISHED_NAME: Final = UserNameSource()
 
-_LABELS: Final[dict[ObjectIdentifier, str]] = {
+_ATTRIBUTE_LABELS: Final[dict[ObjectIdentifier, str]] = {
     NameOID.SURNAME: "SN",
     NameOID.GIVEN_NAME: "GIVENNAME",
     NameOID.INITIALS: "INITIALS",
@@ -62,15 +62,15 @@ _LABELS: Final[dict[ObjectIdentifier, str]] = {
     NameOID.EMAIL_ADDRESS: "EMAILADDRESS",
     NameOID.USER_ID: "UID",
 }
-"""What RabbitMQ has a label for; all else is called by its number."""
+"""RabbitMQ's labels for name attributes. Other attributes are written as dotted OIDs."""
 
-_SPECIAL: Final = frozenset('"+,;<>\\')
+_SPECIAL_CHARACTERS: Final = frozenset('"+,;<>\\')
 
 
-def user_of(certificate: bytes | None, login_from: LoginFrom) -> str:
+def user_from_certificate(certificate: bytes | None, name_source: UserNameSource) -> str:
     """Return the name of the user in a certificate that was verified.
 
-    certificate: in DER form; None if the client showed none.
+    certificate: in DER form; None if the client presented none.
 
     Raises:
         LoginRefused: there is no certificate, or no such name in it; the text is for the log.
@@ -79,13 +79,13 @@ def user_of(certificate: bytes | None, login_from: LoginFrom) -> str:
         raise LoginRefused("the client did not present a TLS certificate")
     try:
         found = x509.load_der_x509_certificate(certificate)
-        if login_from.source == SUBJECT_ALTERNATIVE_NAME:
-            return _alternative_name(found, login_from)
+        if name_source.source == SUBJECT_ALTERNATIVE_NAME:
+            return _alternative_name(found, name_source)
         subject = found.subject
     except ValueError as error:
         raise LoginRefused(f"the client's certificate cannot be read: {error}") from None
-    if login_from.source == DISTINGUISHED_NAME:
-        return distinguished_name(subject)
+    if name_source.source == DISTINGUISHED_NAME:
+        return format_distinguished_name(subject)
     names = subject.get_attributes_for_oid(NameOID.COMMON_NAME)
     if not names:
         raise LoginRefused(
@@ -95,11 +95,11 @@ def user_of(certificate: bytes | None, login_from: LoginFrom) -> str:
     return ",".join(str(name.value) for name in names)
 
 
-def _alternative_name(certificate: x509.Certificate, login_from: LoginFrom) -> str:
+def _alternative_name(certificate: x509.Certificate, name_source: UserNameSource) -> str:
     try:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-        of_type = names.get_values_for_type(_SAN_TYPES[login_from.san_type])
-        return str(of_type[login_from.san_index])
+        of_type = names.get_values_for_type(_SAN_TYPES[name_source.san_type])
+        return str(of_type[name_source.san_index])
     except (x509.ExtensionNotFound, IndexError):
         raise LoginRefused(
             "the client's certificate contains no user name in its subject alternative names "
@@ -107,27 +107,27 @@ def _alternative_name(certificate: x509.Certificate, login_from: LoginFrom) -> s
         ) from None
 
 
-def distinguished_name(subject: Name) -> str:
-    """Return a name as text, the most specific part first: `CN=ann,OU=field,O=Hares`."""
-    parts = ["+".join(map(_attribute, part)) for part in subject.rdns]
+def format_distinguished_name(subject: Name) -> str:
+    """Format a distinguished name with the most specific part first: `CN=ann,OU=field,O=Hares`."""
+    parts = ["+".join(map(_format_attribute, part)) for part in subject.rdns]
     return ",".join(reversed(parts))
 
 
-def _attribute(attribute: NameAttribute[str | bytes]) -> str:
-    label = _LABELS.get(attribute.oid, attribute.oid.dotted_string)
-    return f"{label}={_escaped(attribute.value)}"
+def _format_attribute(attribute: NameAttribute[str | bytes]) -> str:
+    label = _ATTRIBUTE_LABELS.get(attribute.oid, attribute.oid.dotted_string)
+    return f"{label}={_escape(attribute.value)}"
 
 
-def _escaped(value: str | bytes) -> str:
-    octets = value.encode() if isinstance(value, str) else value
+def _escape(value: str | bytes) -> str:
+    data = value.encode() if isinstance(value, str) else value
     parts = []
-    for position, octet in enumerate(octets):
-        character = chr(octet)
-        is_first, is_last = position == 0, position == len(octets) - 1
-        if not 32 <= octet < 126:
-            parts.append(f"\\{octet:02X}")
+    for position, byte in enumerate(data):
+        character = chr(byte)
+        is_first, is_last = position == 0, position == len(data) - 1
+        if not 32 <= byte < 126:
+            parts.append(f"\\{byte:02X}")
         elif (
-            character in _SPECIAL
+            character in _SPECIAL_CHARACTERS
             or (is_first and character in " #")
             or (is_last and character == " ")
         ):

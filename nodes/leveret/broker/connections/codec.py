@@ -1,4 +1,4 @@
-"""What a connection asks of its protocol."""
+"""The interface between a connection and its wire protocol."""
 
 from __future__ import annotations
 
@@ -9,18 +9,18 @@ if TYPE_CHECKING:
 
 
 class Codec(Protocol):
-    """Parses a client's bytes into events. Only the protocol's own actor looks at the events."""
+    """Parses a client's bytes into protocol-specific events for the connection's actor."""
 
     @property
     def frame_max(self) -> int:
-        """The largest frame that may be written."""
+        """The maximum size, in bytes, of a frame sent to the client."""
 
     @property
     def unfinished_bytes(self) -> int:
-        """What is here of messages that are not whole yet."""
+        """The total size of the messages that have been only partly received."""
 
     def receive_data(self, data: bytes) -> list[Any]:
-        """Return what `data` ends."""
+        """Decode `data` and return the events that it completes."""
 
     def fail(self, error: AmqpError) -> bytes:
         """Return the bytes that close the connection with `error`, after its actor has crashed."""

@@ -1,11 +1,11 @@
-"""The actor of one client connection, after the login. It knows no protocol.
+"""The protocol-independent actor of a logged-in client connection.
 
 Each protocol has a subclass, which turns the client's events into calls on the channels, and
 implements the `on_…` hooks to encode what the broker reports.
 
-The replies, confirms and deliveries of a batch leave in one `send`. If the client doesn't read,
-only this actor waits. Consumer windows and the publisher's flow control limit what other actors
-can send to it meanwhile.
+All output for one batch of actor messages is sent with one `send` call. If the client doesn't read,
+only this actor waits. The consumers' delivery windows and the publisher's flow control limit how
+much other actors can send to it in the meantime.
 """
 
 from __future__ import annotations
@@ -18,68 +18,73 @@ from typing import Any, ClassVar, Final, Generic, TypeVar
 
 import trio
 
-from leveret.actors import Actor, EndBatch, EndSlice, Pacer, is_slice_over, tell
+from leveret.actors import Actor, EndBatch, EndSlice, Pacer, is_time_slice_used_up, tell
 from leveret.amqp import errors
 from leveret.broker.channels.channel import Channel, OperationDone
 from leveret.broker.channels.confirms import Confirm
-from leveret.broker.channels.seams import Encoder
-from leveret.broker.channels.sharing import PassOn
+from leveret.broker.channels.interfaces import DeliveryEncoder
+from leveret.broker.channels.shared_prefetch import WaitTimeout
 from leveret.broker.clients.exclusive_queues import ExclusiveQueues
-from leveret.broker.clients.flow import LOOK_EVERY_S
-from leveret.broker.clients.rights import Rights
-from leveret.broker.publishing.numbering import Numbering
-from leveret.broker.publishing.run import MESSAGE_BYTES, PublishRun, Returned
-from leveret.broker.queues.leader.consumer import WINDOW, WINDOW_BYTES
+from leveret.broker.clients.flow_control import STALL_CHECK_INTERVAL_S
+from leveret.broker.clients.permissions import ClientPermissions
+from leveret.broker.connection_counts import TooManyChannels
+from leveret.broker.direct_reply_to import ReplyDelivery
+from leveret.broker.publishing.batch import MESSAGE_OVERHEAD_BYTES, BatchReturned, PublishBatch
+from leveret.broker.publishing.publisher_sequence import PublisherSequence
+from leveret.broker.queues.leader.consumer import WINDOW_BYTES, WINDOW_MESSAGES
 from leveret.broker.queues.messages import (
     ConsumerCancelled,
     ConsumerFailed,
     ConsumerTimedOut,
     Deliver,
+    DeliveriesWritten,
     LeaderChanged,
-    Written,
 )
-from leveret.broker.replies import Replies
-from leveret.broker.tallies import TooManyChannels
 
 from .codec import Codec
-from .conversation import Conversation
-from .descriptions import Describe
+from .context import ConnectionContext
+from .descriptions import DescribeConnection
 from .messages import (
-    Beat,
     Blocked,
-    Broken,
-    Call,
-    CloseNow,
-    HungUp,
-    LookAtMessage,
-    Opened,
-    Received,
+    CallInActor,
+    CheckForStall,
+    ClientDisconnected,
+    CloseTimeout,
+    EventsReceived,
+    OutputReleased,
+    SendHeartbeat,
     Shutdown,
+    TaskCrashed,
 )
-from .sending import Held, Sending
-from .sockets import GONE
-from .unsent import UnsentWatch
+from .output import PendingOutput, SocketWriter
+from .slow_readers import SlowReaderMonitor
+from .sockets import DISCONNECT_ERRORS
 
 log = logging.getLogger(__name__)
 
-CLOSE_WITHIN_S: Final = 3.0
-"""How long closing may take: for pending requests to finish, or for the client to answer."""
+CLOSE_TIMEOUT_S: Final = 3.0
+"""The timeout for pending requests to finish on close, or for the client to confirm a close."""
 
-REPORT: Final = WINDOW // 8
-REPORT_BYTES: Final = WINDOW_BYTES // 8
-"""Messages written to a consumer's socket, or their bytes, of which its queue is told. A report is
-a message to another node, and less than this leaves the window open far enough."""
+WRITTEN_REPORT_MESSAGES: Final = WINDOW_MESSAGES // 8
+WRITTEN_REPORT_BYTES: Final = WINDOW_BYTES // 8
+"""The number of bytes written to a consumer after which its queue gets a `DeliveriesWritten`
+report.
 
-ALIKE_MIN: Final = 4
-"""With fewer events, it isn't worth looking for publishes that can be taken together."""
+Reports may have to go to another node, so they are sent only as often as is needed to keep the
+delivery window open."""
 
-EVENT_BYTES: Final = 64
-"""The cost of one event for a `Pacer`."""
+EVENTS_FOR_BATCHING_MIN: Final = 4
+"""The minimum number of events at which the actor looks for publishes that it can batch."""
 
-MANY: Final = 256
-"""Messages delivered at once that leave before others are looked at."""
-BATCH_BYTES_MAX: Final = 4 << 20
-"""Likewise, in bytes: a batch is copied once more when it is sent."""
+EVENT_COST_BYTES: Final = 64
+"""The cost of handling one event, expressed in bytes because a `Pacer` measures work in bytes."""
+
+FLUSH_THRESHOLD_MESSAGES: Final = 256
+"""The number of messages in one `Deliver` at which the output is flushed immediately."""
+FLUSH_THRESHOLD_BYTES: Final = 4 << 20
+"""The size of buffered deliveries at which the output is flushed immediately.
+
+This bounds memory use, because sending makes a copy of the whole output."""
 
 C = TypeVar("C", bound=Channel)
 
@@ -88,53 +93,55 @@ class ConnectionActor(Actor[object], Generic[C]):
     """Owns a client's channels, which are of type `C`, and the output to the client."""
 
     heartbeat_frame: ClassVar[bytes] = b""
-    events_at_once = 512
-    """After so many events, the actor checks whether other clients should have a turn."""
+    events_per_slice = 512
+    """The number of events handled between two checks of whether to yield to other clients."""
 
-    def __init__(self, conversation: Conversation[Codec]) -> None:
-        session, services, flow = conversation.session, conversation.services, conversation.flow
+    def __init__(self, context: ConnectionContext[Codec]) -> None:
+        session, services, flow = context.session, context.services, context.flow
         self.session = session
         self.user = session.user
         self.vhost = session.vhost
         self.services = services
-        self.rights = Rights(services, session)
+        self.permissions = ClientPermissions(services, session)
         self.flow = flow
         self.exclusive_queues = ExclusiveQueues(services.catalog)
         self.out: list[bytes | memoryview] = []
-        """Encoded frames of this batch."""
-        self._protocol = conversation.protocol
-        self.frame_max = conversation.protocol.frame_max
-        """The negotiated largest frame, in bytes."""
-        self._stream = conversation.stream
-        self._operations = conversation.operations
-        self._hang_up = conversation.hang_up
+        """Encoded frames that wait for the next flush."""
+        self._protocol = context.protocol
+        self.frame_max = context.protocol.frame_max
+        """The negotiated maximum frame size, in bytes."""
+        self._stream = context.stream
+        self._background_nursery = context.background_nursery
+        self._hang_up = context.hang_up
         self._channels: dict[int, C] = {}
-        self._epoch = 0
-        self._written: list[tuple[Deliver, int, int]] = []
+        self._last_channel_epoch = 0
+        self._written_deliveries: list[tuple[Deliver, int, int]] = []
         self._written_bytes = 0
-        self._sending = Sending(conversation.stream)
+        self._writer = SocketWriter(context.stream)
         self._event_pacer = Pacer()
-        self._unsent = UnsentWatch(session, flow, self._unsent_bytes, self._give_up_client)
-        self._held = Held(services.gate, self._pass_gate)
-        self._rests_on_disk = False
-        """Something in `out` does, so that it is held where the gate is closed."""
-        self._heard_by: set[int] = set()
-        """The channels of what is in `out`; 0: anybody's."""
+        self._slow_reader_monitor = SlowReaderMonitor(
+            session, flow, self._unsent_bytes, self._abort
+        )
+        self._pending_output = PendingOutput(services.sync_barrier, self._on_synced)
+        self._needs_sync = False
+        """Whether something in `out` must not be sent before the disk is synced."""
+        self._output_channels: set[int] = set()
+        """The channels that have output in `out`. 0 stands for the whole connection."""
         self._is_sending = False
-        self._confirming: dict[int, Channel] = {}
-        self._touched: dict[int, Channel] = {}
-        self._offered: dict[int, Channel] = {}
+        self._channels_with_confirms: dict[int, Channel] = {}
+        self._channels_to_flush: dict[int, Channel] = {}
+        self._channels_with_buffered_deliveries: dict[int, Channel] = {}
         self._blocked_reason: str | None = None
-        self._told_blocked = False
+        self._has_sent_blocked = False
         self._is_closing = False
-        """The client has been told that the connection ends."""
+        """Whether the client has been notified that the connection is closing."""
         self._hangs_up_after_send = False
-        self._is_over = False
+        self._is_closed = False
         self._has_crashed = False
-        flow.begins_to_publish = self._tell_blocked
-        flow.begins_message = self._look_later
+        flow.on_first_publish = self._update_blocked
+        flow.on_partial_message = self._schedule_stall_check
 
-    # What each protocol implements
+    # Each protocol implements the following methods.
 
     def on_event(self, event: Any) -> None:  # noqa: ANN401 - each codec has its own types
         """Handle one event from the protocol's codec."""
@@ -145,8 +152,8 @@ class ConnectionActor(Actor[object], Generic[C]):
         for event in events:
             self.on_event(event)
 
-    def encoder_of(self, channel: int, tag: str) -> Encoder:
-        """Return what writes the deliveries of a new consumer."""
+    def make_delivery_encoder(self, channel: int, tag: str) -> DeliveryEncoder:
+        """Return the encoder for a new consumer's deliveries."""
         raise NotImplementedError
 
     def on_confirm(self, channel: int, confirm: Confirm) -> None:
@@ -162,7 +169,7 @@ class ConnectionActor(Actor[object], Generic[C]):
         raise NotImplementedError
 
     def on_blocked(self, reason: str | None) -> None:
-        """Tell a client that supports it why it can't publish, or (None) that it can again."""
+        """Notify the client that publishing is blocked for `reason`, or unblocked if it is None."""
         raise NotImplementedError
 
     def on_channel_error(self, channel: int, error: errors.AmqpError) -> None:
@@ -173,223 +180,251 @@ class ConnectionActor(Actor[object], Generic[C]):
         """Tell the client about `error`, and call `_close_after_send` or `_close_after_reply`."""
         raise NotImplementedError
 
-    # The actor
+    # Actor methods
 
     async def start(self) -> None:
         """Start sending and expecting heartbeats, if the client wants them."""
         if self.session.heartbeat_s:
-            self.beside(self._watch_silence(self.session.heartbeat_s / 2, sends_heartbeats=True))
+            self.start_background(
+                self._monitor_heartbeats(self.session.heartbeat_s / 2, sends_heartbeats=True)
+            )
 
     def receive(self, message: object) -> None:
-        """Handle one message; what it makes us write leaves with `flush`."""
-        if self._offered and not isinstance(message, Deliver):
-            self._take_offered()
+        """Handle one actor message. Any output is sent by `flush`."""
+        if self._channels_with_buffered_deliveries and not isinstance(message, Deliver):
+            self._flush_buffered_deliveries()
         match message:
-            case Received():
-                if len(message.events) < ALIKE_MIN and not message.queued_bytes:
+            case EventsReceived():
+                if len(message.events) < EVENTS_FOR_BATCHING_MIN and not message.queued_bytes:
                     for event in message.events:
                         self.on_event(event)
                 else:
-                    self._events_in_slices(message)
-                message.is_taken = True
+                    self._handle_events_in_slices(message)
+                message.is_handled = True
                 if message.queued_bytes:
-                    self.flow.dequeue(message.queued_bytes)
-            case PublishRun():
-                self._rests_on_disk |= message.durability.waits_for_sync
-                self.flow.came_home(message)
+                    self.flow.release_queued_input(message.queued_bytes)
+            case PublishBatch():
+                self._needs_sync |= message.durability.waits_for_sync
+                self.flow.on_batch_complete(message)
                 channel = self._channel_of(message)
                 if channel is not None:
-                    channel.publishing.run_home(message)
-                    self._confirming[channel.number] = channel
+                    channel.publish_handler.on_batch_complete(message)
+                    self._channels_with_confirms[channel.number] = channel
             case Deliver():
                 channel = self._channels.get(message.consumer.channel)
-                if channel is not None and channel.consuming.deliver(message):
-                    self._offered[channel.number] = self._touched[channel.number] = channel
-                if len(message.sequences) >= MANY or self._written_bytes >= BATCH_BYTES_MAX:
+                if channel is not None and channel.delivery_handler.deliver(message):
+                    self._channels_with_buffered_deliveries[
+                        channel.number
+                    ] = self._channels_to_flush[channel.number] = channel
+                if (
+                    len(message.sequences) >= FLUSH_THRESHOLD_MESSAGES
+                    or self._written_bytes >= FLUSH_THRESHOLD_BYTES
+                ):
                     raise EndBatch
             case OperationDone():
-                self._rests_on_disk = True
+                self._needs_sync = True
                 number = message.channel.number
-                if self._channels.get(number) is message.channel and not self._is_over:
-                    self._touched[number] = message.channel
-                    message.channel.operated(message.outcome)
-            case Replies():
-                self._heard_by.add(message.consumer.channel)
+                if self._channels.get(number) is message.channel and not self._is_closed:
+                    self._channels_to_flush[number] = message.channel
+                    message.channel.on_operation_done(message.outcome)
+            case ReplyDelivery():
+                self._output_channels.add(message.consumer.channel)
                 message.consumer.waiting_bytes -= message.size_bytes
                 channel = self._channels.get(message.consumer.channel)
                 if channel is not None:
-                    channel.consuming.deliver_replies(message)
-            case Returned():
-                channel = self._channel_of(message.run)
+                    channel.delivery_handler.deliver_replies(message)
+            case BatchReturned():
+                channel = self._channel_of(message.batch)
                 if channel is not None:
-                    channel.publishing.returned(message.run)
+                    channel.publish_handler.on_returned(message.batch)
             case LeaderChanged():
                 channel = self._channels.get(message.consumer.channel)
                 if channel is not None:
-                    channel.consuming.leader_changed(message.uid, message.consumer)
+                    channel.delivery_handler.on_leader_changed(message.uid, message.consumer)
             case ConsumerTimedOut():
                 channel = self._channels.get(message.consumer.channel)
                 if channel is not None:
-                    channel.timed_out(message)
+                    channel.on_consumer_timed_out(message)
             case ConsumerCancelled():
                 channel = self._channels.get(message.consumer.channel)
                 if channel is not None:
-                    channel.cancelled(message.uid, message.consumer)
+                    channel.on_consumer_cancelled(message.uid, message.consumer)
             case ConsumerFailed():
                 channel = self._channels.get(message.consumer.channel)
-                if channel is not None and channel.consuming.has(message.uid, message.consumer):
+                if channel is not None and channel.delivery_handler.has_consumer(
+                    message.uid, message.consumer
+                ):
                     self.on_channel_error(channel.number, errors.not_found(str(message.failure)))
-            case PassOn():
-                message.part.pass_on()
+            case WaitTimeout():
+                message.handler.on_wait_timeout()
                 channel = self._channels.get(message.channel)
                 if channel is not None:
-                    self._touched[channel.number] = channel
-            case LookAtMessage():
-                self._look_at_message()
-            case Beat():
+                    self._channels_to_flush[channel.number] = channel
+            case CheckForStall():
+                self._check_for_stall()
+            case SendHeartbeat():
                 self.out.append(self.heartbeat_frame)
             case Blocked():
                 self._blocked_reason = message.reason
-                self._tell_blocked()
+                self._update_blocked()
             case Shutdown():
                 self._fail(errors.connection_forced(message.reason))
-            case Describe():
-                message.answer_for(
-                    self._channels.values(), is_open=self._is_running, is_held=self._is_held()
+            case DescribeConnection():
+                message.reply_with(
+                    self._channels.values(),
+                    is_open=self._is_running,
+                    is_blocked=self._is_blocked_by_alarm(),
                 )
-            case Call():
+            case CallInActor():
                 message.function()
-            case Broken() if self._is_running:
+            case TaskCrashed() if self._is_running:
                 self._fail(errors.internal_error())
-            case HungUp() | CloseNow() | Broken():
-                self._end()
+            case ClientDisconnected() | CloseTimeout() | TaskCrashed():
+                self._terminate()
 
     def flush(self) -> Coroutine[Any, Any, None] | None:
-        """Send what the batch wrote, then tell the queues that it is out."""
-        if self._offered:
-            self._take_offered()
-        for channel in self._touched.values():
-            if channel.publishing.run is not None:
-                channel.publishing.send_run()
-            channel.settling.settle_now()
-        self._touched.clear()
-        for channel in self._confirming.values():
-            channel.publishing.write_confirms()
-        self._confirming.clear()
-        if self.out or self._held.parts:
-            octets, self.out = b"".join(self.out), []
-            if self._held.parts or (self._rests_on_disk and self._held.gate.is_closed):
-                # Consumers have more to do now than publishers, who have their answer.
-                is_first, rests_on_disk = bool(self._written), self._rests_on_disk
-                octets = self._held.let_pass(
-                    octets, self._heard_by, rests_on_disk=rests_on_disk, is_first=is_first
+        """Send the buffered output, then report the written deliveries to their queues."""
+        if self._channels_with_buffered_deliveries:
+            self._flush_buffered_deliveries()
+        for channel in self._channels_to_flush.values():
+            if channel.publish_handler.open_batch is not None:
+                channel.publish_handler.flush_batch()
+            channel.ack_handler.flush_acks()
+        self._channels_to_flush.clear()
+        for channel in self._channels_with_confirms.values():
+            channel.publish_handler.write_confirms()
+        self._channels_with_confirms.clear()
+        if self.out or self._pending_output.held_chunks:
+            data, self.out = b"".join(self.out), []
+            if self._pending_output.held_chunks or (
+                self._needs_sync and self._pending_output.sync_barrier.is_closed
+            ):
+                # Release deliveries first: consumers still have work to do, while publishers are
+                # done.
+                is_first, needs_sync = bool(self._written_deliveries), self._needs_sync
+                data = self._pending_output.submit(
+                    data, self._output_channels, needs_sync=needs_sync, has_priority=is_first
                 )
-            self._rests_on_disk = False
-            self._heard_by.clear()
-            if not octets and self._held.parts:
+            self._needs_sync = False
+            self._output_channels.clear()
+            if not data and self._pending_output.held_chunks:
                 return None
-            self.session.sent_bytes += len(octets)
-            rest = self._sending.send(octets)
+            self.session.sent_bytes += len(data)
+            rest = self._writer.send(data)
             if rest is not None:
                 self._is_sending = True
-                self._watch_unsent()
-                return self._sent_after(rest)
-        if self._written or self._sending.is_broken or self._hangs_up_after_send:
-            self._sent()
+                self._start_slow_reader_monitor()
+                return self._finish_send(rest)
+        if self._written_deliveries or self._writer.is_broken or self._hangs_up_after_send:
+            self._after_send()
         return None
 
-    def _pass_gate(self) -> None:
-        """Send what waited for the disk; what does not go at once goes with the next batch."""
-        self._held.is_waiting = False
+    def _on_synced(self) -> None:
+        """Send the output that waited for a disk sync. Any remainder goes with the next flush."""
+        self._pending_output.is_waiting_for_sync = False
         if self._is_sending:
-            tell(self.ref, Opened())
+            tell(self.ref, OutputReleased())
             return
-        octets = self._held.take()
-        sent = self._sending.send_now(octets)
+        data = self._pending_output.take_ready()
+        sent = self._writer.send_now(data)
         self.session.sent_bytes += sent
-        if sent < len(octets):
-            self._held.put_back(octets[sent:])
-            tell(self.ref, Opened())
-        elif self._written or self._sending.is_broken or self._hangs_up_after_send:
-            self._sent()
+        if sent < len(data):
+            self._pending_output.put_back(data[sent:])
+            tell(self.ref, OutputReleased())
+        elif self._written_deliveries or self._writer.is_broken or self._hangs_up_after_send:
+            self._after_send()
 
-    async def _sent_after(self, rest: Awaitable[None]) -> None:
+    async def _finish_send(self, rest: Awaitable[None]) -> None:
         await rest
         self._is_sending = False
-        self._sent()
+        self._after_send()
 
-    def _sent(self) -> None:
-        """Do what comes after a batch was written."""
-        written, self._written, self._written_bytes = self._written, [], 0
+    def _after_send(self) -> None:
+        """Report the sent deliveries, and terminate if the connection is broken or closed."""
+        written, self._written_deliveries, self._written_bytes = self._written_deliveries, [], 0
         for message, count, size_bytes in written:
-            self._report(message, count, size_bytes)
-        if self._sending.is_broken or self._hangs_up_after_send:
-            self._end()
+            self._report_written(message, count, size_bytes)
+        if self._writer.is_broken or self._hangs_up_after_send:
+            self._terminate()
 
-    def _report(self, message: Deliver, count: int, size_bytes: int) -> None:
-        """Tell the queue what was written, once it is a part of the window that is worth it."""
+    def _report_written(self, message: Deliver, count: int, size_bytes: int) -> None:
+        """Count written deliveries, and report them to their queue once a threshold is reached."""
         consumer = message.consumer
-        report = consumer.unreported
+        report = consumer.pending_written_report
         if report is None or report.attachment != message.attachment:
-            report = consumer.unreported = Written(consumer, message.attachment, 0, 0)
+            report = consumer.pending_written_report = DeliveriesWritten(
+                consumer, message.attachment, 0, 0
+            )
         report.count += count
         report.size_bytes += size_bytes
-        if report.count >= REPORT or report.size_bytes >= REPORT_BYTES:
-            consumer.unreported = None
+        if report.count >= WRITTEN_REPORT_MESSAGES or report.size_bytes >= WRITTEN_REPORT_BYTES:
+            consumer.pending_written_report = None
             ref = self.services.directory.queue(message.uid)
             if ref is not None:
                 tell(ref, report)
 
-    # For the channels
+    # The `Connection` interface, used by channels
 
-    def written(self, message: Deliver, count: int, size_bytes: int) -> None:
-        """Note deliveries that leave with this batch, to the client or back to the queue."""
-        self._rests_on_disk |= message.durability.waits_for_sync
-        self._heard_by.add(message.consumer.channel)
-        self._written.append((message, count, size_bytes))
+    def record_deliveries(self, message: Deliver, count: int, size_bytes: int) -> None:
+        """Count deliveries as handled, so that the next flush returns their credit to the queue."""
+        self._needs_sync |= message.durability.waits_for_sync
+        self._output_channels.add(message.consumer.channel)
+        self._written_deliveries.append((message, count, size_bytes))
         self._written_bytes += size_bytes
 
-    def _take_offered(self) -> None:
-        while self._offered:
-            self._offered.popitem()[1].consuming.take_turns()
+    def _flush_buffered_deliveries(self) -> None:
+        while self._channels_with_buffered_deliveries:
+            self._channels_with_buffered_deliveries.popitem()[1].delivery_handler.flush_buffered()
 
-    # What the client says
+    # Input from the client
 
-    def weigh(self, events: list[Any], size_bytes: int) -> int:
-        """Return the memory that `events` take, which were decoded from so many bytes."""
-        return size_bytes + MESSAGE_BYTES * len(events)
+    def estimate_memory(self, events: list[Any], size_bytes: int) -> int:
+        """Estimate the memory used by `events`, which were decoded from `size_bytes` bytes."""
+        return size_bytes + MESSAGE_OVERHEAD_BYTES * len(events)
 
-    def _events_in_slices(self, message: Received) -> None:
-        events, step, pacer = message.events, self.events_at_once, self._event_pacer
+    def _handle_events_in_slices(self, message: EventsReceived) -> None:
+        events, step, pacer = message.events, self.events_per_slice, self._event_pacer
         for start in range(0, len(events), step):
             part = events[start : start + step]
-            size_bytes = EVENT_BYTES * len(part)
-            is_admitted = not start and not message.queued_bytes  # by the reader
-            if not is_admitted and (pacer.must_wait(size_bytes) or (is_slice_over() and start)):
+            size_bytes = EVENT_COST_BYTES * len(part)
+            # The reader task has already paced the first slice.
+            is_admitted = not start and not message.queued_bytes
+            if not is_admitted and (
+                pacer.must_wait(size_bytes) or (is_time_slice_used_up() and start)
+            ):
                 message.events = events[start:]
-                self.ref.put_back(message)
+                self.ref.push_front(message)
                 raise EndSlice(partial(pacer.wait, size_bytes))
-            with pacer.timing(size_bytes):
+            with pacer.time_slice(size_bytes):
                 self.on_events(part)
 
-    def _open_channel(self, kind: type[C], number: int, numbering: Numbering | None = None) -> C:
-        """Open a channel of the class `kind`.
+    def _open_channel(
+        self,
+        channel_class: type[C],
+        number: int,
+        publisher_sequence: PublisherSequence | None = None,
+    ) -> C:
+        """Open a channel of the given class.
 
         Raises:
             AmqpError: 530, the node or the user has too many channels.
         """
         try:
-            self.services.directory.tallies.open_channel(self.session.number)
+            self.services.directory.connection_counts.open_channel(self.session.number)
         except TooManyChannels as error:
             raise errors.not_allowed(str(error)) from None
-        self._epoch += 1
-        channel = self._channels[number] = kind(number, self._epoch, self, numbering=numbering)
+        self._last_channel_epoch += 1
+        channel = self._channels[number] = channel_class(
+            number, self._last_channel_epoch, self, publisher_sequence=publisher_sequence
+        )
         self.services.counters.channels_opened += 1
-        self.services.directory.news.tell("channel.created", self.session.facts_of(number))
+        self.services.directory.events.publish(
+            "channel.created", self.session.channel_event_headers(number)
+        )
         return channel
 
-    def beside(self, task: Awaitable[None]) -> None:
-        """Run a task beside this actor; a bug in it ends this connection, not the node."""
+    def start_background(self, task: Awaitable[None]) -> None:
+        """Run a task in the background. A bug in it closes this connection, not the node."""
 
         async def run() -> None:
             try:
@@ -400,16 +435,16 @@ class ConnectionActor(Actor[object], Generic[C]):
                     "trace",
                     extra={"connection": self.session.name},
                 )
-                tell(self.ref, Broken())
+                tell(self.ref, TaskCrashed())
 
-        self._operations.start_soon(run)
+        self._background_nursery.start_soon(run)
 
-    # Errors and ends
+    # Errors and closing
 
     @property
     def _is_running(self) -> bool:
         """Whether neither side has started to close the connection."""
-        return not self._is_closing and not self._is_over
+        return not self._is_closing and not self._is_closed
 
     def _fail(self, error: errors.AmqpError) -> None:
         """Close the connection because of `error`, unless it is already closing."""
@@ -432,19 +467,19 @@ class ConnectionActor(Actor[object], Generic[C]):
             },
         )
 
-    def _close_soon(self) -> None:
-        self.services.timers.after(CLOSE_WITHIN_S, self.ref, CloseNow())
+    def _start_close_timer(self) -> None:
+        self.services.timers.send_after(CLOSE_TIMEOUT_S, self.ref, CloseTimeout())
 
     def _close_after_send(self) -> None:
-        """Release what the client holds, and hang up once the pending output has been sent."""
+        """Release the client's resources, and close the socket once all output has been sent."""
         self._is_closing = self._hangs_up_after_send = True
-        self._release()
+        self._release_resources()
 
     def _close_after_reply(self) -> None:
-        """Release what the client holds, and give the client some time to answer the close."""
+        """Release the client's resources, and wait briefly for the client to confirm the close."""
         self._is_closing = True
-        self._release()
-        self._close_soon()
+        self._release_resources()
+        self._start_close_timer()
 
     async def _finish_requests(self) -> None:
         """Wait for the client's pending requests, and delete its exclusive queues.
@@ -452,123 +487,134 @@ class ConnectionActor(Actor[object], Generic[C]):
         Afterwards, the client's next connection finds what this one has published, and can declare
         the same exclusive queues.
         """
-        with trio.move_on_after(CLOSE_WITHIN_S):
+        with trio.move_on_after(CLOSE_TIMEOUT_S):
             for channel in list(self._channels.values()):
-                await channel.idle()
-            await self.exclusive_queues.delete()
+                await channel.wait_idle()
+            await self.exclusive_queues.delete_all()
 
     def _drop_channel(self, number: int) -> None:
         channel = self._channels.pop(number, None)
-        self._touched.pop(number, None)
-        self._confirming.pop(number, None)
+        self._channels_to_flush.pop(number, None)
+        self._channels_with_confirms.pop(number, None)
         if channel is not None:
             channel.close(has_crashed=self._has_crashed)
             self.services.counters.channels_closed += 1
-            self.services.directory.tallies.close_channel(self.session.number)
-            self.services.directory.news.tell("channel.closed", self.session.facts_of(number))
+            self.services.directory.connection_counts.close_channel(self.session.number)
+            self.services.directory.events.publish(
+                "channel.closed", self.session.channel_event_headers(number)
+            )
 
-    def _release(self) -> None:
-        """Return everything that the client holds."""
+    def _release_resources(self) -> None:
+        """Close all channels, requeueing their messages, and delete the exclusive queues."""
         for number in list(self._channels):
             self._drop_channel(number)
-        self.exclusive_queues.release()
+        self.exclusive_queues.delete_all_nowait()
 
-    def _end(self) -> None:
-        """Stop: the reader sees the closed socket and does the rest."""
-        if not self._is_over:
-            self._is_over = True
-            self.exclusive_queues.end()
-            self._release()
+    def _terminate(self) -> None:
+        """Stop the actor and the reader.
+
+        The task that serves the connection then closes the socket.
+        """
+        if not self._is_closed:
+            self._is_closed = True
+            self.exclusive_queues.close()
+            self._release_resources()
             self.ref.close()
             self._hang_up()
 
-    async def give_up(self) -> None:
-        """Return everything after a crash of this actor, and tell the client if it can be told.
+    async def clean_up_after_crash(self) -> None:
+        """Release the client's resources after this actor crashed, and try to notify it.
 
-        Whatever it died of may happen again here: what fails is passed over, and what the queues
-        know of this connection is returned without its channels' help.
+        The same bug may strike again here, so errors are skipped. The queues then remove this
+        connection's consumers without help from its channels.
         """
-        self._is_over = self._has_crashed = True
-        self.exclusive_queues.end()
+        self._is_closed = self._has_crashed = True
+        self.exclusive_queues.close()
         while self._channels or self.exclusive_queues:
             try:
-                self._release()
-            except Exception:  # each turn takes out the channel that it fails at
+                self._release_resources()
+            # Each attempt removes the channel that failed, so this loop ends.
+            except Exception:
                 log.exception(
                     "could not clean up a client's channel after an error in Leveret; please "
                     "report the stack trace",
                     extra={"connection": self.session.name},
                 )
         self.services.directory.forget_connection(self.ref)
-        with trio.move_on_after(CLOSE_WITHIN_S), suppress(*GONE):
+        with trio.move_on_after(CLOSE_TIMEOUT_S), suppress(*DISCONNECT_ERRORS):
             await self._stream.send_all(self._protocol.fail(errors.internal_error()))
 
-    def _channel_of(self, run: PublishRun) -> Channel | None:
-        channel = self._channels.get(run.channel)
-        return channel if channel is not None and channel.epoch == run.epoch else None
+    def _channel_of(self, batch: PublishBatch) -> Channel | None:
+        channel = self._channels.get(batch.channel)
+        return channel if channel is not None and channel.epoch == batch.epoch else None
 
-    # Unfinished messages
+    # Partial messages
 
-    def _look_later(self) -> None:
-        self.services.timers.after(LOOK_EVERY_S, self.ref, LookAtMessage())
+    def _schedule_stall_check(self) -> None:
+        self.services.timers.send_after(STALL_CHECK_INTERVAL_S, self.ref, CheckForStall())
 
-    def _look_at_message(self) -> None:
-        """Give up a client that began a message and does not go on with it."""
+    def _check_for_stall(self) -> None:
+        """Disconnect a client that has stopped in the middle of sending a message."""
         is_stalled = self.flow.is_stalled()
         if is_stalled:
             self._fail(errors.connection_forced("a message was begun, and nothing more of it came"))
         elif is_stalled is not None:
-            self._look_later()
+            self._schedule_stall_check()
 
     # Heartbeats and alarms
 
-    async def _send_heartbeats(self, every_s: float) -> None:
+    async def _send_heartbeats(self, interval_s: float) -> None:
         while True:
-            await trio.sleep(every_s)
-            tell(self.ref, Beat())
+            await trio.sleep(interval_s)
+            tell(self.ref, SendHeartbeat())
 
-    async def _watch_silence(self, every_s: float, *, sends_heartbeats: bool = False) -> None:
-        """Disconnect the client if it is silent at six checks in a row (see `Flow.is_silent`).
+    async def _monitor_heartbeats(
+        self, interval_s: float, *, sends_heartbeats: bool = False
+    ) -> None:
+        """Disconnect the client if it has sent nothing at six checks in a row.
 
         This is a separate task, because the actor may be stuck sending to a client that is gone.
         """
-        await trio.sleep(every_s)
-        while not self.flow.is_silent():
+        await trio.sleep(interval_s)
+        while not self.flow.has_missed_heartbeats():
             if sends_heartbeats:
-                tell(self.ref, Beat())
-            await trio.sleep(every_s)
+                tell(self.ref, SendHeartbeat())
+            await trio.sleep(interval_s)
         log.warning(
             "missed heartbeats from client: closing its connection",
             extra={"connection": self.session.name},
         )
-        self._give_up_client()
+        self._abort()
 
-    def _give_up_client(self) -> None:
+    def _abort(self) -> None:
         """End the connection, even while a send is waiting for the client."""
-        self._sending.give_up()
-        tell(self.ref, HungUp())
+        self._writer.abort()
+        tell(self.ref, ClientDisconnected())
 
-    def _watch_unsent(self) -> None:
-        if not self._unsent.is_running:
-            self._unsent.is_running = True
-            self.beside(self._unsent.run())
+    def _start_slow_reader_monitor(self) -> None:
+        if not self._slow_reader_monitor.is_running:
+            self._slow_reader_monitor.is_running = True
+            self.start_background(self._slow_reader_monitor.run())
 
     def _unsent_bytes(self) -> int:
-        """Return the size of the deliveries that wait because the client doesn't take them."""
+        """Return the size of the deliveries that wait because the client isn't reading."""
         if not self._is_sending:
             return 0
         queued = (one.records for one in self.ref.peek() if isinstance(one, Deliver))
         return max(self._written_bytes + sum(sum(map(len, one)) for one in queued), 1)
 
-    def _is_held(self) -> bool:
-        """Whether an alarm has this publisher wait."""
-        return self.flow.publishes and self._blocked_reason is not None
+    def _is_blocked_by_alarm(self) -> bool:
+        """Return whether this client is a publisher and an alarm is active."""
+        return self.flow.is_publisher and self._blocked_reason is not None
 
-    def _tell_blocked(self) -> None:
-        """Tell a publisher of alarms, and stop reading it; others are left in peace."""
-        blocks = self._is_held()
-        self.flow.block(blocked=blocks)
-        if blocks == self._told_blocked or not self.session.can_block:
+    def _update_blocked(self) -> None:
+        """Block or unblock the client according to the current alarm, and notify it.
+
+        Only clients that have published are blocked.
+        """
+        blocks = self._is_blocked_by_alarm()
+        self.flow.set_blocked(blocked=blocks)
+        if blocks == self._has_sent_blocked or not self.session.supports_blocked_notify:
             return
-        self._told_blocked = blocks
+        self._has_sent_blocked = blocks
         self.on_blocked(self._blocked_reason if blocks else None)

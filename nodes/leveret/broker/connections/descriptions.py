@@ -1,4 +1,4 @@
-"""What a connection tells of itself to an operator."""
+"""Descriptions of connections, for the management API."""
 
 from __future__ import annotations
 
@@ -7,7 +7,11 @@ from typing import TYPE_CHECKING, Literal
 import msgspec
 
 from leveret.actors import Request
-from leveret.broker.channels.descriptions import ChannelDescription, ConsumerDescription, describe
+from leveret.broker.channels.descriptions import (
+    ChannelDescription,
+    ConsumerDescription,
+    describe_channel,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -15,20 +19,20 @@ if TYPE_CHECKING:
     from leveret.broker.channels.state import ChannelState
 
 ConnectionState = Literal["running", "blocked", "closing"]
-"""blocked: it publishes, and an alarm has it wait."""
+"""A connection's state. "blocked" means that an alarm has stopped the client's publishing."""
 
 
 class LinkDescription(msgspec.Struct, frozen=True, kw_only=True):
-    """A link of AMQP 1.0. Most names are those of RabbitMQ's HTTP API."""
+    """The description of an AMQP 1.0 link. Most field names match RabbitMQ's HTTP API."""
 
     channel_number: int
-    """Of its session."""
+    """The channel number of the link's session."""
     handle: int
     link_name: str
     is_outgoing: bool
-    """The client receives messages on it."""
+    """Whether the client receives messages on this link."""
     address: str | None
-    """None if each message names its own target."""
+    """The link's address, or None if each message names its own target."""
     credit: int
     delivery_count: int
     unsettled: int
@@ -43,29 +47,35 @@ class ConnectionDescription(msgspec.Struct, frozen=True):
     links: list[LinkDescription]
 
 
-class Describe(Request[ConnectionDescription]):
-    """To a connection: tell what it has; answered between two batches, so not while it sends."""
+class DescribeConnection(Request[ConnectionDescription]):
+    """A request for a connection's description.
+
+    The connection can't reply while it is blocked sending to its client.
+    """
 
     def __init__(self) -> None:
         super().__init__()
         self.links: list[LinkDescription] = []
-        """A connection of AMQP 1.0 fills it before it answers."""
+        """The connection's AMQP 1.0 links, which such a connection fills in before it replies."""
 
-    def answer_for(
+    def reply_with(
         self,
         channels: Iterable[ChannelState],
         *,
         is_open: bool,
-        is_held: bool,
-        more: Iterable[ConsumerDescription] = (),
+        is_blocked: bool,
+        extra_consumers: Iterable[ConsumerDescription] = (),
     ) -> None:
-        """Answer with what `channels` have.
+        """Reply with a description of the connection and its `channels`.
 
-        is_open: nobody has asked for the end. is_held: an alarm has the client wait.
-        more: consumers that belong to no channel; they are listed with the first one.
+        is_open: neither side has started to close.
+        is_blocked: an alarm has stopped the client.
+        extra_consumers: consumers without a channel, which are listed under the first one.
         """
-        state: ConnectionState = "closing" if not is_open else "blocked" if is_held else "running"
-        described = [describe(channel) for channel in channels]
+        state: ConnectionState = (
+            "closing" if not is_open else "blocked" if is_blocked else "running"
+        )
+        described = [describe_channel(channel) for channel in channels]
         if described:
-            described[0].consumers.extend(more)
+            described[0].consumers.extend(extra_consumers)
         self.reply(ConnectionDescription(state, described, self.links))

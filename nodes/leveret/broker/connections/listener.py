@@ -1,4 +1,4 @@
-"""The edge where clients come in: accepting, the handshake, and the reader of each connection."""
+"""Accepts client connections, runs their handshakes, and keeps track of them."""
 
 from __future__ import annotations
 
@@ -13,33 +13,33 @@ from typing import Any, NamedTuple
 import trio
 
 from leveret.actors import Ref, tell
-from leveret.broker.clients.flow import Flow
-from leveret.broker.clients.services import Services
+from leveret.broker.clients.flow_control import FlowControl
+from leveret.broker.clients.services import BrokerServices
 from leveret.broker.clients.session import Session
-from leveret.broker.draining import drain
-from leveret.broker.publishing.budget import Budget
+from leveret.broker.drain import drain_node
+from leveret.broker.publishing.budget import InFlightBudget
 from leveret.catalog.commands import Deleted, Event, Restored
 from leveret.catalog.model import User, VirtualHost
-from leveret.transport import Sockets
+from leveret.transport import SocketFactory
 
-from .accepting import accept_all
-from .beginning import Beginning, HandshakeFailed
-from .certificates import BY_DISTINGUISHED_NAME, LoginFrom, user_of
+from .accept_loop import accept_connections
+from .certificates import BY_DISTINGUISHED_NAME, UserNameSource, user_from_certificate
 from .codec import Codec
-from .dialect import Dialect
-from .greeting import Greeting
-from .insecure import reason_of
-from .line import Line, tell_of_end
+from .connection_limiter import ConnectionLimiter
+from .login import HandshakeFailed, LoginBase
 from .messages import Blocked, Shutdown
-from .places import Places
-from .serving import serve
-from .sockets import GONE, ClientStream, TcpStream, TlsStream
+from .peer_info import PeerInfo, publish_closed_event
+from .protocol_handler import ProtocolHandler
+from .reader import serve_connection
+from .server_info import ServerInfo
+from .sockets import DISCONNECT_ERRORS, ClientStream, TcpStream, TlsStream
+from .tls_errors import describe_handshake_error
 
 log = logging.getLogger(__name__)
 
 
 class ListenerConfig:
-    """Limits of the edge; see the node's configuration for their meaning."""
+    """The listener's limits and timeouts. The node's configuration documents each one."""
 
     def __init__(
         self,
@@ -52,7 +52,7 @@ class ListenerConfig:
         in_flight_bytes_max: int,
         in_flight_bytes_total: int,
         backlog: int,
-        login_from: LoginFrom = BY_DISTINGUISHED_NAME,
+        login_from: UserNameSource = BY_DISTINGUISHED_NAME,
     ) -> None:
         self.handshake_timeout_s = handshake_timeout_s
         self.tls_handshake_timeout_s = tls_handshake_timeout_s
@@ -65,101 +65,103 @@ class ListenerConfig:
         self.login_from = login_from
 
 
-class Client(NamedTuple):
-    """A client that has logged in; the places are host and port of its side and of ours."""
+class ConnectedClient(NamedTuple):
+    """A logged-in client. `peer` and `local` are the (host, port) of the two ends."""
 
     session: Session
     ref: Ref[object]
     peer: tuple[str, int]
-    here: tuple[str, int]
+    local: tuple[str, int]
     is_tls: bool
-    flow: Flow
+    flow: FlowControl
 
     def close(self, reason: str) -> None:
-        """Close its connection, and tell it the reason."""
+        """Close the client's connection, and send it the reason."""
         tell(self.ref, Shutdown(reason))
 
 
 class Listener:
-    """All client connections of a node."""
+    """Accepts and keeps track of all client connections of a node."""
 
     def __init__(
         self,
-        services: Services,
-        greeting: Greeting,
+        services: BrokerServices,
+        server_info: ServerInfo,
         config: ListenerConfig,
         *,
-        sockets: Sockets = trio.socket,
+        sockets: SocketFactory = trio.socket,
     ) -> None:
         self._services = services
-        self._greeting = greeting
+        self._server_info = server_info
         self._config = config
         self._sockets = sockets
-        self._connections: dict[int, Client] = {}
-        self._number = 0
-        self.places = Places(config.connections_max, config.unauthenticated_max)
+        self._connections: dict[int, ConnectedClient] = {}
+        self._last_connection_number = 0
+        self.connection_limiter = ConnectionLimiter(
+            config.connections_max, config.unauthenticated_max
+        )
         self._is_closing = False
         self._blocked_reason: str | None = None
-        self.budget = Budget(config.in_flight_bytes_total)
+        self.budget = InFlightBudget(config.in_flight_bytes_total)
 
     @property
     def connections(self) -> int:
-        """How many clients are connected."""
+        """The number of connected clients."""
         return len(self._connections)
 
     @property
     def consumers(self) -> int:
-        """How many consumers they have."""
+        """The total number of consumers on these connections."""
         return self._services.counters.consumers
 
-    def next_number(self) -> int:
-        """Return a new session number, which also identifies the owner of exclusive queues."""
-        self._number += 1
-        return self._number
+    def next_connection_number(self) -> int:
+        """Return a new connection number, which also identifies the owner of exclusive queues."""
+        self._last_connection_number += 1
+        return self._last_connection_number
 
-    def clients(self) -> list[Client]:
-        """Return the clients that are connected, in the order in which they came."""
+    def clients(self) -> list[ConnectedClient]:
+        """Return the connected clients, oldest first."""
         return list(self._connections.values())
 
     async def bind(self, host: str, port: int) -> trio.socket.SocketType:
-        """Return a socket bound to an address; clients are refused until `serve` listens on it.
+        """Return a socket bound to an address. It accepts no clients until `serve` is called.
 
         Raises:
-            OSError: the address is in use or not ours.
+            OSError: the address is in use or doesn't belong to this machine.
         """
         infos = await self._sockets.getaddrinfo(
             host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
         )
         family, kind, protocol, _, address = infos[0]
-        listening = self._sockets.socket(family, kind, protocol)
+        listening_socket = self._sockets.socket(family, kind, protocol)
         try:
-            listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            await listening.bind(address)
+            listening_socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            await listening_socket.bind(address)
         except BaseException:
-            listening.close()
+            listening_socket.close()
             raise
-        return listening
+        return listening_socket
 
     async def serve(
         self,
-        listening: trio.socket.SocketType,
+        listening_socket: trio.socket.SocketType,
         *,
-        dialect: Dialect,
+        handler: ProtocolHandler,
         tls: Callable[[], ssl.SSLContext] | None = None,
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
-        """Listen on a bound socket and serve clients, until it is closed and they are gone.
+        """Serve clients on a bound socket, until it is closed and they have disconnected.
 
-        tls: gives what the next client is shown and asked for; None: without TLS.
+        tls: returns the TLS context for each new client. None disables TLS.
         """
-        listening.listen(self._config.backlog)
+        listening_socket.listen(self._config.backlog)
         task_status.started()
         async with trio.open_nursery() as nursery:
 
-            def take(
-                client: trio.socket.SocketType, address: tuple[str, int], turn: trio.Event
+            def on_accept(
+                client: trio.socket.SocketType, address: tuple[str, int], may_start: trio.Event
             ) -> None:
-                if self.places.is_full:
+                if self.connection_limiter.is_full:
                     log.warning(
                         "refused a client, because the node has no room for more connections; "
                         "see limits.connections",
@@ -168,48 +170,48 @@ class Listener:
                     client.close()
                     return
                 nursery.start_soon(
-                    self._serve_client,
+                    self._serve_client_safely,
                     client,
                     address,
-                    turn,
+                    may_start,
                     None if tls is None else tls(),
-                    dialect,
+                    handler,
                 )
 
-            await accept_all(listening, take)
+            await accept_connections(listening_socket, on_accept)
 
-    def _handshake(
+    def _make_login(
         self,
-        dialect: Dialect,
+        handler: ProtocolHandler,
         stream: ClientStream,
         protocol: Codec,
         *,
         is_loopback: bool,
         address: str,
         name: str,
-        certified: Callable[[], str] | None,
-        told: Callable[[str, str, str | None], None] | None = None,
-    ) -> Beginning[Any]:
-        return dialect.beginning(
+        certificate_user: Callable[[], str] | None,
+        on_attempt: Callable[[str, str, str | None], None] | None = None,
+    ) -> LoginBase[Any]:
+        return handler.make_login(
             stream,
             protocol,
-            greeting=self._greeting,
+            server_info=self._server_info,
             access=self._services.access,
-            tallies=self._services.directory.tallies,
+            connection_counts=self._services.directory.connection_counts,
             is_loopback=is_loopback,
             address=address,
             name=name,
-            certified=certified,
-            told=told,
+            certificate_user=certificate_user,
+            on_attempt=on_attempt,
         )
 
-    async def _log_in(self, handshake: Beginning[Any]) -> tuple[Session, list[Any]]:
-        """Return who the client is, and what it sent ahead."""
+    async def _log_in(self, handshake: LoginBase[Any]) -> tuple[Session, list[Any]]:
+        """Run a login with a timeout. Return the session and the events that followed the login."""
         with trio.fail_after(self._config.handshake_timeout_s):
-            return await handshake.run(self.next_number())
+            return await handshake.run(self.next_connection_number())
 
-    def block(self, reason: str | None) -> None:
-        """Tell all connections that alarms began (why) or ended (None)."""
+    def set_blocked(self, reason: str | None) -> None:
+        """Notify all connections that alarms are active (`reason`) or have cleared (None)."""
         if reason != self._blocked_reason:
             self._blocked_reason = reason
             self.budget.is_memory_low = "memory" in (reason or "")
@@ -217,187 +219,210 @@ class Listener:
                 tell(client.ref, Blocked(reason))
 
     async def close_all(self, reason: str) -> None:
-        """Close all connections in the protocol's words, and wait for their ends.
+        """Close all connections with a protocol-level error, and wait until they end.
 
-        Who has not logged in yet is hung up on then: nothing is left that would serve it.
+        Clients that are still logging in are disconnected when their login finishes.
         """
         self._is_closing = True
-        await drain(self._services.directory)
+        await drain_node(self._services.directory)
         clients = self.clients()
         for client in clients:
             client.close(reason)
         for client in clients:
-            await client.ref.stopped()
+            await client.ref.wait_stopped()
 
-    def catalog_changed(self, event: Event) -> None:
-        """Close the connections whose user or virtual host the catalog has no more."""
+    def on_catalog_changed(self, event: Event) -> None:
+        """Close the connections whose user or virtual host has been deleted."""
         match event:
             case Deleted(User() | VirtualHost()) | Restored():
                 for client in self._connections.values():
-                    self._close_if_gone(client)
+                    self._close_if_user_or_vhost_deleted(client)
 
-    def _close_if_gone(self, client: Client) -> None:
+    def _close_if_user_or_vhost_deleted(self, client: ConnectedClient) -> None:
         model, session = self._services.catalog.model, client.session
         if model.vhost(session.vhost) is None:
             client.close(f"vhost '{session.vhost}' is deleted")
         elif model.user(session.user) is None:
             client.close(f"user '{session.user}' is deleted")
 
-    async def _serve_client(
+    async def _serve_client_safely(
         self,
         client: trio.socket.SocketType,
         address: tuple[str, int],
-        turn: trio.Event,
+        may_start: trio.Event,
         tls: ssl.SSLContext | None,
-        dialect: Dialect,
+        handler: ProtocolHandler,
     ) -> None:
         try:
-            await self._converse(client, address, turn, tls, dialect)
-        except Exception:  # a bug ends this connection, not the node
+            await self._serve_socket(client, address, may_start, tls, handler)
+        except Exception:  # A bug should close only this connection, not stop the node.
             log.exception(
                 "an error in Leveret ended a client's connection; please report the stack trace",
                 extra={"client": address[0]},
             )
         finally:
-            client.close()  # also where the node ends at once
+            client.close()  # This also runs when the node's task is cancelled.
 
-    def _converse(
+    def _serve_socket(
         self,
         client: trio.socket.SocketType,
         address: tuple[str, int],
-        turn: trio.Event,
+        may_start: trio.Event,
         tls: ssl.SSLContext | None,
-        dialect: Dialect,
+        handler: ProtocolHandler,
     ) -> Awaitable[None]:
-        """Return what is to be awaited: a coroutine more is a call more at each wake-up."""
+        """Return the coroutine that serves a client's socket.
+
+        This function isn't async, which saves one stack frame each time the coroutine resumes.
+        """
 
         async def connect(name: str) -> tuple[ClientStream, Callable[[], str] | None]:
-            await turn.wait()
+            await may_start.wait()
             if tls is None:
                 return TcpStream(client), None
-            has_heard = False
+            has_received_data = False
             secured = TlsStream(client, tls)
             try:
                 with trio.fail_after(self._config.tls_handshake_timeout_s):
-                    has_heard = bool(await client.recv(1, socket.MSG_PEEK))
-                    await secured.shake_hands()
-            except (trio.TooSlowError, *GONE) as error:
-                _log_unfinished(name, error, has_heard=has_heard)
+                    has_received_data = bool(await client.recv(1, socket.MSG_PEEK))
+                    await secured.do_handshake()
+            except (trio.TooSlowError, *DISCONNECT_ERRORS) as error:
+                _log_failed_handshake(name, error, has_received_data=has_received_data)
                 raise HandshakeFailed from None
             if tls.verify_mode is ssl.CERT_NONE:
                 return secured, None
-            return secured, partial(user_of, secured.certificate, self._config.login_from)
+            return secured, partial(
+                user_from_certificate, secured.certificate, self._config.login_from
+            )
 
-        line = Line(dialect, _place(address), _place(client.getsockname()), tls is not None)
-        return self._take(connect, line, is_loopback=_is_loopback(address[0]))
+        peer_info = PeerInfo(
+            handler, _host_and_port(address), _host_and_port(client.getsockname()), tls is not None
+        )
+        return self._log_in_and_serve(connect, peer_info, is_loopback=_is_loopback(address[0]))
 
     async def serve_stream(
         self,
         stream: ClientStream,
         peer: tuple[str, int],
-        here: tuple[str, int],
-        dialect: Dialect,
+        local: tuple[str, int],
+        handler: ProtocolHandler,
         *,
         is_loopback: bool,
         is_tls: bool,
         certificate: bytes | None,
         on_login: Callable[[], None],
     ) -> None:
-        """Serve a client that came by another server of this node, until it is gone.
+        """Serve a client that another server of this node accepted, until it disconnects.
 
-        is_loopback: it is on this machine, so that those may log in who may from there alone.
-        certificate: the client's, verified, in DER form.
-        on_login: called once its user is known.
+        is_loopback: the client is on this machine, so loopback-only users may log in.
+        certificate: the client's verified certificate, in DER form.
+        on_login: called after a successful login.
         """
 
         async def connect(_: str) -> tuple[ClientStream, Callable[[], str] | None]:
             if certificate is None:
                 return stream, None
-            return stream, partial(user_of, certificate, self._config.login_from)
+            return stream, partial(user_from_certificate, certificate, self._config.login_from)
 
-        line = Line(dialect, peer, here, is_tls)
-        await self._take(connect, line, is_loopback=is_loopback, on_login=on_login)
+        peer_info = PeerInfo(handler, peer, local, is_tls)
+        await self._log_in_and_serve(connect, peer_info, is_loopback=is_loopback, on_login=on_login)
 
-    async def _take(
+    async def _log_in_and_serve(
         self,
         connect: Callable[[str], Awaitable[tuple[ClientStream, Callable[[], str] | None]]],
-        line: Line,
+        peer_info: PeerInfo,
         *,
         is_loopback: bool,
         on_login: Callable[[], None] = lambda: None,
     ) -> None:
-        """Let a client in, and serve it until it is gone.
+        """Log a client in, and serve it until it disconnects.
 
-        connect: gives the stream, and what names the user in the client's certificate.
+        connect: returns the stream, and a function that gives the user name in the client's
+            certificate.
         """
-        name, dialect = line.name, line.dialect
-        handshake: Beginning[Any] | None = None
+        name, handler = peer_info.name, peer_info.handler
+        handshake: LoginBase[Any] | None = None
         try:
-            with self.places.stranger() as place:
-                stream, certified = await connect(name)
+            with self.connection_limiter.unauthenticated_slot() as login_scope:
+                stream, certificate_user = await connect(name)
                 with trio.fail_after(self._config.handshake_timeout_s):
-                    dialect, begun = await dialect.of(stream)
-                line = line._replace(dialect=dialect)
-                protocol = dialect.codec(self._config.message_size_max)
-                handshake = self._handshake(
-                    dialect,
+                    handler, initial_data = await handler.detect_protocol(stream)
+                peer_info = peer_info._replace(handler=handler)
+                protocol = handler.make_codec(self._config.message_size_max)
+                handshake = self._make_login(
+                    handler,
                     stream,
                     protocol,
                     is_loopback=is_loopback,
-                    address=line.peer[0],
+                    address=peer_info.peer[0],
                     name=name,
-                    certified=certified,
-                    told=partial(line.tell_of_login, self._services.directory.news),
+                    certificate_user=certificate_user,
+                    on_attempt=partial(
+                        peer_info.publish_login_event, self._services.directory.events
+                    ),
                 )
-                handshake.begun, handshake.bytes_max = begun, dialect.login_bytes_max
-                session, ahead = await self._log_in(handshake)
-            if place.cancelled_caught:
+                handshake.initial_data, handshake.bytes_max = initial_data, handler.login_bytes_max
+                session, early_events = await self._log_in(handshake)
+            if login_scope.cancelled_caught:
                 return
         except HandshakeFailed:
             return
-        except (trio.TooSlowError, *GONE) as error:
-            if handshake is not None and handshake.is_being_checked:
+        except (trio.TooSlowError, *DISCONNECT_ERRORS) as error:
+            if handshake is not None and handshake.is_checking_password:
                 log.warning(
                     "refused a login, because the node could not check the password in time. Too "
                     "many clients are logging in at once",
                     extra={"connection": name, "setting": "amqp.handshake_timeout_s"},
                 )
                 return
-            _log_unfinished(name, error, has_heard=handshake is not None and handshake.has_heard)
+            _log_failed_handshake(
+                name, error, has_received_data=handshake is not None and handshake.has_received_data
+            )
             return
         if self._is_closing:
-            self._services.directory.tallies.leave(session.number)
+            self._services.directory.connection_counts.remove_connection(session.number)
             return
         on_login()
-        news = self._services.directory.news
+        events = self._services.directory.events
         try:
-            line.tell_of_beginning(news, session, frame_max=protocol.frame_max)
-            with self.places.known():
-                await self._serve_session(line, session, ahead, protocol, stream)
+            peer_info.publish_created_event(events, session, frame_max=protocol.frame_max)
+            with self.connection_limiter.authenticated_slot():
+                await self._serve_session(peer_info, session, early_events, protocol, stream)
         finally:
-            self._services.directory.tallies.leave(session.number)
-            tell_of_end(news, session)
+            self._services.directory.connection_counts.remove_connection(session.number)
+            publish_closed_event(events, session)
 
     async def _serve_session(
         self,
-        line: Line,
+        peer_info: PeerInfo,
         session: Session,
-        ahead: list[Any],
+        early_events: list[Any],
         protocol: Codec,
         stream: ClientStream,
     ) -> None:
-        flow = Flow(self._config.in_flight_bytes_max, budget=self.budget)
+        flow = FlowControl(self._config.in_flight_bytes_max, budget=self.budget)
 
-        def arrived(ref: Ref[object]) -> None:
-            client = Client(session, ref, line.peer, line.here, line.is_tls, flow)
+        def on_started(ref: Ref[object]) -> None:
+            client = ConnectedClient(
+                session, ref, peer_info.peer, peer_info.local, peer_info.is_tls, flow
+            )
             self._connections[session.number] = client
-            self._close_if_gone(client)  # it may have lost its place while it came in
+            self._close_if_user_or_vhost_deleted(
+                client
+            )  # The user or virtual host may have been deleted during the login.
             if self._blocked_reason is not None:
                 tell(ref, Blocked(self._blocked_reason))
 
         try:
-            await serve(
-                line.dialect, session, ahead, protocol, stream, flow, self._services, arrived
+            await serve_connection(
+                peer_info.handler,
+                session,
+                early_events,
+                protocol,
+                stream,
+                flow,
+                self._services,
+                on_started,
             )
         finally:
             self._connections.pop(session.number, None)
@@ -405,15 +430,16 @@ class Listener:
         log.info("client disconnected", extra={"connection": session.name})
 
 
-def _log_unfinished(name: str, error: BaseException, *, has_heard: bool) -> None:
-    """Log a handshake that came to no end.
+def _log_failed_handshake(name: str, error: BaseException, *, has_received_data: bool) -> None:
+    """Log an incomplete handshake.
 
-    Load balancers connect to see whether the port is open, and say nothing.
+    A client that sent nothing is logged at debug level, because load balancers probe ports that
+    way.
     """
     log.log(
-        logging.WARNING if has_heard else logging.DEBUG,
+        logging.WARNING if has_received_data else logging.DEBUG,
         "a client did not complete its login",
-        extra={"connection": name, "reason": reason_of(error)},
+        extra={"connection": name, "reason": describe_handshake_error(error)},
     )
 
 
@@ -426,7 +452,7 @@ def _is_loopback(host: str) -> bool:
     return (mapped or address).is_loopback
 
 
-def _place(address: object) -> tuple[str, int]:
+def _host_and_port(address: object) -> tuple[str, int]:
     match address:
         case (str(host), int(port), *_):
             return host, port

@@ -1,4 +1,4 @@
-"""What the reader, the node and its own tasks tell a connection."""
+"""The actor messages that a connection gets from its reader, its tasks and the node."""
 
 from __future__ import annotations
 
@@ -6,26 +6,27 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 
-class Received:
-    """From the reader: what the client sent.
+class EventsReceived:
+    """An actor message that carries events decoded from the client's input.
 
-    queued_bytes: what its flow counts for it, if it had to wait. is_taken: it is handled.
+    queued_bytes: the size that flow control charged for the events, if they had to wait.
+    is_handled: set once the actor has handled the events.
     """
 
-    __slots__ = ("events", "is_taken", "queued_bytes")
+    __slots__ = ("events", "is_handled", "queued_bytes")
 
     def __init__(self, events: list[Any]) -> None:
         self.events = events
         self.queued_bytes = 0
-        self.is_taken = False
+        self.is_handled = False
 
 
-class HungUp:
-    """From the reader: the socket is closed, or silent for too long."""
+class ClientDisconnected:
+    """An actor message saying that the socket has closed or the client has timed out."""
 
 
 class Blocked:
-    """From the node: alarms began (with the reason) or all ended (None)."""
+    """An actor message saying that an alarm has started, or that all alarms have ended (None)."""
 
     __slots__ = ("reason",)
 
@@ -34,7 +35,7 @@ class Blocked:
 
 
 class Shutdown:
-    """From the node: close this connection, and tell the client the reason."""
+    """An actor message that asks a connection to close and to send its client the reason."""
 
     __slots__ = ("reason",)
 
@@ -42,27 +43,27 @@ class Shutdown:
         self.reason = reason
 
 
-class Beat:
-    """From the actor's watch: half a heartbeat interval has passed."""
+class SendHeartbeat:
+    """An actor message that asks a connection to send a heartbeat to its client."""
 
 
-class LookAtMessage:
-    """From the timer: see whether an unfinished message makes progress."""
+class CheckForStall:
+    """A timer message that asks a connection to check the progress of a partly received message."""
 
 
-class Opened:
-    """From the gate: what waited for the disk may go."""
+class OutputReleased:
+    """An actor message saying that output that waited for a disk sync can now be sent."""
 
 
-class Broken:
-    """From the reader, or a task of the actor: a bug ended it, and the conversation with it."""
+class TaskCrashed:
+    """An actor message saying that one of the connection's tasks crashed, so it must close."""
 
 
-class CloseNow:
-    """From the timer: the client had its time to answer the close."""
+class CloseTimeout:
+    """A timer message saying that the time allowed for closing the connection has run out."""
 
 
-class Call(NamedTuple):
-    """Makes the actor call a function, on behalf of a task that runs outside the actor."""
+class CallInActor(NamedTuple):
+    """An actor message that lets a background task run a function inside the connection's actor."""
 
     function: Callable[[], None]

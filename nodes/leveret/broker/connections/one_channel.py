@@ -1,7 +1,7 @@
-"""The actor of a connection whose protocol knows no channels: all that its client says is on one.
+"""The connection actor for protocols without channels, which use one channel internally.
 
-What must wait (a queue that is declared, a consumer) runs as *work* beside the actor, like a
-channel's operations, and what the client says behind it waits for it.
+A request that has to wait, such as declaring a queue, runs as background *work* outside the actor.
+The client's later requests wait until that work has finished.
 """
 
 from __future__ import annotations
@@ -11,35 +11,42 @@ from functools import partial
 from itertools import accumulate
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
 
-from leveret.actors import EndBatch, EndSlice, Pacer, is_slice_over, tell
+from leveret.actors import EndBatch, EndSlice, Pacer, is_time_slice_used_up, tell
 from leveret.amqp import errors
 from leveret.amqp.errors import ProtocolError
 from leveret.broker.channels.channel import Channel
-from leveret.broker.channels.confirms import Confirms
-from leveret.broker.channels.operations.asking import error_of
+from leveret.broker.channels.confirms import ConfirmTracker
+from leveret.broker.channels.operations.requests import to_amqp_error
 from leveret.broker.queues.messages import Deliver, QueueFailed
 from leveret.catalog.catalog import ChangeRefused
 
-from .answers import Answers
-from .connection import BATCH_BYTES_MAX, EVENT_BYTES, MANY, ConnectionActor
-from .messages import HungUp
+from .connection import (
+    EVENT_COST_BYTES,
+    FLUSH_THRESHOLD_BYTES,
+    FLUSH_THRESHOLD_MESSAGES,
+    ConnectionActor,
+)
+from .messages import ClientDisconnected
+from .publish_acks import PendingPublishAcks
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
     from leveret.broker.channels.confirms import Confirm
-    from leveret.broker.channels.transaction import End
+    from leveret.broker.channels.transaction import AckOutcome
 
     from .codec import Codec
-    from .conversation import Conversation
+    from .context import ConnectionContext
 
-    Then = Callable[[], None]
-    """What the actor does when work is done."""
+    WorkCallback = Callable[[], None]
+    """A callback that the actor runs when background work has finished."""
 
-CHANNEL: Final = 1
-"""The one channel of a connection."""
-CONVERTED_BYTES: Final = 16 * 1024
-"""Messages are converted in parts of this size; a larger message is a part by itself."""
+ONLY_CHANNEL: Final = 1
+"""The number of the connection's only channel."""
+CONVERSION_SLICE_BYTES: Final = 16 * 1024
+"""The amount of message data that is converted to the client's protocol in one step.
+
+A larger message is converted in a step of its own."""
 
 
 D = TypeVar("D", bound="Decoder")
@@ -47,18 +54,18 @@ T = TypeVar("T")
 
 
 class Decoder(Protocol):
-    """What makes a client's octets into packets, or frames, or whatever its protocol has."""
+    """Splits a client's bytes into its protocol's packets or frames."""
 
     @property
     def unfinished_bytes(self) -> int:
-        """See `Codec`."""
+        """The total size of the packets that have been only partly received."""
 
     def receive(self, data: bytes) -> list[Any]:
-        """Return what `data` ends, in order; never raises."""
+        """Decode `data` and return the packets that it completes. Never raises."""
 
 
 class OneChannelCodec(Generic[D]):
-    """What the listener's reader and the connection's actor ask of such a protocol."""
+    """Adapts a `Decoder` to the `Codec` interface of the reader and the actor."""
 
     frame_max = 0
 
@@ -67,245 +74,265 @@ class OneChannelCodec(Generic[D]):
 
     @property
     def unfinished_bytes(self) -> int:
-        """See `Codec`."""
+        """The total size of the packets that have been only partly received."""
         return self.decoder.unfinished_bytes
 
     def receive_data(self, data: bytes) -> list[Any]:
-        """Return what `data` ends; the listener passes it on and looks at none."""
+        """Decode `data` into packets, which the reader passes on without inspecting them."""
         return self.decoder.receive(data)
 
     def fail(self, error: errors.AmqpError) -> bytes:
-        """Return the octets that end the conversation after a crash."""
+        """Return the bytes that close the connection after a crash."""
         raise NotImplementedError
 
 
-class Worked:
-    """From work beside the actor: it is done, or why it failed."""
+class WorkDone:
+    """An actor message that carries the result of background work: a callback or an error."""
 
-    def __init__(self, outcome: Then | ProtocolError) -> None:
+    def __init__(self, outcome: WorkCallback | ProtocolError) -> None:
         self.outcome = outcome
 
 
-class _Resume:
-    """From the actor itself: take more of the events that waited for work."""
+class _ResumeBacklog:
+    """A message from the actor to itself, to continue processing the backlog of events."""
 
 
-class Ended(Exception):
-    """The connection has ended, and with it what its work is for."""
+class ConnectionEnded(Exception):
+    """The connection has closed, so its background work is abandoned."""
 
 
 class OneChannelConnection(ConnectionActor[Channel], Generic[T]):
-    """See the module; T is what its client's publishes are answered with."""
+    """The base actor for protocols without channels, such as MQTT and STOMP.
 
-    events_at_once = 16
-    finishes_work = False
-    """Work is finished, too, when nothing waits behind it and the client has left."""
+    `T` is the protocol's data for acknowledging a publish to the client.
+    """
 
-    def __init__(self, conversation: Conversation[Codec]) -> None:
-        super().__init__(conversation)
-        self._is_working = False
-        self._worked_bytes = 0
-        """What the event counts that work is done for."""
-        self._waiting: deque[object] = deque()
-        """What came behind the work."""
-        self._answers: Answers[T] = Answers()
-        self._issued = 0
-        """The confirm number of the last message."""
-        self._offered_bytes = 0
+    events_per_slice = 16
+    finishes_work_on_disconnect = False
+    """Whether to finish running background work after a disconnect even if no request is
+    waiting."""
+
+    def __init__(self, context: ConnectionContext[Codec]) -> None:
+        super().__init__(context)
+        self._is_work_running = False
+        self._work_bytes = 0
+        """The bytes that flow control charged for the running work."""
+        self._backlog: deque[object] = deque()
+        """Events that wait for the running work to finish."""
+        self._receipts: PendingPublishAcks[T] = PendingPublishAcks()
+        self._last_confirm_number = 0
+        """The confirm tag of the most recently published message."""
+        self._buffered_bytes = 0
         self._delivery_pacer = Pacer()
 
-    # What a protocol says
+    # Implemented by each protocol
 
-    def _take(self, event: object) -> None:
-        """Do what the client says; `HungUp` comes here, too, behind what waited."""
+    def _handle_input(self, event: object) -> None:
+        """Handle an event from the client.
+
+        A `ClientDisconnected` from the backlog arrives here, too.
+        """
         raise NotImplementedError
 
-    def _refused(self, error: ProtocolError) -> None:
-        """Tell the client why its work failed."""
+    def _on_work_failed(self, error: ProtocolError) -> None:
+        """Send the client the error with which its background request failed."""
         raise NotImplementedError
 
     def _must_wait(self, event: object) -> bool:
-        """Say whether `event` has to wait for the work that is under way."""
+        """Return whether `event` has to wait for the running work."""
         raise NotImplementedError
 
-    def _kept_bytes(self, event: object) -> int:
-        """Return what an event counts while it waits."""
+    def _backlog_bytes(self, event: object) -> int:
+        """Return the size that flow control charges for an event in the backlog."""
         raise NotImplementedError
 
-    def _write_answers(self) -> None:
-        """Write what `_answers` has to say now."""
+    def _write_receipts(self) -> None:
+        """Write the responses to those client requests whose messages have been stored."""
         raise NotImplementedError
 
-    # The rest is the same for all
+    # Shared by all protocols
 
     def receive(self, message: object) -> None:
         """Handle one message."""
         match message:
-            case Worked():
-                self._rests_on_disk = True
-                self._worked(message.outcome)
-            case _Resume():
-                self._take_waiting()
+            case WorkDone():
+                self._needs_sync = True
+                self._on_work_done(message.outcome)
+            case _ResumeBacklog():
+                self._process_backlog()
             case Deliver():
                 self._deliver_in_slices(message)
-            case HungUp() if self._is_working and (self._waiting or self.finishes_work):
-                # Many leave right behind what they say last, which still counts.
-                self._wait(message)
-                self._close_soon()
+            case ClientDisconnected() if self._is_work_running and (
+                self._backlog or self.finishes_work_on_disconnect
+            ):
+                # Many clients disconnect right after their last request, which must still take
+                # effect.
+                self._add_to_backlog(message)
+                self._start_close_timer()
             case _:
                 super().receive(message)
 
-    def weigh(self, events: list[Any], size_bytes: int) -> int:
-        """See `ConnectionActor`."""
-        return sum(map(self._kept_bytes, events))
+    def estimate_memory(self, events: list[Any], size_bytes: int) -> int:
+        """Estimate the memory used by `events`."""
+        return sum(map(self._backlog_bytes, events))
 
     def _deliver_in_slices(self, message: Deliver) -> None:
-        """Write deliveries. What it costs to convert them is up to their publisher."""
+        """Write deliveries in timed slices, because converting them can be expensive."""
         rest: Deliver | None = message
         while rest is not None:
-            is_over = is_slice_over()
-            part, rest, size_bytes = _split(rest)
-            if (is_over and size_bytes >= CONVERTED_BYTES // 8) or self._delivery_pacer.must_wait(
-                size_bytes
-            ):
+            is_over = is_time_slice_used_up()
+            part, rest, size_bytes = _split_delivery(rest)
+            if (
+                is_over and size_bytes >= CONVERSION_SLICE_BYTES // 8
+            ) or self._delivery_pacer.must_wait(size_bytes):
                 for one in filter(None, (rest, part)):
-                    self.ref.put_back(one)
+                    self.ref.push_front(one)
                 raise EndSlice(partial(self._delivery_pacer.wait, size_bytes))
-            channel = self._channels.get(CHANNEL)
-            with self._delivery_pacer.timing(size_bytes):
-                if channel is not None and channel.consuming.deliver(part):
-                    self._offered[CHANNEL] = self._touched[CHANNEL] = channel
-                    self._offered_bytes += size_bytes
-                    if self._offered_bytes >= CONVERTED_BYTES:
-                        self._take_offered()
-        if len(message.sequences) >= MANY or self._written_bytes >= BATCH_BYTES_MAX or is_over:
+            channel = self._channels.get(ONLY_CHANNEL)
+            with self._delivery_pacer.time_slice(size_bytes):
+                if channel is not None and channel.delivery_handler.deliver(part):
+                    self._channels_with_buffered_deliveries[ONLY_CHANNEL] = self._channels_to_flush[
+                        ONLY_CHANNEL
+                    ] = channel
+                    self._buffered_bytes += size_bytes
+                    if self._buffered_bytes >= CONVERSION_SLICE_BYTES:
+                        self._flush_buffered_deliveries()
+        if (
+            len(message.sequences) >= FLUSH_THRESHOLD_MESSAGES
+            or self._written_bytes >= FLUSH_THRESHOLD_BYTES
+            or is_over
+        ):
             raise EndBatch
 
-    def _take_offered(self) -> None:
-        self._offered_bytes = 0
-        super()._take_offered()
+    def _flush_buffered_deliveries(self) -> None:
+        self._buffered_bytes = 0
+        super()._flush_buffered_deliveries()
 
     @property
     def channel(self) -> Channel:
         """The connection's channel.
 
         Raises:
-            Ended: there is none any more.
+            ConnectionEnded: the channel has been closed.
         """
         try:
-            return self._channels[CHANNEL]
+            return self._channels[ONLY_CHANNEL]
         except KeyError:
-            raise Ended from None
+            raise ConnectionEnded from None
 
     @property
-    def _is_open(self) -> bool:
-        return CHANNEL in self._channels
+    def _is_channel_open(self) -> bool:
+        return ONLY_CHANNEL in self._channels
 
-    def _open(self) -> bool:
-        """Open the channel, with confirms; say whether the client may have it."""
+    def _open_only_channel(self) -> bool:
+        """Open the channel in confirm mode. Return False if a limit prevents that."""
         try:
-            self._open_channel(Channel, CHANNEL).publishing.confirms = Confirms()
+            self._open_channel(Channel, ONLY_CHANNEL).publish_handler.confirms = ConfirmTracker()
         except errors.AmqpError as error:
             self._fail(error)
-        return self._is_open
+        return self._is_channel_open
 
-    def _settle_delivery(self, tag: int, end: End = "ack") -> None:
+    def _settle_delivery(self, tag: int, outcome: AckOutcome = "ack") -> None:
         """Acknowledge, reject or requeue a delivery. An error closes the connection."""
-        channel = self._channels.get(CHANNEL)
+        channel = self._channels.get(ONLY_CHANNEL)
         if channel is not None:
-            self._touched[CHANNEL] = channel
+            self._channels_to_flush[ONLY_CHANNEL] = channel
             try:
-                channel.settle(tag, end)
+                channel.settle(tag, outcome)
             except errors.AmqpError as error:
                 channel.fail(error)
 
     def on_confirm(self, channel: int, confirm: Confirm) -> None:
-        """Write the answers that have waited for this confirm."""
-        self._answers.confirmed(
+        """Record a publisher confirm, and write the responses that were waiting for it."""
+        self._receipts.on_confirm(
             confirm.tag,
             multiple=confirm.multiple,
             refused=confirm.refused,
             returned=confirm.returned is not None,
         )
-        self._write_answers()
+        self._write_receipts()
 
     def on_event(self, event: object) -> None:
         """Handle an event, or keep it until the running work has finished."""
-        if self._is_closing or self._is_over:
+        if self._is_closing or self._is_closed:
             return
-        if self._is_working and self._must_wait(event):
-            self._wait(event)
+        if self._is_work_running and self._must_wait(event):
+            self._add_to_backlog(event)
         else:
-            self._take(event)
+            self._handle_input(event)
 
-    def _wait(self, event: object) -> None:
-        self._waiting.append(event)
-        self.flow.enqueue(self._kept_bytes(event))
+    def _add_to_backlog(self, event: object) -> None:
+        self._backlog.append(event)
+        self.flow.charge_queued_input(self._backlog_bytes(event))
 
-    def work(self, work: Coroutine[object, object, Then], *, size_bytes: int = 0) -> None:
-        """Do something beside this actor; what the client says waits until it is done.
+    def start_work(
+        self, work: Coroutine[object, object, WorkCallback], *, size_bytes: int = 0
+    ) -> None:
+        """Run `work` in the background. Later input waits until it is done.
 
-        size_bytes: what is kept for it.
+        size_bytes: the memory to charge to flow control in the meantime.
         """
-        self._is_working, self._worked_bytes = True, size_bytes
-        self.flow.enqueue(size_bytes)
-        self.beside(self._work(work))
+        self._is_work_running, self._work_bytes = True, size_bytes
+        self.flow.charge_queued_input(size_bytes)
+        self.start_background(self._run_work(work))
 
-    async def _work(self, work: Coroutine[object, object, Then]) -> None:
-        outcome: Then | ProtocolError
+    async def _run_work(self, work: Coroutine[object, object, WorkCallback]) -> None:
+        outcome: WorkCallback | ProtocolError
         try:
             outcome = await work
-        except Ended:
+        except ConnectionEnded:
             return
         except ProtocolError as error:
             outcome = error
         except (ChangeRefused, QueueFailed) as error:
-            outcome = error_of(error)
-        tell(self.ref, Worked(outcome))
+            outcome = to_amqp_error(error)
+        tell(self.ref, WorkDone(outcome))
 
-    def _worked(self, outcome: Then | ProtocolError) -> None:
-        self._is_working = False
-        self.flow.dequeue(self._worked_bytes)
-        if self._is_over or not self._is_open:
+    def _on_work_done(self, outcome: WorkCallback | ProtocolError) -> None:
+        self._is_work_running = False
+        self.flow.release_queued_input(self._work_bytes)
+        if self._is_closed or not self._is_channel_open:
             return
-        self._touched[CHANNEL] = self.channel
+        self._channels_to_flush[ONLY_CHANNEL] = self.channel
         if isinstance(outcome, ProtocolError):
-            self._refused(outcome)
+            self._on_work_failed(outcome)
         else:
             outcome()
-        self._take_waiting()
+        self._process_backlog()
 
-    def _take_waiting(self) -> None:
+    def _process_backlog(self) -> None:
         is_first = True
-        while self._waiting and not self._is_working and self._is_open:
-            if self._event_pacer.must_wait(EVENT_BYTES) or (is_slice_over() and not is_first):
-                self.ref.put_back(_Resume())
-                raise EndSlice(partial(self._event_pacer.wait, EVENT_BYTES))
+        while self._backlog and not self._is_work_running and self._is_channel_open:
+            if self._event_pacer.must_wait(EVENT_COST_BYTES) or (
+                is_time_slice_used_up() and not is_first
+            ):
+                self.ref.push_front(_ResumeBacklog())
+                raise EndSlice(partial(self._event_pacer.wait, EVENT_COST_BYTES))
             is_first = False
-            self._touched[CHANNEL] = self.channel
-            event = self._waiting.popleft()
-            self.flow.dequeue(self._kept_bytes(event))
-            with self._event_pacer.timing(EVENT_BYTES):
-                self._take(event)
+            self._channels_to_flush[ONLY_CHANNEL] = self.channel
+            event = self._backlog.popleft()
+            self.flow.release_queued_input(self._backlog_bytes(event))
+            with self._event_pacer.time_slice(EVENT_COST_BYTES):
+                self._handle_input(event)
 
-    def make_ready(self) -> None:
-        """Let the messages of new consumers flow: what must be said before them is said."""
-        channel = self._channels.get(CHANNEL)
+    def start_new_consumers(self) -> None:
+        """Start deliveries to new consumers. Call this after acknowledging their subscriptions."""
+        channel = self._channels.get(ONLY_CHANNEL)
         if channel is not None:
             for tag, entry in list(channel.consumers.items()):
                 if not entry.is_ready:
-                    channel.consuming.ready(tag, via_mailbox=True)
+                    channel.delivery_handler.start_deliveries(tag, via_mailbox=True)
 
-    def _release(self) -> None:
-        self.flow.dequeue(sum(map(self._kept_bytes, self._waiting)))
-        self._waiting.clear()
-        super()._release()
+    def _release_resources(self) -> None:
+        self.flow.release_queued_input(sum(map(self._backlog_bytes, self._backlog)))
+        self._backlog.clear()
+        super()._release_resources()
 
 
-def _split(message: Deliver) -> tuple[Deliver, Deliver | None, int]:
-    """Return the part of `message` that is converted first, the rest, and the part's size."""
+def _split_delivery(message: Deliver) -> tuple[Deliver, Deliver | None, int]:
+    """Split off the first slice of a delivery. Return the slice, the rest and the slice's size."""
     size_bytes = 0
     for count, size_bytes in enumerate(accumulate(map(len, message.records)), 1):
-        if size_bytes >= CONVERTED_BYTES and count < len(message.records):
-            return message.part(0, count), message.part(count), size_bytes
+        if size_bytes >= CONVERSION_SLICE_BYTES and count < len(message.records):
+            return message.slice(0, count), message.slice(count), size_bytes
     return message, None, size_bytes

@@ -1,7 +1,7 @@
-"""Connected client sockets, plain and TLS, behind one face.
+"""A common interface for plain and TLS client sockets.
 
-A plain socket is used without `SocketStream`: its locks and checkpoints cost half of a small
-message's time (19 µs against 11 µs for an echo).
+A plain socket is used without `SocketStream`: its locks and checkpoints make small messages much
+slower (19 µs instead of 11 µs for an echo).
 """
 
 from __future__ import annotations
@@ -17,19 +17,26 @@ import trio
 from leveret.transport import receive, send_now
 
 LINGER_S: Final = 2.0
-"""How long a closing connection's last bytes may take to be read by the client."""
+"""How long a closing connection waits for the client to read the last bytes."""
 
-GONE: Final = (OSError, trio.BrokenResourceError, trio.ClosedResourceError)
-"""What a stream raises when the other side is gone."""
+DISCONNECT_ERRORS: Final = (OSError, trio.BrokenResourceError, trio.ClosedResourceError)
+"""The exceptions that a stream raises when the peer has disconnected."""
 
-KEEP_ALIVE: Final = {"TCP_KEEPIDLE": 60, "TCP_KEEPALIVE": 60, "TCP_KEEPINTVL": 10, "TCP_KEEPCNT": 6}
-"""A vanished client is noticed after two minutes. On macOS, TCP_KEEPIDLE is TCP_KEEPALIVE."""
+KEEP_ALIVE_OPTIONS: Final = {
+    "TCP_KEEPIDLE": 60,
+    "TCP_KEEPALIVE": 60,
+    "TCP_KEEPINTVL": 10,
+    "TCP_KEEPCNT": 6,
+}
+"""TCP keep-alive settings that detect a dead client after two minutes.
+
+TCP_KEEPALIVE is macOS's name for TCP_KEEPIDLE."""
 
 
-def keep_alive(client: socket.socket | trio.socket.SocketType) -> None:
+def enable_keep_alive(client: socket.socket | trio.socket.SocketType) -> None:
     """Turn on TCP keep-alive, without which a vanished client could hold its messages forever."""
     client.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    for name, value in KEEP_ALIVE.items():
+    for name, value in KEEP_ALIVE_OPTIONS.items():
         if hasattr(socket, name):
             client.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
 
@@ -38,28 +45,28 @@ class ByteStream(Protocol):
     """A connected socket, plain or TLS."""
 
     def send_now(self, data: bytes) -> int:
-        """Send what can go without waiting, and return how much.
+        """Send as much as possible without waiting, and return the number of bytes sent.
 
         Raises:
-            OSError, trio.BrokenResourceError, trio.ClosedResourceError: it is gone.
+            OSError, trio.BrokenResourceError, trio.ClosedResourceError: the connection is lost.
         """
 
     async def send_all(self, data: bytes | memoryview) -> None:
         """Send all of `data`.
 
         Raises:
-            OSError, trio.BrokenResourceError, trio.ClosedResourceError: it is gone.
+            OSError, trio.BrokenResourceError, trio.ClosedResourceError: the connection is lost.
         """
 
 
 class ClientStream(ByteStream, Protocol):
-    """A connected client."""
+    """A client's socket, which can also be read and closed."""
 
     async def receive(self, size_max: int) -> bytes:
-        """Return some bytes, none at the end; raises one of `GONE`."""
+        """Return some bytes, or b"" at the end. May raise one of `DISCONNECT_ERRORS`."""
 
     async def close(self) -> None:
-        """Close it so that what was sent last arrives, within `LINGER_S`."""
+        """Close the stream, allowing up to `LINGER_S` for the last bytes to arrive."""
 
 
 class TcpStream:
@@ -67,11 +74,11 @@ class TcpStream:
 
     def __init__(self, client: trio.socket.SocketType) -> None:
         self._socket = client
-        # Both are called for each message, so without a step between.
+        # Both are called for every message, so avoid a wrapper method.
         self.send_now = partial(send_now, client)
         self.receive = partial(receive, client)
         client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        keep_alive(client)
+        enable_keep_alive(client)
 
     async def send_all(self, data: bytes | memoryview) -> None:
         """Send all of `data`; a checkpoint only if it waits."""
@@ -82,14 +89,18 @@ class TcpStream:
                 rest = rest[await self._socket.send(rest) :]
 
     async def close(self) -> None:
-        """Close it behind what was sent: unread input would make it a reset that overtakes that."""
+        """Discard any remaining input, then close the socket.
+
+        Closing with unread input would cause a TCP reset, and the client could lose the last
+        output.
+        """
         with trio.move_on_after(LINGER_S, shield=True):
             try:
                 self._socket.shutdown(socket.SHUT_WR)
                 while await self._socket.recv(65_536):
                     pass
             except OSError:
-                pass  # the other side is gone: nobody reads our last words
+                pass  # the peer has already disconnected
         self._socket.close()
 
 
@@ -98,32 +109,32 @@ class TlsStream:
 
     def __init__(self, client: trio.socket.SocketType, context: ssl.SSLContext) -> None:
         self._client = client
-        keep_alive(client)
+        enable_keep_alive(client)
         self._stream = trio.SSLStream(
             trio.SocketStream(client), context, server_side=True, https_compatible=True
         )
 
-    async def shake_hands(self) -> None:
-        """Perform the TLS handshake; raises one of `GONE`."""
+    async def do_handshake(self) -> None:
+        """Perform the TLS handshake. May raise one of `DISCONNECT_ERRORS`."""
         try:
             await self._stream.do_handshake()
         except trio.BrokenResourceError:
-            # OpenSSL's last word tells the client why. Trio leaves it unsent.
-            last = self._stream._outgoing.read()  # noqa: SLF001 - it has no other way to it
+            # OpenSSL's alert tells the client what went wrong, but trio doesn't send it.
+            last = self._stream._outgoing.read()  # noqa: SLF001 - trio has no public access to this buffer
             if last:
-                with suppress(*GONE):
+                with suppress(*DISCONNECT_ERRORS):
                     await self._stream.transport_stream.send_all(last)
                     await TcpStream(self._client).close()
             raise
 
     @property
     def certificate(self) -> bytes | None:
-        """The certificate that the client showed, verified, in DER form; None if it did not."""
+        """The client's verified certificate in DER form, or None if it presented none."""
         found: bytes | None = self._stream.getpeercert(binary_form=True)
         return found
 
     def send_now(self, data: bytes) -> int:
-        """Take nothing: what TLS makes of it may have to wait."""
+        """Send nothing and return 0, because a TLS write may have to wait."""
         del data
         return 0
 
@@ -132,10 +143,10 @@ class TlsStream:
         await self._stream.send_all(data)
 
     async def receive(self, size_max: int) -> bytes:
-        """Return some bytes; none at the end."""
+        """Return some bytes, or b"" at the end of the stream."""
         return bytes(await self._stream.receive_some(size_max))
 
     async def close(self) -> None:
-        """Close it."""
+        """Shut down TLS and close the socket, within `LINGER_S`."""
         with trio.move_on_after(LINGER_S, shield=True):
             await self._stream.aclose()

@@ -1,1 +1,1 @@
-"""What operators set for queues and exchanges by patterns over their names."""
+"""Policies: settings that apply to the queues and exchanges that match a pattern."""

@@ -1,1 +1,1 @@
-"""A publish on its way from its connection to the queues, and what its publisher waits for."""
+"""Batches of publishes on their way to the queues, and the limits on them."""

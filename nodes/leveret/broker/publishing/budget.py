@@ -1,15 +1,14 @@
-"""The bytes that all clients of a node together may have under way.
+"""The limit on in-flight bytes from all clients of a node together.
 
-Each connection has a limit of its own, which ten thousand connections would multiply.  Counted
-here is what was read of publishers and is not with the queues yet: messages behind an operation,
-and messages on their way to a disk.
+Each connection has its own limit, but ten thousand connections would multiply it. This budget
+counts publishes that were read but not yet stored: those that wait for an operation or for a disk.
 
-Input that waits for its own connection counts apart. A client that doesn't read can leave it there
-forever, so it holds up only the clients that have such input.
+Input that is queued for its connection's actor is counted separately. Such input can wait forever
+if the client doesn't read, so it throttles only the clients that have some.
 
-Messages that are not whole yet count apart, by what has arrived of them: else a few clients that
-do not finish theirs would hold up all others.  Where these have too much, one of them at a time is
-read on, until it is done.
+Incomplete messages are also counted separately, or a few clients that never finish theirs would
+block all others. When they exceed the limit, only one such client at a time is read, until its
+message is complete.
 """
 
 from __future__ import annotations
@@ -18,86 +17,104 @@ from typing import Final
 
 import trio
 
-BYTES_MAX: Final = 256 << 20
-"""The default of `limits.in_flight_bytes_total`."""
+IN_FLIGHT_BYTES_TOTAL: Final = 256 << 20
+"""The default value of the setting `limits.in_flight_bytes_total`."""
 
 
-class Budget:
-    """See the module; publishers wait from the limit on until a quarter is free again."""
+class InFlightBudget:
+    """A node's shared limit on published bytes that haven't been stored yet.
 
-    def __init__(self, bytes_max: int = BYTES_MAX) -> None:
+    At the limit, all publishers are blocked until a quarter of the budget is free again.
+    """
+
+    def __init__(self, bytes_max: int = IN_FLIGHT_BYTES_TOTAL) -> None:
         self.bytes_max = bytes_max
         self.used_bytes = 0
-        self.held_bytes = 0
-        """In transactions, besides: whoever waits for a commit must be read on."""
+        self.transaction_bytes = 0
+        """The bytes held in open transactions.
+
+        They aren't part of `used_bytes`, because the commits that free them still have to be
+        read."""
         self.queued_bytes = 0
-        """Of input that waits for its own connection, besides."""
+        """The size of the input that is queued for connections' actors. Not part of
+        `used_bytes`."""
         self.unfinished_bytes = 0
-        """In messages that are not whole yet, besides, too."""
-        self.is_spent = False
-        """Publishers wait."""
+        """The total size of all partly received messages. Not part of `used_bytes`."""
+        self.is_exhausted = False
+        """Whether publishers have to wait."""
         self.is_memory_low = False
-        """A memory alarm is on."""
-        self._room = trio.Event()
-        self._room.set()
-        self._turn: object | None = None
-        """Who is read on though unfinished messages have too much."""
-        self._waiting: dict[object, trio.Event] = {}
-        """The others, in their order."""
+        """Whether a memory alarm is active."""
+        self._has_room = trio.Event()
+        self._has_room.set()
+        self._turn_holder: object | None = None
+        """The only client that may keep sending while partly received messages exceed the limit."""
+        self._turn_waiters: dict[object, trio.Event] = {}
+        """The clients that are waiting for their turn to finish a partly received message, in
+        order."""
 
-    def take(self, size_bytes: int) -> None:
-        """Count bytes that are here; always possible, for they are."""
+    def charge(self, size_bytes: int) -> None:
+        """Charge received bytes. This never fails, because they are already in memory."""
         self.used_bytes += size_bytes
-        if self.used_bytes >= self.bytes_max and not self.is_spent:
-            self.is_spent = True
-            self._room = trio.Event()
+        if self.used_bytes >= self.bytes_max and not self.is_exhausted:
+            self.is_exhausted = True
+            self._has_room = trio.Event()
 
-    def give(self, size_bytes: int) -> None:
-        """Count bytes that are gone."""
+    def release(self, size_bytes: int) -> None:
+        """Release bytes that are no longer in flight."""
         self.used_bytes -= size_bytes
-        if self.is_spent and self.used_bytes <= self.bytes_max - self.bytes_max // 4:
-            self.is_spent = False
-            self._room.set()
+        if self.is_exhausted and self.used_bytes <= self.bytes_max - self.bytes_max // 4:
+            self.is_exhausted = False
+            self._has_room.set()
 
-    async def room(self) -> None:
-        """Wait until it is not spent, or was not for a moment: others may be quicker."""
-        await self._room.wait()
+    async def wait_for_room(self) -> None:
+        """Wait until the budget has room.
+
+        The caller must check again, because other clients may have used the room first.
+        """
+        await self._has_room.wait()
 
     # Unfinished messages
 
-    def assembles(self, who: object, size_bytes: int) -> None:
-        """Count so much more, or less, of the unfinished messages of `who`."""
+    def add_unfinished_bytes(self, client: object, size_bytes: int) -> None:
+        """Record that a client's partly received messages have changed by `size_bytes`."""
         self.unfinished_bytes += size_bytes
-        if size_bytes < 0 and (self._turn is who or self._waiting):
-            self.end_turn(who)
+        if size_bytes < 0 and (self._turn_holder is client or self._turn_waiters):
+            self.end_turn(client)
 
-    def may_assemble(self, who: object) -> bool:
-        """Say whether `who` may go on with an unfinished message."""
+    def may_continue_message(self, client: object) -> bool:
+        """Return whether `client` may continue sending an incomplete message."""
         if self.unfinished_bytes < self.bytes_max:
             return True
-        if self._turn is None and not self._waiting:
-            self._turn = who
-        return self._turn is who
+        if self._turn_holder is None and not self._turn_waiters:
+            self._turn_holder = client
+        return self._turn_holder is client
 
-    def is_turn_of(self, who: object) -> bool:
-        """Say whether `who` alone is read on; others may wait for that."""
-        return self._turn is who
+    def is_turn_of(self, client: object) -> bool:
+        """Return whether `client` is the only one that may continue its incomplete message."""
+        return self._turn_holder is client
 
-    def end_turn(self, who: object) -> None:
-        """Let others go on: all if there is room, else the next one."""
-        if self._turn is who:
-            self._turn = None
+    def end_turn(self, client: object) -> None:
+        """End a client's exclusive turn to finish its partly received message.
+
+        If such messages are now below the limit, wake all waiting clients. Otherwise wake only the
+        next one.
+        """
+        if self._turn_holder is client:
+            self._turn_holder = None
         if self.unfinished_bytes < self.bytes_max:
-            for waiting in self._waiting.values():
+            for waiting in self._turn_waiters.values():
                 waiting.set()
-        elif self._turn is None and self._waiting:
-            self._turn, waiting = next(iter(self._waiting.items()))
+        elif self._turn_holder is None and self._turn_waiters:
+            self._turn_holder, waiting = next(iter(self._turn_waiters.items()))
             waiting.set()
 
-    async def turn(self, who: object) -> None:
-        """Wait until it may have become the turn of `who`."""
-        waiting = self._waiting[who] = trio.Event()
+    async def wait_for_turn(self, client: object) -> None:
+        """Wait for this client's turn to finish its partly received message.
+
+        The caller must check `may_continue_message` again afterwards.
+        """
+        waiting = self._turn_waiters[client] = trio.Event()
         try:
             await waiting.wait()
         finally:
-            del self._waiting[who]
+            del self._turn_waiters[client]

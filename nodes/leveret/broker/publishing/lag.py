@@ -1,9 +1,9 @@
-"""Whether a queue's publishers should wait a little for its consumers.
+"""Decides whether a queue's publishers should pause briefly for its consumers.
 
-A busy loop reads a chunk of a publisher for each batch of acknowledgements, and these make room for
-no more than a prefetch. So consumers that could keep up fall behind, and every message waits for
-all before it. Its publishers are read less often then (see `connections.flow`), but only for
-consumers that take at least half of what comes: who is slower, stuck or not there holds up nobody.
+In each iteration, a busy event loop reads a full buffer from a publisher, but delivers at most one
+prefetch window to a consumer. So consumers that could keep up fall behind, and latency grows. Flow
+control then reads from the publishers less often. This applies only while the consumers take at
+least half of the incoming messages, so slow, stuck or absent consumers never delay a publisher.
 """
 
 from __future__ import annotations
@@ -12,43 +12,52 @@ from typing import Final
 
 import trio
 
-BACKLOG: Final = 100
-"""Messages that may wait for consumers before publishers do: some 5 ms of busy ones."""
+BACKLOG_MAX: Final = 100
+"""The number of undelivered messages above which publishers are paused.
 
-JUDGED: Final = 1_000
-"""After so many messages it is judged again whether the consumers take half of them."""
+Busy consumers need about 5 ms for this many messages."""
+
+SAMPLE_MESSAGES: Final = 1_000
+"""The number of published messages between two comparisons of consume rate and publish rate."""
 
 
-class Lag:
-    """Of one queue, as its leader sees it."""
+class ConsumerLag:
+    """Tracks, on a queue's leader, whether the consumers lag behind the publishers."""
 
-    __slots__ = ("_caught_up", "_cursor", "_next", "_works", "is_behind")
+    __slots__ = (
+        "_are_consumers_fast",
+        "_caught_up",
+        "_sample_start_cursor",
+        "_sample_start_sequence",
+        "is_behind",
+    )
 
     def __init__(self) -> None:
         self.is_behind = False
-        """There is a backlog, and consumers that work at it."""
-        self._works = False
-        self._next = self._cursor = 1
-        """Of the last judgement."""
+        """Whether there is a backlog and the consumers are fast enough to be worth waiting for."""
+        self._are_consumers_fast = False
+        self._sample_start_sequence = self._sample_start_cursor = 1
+        """The queue's next sequence number and delivery cursor when the current measurement
+        started."""
         self._caught_up = trio.Event()
 
-    def look(self, next_number: int, cursor: int) -> None:
-        """Note a backlog: all from number `cursor` on, up to `next_number`, waits for consumers."""
-        came = next_number - self._next
-        if came >= JUDGED:
-            self._works = 2 * (cursor - self._cursor) >= came
-            self._next, self._cursor = next_number, cursor
-        if not self._works:
-            self.end()
+    def update(self, next_sequence: int, cursor: int) -> None:
+        """Update the lag. The messages from `cursor` up to `next_sequence` are undelivered."""
+        arrived = next_sequence - self._sample_start_sequence
+        if arrived >= SAMPLE_MESSAGES:
+            self._are_consumers_fast = 2 * (cursor - self._sample_start_cursor) >= arrived
+            self._sample_start_sequence, self._sample_start_cursor = next_sequence, cursor
+        if not self._are_consumers_fast:
+            self.clear()
         elif not self.is_behind:
             self.is_behind = True
             self._caught_up = trio.Event()
 
-    def end(self) -> None:
-        """Note that no publisher has to wait any more."""
+    def clear(self) -> None:
+        """Clear the lag and wake the waiting publishers."""
         self.is_behind = False
         self._caught_up.set()
 
-    async def caught_up(self) -> None:
-        """Wait until no publisher has to wait."""
+    async def wait_caught_up(self) -> None:
+        """Wait until the lag has cleared."""
         await self._caught_up.wait()

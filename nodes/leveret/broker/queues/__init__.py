@@ -1,1 +1,1 @@
-"""A queue: its replicated state, the machine that changes it, and the actor that leads it."""
+"""Queues: their replicated state machine, their leader, and their actor on each node."""

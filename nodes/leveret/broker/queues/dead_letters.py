@@ -1,8 +1,8 @@
-"""What a queue gives up goes to its dead-letter exchange, with its story in the headers. Pure.
+"""Builds dead letters, with their death history in the headers. No I/O.
 
-The headers are RabbitMQ 4's: `x-death`, the most recent first, one table for each queue and
-reason, whose count grows; `x-first-death-…`, which stay as they are; and `x-last-death-…`.  What a
-client has written there means nothing: it would forge a way round, or hide one.
+The headers are RabbitMQ 4's. `x-death` has one counted entry per queue and reason, most recent
+first. `x-first-death-…` never changes, and `x-last-death-…` is overwritten. Values that a client
+wrote there are discarded, because they could fake or hide a cycle.
 """
 
 from __future__ import annotations
@@ -11,61 +11,65 @@ from typing import Final, Literal, NamedTuple, cast
 
 from leveret.actors import Ref
 from leveret.amqp.delivery import Record, encode_record, encode_route
-from leveret.amqp.editing import HEADER_BYTES_MAX, EditedHeader
+from leveret.amqp.editing import HEADER_BYTES_MAX, HeaderEditor
 from leveret.amqp.errors import AmqpError
-from leveret.amqp.fields import Long, Timestamp, Value, cut_shortstr
-from leveret.broker.publishing.run import ConnectionMessage, PublishRun
+from leveret.amqp.fields import Long, Timestamp, Value, truncate_shortstr
+from leveret.broker.publishing.batch import ConnectionMessage, PublishBatch
 
 from .features import QueueFeatures
-from .replicated.message_life import DELAY_HEADER, read_known_delay
+from .replicated.message_attributes import DELAY_HEADER, read_delay_or_none
 
-Reason = Literal["rejected", "expired", "maxlen", "delivery_limit"]
+DeadLetterReason = Literal["rejected", "expired", "maxlen", "delivery_limit"]
 
 REJECTED: Final = "rejected"
 
-TOLD: Final = (
+DEATH_HEADERS: Final = (
     "x-death",
     *("x-first-death-reason", "x-first-death-queue", "x-first-death-exchange"),
     *("x-last-death-reason", "x-last-death-queue", "x-last-death-exchange"),
 )
-"""The headers that tell of deaths."""
+"""The headers that record a message's death history."""
 
 
-class DeadLetter(PublishRun):
-    """A dead message on its way; it comes home to the actor of the queue that it died in."""
+class DeadLetter(PublishBatch):
+    """A dead-lettered message on its way to the dead-letter exchange's queues.
+
+    When it completes, it is sent back to its source queue, which learns the outcome from it.
+    """
 
     __slots__ = (
-        "buried_by",
-        "cycles",
+        "cycle_count",
+        "excluded_queues",
+        "is_at_least_once",
         "is_unroutable",
-        "keeps",
+        "owner",
         "reason",
         "sequence",
         "source",
-        "stored_in",
-        "visited",
+        "stored_in_queues",
     )
 
     def __init__(
         self,
         source: int,
         sequence: int | None,
-        octets: bytes | memoryview,
+        data: bytes | memoryview,
         *,
         ref: Ref[ConnectionMessage],
         features: QueueFeatures,
-        reason: Reason,
+        reason: DeadLetterReason,
         now_s: int,
-        buried_by: object = None,
+        owner: object = None,
         stored_in: frozenset[str] = frozenset(),
     ) -> None:
-        """Make what is published of message `sequence` of queue `source`.
+        """Build the dead letter for message `sequence` of queue `source`.
 
-        sequence: None: the message never was in the queue. ref: the queue's actor.
-        buried_by: who counts it as under way.
-        stored_in: queues that have it from an earlier attempt.
+        sequence: None if the message was refused and never entered the queue.
+        ref: the source queue's actor.
+        owner: the object that counts this dead letter as in flight.
+        stored_in: queues that already stored it in an earlier attempt.
         """
-        record = Record(octets)
+        record = Record(data)
         exchange = features.dead_letter_exchange
         assert exchange is not None, "a queue without a dead-letter exchange drops its dead"
         routing_key = features.dead_letter_routing_key
@@ -78,59 +82,64 @@ class DeadLetter(PublishRun):
             mandatory=False,
             first_confirm=0,
         )
-        header, self.copies, self.visited, is_told = _told(record, features, reason, now_s)
-        # Names of a queue's arguments may be longer than those that a delivery can hold.
-        route = encode_route(cut_shortstr(exchange), cut_shortstr(self.routing_key))
-        dead = encode_record(route, header, record.body, is_dead_letter=is_told)
+        header, self.cc_keys, self.excluded_queues, has_death_history = _add_death_history(
+            record, features, reason, now_s
+        )
+        # Names in a queue's arguments may be longer than a delivery allows.
+        route = encode_route(truncate_shortstr(exchange), truncate_shortstr(self.routing_key))
+        dead = encode_record(route, header, record.body, is_dead_letter=has_death_history)
         self.records.append(dead)
         self.size_bytes = len(dead)
-        self.is_told = self.is_recorded = True
-        self.cycles = 0
-        """Queues that would have got it, where it would go round."""
+        self.is_sent = self.is_always_traced = True
+        self.cycle_count = 0
+        """The number of destination queues that were skipped because of a cycle."""
         self.is_unroutable = False
-        self.keeps = features.keeps_dead
-        """It must arrive somewhere."""
-        self.stored_in = stored_in
-        self.visited |= stored_in
+        self.is_at_least_once = features.dead_letters_at_least_once
+        """Whether the source queue must keep the message until some queue has stored it."""
+        self.stored_in_queues = stored_in
+        self.excluded_queues |= stored_in
         self.source = source
         self.sequence = sequence
-        self.reason: Reason = reason
-        self.buried_by = buried_by
+        self.reason: DeadLetterReason = reason
+        self.owner = owner
 
-    def turn_away(self, queues: int) -> None:
-        """Note that so many queues would have got it and were on its way already."""
-        self.cycles += max(queues - len(self.stored_in), 0)
+    def on_queues_excluded(self, queue_count: int) -> None:
+        """Count the excluded queues as cycles, except those that already store the message."""
+        self.cycle_count += max(queue_count - len(self.stored_in_queues), 0)
 
-    def leg(self, queue: str) -> Leg:
-        """Return what goes to one of its queues."""
-        return Leg(self, queue)
+    def copy_for_queue(self, queue: str) -> DeadLetterCopy:
+        """Return the copy to send to one destination queue."""
+        return DeadLetterCopy(self, queue)
 
-    def arrived(self, leg: Leg) -> None:
-        """Note that one queue has it, or refused it."""
-        if leg.is_stored:
-            self.stored_in |= {leg.queue}
-        self.answer(taken=leg.taken)
+    def on_copy_done(self, copy: DeadLetterCopy) -> None:
+        """Record that one queue has stored or refused its copy."""
+        if copy.is_stored:
+            self.stored_in_queues |= {copy.queue}
+        self.on_queue_done(accepted=copy.accepted_count)
 
-    def end(self) -> None:
-        """Send it home: its exchange is gone."""
+    def complete_unrouted(self) -> None:
+        """Complete the dead letter as unroutable, because its exchange was deleted."""
         self.is_unroutable = True
-        super().end()
+        super().complete_unrouted()
 
-    def go_home(self) -> None:
-        """Tell the queue that it died in; called once."""
-        if self.keeps and not self.stored_in:
-            self.is_unroutable, self.taken = False, 0
-        super().go_home()
+    def complete(self) -> None:
+        """Report the outcome to the source queue. Called once."""
+        if self.is_at_least_once and not self.stored_in_queues:
+            self.is_unroutable, self.accepted_count = False, 0
+        super().complete()
 
-    def is_home_at(self, uid: int) -> bool:
-        """Say whether it comes back to queue `uid`, and not as a publish to it."""
-        return self.source == uid and self.waiting <= 0
+    def is_completion_for(self, uid: int) -> bool:
+        """Return whether this dead letter is returning to its source queue `uid` after completion.
+
+        Otherwise queue `uid` is receiving it as a new publish.
+        """
+        return self.source == uid and self.pending_queue_count <= 0
 
 
-class Leg(PublishRun):
-    """A dead letter on its way into one queue: another one may refuse it."""
+class DeadLetterCopy(PublishBatch):
+    """The copy of a dead letter for one destination queue, which records that queue's outcome."""
 
-    __slots__ = ("is_stored", "letter", "queue")
+    __slots__ = ("dead_letter", "is_stored", "queue")
 
     def __init__(self, letter: DeadLetter, queue: str) -> None:
         super().__init__(
@@ -144,59 +153,62 @@ class Leg(PublishRun):
         )
         self.records = letter.records
         self.size_bytes = letter.size_bytes
-        self.is_recorded = True
-        self.waiting = 1
-        self.letter = letter
+        self.is_always_traced = True
+        self.pending_queue_count = 1
+        self.dead_letter = letter
         self.queue = queue
         self.is_stored = True
 
-    def gone(self) -> None:
-        """Note that the queue is deleted, and has not stored it."""
+    def on_queue_deleted(self) -> None:
+        """Record that the queue was deleted and hasn't stored the copy."""
         self.is_stored = False
-        super().gone()
+        super().on_queue_deleted()
 
-    def go_home(self) -> None:
-        """Tell the letter."""
-        self.is_stored = self.is_stored and not self.refused
-        self.letter.arrived(self)
+    def complete(self) -> None:
+        """Report the outcome to the dead letter."""
+        self.is_stored = self.is_stored and not self.is_refused
+        self.dead_letter.on_copy_done(self)
 
 
-class _Story(NamedTuple):
-    """A dead message's header, with what the queue told there."""
+class _DeathHeader(NamedTuple):
+    """A dead letter's rewritten content header, and the routing data derived from it."""
 
     header: bytes
-    copies: tuple[str, ...]
-    """Routing keys besides its own."""
-    visited: frozenset[str]
-    """Queues that must not get it: those on a way that it went without anybody rejecting it, since
-    it would go round."""
-    is_told: bool
+    cc_keys: tuple[str, ...]
+    """Additional routing keys from the CC header."""
+    visited_queues: frozenset[str]
+    """The queues that have dead-lettered the message since it was last rejected.
+
+    Routing the message to one of these queues would be a cycle."""
+    has_death_history: bool
 
 
-def _told(record: Record, features: QueueFeatures, reason: Reason, now_s: int) -> _Story:
+def _add_death_history(
+    record: Record, features: QueueFeatures, reason: DeadLetterReason, now_s: int
+) -> _DeathHeader:
     try:
-        edited = EditedHeader(record.header)
+        editor = HeaderEditor(record.header)
     except AmqpError:
-        # Of what nobody can read, only this death is known.
+        # The headers are unreadable, so only this death is known.
         known = () if reason == REJECTED else (features.name,)
-        return _Story(record.header, (), frozenset(known), record.is_dead_letter)
+        return _DeathHeader(record.header, (), frozenset(known), record.is_dead_letter)
     if not record.is_dead_letter:
-        for name in TOLD:
-            edited.discard(name)
-    copies = _copies(edited)
+        for name in DEATH_HEADERS:
+            editor.discard(name)
+    cc_keys = _cc_keys(editor)
     death: dict[str, Value] = {
         "count": Long(1),
         "reason": reason,
         "queue": features.name,
         "time": Timestamp(now_s),
         "exchange": record.exchange,
-        "routing-keys": [record.routing_key, *copies],
+        "routing-keys": [record.routing_key, *cc_keys],
     }
-    expiration = edited.take_expiration()
+    expiration = editor.pop_expiration()
     if expiration is not None:
         death["original-expiration"] = expiration
     deaths: list[dict[str, Value]] = [death]
-    for earlier in _deaths(edited):
+    for earlier in _earlier_deaths(editor):
         if (earlier.get("queue"), earlier.get("reason")) == (features.name, reason):
             count = earlier.get("count")
             deaths[0] = {**earlier, "count": Long((count if isinstance(count, int) else 0) + 1)}
@@ -208,33 +220,34 @@ def _told(record: Record, features: QueueFeatures, reason: Reason, now_s: int) -
             break
         visited.append(str(one.get("queue")))
     if features.dead_letter_routing_key is not None:
-        edited.discard("CC")
-        copies = ()
-    delay = read_known_delay(record.header)
+        editor.discard("CC")
+        cc_keys = ()
+    delay = read_delay_or_none(record.header)
     if delay is not None:
-        edited[DELAY_HEADER] = -delay  # it has waited
-    silent = edited.encode()
-    is_first = "x-first-death-reason" not in edited
+        # A negative value means that the delay has already passed.
+        editor[DELAY_HEADER] = -delay
+    without_history = editor.encode()
+    is_first = "x-first-death-reason" not in editor
     for name in ("reason", "queue", "exchange"):
-        edited[f"x-last-death-{name}"] = death[name]
+        editor[f"x-last-death-{name}"] = death[name]
         if is_first:
-            edited[f"x-first-death-{name}"] = death[name]
+            editor[f"x-first-death-{name}"] = death[name]
     while deaths:
-        edited["x-death"] = cast("list[Value]", deaths)
-        header = edited.encode()
+        editor["x-death"] = cast("list[Value]", deaths)
+        header = editor.encode()
         if len(header) <= HEADER_BYTES_MAX:
-            return _Story(header, copies, frozenset(visited), is_told=True)
-        deaths.pop()  # the oldest: no consumer could take such a header
-    return _Story(silent, copies, frozenset(visited), record.is_dead_letter)
+            return _DeathHeader(header, cc_keys, frozenset(visited), has_death_history=True)
+        deaths.pop()  # drop the oldest entry until the header fits
+    return _DeathHeader(without_history, cc_keys, frozenset(visited), record.is_dead_letter)
 
 
-def _copies(edited: EditedHeader) -> tuple[str, ...]:
-    keys = edited.get("CC")
+def _cc_keys(editor: HeaderEditor) -> tuple[str, ...]:
+    keys = editor.get("CC")
     return tuple(key for key in keys if isinstance(key, str)) if isinstance(keys, list) else ()
 
 
-def _deaths(edited: EditedHeader) -> list[dict[str, Value]]:
-    deaths = edited.get("x-death")
+def _earlier_deaths(editor: HeaderEditor) -> list[dict[str, Value]]:
+    deaths = editor.get("x-death")
     if not isinstance(deaths, list):
         return []
     return [death for death in deaths if isinstance(death, dict)]

@@ -1,4 +1,4 @@
-"""What a queue does besides keeping messages, as its arguments and policies say. Pure."""
+"""A queue's optional features, as set by its arguments and policies. No I/O."""
 
 from __future__ import annotations
 
@@ -7,47 +7,58 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, Literal, cast
 
-from leveret.broker.policies.merging import NOTHING, effective_number, effective_text, smaller
-from leveret.broker.stream_arguments import span_ms
+from leveret.broker.policies.merge import (
+    EMPTY_DEFINITION,
+    effective_number,
+    effective_string,
+    stricter_limit,
+)
+from leveret.broker.stream_arguments import parse_duration_ms
 from leveret.consensus import Durability
 
-WAIT_MAX_MS: Final = 10 * 365 * 86_400_000
-"""The longest wait of a message that came back: ten years."""
+RETRY_DELAY_MAX_MS: Final = 10 * 365 * 86_400_000
+"""The longest delay before a redelivery: ten years."""
 
-Limit = tuple[int | None, int | None]
-"""The most messages, and bytes of their bodies, that a queue takes; None: any."""
+LengthLimit = tuple[int | None, int | None]
+"""A queue's maximum number of messages and total body size. None means no limit."""
 RetryType = Literal["all", "failed", "returned"]
 Overflow = Literal["drop-head", "reject-publish", "reject-publish-dlx"]
 
 
 @dataclass(frozen=True, slots=True)
 class Retention:
-    """What a stream keeps; None: no limit."""
+    """A stream's retention limits. None means no limit."""
 
     max_age_ms: int | None = None
     max_bytes: int | None = None
-    """Of the messages as they are stored, with their properties."""
+    """The maximum total size of the stored messages, including their properties."""
 
 
 @dataclass(frozen=True, slots=True)
 class DelayedRetry:
-    """How long messages that came back wait before they are delivered again."""
+    """How long requeued messages wait before they are redelivered."""
 
     type: RetryType
-    """Which wait: failed ones, whose consumer went or was too slow, or those that it returned."""
-    min_ms: int
-    """The wait after the first return; after the second it is twice as long, and so on."""
-    max_ms: int
-    """No wait is longer."""
+    """Which redeliveries are delayed.
 
-    def is_for(self, *, failed: bool) -> bool:
-        """Say whether messages wait that came back by a failure, or were returned."""
+    "failed" means that the consumer disconnected or timed out, "returned" that it requeued the
+    message, and "all" covers both."""
+    min_ms: int
+    """The delay before the first redelivery. The delay grows with each further redelivery."""
+    max_ms: int
+    """The upper limit on the delay."""
+
+    def applies_to(self, *, failed: bool) -> bool:
+        """Return whether the delay applies.
+
+        `failed` is False if the consumer requeued the message.
+        """
         return self.type in {"all", "failed" if failed else "returned"}
 
 
 @dataclass(frozen=True, slots=True)
 class QueueFeatures:
-    """See the module; times are in milliseconds."""
+    """A queue's effective settings. Times are in milliseconds."""
 
     vhost: str = "/"
     name: str = ""
@@ -59,31 +70,33 @@ class QueueFeatures:
     overflow: Overflow = "drop-head"
     dead_letter_exchange: str | None = None
     dead_letter_routing_key: str | None = None
-    keeps_dead: bool = False
-    """Dead letters that nothing takes are kept until something does."""
+    dead_letters_at_least_once: bool = False
+    """Whether dead letters are kept until some queue accepts them."""
     max_priority: int = 0
-    single_active: bool = False
-    counts_returns: bool = False
-    """Deliveries tell how often the message came back."""
+    single_active_consumer: bool = False
+    tracks_delivery_count: bool = False
+    """Whether deliveries carry a count of how often the message was requeued."""
     delivery_limit: int | None = None
     delayed_retry: DelayedRetry | None = None
     durability: Durability = Durability.SYNCED
     consumer_timeout_ms: int | None = None
-    """How long a consumer may hold a message that says nothing of it itself."""
+    """The ack timeout for consumers that don't set their own."""
     stream: Retention | None = None
-    """It is a stream, which has no other feature but `durability`."""
-    # What follows from these is asked for with every batch of messages: it is not computed there.
-    limit: Limit | None = field(init=False, compare=False, repr=False)
-    """How much the queue holds, whatever happens beyond it; None: any number."""
+    """The retention limits if the queue is a stream, otherwise None.
+
+    The only other feature that applies to a stream is `durability`."""
+    # Derived values, precomputed because every batch of messages needs them.
+    limit: LengthLimit | None = field(init=False, compare=False, repr=False)
+    """The length limit, whatever the overflow mode. None if there is no limit."""
     drops_head: bool = field(init=False, compare=False, repr=False)
-    """Whether the oldest messages go when there are too many."""
-    publish_limit: Limit | None = field(init=False, compare=False, repr=False)
-    """At what the queue refuses publishes; None: it does not."""
-    looks_into_messages: bool = field(init=False, compare=False, repr=False)
-    """Whether a message may have a life of its own here without saying so itself."""
+    """Whether the oldest messages are dropped when the queue is over its limit."""
+    publish_limit: LengthLimit | None = field(init=False, compare=False, repr=False)
+    """The limit at which the queue refuses publishes, or None if it never does."""
+    needs_message_attributes: bool = field(init=False, compare=False, repr=False)
+    """Whether every message needs stored attributes (TTL, priority, size), even if it sets none."""
 
     def __post_init__(self) -> None:
-        """Derive the rest."""
+        """Compute the derived fields."""
         is_limited = self.max_length is not None or self.max_length_bytes is not None
         limit = (self.max_length, self.max_length_bytes) if is_limited else None
         drops_head = self.overflow == "drop-head"
@@ -93,38 +106,38 @@ class QueueFeatures:
             or self.max_length_bytes is not None
             or (is_limited and not drops_head)
         )
-        derive = partial(object.__setattr__, self)  # it is frozen
+        # The dataclass is frozen, so plain assignment would fail.
+        derive = partial(object.__setattr__, self)
         derive("limit", limit)
         derive("drops_head", is_limited and drops_head)
         derive("publish_limit", None if drops_head else limit)
-        derive("looks_into_messages", looks_into_messages)
+        derive("needs_message_attributes", looks_into_messages)
 
     @property
-    def ends_alone(self) -> bool:
-        """Whether something may end by the time though nobody has to do with the queue."""
+    def has_idle_expiry(self) -> bool:
+        """Whether the queue or its stream data can expire while no client uses it."""
         return self.expires_ms is not None or (
             self.stream is not None and self.stream.max_age_ms is not None
         )
 
 
-PLAIN = QueueFeatures()
+DEFAULT_FEATURES = QueueFeatures()
 _CLASSIC: Final = {"x-queue-type": "classic"}
 
 
-def features_of(
+def resolve_features(
     arguments: Mapping[str, object],
-    definition: Mapping[str, object] = NOTHING,
+    definition: Mapping[str, object] = EMPTY_DEFINITION,
     *,
     vhost: str,
     name: str,
     auto_delete: bool,
     durability: str = "synced",
 ) -> QueueFeatures:
-    """Return the features of a queue that was declared with `arguments`, which were checked.
+    """Return the features of a queue that was declared with the validated `arguments`.
 
-    definition: what the policies in force for it say together. A setting is called there like the
-    argument without "x-"; what `number` and `text` are asked for heeds both.
-    durability: where neither says it.
+    definition: the merged definition of its policies, whose keys lack the "x-" prefix.
+    durability: the default if neither the arguments nor the policies set one.
     """
     if not definition and (not arguments or arguments == _CLASSIC):
         return QueueFeatures(vhost, name, auto_delete, durability=Durability.parse(durability))
@@ -133,7 +146,7 @@ def features_of(
         return effective_number(arguments, definition, key)
 
     def text(key: str) -> str | None:
-        return effective_text(arguments, definition, key)
+        return effective_string(arguments, definition, key)
 
     if arguments.get("x-queue-type") == "stream":
         return QueueFeatures(
@@ -141,9 +154,9 @@ def features_of(
             name=name,
             durability=Durability.parse(text("x-durability") or durability),
             stream=Retention(
-                max_age_ms=smaller(
-                    span_ms(str(arguments.get("x-max-age", ""))),
-                    span_ms(str(definition.get("max-age", ""))),
+                max_age_ms=stricter_limit(
+                    parse_duration_ms(str(arguments.get("x-max-age", ""))),
+                    parse_duration_ms(str(definition.get("max-age", ""))),
                 ),
                 max_bytes=number("x-max-length-bytes"),
             ),
@@ -161,12 +174,13 @@ def features_of(
         overflow=overflow,
         dead_letter_exchange=text("x-dead-letter-exchange"),
         dead_letter_routing_key=text("x-dead-letter-routing-key"),
-        # As in RabbitMQ: a queue that drops what is too much cannot promise to keep any.
-        keeps_dead=text("x-dead-letter-strategy") == "at-least-once"
+        # As in RabbitMQ, at-least-once needs reject-publish: a queue that drops messages can't
+        # promise to keep any.
+        dead_letters_at_least_once=text("x-dead-letter-strategy") == "at-least-once"
         and overflow == "reject-publish",
         max_priority=number("x-max-priority") or 0,
-        single_active=arguments.get("x-single-active-consumer") is True,
-        counts_returns=limit is not None or arguments.get("x-queue-type") == "quorum",
+        single_active_consumer=arguments.get("x-single-active-consumer") is True,
+        tracks_delivery_count=limit is not None or arguments.get("x-queue-type") == "quorum",
         delivery_limit=None if limit is None or limit < 0 else limit,
         delayed_retry=_delayed_retry(
             text("x-delayed-retry-type"),
@@ -183,6 +197,6 @@ def _delayed_retry(
 ) -> DelayedRetry | None:
     if retry_type not in {"all", "failed", "returned"} or not min_ms:
         return None
-    # The wait grows with each return, and must not outgrow what a time is kept in.
-    longest_ms = WAIT_MAX_MS if max_ms is None else min(max_ms, WAIT_MAX_MS)
+    # The delay grows with each return, and must not overflow a stored timestamp.
+    longest_ms = RETRY_DELAY_MAX_MS if max_ms is None else min(max_ms, RETRY_DELAY_MAX_MS)
     return DelayedRetry(cast("RetryType", retry_type), min(min_ms, longest_ms), longest_ms)

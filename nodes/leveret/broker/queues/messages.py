@@ -1,7 +1,7 @@
-"""What connections, exchanges and queues tell each other.
+"""The actor messages between connections, exchanges and queues.
 
-Messages cross a mailbox in batches: a `PublishRun` carries all consecutive publishes of one
-channel with the same route, a `Deliver` all messages that one consumer gets in one turn.
+They carry batches. A `PublishBatch` has a channel's consecutive publishes with the same route. A
+`Deliver` has all messages that one consumer gets in one round of dispatching.
 """
 
 from __future__ import annotations
@@ -10,19 +10,19 @@ from bisect import bisect_left
 from typing import TYPE_CHECKING, TypeVar
 
 from leveret.actors import Ref, Request
-from leveret.broker.publishing.run import PublishRun
-from leveret.broker.stream_arguments import SEQUENCE, Start
+from leveret.broker.publishing.batch import PublishBatch
+from leveret.broker.stream_arguments import START_AT_SEQUENCE, StartPosition
 from leveret.consensus import Durability
 from leveret.storage import DamagedEntry
 
-from .protocol import Got, QueueCounts, ToFollower, ToLeader
+from .protocol import GetOk, QueueCounts, ToFollower, ToLeader
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Sequence
     from weakref import WeakMethod
 
-    from leveret.broker.publishing.run import ConnectionMessage
-    from leveret.broker.stream_arguments import Filter
+    from leveret.broker.publishing.batch import ConnectionMessage
+    from leveret.broker.stream_arguments import StreamFilter
 
     from .features import QueueFeatures
     from .replicated.machine import Effect
@@ -32,63 +32,68 @@ R = TypeVar("R")
 
 
 class StreamPosition:
-    """How far a consumer of a stream is on its channel."""
+    """A stream consumer's position, as tracked by its channel."""
 
-    __slots__ = ("filter", "origin", "start")
+    __slots__ = ("filter", "initial_start", "start")
 
-    def __init__(self, start: Start, wanted: Filter | None = None) -> None:
-        self.start = self.origin = start
-        """Where the leader is to have it go on, and where it began."""
-        self.filter = wanted
-        """None: it wants all messages."""
+    def __init__(self, start: StartPosition, stream_filter: StreamFilter | None = None) -> None:
+        self.start = self.initial_start = start
+        """The position at which the consumer should resume, and the one at which it first
+        started."""
+        self.filter = stream_filter
+        """The consumer's filter, or None to receive all messages."""
 
     @property
-    def is_known(self) -> bool:
-        """Whether some leader has said where the consumer begins."""
-        return self.start[0] == SEQUENCE
+    def is_resolved(self) -> bool:
+        """Whether a leader has resolved the start position to a sequence number."""
+        return self.start[0] == START_AT_SEQUENCE
 
-    def began(self, sequence: int) -> None:
-        """Note what the leader took `start` for: the next leader must not take it for another."""
-        if not self.is_known:
-            self.start = self.origin = (SEQUENCE, sequence)
+    def resolve(self, sequence: int) -> None:
+        """Record the sequence number at which the leader started the consumer.
 
-    def take(self, message: Deliver) -> Sequence[int]:
-        """Go on behind `message`; take out, and return, what the channel had before.
-
-        That was handed out twice: by one attachment, and by the next one that did not know yet.
+        A later leader then uses the same start.
         """
-        known = bisect_left(message.sequences, self.start[1]) if self.is_known else 0
+        if not self.is_resolved:
+            self.start = self.initial_start = (START_AT_SEQUENCE, sequence)
+
+    def advance(self, message: Deliver) -> Sequence[int]:
+        """Advance the position past `message`. Remove and return any duplicates at its start.
+
+        Duplicates occur if the consumer reattached while earlier deliveries were still on their
+        way.
+        """
+        known = bisect_left(message.sequences, self.start[1]) if self.is_resolved else 0
         repeated = message.sequences[:known]
         message.sequences = message.sequences[known:]
         message.records = message.records[known:]
         if message.sequences:
-            self.start = (SEQUENCE, message.sequences[-1] + 1)
+            self.start = (START_AT_SEQUENCE, message.sequences[-1] + 1)
         return repeated
 
 
 class LocalConsumer:
-    """A consumer on its channel's node; the channel owns it, the queue's actor refers to it."""
+    """A consumer on its client's node. The channel owns it, and the queue's actor uses it."""
 
     __slots__ = (
-        "activated",
+        "activation_stamp",
         "channel",
         "connection",
         "default_timeout_ms",
         "durability",
         "exclusive",
-        "got",
-        "holding",
+        "get_unacked_sequences",
+        "is_subscribed",
         "no_ack",
         "number",
+        "pending_get",
+        "pending_written_report",
         "prefetch",
         "priority",
         "reads_ahead",
         "selector",
         "stream",
         "tag",
-        "takes_turns",
         "timeout_ms",
-        "unreported",
     )
 
     def __init__(
@@ -105,45 +110,54 @@ class LocalConsumer:
         stream: StreamPosition | None = None,
     ) -> None:
         self.number = number
-        """Unique on this node until it restarts."""
+        """The consumer's number, unique on this node until it restarts."""
         self.connection = connection
         self.channel = channel
         self.tag = tag
-        """None: not a consumer but the holder of what basic.get took."""
-        self.takes_turns = tag is not None
-        """False once it is cancelled: it only holds what is not acknowledged yet."""
+        """The consumer tag. None for the pseudo-consumer that holds basic.get messages."""
+        self.is_subscribed = tag is not None
+        """Whether the consumer gets new deliveries. A cancelled one only holds unacknowledged
+        messages."""
         self.durability = Durability.SYNCED
         self.no_ack = no_ack
         self.exclusive = exclusive
         self.prefetch = prefetch
         self.priority = priority
         self.stream = stream
-        """None: its queue is not a stream."""
+        """The position in the stream, or None if the queue isn't a stream."""
         self.selector: bytes | None = None
-        """Says which messages it wants (see `QueueContext.selector`); None: all."""
+        """The consumer's encoded message filter, or None to receive all messages."""
         self.timeout_ms: int | None = None
-        """How long it may hold a message, if it said so; 0: for ever."""
+        """The consumer's own ack timeout, if it set one. 0 means no timeout."""
         self.default_timeout_ms = 0
-        """The same, where neither it nor its queue says anything."""
-        self.activated = 0
-        """By which number it is the single active one of its queue; 0: it is not."""
-        self.unreported: Written | None = None
-        """What was written, and is not worth telling yet."""
-        self.reads_ahead = False
-        """It may be sent more than its prefetch: what it has no room for waits at its node."""
-        self.got: int | None = None
-        """The message that basic.get has taken, until the channel has it."""
-        self.holding: WeakMethod[Callable[[LocalConsumer], list[int]]] | None = None
-        """Asks the channel which messages the consumer holds, without waiting for its actor."""
+        """The ack timeout if neither the consumer nor its queue sets one."""
+        self.activation_stamp = 0
+        """A number that orders the activations of single active consumers, or 0 if this one is
+        inactive.
 
-    def held(self) -> list[int]:
-        """Return the messages that its channel has, and that aren't settled."""
-        holding = None if self.holding is None else self.holding()
+        Later activations have higher numbers."""
+        self.pending_written_report: DeliveriesWritten | None = None
+        """The count of deliveries that were written to the socket but not yet reported to the
+        queue."""
+        self.reads_ahead = False
+        """Whether the leader may send more messages than the prefetch limit.
+
+        The extra messages are buffered on the consumer's node."""
+        self.pending_get: int | None = None
+        """The sequence number of a message fetched by basic.get that hasn't reached the channel
+        yet."""
+        self.get_unacked_sequences: WeakMethod[Callable[[LocalConsumer], list[int]]] | None = None
+        """A weak reference to the channel's method that lists a consumer's unacknowledged
+        messages."""
+
+    def unacked_sequences(self) -> list[int]:
+        """Return the sequence numbers of this consumer's unacknowledged messages."""
+        holding = None if self.get_unacked_sequences is None else self.get_unacked_sequences()
         return [] if holding is None else holding(self)
 
 
 class Deliver:
-    """To the connection: messages for one of its consumers."""
+    """An actor message that brings a connection deliveries for one of its consumers."""
 
     __slots__ = (
         "attachment",
@@ -168,14 +182,15 @@ class Deliver:
         self.uid = uid
         self.consumer = consumer
         self.attachment = attachment
-        """Of the consumer, by which the leader handed them out; `Written` gives it back."""
+        """The ID of the attach request that these deliveries belong to. It identifies stale
+        deliveries."""
         self.sequences = sequences
         self.redelivered = redelivered
         self.records = records
         self.durability = durability
 
-    def part(self, start: int, stop: int | None = None) -> Deliver:
-        """Return those from position `start` up to `stop`."""
+    def slice(self, start: int, stop: int | None = None) -> Deliver:
+        """Return the deliveries from position `start` up to `stop`."""
         at = slice(start, stop)
         return Deliver(
             self.uid,
@@ -188,10 +203,10 @@ class Deliver:
         )
 
 
-def unseen(message: Deliver, start: int = 0) -> list[tuple[bool, list[int]]]:
-    """Return what to give back of `message` from position `start` on: delivered before or not.
+def split_by_redelivered(message: Deliver, start: int = 0) -> list[tuple[bool, list[int]]]:
+    """Group the sequence numbers from position `start` on by their redelivered flag.
 
-    Who was delivered before stays marked as redelivered, though nobody saw it this time.
+    This lets a message keep its flag if it is requeued without being sent to the client.
     """
     pairs = list(zip(message.sequences, message.redelivered, strict=True))[start:]
     fresh = [sequence for sequence, again in pairs if not again]
@@ -200,7 +215,10 @@ def unseen(message: Deliver, start: int = 0) -> list[tuple[bool, list[int]]]:
 
 
 class LeaderChanged:
-    """To the connection: attach this consumer again, with what its channel holds."""
+    """Asks a connection to reattach a consumer to its queue's new leader.
+
+    The connection then reports the consumer's unacknowledged messages.
+    """
 
     __slots__ = ("consumer", "uid")
 
@@ -210,7 +228,7 @@ class LeaderChanged:
 
 
 class ConsumerCancelled:
-    """To the connection: the queue of this consumer is gone."""
+    """Tells a connection that a consumer was cancelled, usually by a queue deletion."""
 
     __slots__ = ("consumer", "uid")
 
@@ -220,26 +238,29 @@ class ConsumerCancelled:
 
 
 class ConsumerTimedOut(ConsumerCancelled):
-    """To the connection: this consumer held messages for too long, and gets no others."""
+    """Tells a connection that a consumer was cancelled because it missed its ack timeout."""
 
     __slots__ = ("sequences",)
 
     def __init__(self, uid: int, consumer: LocalConsumer, sequences: Sequence[int]) -> None:
         super().__init__(uid, consumer)
         self.sequences = sequences
-        """What was taken from it; its client may still try to settle that."""
+        """The revoked messages. The client may still try to acknowledge them."""
 
 
 class QueueGone(Exception):
-    """The queue was deleted while the request was under way."""
+    """The queue was deleted while the request was pending."""
 
 
 class QueueFailed(Exception):
-    """The queue's actor crashed again and again: nobody serves it for now. Says so to clients."""
+    """The queue is unavailable after repeated crashes or data damage.
+
+    The error message is sent to clients.
+    """
 
 
 class ConsumerFailed:
-    """To the connection: nobody serves the queue of this consumer for now."""
+    """Tells a connection that a consumer's queue has failed and is unavailable for now."""
 
     __slots__ = ("consumer", "failure", "uid")
 
@@ -249,53 +270,52 @@ class ConsumerFailed:
         self.failure = failure
 
 
-class ExclusiveUse(Exception):
-    """A consumer has, or wants, the queue for itself and there is another."""
+class ExclusiveUseConflict(Exception):
+    """An exclusive consumer conflicts with another consumer of the queue."""
 
 
 class QueueRequest(Request[R]):
-    """What only the queue's leader can answer."""
+    """A request that only the queue's leader can answer."""
 
     def __init__(self) -> None:
         super().__init__()
         self.is_withdrawn = False
-        """Nobody waits for the answer any more: it is not to be sent again."""
+        """Whether the caller has stopped waiting, so that the request must not be resent."""
 
 
 class Attach(QueueRequest[None]):
-    """Register a consumer; asked when new, told `again` after a change of leader.
+    """Asks a queue to register a consumer, or to reattach it after a leader change.
 
-    Raises (through the answer):
-        ExclusiveUse, QueueGone
+    The request fails with `ExclusiveUseConflict` or `QueueGone`.
     """
 
     def __init__(
-        self, consumer: LocalConsumer, held: Sequence[int] = (), *, again: bool = False
+        self, consumer: LocalConsumer, held: Sequence[int] = (), *, is_reattach: bool = False
     ) -> None:
         super().__init__()
         self.consumer = consumer
         self.held = held
-        """Sequence numbers that the channel holds from before."""
+        """The sequence numbers that the consumer already holds."""
         self._start = None if consumer.stream is None else consumer.stream.start
-        self.again = again
-        """Nobody waits for the answer."""
+        self.is_reattach = is_reattach
+        """Whether this reattaches an existing consumer. No caller waits for the reply then."""
 
-    def goes_on_as(self, other: Attach) -> None:
-        """Take over from a later telling of the same consumer what its channel has."""
+    def update_from(self, other: Attach) -> None:
+        """Copy the unacknowledged messages and stream position from a later attach request."""
         self.held, self._start = other.held, other._start
 
     @property
-    def start(self) -> Start:
-        """Where a consumer of a stream begins: of the moment when `held` was true."""
+    def start(self) -> StartPosition:
+        """A stream consumer's start position at the time when `held` was recorded."""
         stream = self.consumer.stream
         assert stream is not None
         assert self._start is not None
-        # If nobody knew then where it begins, it had nothing.
-        return self._start if self._start[0] == SEQUENCE else stream.origin
+        # If the start wasn't resolved then, the consumer hadn't received anything.
+        return self._start if self._start[0] == START_AT_SEQUENCE else stream.initial_start
 
 
 class Cancel(QueueRequest[None]):
-    """Take a consumer out; the answer comes behind its last delivery."""
+    """Asks a queue to cancel a consumer. The reply comes after the consumer's last delivery."""
 
     def __init__(self, consumer: LocalConsumer) -> None:
         super().__init__()
@@ -303,20 +323,20 @@ class Cancel(QueueRequest[None]):
 
 
 class Detach:
-    """The channel is done with the consumer: what it holds is ready again."""
+    """Asks a queue to remove a consumer and to requeue its unacknowledged messages."""
 
     __slots__ = ("consumer", "held")
 
     def __init__(self, consumer: LocalConsumer, held: Sequence[int] | None = None) -> None:
         self.consumer = consumer
         self.held = held
-        """What its client has; None: that is not known."""
+        """The unacknowledged messages that were sent to the client, or None if that is unknown."""
 
 
 class Settle:
-    """These messages are done with: acknowledged or dropped.
+    """Asks a queue to remove acknowledged or dropped messages.
 
-    is_urgent: False if the leader need not hear of it at once: who had them has room for more.
+    is_urgent: False if the consumer has enough prefetch left that the leader needn't know at once.
     """
 
     __slots__ = ("is_urgent", "sequences")
@@ -327,20 +347,23 @@ class Settle:
 
 
 class ConfirmedSettle:
-    """As `Settle`, but `done` is called when it is stored, with those that this settlement ended.
+    """Asks a queue to remove acknowledged messages, and to confirm once the removal is stored.
 
-    If a message was delivered to two consumers, only one of them ends it.
+    `on_removed` is called with the messages that this request removed. If a message was delivered
+    to two consumers, only one of their requests removes it.
     """
 
-    __slots__ = ("done", "sequences")
+    __slots__ = ("on_removed", "sequences")
 
-    def __init__(self, sequences: Sequence[int], done: Callable[[Collection[int]], None]) -> None:
+    def __init__(
+        self, sequences: Sequence[int], on_removed: Callable[[Collection[int]], None]
+    ) -> None:
         self.sequences = sequences
-        self.done = done
+        self.on_removed = on_removed
 
 
-class Credit:
-    """The client is done with these messages of a stream, and has room for as many others."""
+class StreamCredit:
+    """Tells a stream that a consumer has acknowledged messages and has room for as many more."""
 
     __slots__ = ("consumer", "sequences")
 
@@ -350,7 +373,7 @@ class Credit:
 
 
 class Reject:
-    """The client does not want these messages, and nobody else shall have them."""
+    """Tells a queue that a client has rejected messages without requeueing them."""
 
     __slots__ = ("consumer", "sequences")
 
@@ -360,7 +383,7 @@ class Reject:
 
 
 class Annotate:
-    """The client adds a table of headers to messages that it returns or rejects next."""
+    """Asks a queue to add headers to messages that the client is about to requeue or reject."""
 
     __slots__ = ("consumer", "count_offset", "headers", "sequences")
 
@@ -373,8 +396,8 @@ class Annotate:
         self.count_offset = count_offset
 
 
-class GiveBack:
-    """These messages return to their places; `delivered` is False if no client ever saw them."""
+class Requeue:
+    """Asks a queue to requeue messages. `delivered` is False if they never reached the client."""
 
     __slots__ = ("consumer", "delivered", "sequences")
 
@@ -386,11 +409,11 @@ class GiveBack:
         self.delivered = delivered
 
 
-class Written:
-    """This many messages of the consumer's left for its socket, or were given back unseen.
+class DeliveriesWritten:
+    """Tells a queue how many deliveries have left the connection's buffer.
 
-    Each message of a `Deliver` is told so once, several of them together: the consumer's window
-    opens by it.
+    A delivery counts when it is written to the socket, or requeued without being sent. Each is
+    reported exactly once, in batches. The report lets the leader send the consumer more messages.
     """
 
     __slots__ = ("attachment", "consumer", "count", "size_bytes")
@@ -404,8 +427,8 @@ class Written:
         self.size_bytes = size_bytes
 
 
-class Adjust:
-    """The consumer's prefetch changed, or its channel is at its own limit, or has room again."""
+class AdjustPrefetch:
+    """Tells a queue that a consumer's prefetch limit or pause state has changed."""
 
     __slots__ = ("consumer", "paused")
 
@@ -414,16 +437,22 @@ class Adjust:
         self.paused = paused
 
 
-class Get(QueueRequest[Got | None]):
-    """Take one message, for `holder` unless `holder.no_ack`."""
+class Get(QueueRequest[GetOk | None]):
+    """Asks a queue for one message (basic.get).
+
+    Unless it uses no-ack, `holder` then holds the message.
+    """
 
     def __init__(self, holder: LocalConsumer) -> None:
         super().__init__()
         self.consumer = holder
 
 
-class Count(QueueRequest[QueueCounts]):
-    """Ask how full the queue is; for a consumer with a selector, how many messages match."""
+class GetCounts(QueueRequest[QueueCounts]):
+    """Asks a queue for its message and consumer counts.
+
+    If `matching` is given, only messages that match that consumer's selector count as ready.
+    """
 
     def __init__(self, matching: LocalConsumer | None = None) -> None:
         super().__init__()
@@ -431,15 +460,15 @@ class Count(QueueRequest[QueueCounts]):
 
 
 class Purge(QueueRequest[int]):
-    """Remove all ready messages; the answer is how many there were."""
+    """Asks a queue to remove all ready messages. The reply is the number removed."""
 
 
 class RoleChanged:
-    """To the queue: its shard's leader changed, or became known."""
+    """Tells a queue that its shard's leader has changed or become known."""
 
 
-class Applied:
-    """To the queue: its shard applied these effects, all of this queue."""
+class CommandsApplied:
+    """Brings a queue's actor the effects of its commands that the shard has just applied."""
 
     __slots__ = ("effects",)
 
@@ -448,17 +477,17 @@ class Applied:
 
 
 class PeerMessage:
-    """To the queue: another node's actor of the same queue says something."""
+    """Brings a queue's actor a message from the same queue's actor on another node."""
 
-    __slots__ = ("node", "said")
+    __slots__ = ("body", "node")
 
-    def __init__(self, node: int, said: ToLeader | ToFollower) -> None:
+    def __init__(self, node: int, body: ToLeader | ToFollower) -> None:
         self.node = node
-        self.said = said
+        self.body = body
 
 
 class PeerUp:
-    """To the queue: the link to a node is there (again)."""
+    """Tells a queue that the link to a node has come up."""
 
     __slots__ = ("node",)
 
@@ -467,7 +496,7 @@ class PeerUp:
 
 
 class PeerDown:
-    """To the queue: the link to a node broke; nothing of it comes any more."""
+    """Tells a queue that the link to a node has gone down."""
 
     __slots__ = ("node",)
 
@@ -476,7 +505,7 @@ class PeerDown:
 
 
 class FeaturesChanged:
-    """To the queue: a policy makes it have other features from now on."""
+    """Tells a queue that its features have changed, usually because of a policy."""
 
     __slots__ = ("features",)
 
@@ -484,42 +513,42 @@ class FeaturesChanged:
         self.features = features
 
 
-class Wake:
-    """To the queue: the time came at which its lead has something to do."""
+class LeaderTimerFired:
+    """Wakes a queue's actor, so that its leader runs timed work such as message expiry."""
 
 
-class GoOn:
-    """To the queue: its lead, or the queue itself, left something to do for another batch."""
+class ResumeWork:
+    """Makes a queue's actor flush again, because it has unfinished work."""
 
 
 class RecoveryTick:
-    """To the queue: time has passed since recovery `number` last looked at the clock."""
+    """A timer tick on which a new leader stops waiting for unresponsive nodes."""
 
-    __slots__ = ("number",)
+    __slots__ = ("recovery_id",)
 
-    def __init__(self, number: int) -> None:
-        self.number = number
-
-
-class ReportOverdue:
-    """To the queue: connections have had their time to attach their consumers again."""
+    def __init__(self, recovery_id: int) -> None:
+        self.recovery_id = recovery_id
 
 
-class AskAgain:
-    """To the queue: a node that took no deliveries may take some now."""
+class ReattachTimeout:
+    """Tells a queue that the time for connections to reattach their consumers has run out."""
 
 
-class LeadAgain:
-    """To the queue: the damaged entry at which its leader stopped may have been repaired."""
+class RetryCongested:
+    """Asks a queue to retry deliveries to nodes whose links were congested."""
 
 
-ForLead = DamagedEntry | Wake | GoOn | AskAgain | PublishRun
-"""What comes to a queue's actor for its lead: that set an alarm, or sent a dead letter."""
+class RestartLeader:
+    """Asks a queue to restart its leader, because a damaged log entry may have been repaired."""
 
 
-class Deleted:
-    """To the queue: it was deleted from the catalog."""
+LeaderEvent = DamagedEntry | LeaderTimerFired | ResumeWork | RetryCongested | PublishBatch
+"""The messages that a queue's actor receives on behalf of its leader."""
 
 
-class Farewell:
-    """To the queue's actor, as its last message: free your memory."""
+class QueueDeleted:
+    """Tells a queue's actor that the queue was deleted from the catalog."""
+
+
+class ReleaseMemory:
+    """The last message to a queue's actor, which makes it break its reference cycles."""

@@ -1,7 +1,7 @@
-"""Dead letters that no queue takes are kept in a queue of their virtual host, or dropped.
+"""Keeps unroutable dead letters in a parking queue per virtual host, or drops them.
 
-Clients see what RabbitMQ shows them: the letter is gone from its queue.  Where one that is kept
-came from, of what it died and where it should have gone is in its headers and its route.
+As in RabbitMQ, the message leaves its source queue either way. A parked message's headers and route
+show where it came from, why it was dead-lettered, and where it should have gone.
 """
 
 from __future__ import annotations
@@ -23,18 +23,20 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-QUEUE: Final = "$dead"
-LENGTH_MAX: Final = 10_000
-BYTES_MAX: Final = 64 << 20
-"""Messages, and bytes of their bodies, beyond which the oldest are dropped."""
-TELL_EVERY_MS: Final = 60_000
-"""The log has a line at most so often."""
+PARKING_QUEUE: Final = "$dead"
+PARKED_MESSAGES_MAX: Final = 10_000
+PARKED_BYTES_MAX: Final = 64 << 20
+"""The maximum total body size in the parking queue. Beyond it, the oldest messages are dropped."""
+WARNING_INTERVAL_MS: Final = 60_000
+"""The minimum time between two log warnings."""
 
-_ARGUMENTS: Final = encode_table({"x-max-length": LENGTH_MAX, "x-max-length-bytes": BYTES_MAX})
+_PARKING_QUEUE_ARGUMENTS: Final = encode_table(
+    {"x-max-length": PARKED_MESSAGES_MAX, "x-max-length-bytes": PARKED_BYTES_MAX}
+)
 
 
-class Parking:
-    """Finds the queue, and makes it when it is first needed."""
+class DeadLetterParking:
+    """Sends unroutable dead letters to the `$dead` queue, which it creates on first use."""
 
     def __init__(
         self,
@@ -43,85 +45,93 @@ class Parking:
         *,
         node: int,
         boot: int,
-        is_on: bool,
+        is_enabled: bool,
         now_ms: Callable[[], int],
     ) -> None:
-        """Park on behalf of node `node`; `queue` finds a queue's actor by uid."""
+        """`queue` looks up a queue's actor by uid."""
         self._catalog = catalog
         self._queue = queue
         self._node = node
         self._boot = boot
-        self._is_on = is_on
+        self._is_enabled = is_enabled
         self._now_ms = now_ms
-        self._waiting: dict[str, list[DeadLetter]] = {}
-        """What waits for the queue of a virtual host to be made."""
-        self.parked = 0
-        """Letters since this node started."""
-        self.dropped = 0
-        """Likewise, where they are not to be kept."""
-        self._told_ms: int | None = None
+        self._waiting_for_queue: dict[str, list[DeadLetter]] = {}
+        """Dead letters that wait for the parking queue to be created, by virtual host."""
+        self.parked_count = 0
+        """The number of dead letters parked since this node started."""
+        self.dropped_count = 0
+        """The number of dead letters dropped because parking is disabled."""
+        self._last_warning_ms: int | None = None
 
-    def park(self, vhost: str, letter: DeadLetter) -> bool:
-        """Put a letter into the queue; it comes home again. False: it is not wanted."""
-        if not self._is_on:
-            self.dropped += 1
-            self._tell(
-                "dropped dead letters, because no queue accepts them", vhost, letter, self.dropped
+    def park(self, vhost: str, dead_letter: DeadLetter) -> bool:
+        """Store a dead letter in the parking queue. Return False if parking is disabled.
+
+        If it is accepted, the dead letter is completed a second time.
+        """
+        if not self._is_enabled:
+            self.dropped_count += 1
+            self._warn(
+                "dropped dead letters, because no queue accepts them",
+                vhost,
+                dead_letter,
+                self.dropped_count,
             )
             return False
-        letter.is_unroutable = False
-        letter.waiting = 1
-        if self._put(vhost, letter):
+        dead_letter.is_unroutable = False
+        dead_letter.pending_queue_count = 1
+        if self._try_enqueue(vhost, dead_letter):
             return True
-        waiting = self._waiting.setdefault(vhost, [])
-        waiting.append(letter)
+        waiting = self._waiting_for_queue.setdefault(vhost, [])
+        waiting.append(dead_letter)
         if len(waiting) == 1:
             declare = DeclareQueue(
                 vhost,
-                QUEUE,
+                PARKING_QUEUE,
                 durable=True,
                 exclusive=False,
                 auto_delete=False,
-                arguments=_ARGUMENTS,
+                arguments=_PARKING_QUEUE_ARGUMENTS,
                 node=self._node,
                 boot=self._boot,
                 owner=0,
             )
-            self._catalog.submit(declare, lambda reply: self._made(vhost, reply))
+            self._catalog.submit(declare, lambda reply: self._on_declared(vhost, reply))
         return True
 
-    def _made(self, vhost: str, reply: object) -> None:
-        for letter in self._waiting.pop(vhost, []):
+    def _on_declared(self, vhost: str, reply: object) -> None:
+        for dead_letter in self._waiting_for_queue.pop(vhost, []):
             if isinstance(reply, Refusal):
-                letter.answer()  # a limit of the virtual host: it is lost, as without parking
-            elif not self._put(vhost, letter):
-                letter.answer(taken=0)  # it is tried again
+                # The queue couldn't be created because of the virtual host's queue limit, so drop
+                # the message.
+                dead_letter.on_queue_done()
+            elif not self._try_enqueue(vhost, dead_letter):
+                dead_letter.on_queue_done(accepted=0)  # the source queue retries it
 
-    def _put(self, vhost: str, letter: DeadLetter) -> bool:
-        queue = self._catalog.model.queue(vhost, QUEUE)
+    def _try_enqueue(self, vhost: str, dead_letter: DeadLetter) -> bool:
+        queue = self._catalog.model.queue(vhost, PARKING_QUEUE)
         ref = None if queue is None else self._queue(queue.uid)
-        if ref is None or not tell(ref, letter):
+        if ref is None or not tell(ref, dead_letter):
             return False
-        self.parked += 1
-        self._tell(
+        self.parked_count += 1
+        self._warn(
             "stored dead letters in the queue $dead, because no other queue accepts them",
             vhost,
-            letter,
-            self.parked,
+            dead_letter,
+            self.parked_count,
         )
         return True
 
-    def _tell(self, what: str, vhost: str, letter: DeadLetter, since_start: int) -> None:
-        """Say in the log what becomes of letters, by the example of one."""
+    def _warn(self, text: str, vhost: str, dead_letter: DeadLetter, since_start: int) -> None:
+        """Log a rate-limited warning, with one dead letter as an example."""
         now_ms = self._now_ms()
-        if self._told_ms is None or now_ms - self._told_ms >= TELL_EVERY_MS:
-            self._told_ms = now_ms
+        if self._last_warning_ms is None or now_ms - self._last_warning_ms >= WARNING_INTERVAL_MS:
+            self._last_warning_ms = now_ms
             log.warning(
-                what,
+                text,
                 extra={
                     "vhost": vhost,
-                    "exchange": letter.exchange,
-                    "routing_key": letter.routing_key,
+                    "exchange": dead_letter.exchange,
+                    "routing_key": dead_letter.routing_key,
                     "since_start": since_start,
                 },
             )

@@ -1,12 +1,11 @@
-"""What the actors of one queue say to each other, and the only way in from a link.
+"""The messages between the actors of one queue on different nodes, and their parser.
 
-Each node's actor speaks to the one that leads the queue, most often over a link, and in the same
-words if that is itself.  On a link a message is an array of its tag and its fields; what was
-released never changes.  More to say is a message of its own (as `Filter` and `Ahead` are), which
-nodes of earlier releases pass over.
+Each node's actor talks to the queue's leader, using the same messages whether that is local or
+remote. On a link, a message is an array of its tag and its fields. Released messages never change.
+A new feature gets a new message (like `StreamFilterValues`), which older nodes ignore.
 
-A consumer is named by the number that it has on its node, a request by the one that its asker
-counts. An attachment is the request by which a consumer was registered.
+A consumer is identified by its number on its node, and a request by a counter of its sender. An
+*attachment* is the number of the request that registered a consumer.
 """
 
 from __future__ import annotations
@@ -16,24 +15,29 @@ from typing import TYPE_CHECKING, Any, Final, cast, get_args
 
 import msgspec
 
-from leveret.broker.stream_arguments import Start
+from leveret.broker.stream_arguments import StartPosition
 
 if TYPE_CHECKING:
-    Octets = bytes | memoryview
+    RawBytes = bytes | memoryview
 else:
-    Octets = Any
-    """Not looked at, since msgspec would copy them."""
+    RawBytes = Any
+    """Bytes that are typed as Any at run time, because msgspec would copy them to validate them."""
 
 
-class _Said(msgspec.Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
-    """Made by position: there are some for each message."""
+class _WireMessage(
+    msgspec.Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False
+):
+    """Base class of the messages. They are built with positional arguments, for speed."""
 
 
-# To the leader
+# Messages to the leader
 
 
-class Written(_Said, frozen=True, tag="written"):
-    """So much of an attachment's left for the consumer's socket, or came back unseen."""
+class DeliveriesWritten(_WireMessage, frozen=True, tag="written"):
+    """Reports how many of a consumer's deliveries have left its connection's buffer.
+
+    They were either written to the socket, or requeued without being sent.
+    """
 
     consumer: int
     attachment: int
@@ -41,36 +45,39 @@ class Written(_Said, frozen=True, tag="written"):
     size_bytes: int
 
 
-class Release(_Said, frozen=True, tag="release"):
-    """The end of these messages is on its way to the log."""
+class ReleaseSettled(_WireMessage, frozen=True, tag="release"):
+    """Tells the leader that messages were settled, so that it can free their prefetch slots.
+
+    The sender submits their removal to the log itself.
+    """
 
     sequences: Sequence[int]
 
 
-class Credit(_Said, frozen=True, tag="credit"):
-    """A consumer of a stream has room for as many others."""
+class StreamCredit(_WireMessage, frozen=True, tag="credit"):
+    """A stream consumer acknowledged these messages, and has room for as many more."""
 
     consumer: int
     sequences: Sequence[int]
 
 
-class Back(_Said, frozen=True, tag="back"):
-    """A consumer returns messages; not `delivered`: its client never saw them."""
+class Requeue(_WireMessage, frozen=True, tag="back"):
+    """A consumer requeues messages. `delivered` is False if its client never saw them."""
 
     consumer: int
     sequences: Sequence[int]
     delivered: bool
 
 
-class Reject(_Said, frozen=True, tag="reject"):
-    """A consumer does not want these messages, and nobody else shall have them."""
+class Reject(_WireMessage, frozen=True, tag="reject"):
+    """A consumer rejects these messages without requeueing them."""
 
     consumer: int
     sequences: Sequence[int]
 
 
-class Annotate(_Said, frozen=True, tag="annotate"):
-    """A consumer adds to messages that it returns or rejects next; see `leader.annotations`."""
+class Annotate(_WireMessage, frozen=True, tag="annotate"):
+    """Asks the leader to add headers to messages that are about to be requeued or rejected."""
 
     consumer: int
     sequences: Sequence[int]
@@ -78,38 +85,41 @@ class Annotate(_Said, frozen=True, tag="annotate"):
     count_offset: int
 
 
-class Adjust(_Said, frozen=True, tag="adjust"):
-    """A consumer's prefetch changed, or its channel is at a limit of its own, or not any more."""
+class AdjustPrefetch(_WireMessage, frozen=True, tag="adjust"):
+    """A consumer's prefetch changed, or its channel paused or resumed it."""
 
     consumer: int
     prefetch: int
     paused: bool
 
 
-class Claim(_Said, frozen=True, tag="claim"):
-    """A consumer that attaches next holds these messages, too."""
+class ClaimHeld(_WireMessage, frozen=True, tag="claim"):
+    """Lists some of a consumer's unacknowledged messages, ahead of its `Attach`.
+
+    It is used when the list is too long for one message.
+    """
 
     consumer: int
     sequences: Sequence[int]
 
 
-class Attach(_Said, frozen=True, tag="attach"):
-    """Register a consumer, or again; answered by `Done` or `InUse`. See `consumer.Consumer`."""
+class Attach(_WireMessage, frozen=True, tag="attach"):
+    """Register or reattach a consumer. The reply is `Done` or `InExclusiveUse`."""
 
     request: int
     consumer: int
-    takes_turns: bool
+    is_subscribed: bool
     prefetch: int
     no_ack: bool
     exclusive: bool
     priority: int
-    activated: int
+    activation_stamp: int
     timeout_ms: int | None
     default_timeout_ms: int
     held: Sequence[int]
 
 
-class Select(Attach, frozen=True, tag="select"):
+class AttachWithSelector(Attach, frozen=True, tag="select"):
     """Register a consumer that wants only the messages that match its selector.
 
     A leader of an earlier release ignores it, so the consumer never gets a wrong message.
@@ -118,283 +128,296 @@ class Select(Attach, frozen=True, tag="select"):
     selector: bytes
 
 
-class Ahead(_Said, frozen=True, tag="ahead"):
-    """A consumer may be sent more than its prefetch; see `read_ahead`."""
+class EnableReadAhead(_WireMessage, frozen=True, tag="ahead"):
+    """Allows the leader to send a consumer more than its prefetch. Its node buffers the excess."""
 
     consumer: int
 
 
-class Filter(_Said, frozen=True, tag="filter"):
-    """A consumer that follows a stream next wants messages with these values alone."""
+class StreamFilterValues(_WireMessage, frozen=True, tag="filter"):
+    """Sets the filter values for a stream consumer, ahead of its `AttachToStream`."""
 
     consumer: int
     values: Sequence[str]
     matches_unfiltered: bool
 
 
-class Follow(_Said, frozen=True, tag="follow"):
-    """Register a consumer of a stream, or again; answered by `Following`."""
+class AttachToStream(_WireMessage, frozen=True, tag="follow"):
+    """Register or reattach a stream consumer. The reply is `StreamAttached`."""
 
     request: int
     consumer: int
-    takes_turns: bool
+    is_subscribed: bool
     prefetch: int
-    start: Start
+    start: StartPosition
     held: Sequence[int]
 
 
-class Seen(_Said, frozen=True, tag="seen"):
-    """A consumer that is detached next leaves these messages with its client."""
+class SeenByClient(_WireMessage, frozen=True, tag="seen"):
+    """Lists the unacknowledged messages that reached a consumer's client, ahead of its `Detach`."""
 
     consumer: int
     sequences: Sequence[int]
 
 
-class Detach(_Said, frozen=True, tag="detach"):
-    """A consumer is gone; what it held is ready again."""
+class Detach(_WireMessage, frozen=True, tag="detach"):
+    """Remove a consumer and requeue the messages that it holds."""
 
     consumer: int
 
 
-class Known(_Said, frozen=True, tag="known"):
-    """These are all consumers of the sender's node."""
+class KnownConsumers(_WireMessage, frozen=True, tag="known"):
+    """The complete list of the sending node's consumers."""
 
     consumers: Sequence[int]
 
 
-class Unseen(_Said, frozen=True, tag="unseen"):
-    """The leader of `term` handed out no message from this one on; see `succession`."""
+class UndeliveredFrom(_WireMessage, frozen=True, tag="unseen"):
+    """Tells a new leader which messages the leader of `term` never delivered."""
 
     term: int
-    unseen_from: int
+    first_undelivered: int
 
 
-class Served(_Said, frozen=True, tag="served"):
-    """The previous leader had consumers on these nodes; see `recovery`."""
+class ConsumerNodes(_WireMessage, frozen=True, tag="served"):
+    """Tells a new leader on which nodes the previous leader had consumers."""
 
     nodes: Sequence[int]
 
 
-class Rejected(_Said, frozen=True, tag="rejected"):
-    """Consumers have rejected these messages, but an earlier leader may not have acted on it."""
+class RecentlyRejected(_WireMessage, frozen=True, tag="rejected"):
+    """Lists recently rejected messages, so that a new leader can dead-letter any that remain.
+
+    The previous leader may have failed before it handled the rejections.
+    """
 
     sequences: Sequence[int]
 
 
-class Reported(_Said, frozen=True, tag="reported"):
-    """The answer to `Recover`: the leader now knows all that the sender's consumers have."""
+class RecoveryReported(_WireMessage, frozen=True, tag="reported"):
+    """Tells a new leader that the sender has reported all of its unacknowledged messages."""
 
-    number: int
+    recovery_id: int
 
 
-class Cancel(_Said, frozen=True, tag="cancel"):
-    """Give a consumer no more; answered by `Done`, behind its last delivery."""
+class Cancel(_WireMessage, frozen=True, tag="cancel"):
+    """Stop delivering to a consumer. The reply, `Done`, follows its last delivery."""
 
     request: int
     consumer: int
 
 
-class Get(_Said, frozen=True, tag="get"):
-    """Take one message for a channel; answered by `Got` or `Empty`."""
+class Get(_WireMessage, frozen=True, tag="get"):
+    """Fetch one message for basic.get. The reply is `GetOk` or `GetEmpty`."""
 
     request: int
     consumer: int
     no_ack: bool
 
 
-class Count(_Said, frozen=True, tag="count"):
-    """How full is the queue? Answered by `QueueCounts`."""
+class GetCounts(_WireMessage, frozen=True, tag="count"):
+    """Request the message and consumer counts. The reply is `QueueCounts`."""
 
     request: int
 
 
-class CountMatches(Count, frozen=True, tag="matches"):
-    """As `Count`, but only known matches of a consumer's selector count as ready.
+class CountMatches(GetCounts, frozen=True, tag="matches"):
+    """Requests the queue's counts, with only matches of a consumer's selector counted as ready.
 
-    If the consumer has room, the leader answers when it has searched the whole queue.
+    If the consumer has free prefetch, the leader replies after it has searched the whole queue.
     """
 
     consumer: int
 
 
-class Purge(_Said, frozen=True, tag="purge"):
-    """End all that is ready; answered by `Purged`."""
+class Purge(_WireMessage, frozen=True, tag="purge"):
+    """Remove all ready messages. The reply is `Purged`."""
 
     request: int
 
 
-Question = Attach | Select | Follow | Cancel | Get | Count | CountMatches | Purge
-"""What is answered; the asker waits."""
+LeaderRequest = (
+    Attach | AttachWithSelector | AttachToStream | Cancel | Get | GetCounts | CountMatches | Purge
+)
+"""The messages to which the leader sends a reply."""
 
 ToLeader = (
-    Question
-    | Written
-    | Release
-    | Credit
-    | Back
+    LeaderRequest
+    | DeliveriesWritten
+    | ReleaseSettled
+    | StreamCredit
+    | Requeue
     | Reject
     | Annotate
-    | Adjust
-    | Claim
-    | Ahead
-    | Filter
-    | Seen
+    | AdjustPrefetch
+    | ClaimHeld
+    | EnableReadAhead
+    | StreamFilterValues
+    | SeenByClient
     | Detach
-    | Known
-    | Unseen
-    | Served
-    | Rejected
-    | Reported
+    | KnownConsumers
+    | UndeliveredFrom
+    | ConsumerNodes
+    | RecentlyRejected
+    | RecoveryReported
 )
 
-# From the leader
+# Messages from the leader
 
 
-class Deliver(_Said, frozen=True, tag="deliver"):
-    """Messages for an attachment, and whether each may have been delivered before."""
+class Deliver(_WireMessage, frozen=True, tag="deliver"):
+    """Deliveries for one consumer, each with its redelivered flag."""
 
     consumer: int
     attachment: int
     sequences: Sequence[int]
     redelivered: Sequence[bool]
-    records: Sequence[Octets]
+    records: Sequence[RawBytes]
 
 
-class Again(_Said, frozen=True, tag="again"):
-    """The leader has lost sight of the receiver: it shall say all that counts again."""
+class Resync(_WireMessage, frozen=True, tag="again"):
+    """The leader has lost its state, so the receiver must reattach and resend its requests."""
 
 
-class Recover(_Said, frozen=True, tag="recover"):
-    """As `Again`, from a new leader that waits for `Reported`; see `recovery`."""
+class RequestRecoveryReport(_WireMessage, frozen=True, tag="recover"):
+    """Asks a node to reattach its consumers to a new leader and reply `RecoveryReported`."""
 
-    number: int
-
-
-class Consumed(_Said, frozen=True, tag="consumed"):
-    """This auto-delete queue has had a consumer, which the next leader must know."""
+    recovery_id: int
 
 
-class Failed(_Said, frozen=True, tag="failed"):
-    """Nobody serves the queue for now."""
+class HadConsumer(_WireMessage, frozen=True, tag="consumed"):
+    """Tells the other nodes that an auto-delete queue has had a consumer."""
+
+
+class QueueUnavailable(_WireMessage, frozen=True, tag="failed"):
+    """The queue is unavailable for now."""
 
     reason: str
 
 
-class Done(_Said, frozen=True, tag="ok"):
-    """What was asked is so."""
+class Done(_WireMessage, frozen=True, tag="ok"):
+    """The request succeeded."""
 
 
-class Following(_Said, frozen=True, tag="following"):
-    """A consumer of a stream goes on at this message."""
+class StreamAttached(_WireMessage, frozen=True, tag="following"):
+    """A stream consumer was attached, and continues at message `position`."""
 
     position: int
 
 
-class InUse(_Said, frozen=True, tag="exclusive"):
-    """A consumer has, or wants, the queue for itself, and there is another."""
+class InExclusiveUse(_WireMessage, frozen=True, tag="exclusive"):
+    """An exclusive consumer conflicts with another consumer."""
 
 
-class Empty(_Said, frozen=True, tag="empty"):
-    """Nothing is ready."""
+class GetEmpty(_WireMessage, frozen=True, tag="empty"):
+    """The queue has no ready message."""
 
 
-class Got(_Said, frozen=True, tag="got"):
-    """A message, and how many are left that are ready."""
+class GetOk(_WireMessage, frozen=True, tag="got"):
+    """A fetched message, and the number of ready messages that remain."""
 
     sequence: int
     redelivered: bool
-    record: Octets
+    record: RawBytes
     ready: int
 
 
-class QueueCounts(_Said, frozen=True, tag="count"):
-    """How full a queue is: what queue.declare-ok and delete-ok report."""
+class QueueCounts(_WireMessage, frozen=True, tag="count"):
+    """A queue's message and consumer counts, as in queue.declare-ok and delete-ok."""
 
     ready: int
     unacked: int
     consumers: int
 
 
-class Purged(_Said, frozen=True, tag="purged"):
-    """So many messages were ready."""
+class Purged(_WireMessage, frozen=True, tag="purged"):
+    """The purge removed `count` messages."""
 
     count: int
 
 
-class Active(_Said, frozen=True, tag="active"):
-    """By this number a consumer is the single active one now; 0: it is not any more."""
+class ActiveConsumerChanged(_WireMessage, frozen=True, tag="active"):
+    """Tells a consumer that it is now the single active consumer, or no longer is (stamp 0)."""
 
-    activated: int
+    activation_stamp: int
 
 
-class TimedOut(_Said, frozen=True, tag="timeout"):
-    """A consumer held these messages for too long: they are taken from it, and it gets no more."""
+class AckTimedOut(_WireMessage, frozen=True, tag="timeout"):
+    """Tells a consumer that it missed its ack timeout. It loses these messages and gets no more."""
 
     sequences: Sequence[int]
 
 
-class Recall(_Said, frozen=True, tag="recall"):
-    """What a consumer was sent beyond its prefetch shall come back."""
+class RecallReadAhead(_WireMessage, frozen=True, tag="recall"):
+    """Asks a node to return the messages buffered beyond a consumer's prefetch limit."""
 
 
-Answer = Done | Following | InUse | Empty | Got | QueueCounts | Purged
-ToConsumer = Active | TimedOut | Recall
-"""What a leader says by itself: the number is that of the attachment, not of a question."""
+LeaderReply = Done | StreamAttached | InExclusiveUse | GetEmpty | GetOk | QueueCounts | Purged
+ConsumerNotice = ActiveConsumerChanged | AckTimedOut | RecallReadAhead
+"""The messages about a consumer that the leader sends without being asked.
+
+They are wrapped in a `Reply` that carries the ID of the consumer's attach request."""
 
 
 class Reply(msgspec.Struct, frozen=True, gc=False):
-    """On a link the answer's tag and fields stand behind the number; see `reply_on_link`."""
+    """A reply from the leader, with the ID of its request.
+
+    `encode_reply` encodes it for sending.
+    """
 
     request: int
-    answer: Answer | ToConsumer
+    answer: LeaderReply | ConsumerNotice
 
 
-ToFollower = Deliver | Reply | Again | Recover | Consumed | Failed
+ToFollower = Deliver | Reply | Resync | RequestRecoveryReport | HadConsumer | QueueUnavailable
 
-# Between a transient queue's home and the other nodes
-
-
-class Apply(_Said, frozen=True, tag="apply"):
-    """Apply a command to the queue; answered by `Applied`."""
-
-    number: int
-    command: Octets
+# Messages between the node that stores a transient queue and the other nodes
 
 
-class Applied(_Said, frozen=True, tag="applied"):
-    """What the machine replied to command `number`."""
+class ApplyCommand(_WireMessage, frozen=True, tag="apply"):
+    """Asks the node that stores a transient queue to apply a command.
 
-    number: int
+    It replies `CommandApplied`.
+    """
+
+    command_id: int
+    command: RawBytes
+
+
+class CommandApplied(_WireMessage, frozen=True, tag="applied"):
+    """The state machine's reply to the `ApplyCommand` with the same `command_id`."""
+
+    command_id: int
     reply: Any
 
 
-Message = ToLeader | ToFollower | Apply | Applied
-OnLink = Message | tuple[object, ...]
-"""What a link takes: a message that it makes an array of, or `reply_on_link`."""
+Message = ToLeader | ToFollower | ApplyCommand | CommandApplied
+LinkMessage = Message | tuple[object, ...]
+"""Anything that can be sent on a link: a message, or the result of `encode_reply`."""
 
 
-def _by_tag(types: tuple[type[_Said], ...]) -> dict[object, type[_Said]]:
-    return {said.__struct_config__.tag: said for said in types}
+def _by_tag(types: tuple[type[_WireMessage], ...]) -> dict[object, type[_WireMessage]]:
+    return {message_type.__struct_config__.tag: message_type for message_type in types}
 
 
 _MESSAGES: Final = _by_tag(tuple(kind for kind in get_args(Message) if kind is not Reply))
-_ANSWERS: Final = _by_tag(get_args(Answer | ToConsumer))
+_REPLIES: Final = _by_tag(get_args(LeaderReply | ConsumerNotice))
 
 
-def reply_on_link(request: int, answer: Answer | ToConsumer) -> tuple[object, ...]:
-    """Return what `Reply` is on a link."""
+def encode_reply(request: int, answer: LeaderReply | ConsumerNotice) -> tuple[object, ...]:
+    """Return the flat tuple that represents a `Reply` on a link."""
     tag = answer.__struct_config__.tag
     return ("reply", request, tag, *msgspec.structs.astuple(answer))
 
 
-def parse(body: Sequence[object]) -> Message | None:
-    """Return the message that came over a link; None: it is of a later release, or is none."""
+def parse_peer_message(body: Sequence[object]) -> Message | None:
+    """Parse a message from a link. Return None if it is malformed or from a later release."""
     try:
         if body[0] == "reply":
             request, kind = body[1:3]
             return Reply(
                 msgspec.convert(request, int),
-                cast("Answer | ToConsumer", msgspec.convert(body[2:], _ANSWERS[kind])),
+                cast("LeaderReply | ConsumerNotice", msgspec.convert(body[2:], _REPLIES[kind])),
             )
         return cast("Message", msgspec.convert(body, _MESSAGES[body[0]]))
     except (LookupError, TypeError, ValueError):

@@ -1,15 +1,14 @@
-"""The actor of one queue: its face on this node, and its heart on the node that leads it.
+"""The actor of one queue, which serves local clients and may also be the leader.
 
-Every node that uses a queue has an actor for it.  All of them gather what is published here and
-what is settled here into one command a batch.  What needs the queue's order (consumers, get,
-purge, counts) is served by the actor on the leading node; the others pass it on over the link,
-and hand what comes back to the connections of their own node (see `front`).
+Every node that uses a queue has an actor for it. Each actor submits its node's publishes and acks
+as one command per batch. Whatever depends on the queue's order (consumers, get, purge, counts) is
+handled on the leader's node. The other actors forward such requests and relay the replies (see
+`leader_proxy`).
 
-After a change of leader, a break of the link to it, or a crash of an actor, nothing is assumed:
-connections attach their consumers again with what their channels still hold, and requests without
-an answer are sent again.  Each attaching has a number of its own (its request's), which deliveries
-and news of what was written carry, so that those of an earlier one count nowhere. A new leader
-waits for all this before it delivers; see `recovery`.
+After a leader change, a broken link or an actor crash, connections reattach their consumers with
+the messages that they still hold, and unanswered requests are resent. Each attach request has its
+own ID, so that stale deliveries and reports can be ignored. A new leader waits for all of this
+before it delivers; see `recovery`.
 """
 
 from __future__ import annotations
@@ -19,55 +18,55 @@ from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any, Final
 
 from leveret.actors import Actor, EndBatch, tell
-from leveret.broker.publishing.run import PublishRun
+from leveret.broker.publishing.batch import PublishBatch
 from leveret.storage import DamagedEntry
 
 from . import protocol
-from .actions.action import LeadAction, NotLeading
-from .actions.moving import resume
+from .actions.action import LeaderAction, NotLeader
+from .actions.move import resume_move
 from .dead_letters import DeadLetter
-from .features import PLAIN, QueueFeatures
-from .front import Front
-from .intake import Intake
-from .leader.lead import Lead
-from .leader.stream_lead import StreamLead, Unfinished
+from .enqueue_batcher import EnqueueBatcher
+from .features import DEFAULT_FEATURES, QueueFeatures
+from .interfaces import QueueActorState, QueueContext, QueueLog
+from .leader.queue_leader import QueueLeader
+from .leader.stream_leader import StreamLeader, UnpackingUnfinished
+from .leader_handoff import LeaderHandoff
+from .leader_proxy import LeaderProxy
 from .messages import (
-    Adjust,
+    AdjustPrefetch,
     Annotate,
-    Applied,
-    AskAgain,
     Attach,
     Cancel,
+    CommandsApplied,
     ConfirmedSettle,
-    Count,
-    Credit,
-    Deleted,
+    DeliveriesWritten,
     Detach,
-    Farewell,
     FeaturesChanged,
     Get,
-    GiveBack,
-    GoOn,
-    LeadAgain,
+    GetCounts,
+    LeaderTimerFired,
     PeerDown,
     PeerMessage,
     PeerUp,
     Purge,
+    QueueDeleted,
     QueueFailed,
     QueueGone,
+    ReattachTimeout,
     RecoveryTick,
     Reject,
-    ReportOverdue,
+    ReleaseMemory,
+    Requeue,
+    RestartLeader,
+    ResumeWork,
+    RetryCongested,
     RoleChanged,
     Settle,
-    Wake,
-    Written,
+    StreamCredit,
 )
-from .recovery import Recovery, Reporter, in_serving_order
+from .recovery import LeaderRecovery, RecoveryReporter, sort_requests_for_new_leader
 from .replicated import machine
-from .replicated.ranges import parts_of
-from .seams import Desk, QueueContext, QueueLog
-from .succession import Succession
+from .replicated.ranges import split_for_peer_message
 
 if TYPE_CHECKING:
     from .replicated.state import QueueState
@@ -75,296 +74,330 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 QueueMessage = (
-    PublishRun
+    PublishBatch
     | Attach
     | Cancel
     | Detach
     | Settle
     | ConfirmedSettle
-    | Credit
+    | StreamCredit
     | Reject
     | Annotate
-    | GiveBack
-    | Written
-    | Adjust
+    | Requeue
+    | DeliveriesWritten
+    | AdjustPrefetch
     | Get
-    | Count
+    | GetCounts
     | Purge
-    | LeadAction[Any]
+    | LeaderAction[Any]
     | RoleChanged
-    | Applied
+    | CommandsApplied
     | PeerMessage
     | PeerUp
     | PeerDown
     | FeaturesChanged
-    | Wake
-    | GoOn
-    | AskAgain
-    | LeadAgain
+    | LeaderTimerFired
+    | ResumeWork
+    | RetryCongested
+    | RestartLeader
     | DamagedEntry
     | RecoveryTick
-    | ReportOverdue
-    | Deleted
-    | Farewell
+    | ReattachTimeout
+    | QueueDeleted
+    | ReleaseMemory
 )
 
 
-REPAIR_WAIT_S: Final = (0.05, 1.0)
-"""The first and the longest time for which a queue waits for the repair of an entry."""
-LETTERS_MAX: Final = 50
-"""Dead letters that come home before others have a turn: each sends another one, in 100 µs."""
+REPAIR_WAIT_RANGE_S: Final = (0.05, 1.0)
+"""The shortest and the longest time to wait for the repair of a damaged log entry."""
+DEAD_LETTERS_BEFORE_YIELD_MAX: Final = 50
+"""The maximum number of completed dead letters that the actor handles before it yields.
+
+Each completion publishes the next dead letter, which takes about 100 µs."""
 
 
 class QueueActor(Actor[QueueMessage]):
-    """See the module."""
+    """One queue on one node: a proxy for local clients, plus the leader if it is here."""
 
     def __init__(
         self,
         uid: int,
         *,
-        features: QueueFeatures = PLAIN,
+        features: QueueFeatures = DEFAULT_FEATURES,
         log: QueueLog,
         context: QueueContext,
-        desk: Desk,
+        actor_state: QueueActorState,
     ) -> None:
-        """Serve queue `uid`; `desk` is the one of the instance before, if that crashed."""
+        """Serve queue `uid`. After a crash, `actor_state` is what the previous actor left."""
         self.uid = uid
         self._features = features
         self._log = log
         self._context = context
-        self._desk = desk
-        self._lead: Lead | StreamLead | None = None
-        self._has_news = True
-        """The lead may have something to do: not for what is not in the log yet."""
-        self._early: list[tuple[int, protocol.ToLeader]] = []
-        """What was asked of this leader before it was ready."""
-        self._recovery: Recovery | None = None
-        self._actions: list[LeadAction[Any]] = []
+        self._actor_state = actor_state
+        self._leader: QueueLeader | StreamLeader | None = None
+        self._needs_leader_flush = True
+        """Whether the leader may have work to do at the next flush.
+
+        A publish doesn't set this flag until the log has applied it."""
+        self._requests_awaiting_leader: list[tuple[int, protocol.ToLeader]] = []
+        """Requests that arrived before this node's leader was ready."""
+        self._recovery: LeaderRecovery | None = None
+        self._deferred_actions: list[LeaderAction[Any]] = []
         """Operators' requests that arrived during the recovery."""
-        self._has_announced = False
-        """The linked nodes know that this auto-delete queue has had a consumer."""
-        self._is_replacing = False
-        """A hold in the place of an earlier leader's is on its way through the log."""
-        self._own_hold = 0
-        """The one that this instance put there."""
-        self._letters = 0
-        self._stalls = 0
-        """How often the lead has met a damaged entry."""
-        self._gone = False
-        self._succession = Succession(log, desk, self._to_leader)
+        self._has_announced_consumer = False
+        """Whether the peers know that this auto-delete queue has had a consumer."""
+        self._is_replacing_fence = False
+        """Whether a command that replaces an earlier leader's fencing token is pending."""
+        self._own_fencing_token = 0
+        """The fencing token that this actor acquired."""
+        self._completed_dead_letters = 0
+        self._damaged_entry_count = 0
+        """How often the leader has hit a damaged log entry."""
+        self._is_deleted = False
+        self._leader_handoff = LeaderHandoff(log, actor_state, self._send_to_leader)
 
     async def start(self) -> None:
-        """Take the lead if this node has it; there may be nothing yet to tell it otherwise."""
-        self._front = Front(
+        """Set up the actor, and start the leader if this node leads the queue.
+
+        The actor can't rely on a `RoleChanged` message arriving later.
+        """
+        self._proxy = LeaderProxy(
             self.uid,
             log=self._log,
             context=self._context,
-            desk=self._desk,
+            actor_state=self._actor_state,
             ref=self.ref,
-            to_leader=self._to_leader,
+            send_to_leader=self._send_to_leader,
         )
-        self._front.durability = self._features.durability
-        self._intake = Intake(
+        self._proxy.durability = self._features.durability
+        self._batcher = EnqueueBatcher(
             self.uid,
             self._features,
             log=self._log,
             context=self._context,
-            desk=self._desk,
+            actor_state=self._actor_state,
             ref=self.ref,
         )
-        self._reporter = Reporter(
-            self.uid, log=self._log, context=self._context, desk=self._desk, ref=self.ref
+        self._recovery_reporter = RecoveryReporter(
+            self.uid,
+            log=self._log,
+            context=self._context,
+            actor_state=self._actor_state,
+            ref=self.ref,
         )
-        self._take_role()
-        if self._desk.was_open:
-            self._recover()
-        self._desk.was_open = True
+        self._update_role()
+        if self._actor_state.was_started:
+            self._recover_from_crash()
+        self._actor_state.was_started = True
 
     def receive(self, message: QueueMessage) -> None:
         """Handle one message; effects are performed by `flush`."""
         kind = type(message)
-        if kind is not PublishRun and kind is not Settle:
-            self._has_news = True
+        if kind is not PublishBatch and kind is not Settle:
+            self._needs_leader_flush = True
         match message:
-            case DeadLetter() if message.is_home_at(self.uid):
-                self._buried(message)
-                self._letters += 1
-                if self._letters % LETTERS_MAX == 0:
+            case DeadLetter() if message.is_completion_for(self.uid):
+                self._on_dead_letter_complete(message)
+                self._completed_dead_letters += 1
+                if self._completed_dead_letters % DEAD_LETTERS_BEFORE_YIELD_MAX == 0:
                     raise EndBatch
-            case PublishRun():
-                if self._gone:
-                    message.gone()
+            case PublishBatch():
+                if self._is_deleted:
+                    message.on_queue_deleted()
                 else:
-                    self._desk.incoming.append(message)
+                    self._actor_state.pending_publishes.append(message)
             case Settle():
-                self._desk.settling += message.sequences
-                # The log will say so too, but later than a detach of the consumer may come.
-                lead = self._leading()
-                if isinstance(lead, Lead):
-                    lead.release(self._context.node, message.sequences)
-                    # Else no message waits for the room that this makes.
-                    self._has_news |= message.is_urgent
+                self._actor_state.pending_acks += message.sequences
+                # Release the messages in the leader now. The removal might be applied only after
+                # the consumer has detached, which would requeue them.
+                queue_leader = self._current_leader()
+                if isinstance(queue_leader, QueueLeader):
+                    queue_leader.release_acked(self._context.node, message.sequences)
+                    # If the ack isn't urgent, no message is waiting for the freed credit.
+                    self._needs_leader_flush |= message.is_urgent
                 else:
-                    for part in parts_of(message.sequences):
-                        self._to_leader(protocol.Release(part), is_urgent=message.is_urgent)
-                for number in self._front.kept:
-                    self._front.show_next(number, message.sequences)
+                    for part in split_for_peer_message(message.sequences):
+                        self._send_to_leader(
+                            protocol.ReleaseSettled(part), is_urgent=message.is_urgent
+                        )
+                for number in self._proxy.read_ahead_buffers:
+                    self._proxy.deliver_buffered(number, message.sequences)
             case ConfirmedSettle():
                 self._settle_confirmed(message)
             case RecoveryTick():
-                if self._recovery is not None and self._recovery.number == message.number:
+                if self._recovery is not None and self._recovery.recovery_id == message.recovery_id:
                     self._recovery.tick()
-            case ReportOverdue():
-                self._front.claim_for_overdue()
-            case Credit():
-                for part in parts_of(message.sequences):
-                    self._to_leader(protocol.Credit(message.consumer.number, part))
+            case ReattachTimeout():
+                self._proxy.report_slow_consumers()
+            case StreamCredit():
+                for part in split_for_peer_message(message.sequences):
+                    self._send_to_leader(protocol.StreamCredit(message.consumer.number, part))
             case Reject():
                 self._reject(message)
-                self._front.show_next(message.consumer.number, message.sequences)
-            case Applied():
-                if self._lead is not None:
-                    self._lead.applied(message.effects)
+                self._proxy.deliver_buffered(message.consumer.number, message.sequences)
+            case CommandsApplied():
+                if self._leader is not None:
+                    self._leader.on_applied(message.effects)
             case FeaturesChanged():
-                self._features = self._intake.features = message.features
-                self._front.durability = message.features.durability
-                if self._lead is not None:
-                    self._lead.change(message.features)
-            case Wake():
-                if self._lead is not None:
-                    self._lead.woken()
-            case AskAgain():
-                if self._lead is not None:
-                    self._lead.ask_again()
-            case Written():
-                self._to_leader(
-                    protocol.Written(
+                self._features = self._batcher.features = message.features
+                self._proxy.durability = message.features.durability
+                if self._leader is not None:
+                    self._leader.set_features(message.features)
+            case LeaderTimerFired():
+                if self._leader is not None:
+                    self._leader.on_timer()
+            case RetryCongested():
+                if self._leader is not None:
+                    self._leader.on_congestion_timer()
+            case DeliveriesWritten():
+                self._send_to_leader(
+                    protocol.DeliveriesWritten(
                         message.consumer.number,
                         message.attachment,
                         message.count,
                         message.size_bytes,
                     )
                 )
-            case GiveBack():
-                for part in parts_of(message.sequences):
-                    self._to_leader(protocol.Back(message.consumer.number, part, message.delivered))
-                self._front.show_next(message.consumer.number, message.sequences)
+            case Requeue():
+                for part in split_for_peer_message(message.sequences):
+                    self._send_to_leader(
+                        protocol.Requeue(message.consumer.number, part, message.delivered)
+                    )
+                self._proxy.deliver_buffered(message.consumer.number, message.sequences)
             case Annotate():
                 number, headers = message.consumer.number, message.headers
-                for part in parts_of(message.sequences):
-                    self._to_leader(protocol.Annotate(number, part, headers, message.count_offset))
-            case Adjust():
+                for part in split_for_peer_message(message.sequences):
+                    self._send_to_leader(
+                        protocol.Annotate(number, part, headers, message.count_offset)
+                    )
+            case AdjustPrefetch():
                 number = message.consumer.number
-                self._front.return_kept(number)
-                self._front.kept.pop(number, None)
-                self._to_leader(protocol.Adjust(number, message.consumer.prefetch, message.paused))
-            case Attach() | Get() | Cancel() | Count() | Purge():
+                self._proxy.return_buffered(number)
+                self._proxy.read_ahead_buffers.pop(number, None)
+                self._send_to_leader(
+                    protocol.AdjustPrefetch(number, message.consumer.prefetch, message.paused)
+                )
+            case Attach() | Get() | Cancel() | GetCounts() | Purge():
                 if isinstance(message, Attach) and not message.consumer.durability.waits_for_sync:
-                    self._intake.has_written_consumer = True
-                if self._gone:
+                    self._batcher.has_no_sync_consumer = True
+                if self._is_deleted:
                     message.fail(QueueGone())
                 else:
-                    self._front.request(message)
-            case LeadAction():
-                self._act(message)
+                    self._proxy.forward_request(message)
+            case LeaderAction():
+                self._handle_action(message)
             case Detach():
-                self._front.return_kept(message.consumer.number)
-                self._front.forget(message.consumer.number)
-                for part in () if message.held is None else parts_of(message.held):
-                    self._to_leader(protocol.Seen(message.consumer.number, part))
-                self._to_leader(protocol.Detach(message.consumer.number))
+                self._proxy.return_buffered(message.consumer.number)
+                self._proxy.remove_consumer(message.consumer.number)
+                for part in () if message.held is None else split_for_peer_message(message.held):
+                    self._send_to_leader(protocol.SeenByClient(message.consumer.number, part))
+                self._send_to_leader(protocol.Detach(message.consumer.number))
             case PeerMessage():
-                self._peer_says(message.node, message.said)
+                self._on_peer_message(message.node, message.body)
             case RoleChanged():
-                self._take_role()
-                self._front.attach_again()
+                self._update_role()
+                self._proxy.reattach_all()
             case DamagedEntry():
                 self.handle_error(message)
-            case LeadAgain():
-                self._lead_again()
+            case RestartLeader():
+                self._restart_leader()
             case PeerUp():
-                self._has_announced = False
+                self._has_announced_consumer = False
                 if self._recovery is not None:
-                    self._recovery.ask(message.node)
+                    self._recovery.request_report(message.node)
                 if message.node == self._log.leader:
-                    self._front.attach_again()
+                    self._proxy.reattach_all()
             case PeerDown():
                 self._forget_node(message.node)
-            case Deleted():
-                self._end()
-            case Farewell():
-                # Without cycles, its 20 KB needn't wait for the garbage collector's rare full run.
-                self._lead = self._desk.lead = None
-                del self._front, self._succession
+            case QueueDeleted():
+                self._on_deleted()
+            case ReleaseMemory():
+                # Break the reference cycles, so that the actor's 20 KB are freed without waiting
+                # for a full garbage collection.
+                self._leader = self._actor_state.leader = None
+                del self._proxy, self._leader_handoff
 
     def flush(self) -> None:
-        """Submit what the batch brought, and hand out what is ready."""
-        if self._desk.incoming:
-            if len(self._desk.incoming[0].records) > 1 and isinstance(self._lead, Lead):
-                self._lead.move_mark_with_publishes()
-            self._intake.submit_published()
-        if self._desk.settling:
-            self._intake.submit_settled(self._lead if isinstance(self._lead, Lead) else None)
-        if self._has_news:
-            self._has_news = False
-            if self._reporter.questions:
-                self._reporter.report(self._front, self._to_leader)
+        """Submit the collected publishes and acks, and deliver ready messages."""
+        if self._actor_state.pending_publishes:
+            if len(self._actor_state.pending_publishes[0].records) > 1 and isinstance(
+                self._leader, QueueLeader
+            ):
+                self._leader.advance_watermark_with_publishes()
+            self._batcher.submit_publishes()
+        if self._actor_state.pending_acks:
+            self._batcher.submit_acks(
+                self._leader if isinstance(self._leader, QueueLeader) else None
+            )
+        if self._needs_leader_flush:
+            self._needs_leader_flush = False
+            if self._recovery_reporter.pending_requests:
+                self._recovery_reporter.send_report_if_ready(self._proxy, self._send_to_leader)
             if self._recovery is not None and self._recovery.is_complete():
                 self._end_recovery(self._recovery)
-            self._desk.lead = lead = self._leading()
-            if lead is not None:
-                lead.flush()
-                if self._features.auto_delete and not self._has_announced:
-                    self._announce_consumer(lead)
+            self._actor_state.leader = queue_leader = self._current_leader()
+            if queue_leader is not None:
+                queue_leader.flush()
+                if self._features.auto_delete and not self._has_announced_consumer:
+                    self._announce_had_consumer(queue_leader)
 
     def _settle_confirmed(self, settle: ConfirmedSettle) -> None:
-        if self._gone:
-            settle.done(settle.sequences)
+        if self._is_deleted:
+            settle.on_removed(settle.sequences)
             return
-        self._to_leader(protocol.Release(settle.sequences))
-        for number in self._front.kept:
-            self._front.show_next(number, settle.sequences)
-        self._intake.submit_confirmed(settle, self._lead if isinstance(self._lead, Lead) else None)
+        self._send_to_leader(protocol.ReleaseSettled(settle.sequences))
+        for number in self._proxy.read_ahead_buffers:
+            self._proxy.deliver_buffered(number, settle.sequences)
+        self._batcher.submit_confirmed_ack(
+            settle, self._leader if isinstance(self._leader, QueueLeader) else None
+        )
 
-    def _announce_consumer(self, lead: Lead | StreamLead) -> None:
-        """Let the next leader delete the queue if the last consumer is lost with this node."""
-        if isinstance(lead, Lead) and self._log.is_durable:
-            self._desk.had_consumer |= lead.dispatcher.active > 0
-            self._has_announced = self._desk.had_consumer
-            for node in self._context.peers() if self._has_announced else ():
-                self._context.send(node, self.uid, protocol.Consumed())
+    def _announce_had_consumer(self, queue_leader: QueueLeader | StreamLeader) -> None:
+        """Tell the other nodes that this auto-delete queue has had a consumer.
+
+        If this node fails along with the last consumer, the next leader can then delete the queue.
+        """
+        if isinstance(queue_leader, QueueLeader) and self._log.is_durable:
+            self._actor_state.had_consumer |= queue_leader.dispatcher.subscribed_count > 0
+            self._has_announced_consumer = self._actor_state.had_consumer
+            for node in self._context.peers() if self._has_announced_consumer else ():
+                self._context.send_to_peer(node, self.uid, protocol.HadConsumer())
 
     def handle_error(self, error: Exception) -> bool:
-        """Give up a lead that can't read a message, and take a new one after the repair.
+        """Stop a leader that can't read a message, and start a new one after the repair.
 
-        Publishers go on meanwhile, and requests wait as they do for a new leader.
+        Publishing continues meanwhile, and requests wait as they do for a new leader.
         """
-        if not isinstance(error, DamagedEntry) or self._lead is None:
+        if not isinstance(error, DamagedEntry) or self._leader is None:
             return False
-        self._lead.reign = -1
+        self._leader.leader_epoch = -1
         self._set_recovery(None)
         if error.is_lost:
             reason = (
                 f"queue '{self._features.name}' in vhost '{self._features.vhost}' has damaged "
                 "messages; run `leveret ctl repair`"
             )
-            self._front.dismiss(QueueFailed(reason))
+            self._proxy.fail_all(QueueFailed(reason))
             for node in self._context.peers():
-                self._context.send(node, self.uid, protocol.Failed(reason))
-        self._stalls += 1
-        first_s, longest_s = REPAIR_WAIT_S
-        self._context.after(min(first_s * self._stalls, longest_s), self.ref, LeadAgain())
-        tell(self.ref, GoOn())  # for the flush that the error has ended
+                self._context.send_to_peer(node, self.uid, protocol.QueueUnavailable(reason))
+        self._damaged_entry_count += 1
+        first_s, longest_s = REPAIR_WAIT_RANGE_S
+        self._context.after(
+            min(first_s * self._damaged_entry_count, longest_s), self.ref, RestartLeader()
+        )
+        tell(self.ref, ResumeWork())  # repeat the flush that the error interrupted
         return True
 
-    def _lead_again(self) -> None:
-        if self._lead is not None and not self._lead.is_current:
-            self._early = []  # everybody asks again
-            self._take_role()
-            self._ask_all_again()
+    def _restart_leader(self) -> None:
+        if self._leader is not None and not self._leader.is_current:
+            self._requests_awaiting_leader = []  # all nodes resend their requests
+            self._update_role()
+            self._resync_all()
 
-    def _buried(self, letter: DeadLetter) -> None:
-        if letter.cycles and self._desk.has_cycles(letter.cycles, self._context.now_ms()):
+    def _on_dead_letter_complete(self, letter: DeadLetter) -> None:
+        if letter.cycle_count and self._actor_state.count_dead_letter_cycles(
+            letter.cycle_count, self._context.now_ms()
+        ):
             log.warning(
                 "dropped dead letters that were caught in a cycle: they would have passed through "
                 "the same queues forever",
@@ -372,239 +405,264 @@ class QueueActor(Actor[QueueMessage]):
                     "queue": self._features.name,
                     "vhost": self._features.vhost,
                     "exchange": letter.exchange,
-                    "dropped": self._desk.cycles,
+                    "dropped": self._actor_state.dead_letter_cycle_count,
                 },
             )
         if letter.is_unroutable:
-            if self._context.park(self._features.vhost, letter):
+            if self._context.park_dead_letter(self._features.vhost, letter):
                 return
-            self._context.recorder.unroutable(self._features.vhost, letter)
+            self._context.recorder.on_unroutable(self._features.vhost, letter)
         if letter.sequence is None:
             return
-        if not letter.refused:
-            self._desk.settling.append(letter.sequence)
-            self._context.deaths[letter.reason] += 1
-        if not (isinstance(self._lead, Lead) and letter.buried_by is self._lead.burying):
-            self._desk.letters = max(self._desk.letters - 1, 0)
-        if isinstance(self._lead, Lead):
-            self._lead.burying.came_home(letter)
+        if not letter.is_refused:
+            self._actor_state.pending_acks.append(letter.sequence)
+            self._context.dead_letter_counts[letter.reason] += 1
+        if not (
+            isinstance(self._leader, QueueLeader) and letter.owner is self._leader.dead_letterer
+        ):
+            self._actor_state.orphaned_dead_letters = max(
+                self._actor_state.orphaned_dead_letters - 1, 0
+            )
+        if isinstance(self._leader, QueueLeader):
+            self._leader.dead_letterer.on_complete(letter)
 
     def _reject(self, message: Reject) -> None:
         if self._features.dead_letter_exchange is None:
-            self._desk.settling += message.sequences
-            for part in parts_of(message.sequences):
-                self._to_leader(protocol.Release(part))
+            self._actor_state.pending_acks += message.sequences
+            for part in split_for_peer_message(message.sequences):
+                self._send_to_leader(protocol.ReleaseSettled(part))
         else:
             if self._log.is_durable:
-                self._desk.note_rejected(message.sequences)
-            for part in parts_of(message.sequences):
-                self._to_leader(protocol.Reject(message.consumer.number, part))
+                self._actor_state.record_rejected(message.sequences)
+            for part in split_for_peer_message(message.sequences):
+                self._send_to_leader(protocol.Reject(message.consumer.number, part))
 
-    def _to_leader(self, said: protocol.ToLeader, *, is_urgent: bool = True) -> None:
-        """Tell the leader; without one, what matters is said again when there is."""
+    def _send_to_leader(self, body: protocol.ToLeader, *, is_urgent: bool = True) -> None:
+        """Send a message to the queue's leader.
+
+        If there is no leader, drop the message. This node resynchronizes once a leader is known.
+        """
         leader = self._log.leader
         if leader == self._context.node:
-            self._serve(leader, said)
+            self._handle_as_leader(leader, body)
         elif leader is not None:
-            self._context.send(leader, self.uid, said, is_urgent=is_urgent)
+            self._context.send_to_peer(leader, self.uid, body, is_urgent=is_urgent)
 
-    def _recover(self) -> None:
-        """Go on after a crash: whoever is owed something is answered, or asked again."""
-        incoming, self._desk.incoming = self._desk.incoming, []
-        for run in incoming:
-            # Whether it is in the log is not known, so it is not confirmed.
-            run.answer(taken=0)
-        self._ask_all_again()
+    def _recover_from_crash(self) -> None:
+        """Resume after a crash: nack the pending publishes, and resynchronize consumers."""
+        incoming, self._actor_state.pending_publishes = self._actor_state.pending_publishes, []
+        for batch in incoming:
+            # The batch may or may not have reached the log, so it can't be confirmed.
+            batch.on_queue_done(accepted=0)
+        self._resync_all()
 
-    def _ask_all_again(self) -> None:
-        tell(self.ref, GoOn())  # for what the lead has to do by itself
-        if self._lead is not None:
+    def _resync_all(self) -> None:
+        tell(self.ref, ResumeWork())  # let the leader run its background work
+        if self._leader is not None:
             for node in self._context.peers():
-                self._context.send(node, self.uid, protocol.Again())
-        self._front.attach_again()
+                self._context.send_to_peer(node, self.uid, protocol.Resync())
+        self._proxy.reattach_all()
 
-    def _peer_says(self, node: int, said: protocol.ToLeader | protocol.ToFollower) -> None:
-        match said:
+    def _on_peer_message(self, node: int, body: protocol.ToLeader | protocol.ToFollower) -> None:
+        match body:
             case protocol.Deliver():
-                self._front.hand_on(said)
+                self._proxy.on_deliver(body)
             case protocol.Reply():
-                self._front.answered(said.request, said.answer)
-            case protocol.Again():
+                self._proxy.on_reply(body.request, body.answer)
+            case protocol.Resync():
                 if node == self._log.leader:
-                    self._front.attach_again()
-            case protocol.Recover():
-                self._take_role()  # the news of it may still be in the mailbox
-                self._reporter.ask(node, said.number)
+                    self._proxy.reattach_all()
+            case protocol.RequestRecoveryReport():
+                self._update_role()  # `RoleChanged` may still be in the mailbox
+                self._recovery_reporter.on_request(node, body.recovery_id)
                 if node == self._log.leader:
-                    self._front.attach_again()
-            case protocol.Consumed():
-                self._desk.had_consumer = True
-            case protocol.Failed():
+                    self._proxy.reattach_all()
+            case protocol.HadConsumer():
+                self._actor_state.had_consumer = True
+            case protocol.QueueUnavailable():
                 if node == self._log.leader:
-                    self._front.dismiss(QueueFailed(said.reason))
+                    self._proxy.fail_all(QueueFailed(body.reason))
             case _:
-                self._serve(node, said)
+                self._handle_as_leader(node, body)
 
-    def _end(self) -> None:
-        """The queue is deleted: nobody waits for it any more."""
-        self._gone = True
-        self._lead = self._intake.lag = None
+    def _on_deleted(self) -> None:
+        """Handle the queue's deletion: complete all publishes and cancel all consumers."""
+        self._is_deleted = True
+        self._leader = self._batcher.lag = None
         self._set_recovery(None)
-        self._reporter.questions.clear()
-        self._front.dismiss(None)
-        incoming, self._desk.incoming = self._desk.incoming, []
-        for run in incoming:
-            run.gone()
+        self._recovery_reporter.pending_requests.clear()
+        self._proxy.fail_all(None)
+        incoming, self._actor_state.pending_publishes = self._actor_state.pending_publishes, []
+        for batch in incoming:
+            batch.on_queue_deleted()
 
-    # The lead
+    # Leadership
 
-    def _leading(self) -> Lead | StreamLead | None:
-        """Return the lead if this node has it, by the log's latest word.
+    def _current_leader(self) -> QueueLeader | StreamLeader | None:
+        """Return the queue's leader object if, according to the log, this node still leads.
 
-        The state may be ahead of the mailbox: with a mark that was applied under the next leader,
-        who does not know of it yet, an earlier one would deliver what that one does, too.
+        The log may know of a leader change before this actor is notified. A deposed leader must
+        stop at once, or it could deliver the same messages as its successor.
         """
-        lead = self._lead  # not by `is_current`: this is asked three times a message
-        return lead if lead is not None and lead.reign == self._log.reign else None
+        # This is `is_current`, inlined because it runs three times per message.
+        queue_leader = self._leader
+        return (
+            queue_leader
+            if queue_leader is not None and queue_leader.leader_epoch == self._log.leader_epoch
+            else None
+        )
 
-    def _take_role(self) -> None:
-        if self._lead is not None and self._lead.is_current:
-            # The news is older than what the log said when this lead was taken: consumers of
-            # other nodes that attached since must not be forgotten.
+    def _update_role(self) -> None:
+        if self._leader is not None and self._leader.is_current:
+            # The leader object was created after the role change that is being handled. Keep it, or
+            # the consumers that have attached since would be forgotten.
             return
-        if self._recovery is not None and self._recovery.reign == self._log.reign:
+        if self._recovery is not None and self._recovery.leader_epoch == self._log.leader_epoch:
             return
-        former, self._lead, self._intake.lag = self._lead, None, None
+        former, self._leader, self._batcher.lag = self._leader, None, None
         self._set_recovery(None)
         if self._log.leader != self._context.node:
-            self._early = []
-        self._succession.tell(former)
-        if self._log.is_leader and not self._gone:
-            state = self._log.state(self.uid)
-            if state is not None and state.hold not in {0, self._own_hold}:
-                self._replace_hold()
-            elif nodes := self._nodes_to_ask(state):
+            self._requests_awaiting_leader = []
+        self._leader_handoff.send_handoff_report(former)
+        if self._log.is_leader and not self._is_deleted:
+            state = self._log.queue_state(self.uid)
+            if state is not None and state.fencing_token not in {0, self._own_fencing_token}:
+                self._replace_fencing_token()
+            elif nodes := self._recovery_nodes(state):
                 self._start_recovery(nodes)
             else:
-                self._start_lead()
+                self._start_leader()
 
-    def _nodes_to_ask(self, state: QueueState | None) -> list[int]:
-        """Return the nodes that may have consumers which a new leader must know first."""
+    def _recovery_nodes(self, state: QueueState | None) -> list[int]:
+        """Return the nodes that must report their consumers before a new leader can deliver."""
         if not self._log.is_durable or self._features.stream is not None:
             return []
-        has_delivered = state is not None and state.first < min(state.mark, state.next)
-        if not (has_delivered or self._desk.had_consumer):
+        has_delivered = state is not None and state.first_sequence < min(
+            state.delivery_watermark, state.next_sequence
+        )
+        if not (has_delivered or self._actor_state.had_consumer):
             return []
-        return [*self._context.peers(), *([self._context.node] if self._desk.was_used else [])]
+        return [
+            *self._context.peers(),
+            *([self._context.node] if self._actor_state.may_have_held_messages else []),
+        ]
 
     def _start_recovery(self, nodes: list[int]) -> None:
-        self._desk.recoveries = number = self._desk.recoveries + 1
-        recovery = Recovery(
+        self._actor_state.last_recovery_id = number = self._actor_state.last_recovery_id + 1
+        recovery = LeaderRecovery(
             self.uid, number, nodes, log=self._log, context=self._context, ref=self.ref
         )
         self._set_recovery(recovery)
-        for node, said in self._early:
-            recovery.receive(node, said)
+        for node, body in self._requests_awaiting_leader:
+            recovery.receive(node, body)
         if self._context.node in nodes:
-            self._reporter.ask(self._context.node, number)
-            self._front.attach_again()
+            self._recovery_reporter.on_request(self._context.node, number)
+            self._proxy.reattach_all()
 
-    def _end_recovery(self, recovery: Recovery) -> None:
-        if recovery.reign == self._log.reign:
-            self._start_lead()
+    def _end_recovery(self, recovery: LeaderRecovery) -> None:
+        if recovery.leader_epoch == self._log.leader_epoch:
+            self._start_leader()
         self._set_recovery(None)
 
-    def _set_recovery(self, recovery: Recovery | None) -> None:
-        self._recovery, self._desk.is_recovering = recovery, recovery is not None
-        actions, self._actions = self._actions, []
+    def _set_recovery(self, recovery: LeaderRecovery | None) -> None:
+        self._recovery, self._actor_state.is_recovering = recovery, recovery is not None
+        actions, self._deferred_actions = self._deferred_actions, []
         for action in actions:
-            self._act(action)
+            self._handle_action(action)
 
-    def _start_lead(self) -> None:
-        lead = self._lead = self._succession.begin(self._new_lead())
-        self._has_announced = False
-        if isinstance(lead, Lead):
-            self._intake.lag = lead.lag
-            if lead.state.hold:
-                resume(lead)
-            if self._desk.had_consumer:
-                lead.lifetime.start_grace()
-        early, self._early = self._early, []
-        with lead.lifetime.in_doubt() if isinstance(lead, Lead) else nullcontext():
-            for node, said in in_serving_order(early):
-                self._serve(node, said)
+    def _start_leader(self) -> None:
+        queue_leader = self._leader = self._leader_handoff.on_leader_started(self._make_leader())
+        self._has_announced_consumer = False
+        if isinstance(queue_leader, QueueLeader):
+            self._batcher.lag = queue_leader.lag
+            if queue_leader.state.fencing_token:
+                resume_move(queue_leader)
+            if self._actor_state.had_consumer:
+                queue_leader.auto_deleter.start_grace_period()
+        early, self._requests_awaiting_leader = self._requests_awaiting_leader, []
+        with (
+            queue_leader.auto_deleter.defer_auto_delete()
+            if isinstance(queue_leader, QueueLeader)
+            else nullcontext()
+        ):
+            for node, body in sort_requests_for_new_leader(early):
+                self._handle_as_leader(node, body)
 
-    def _new_lead(self) -> Lead | StreamLead:
-        return (Lead if self._features.stream is None else StreamLead)(
+    def _make_leader(self) -> QueueLeader | StreamLeader:
+        return (QueueLeader if self._features.stream is None else StreamLeader)(
             self.uid,
             self._features,
             log=self._log,
             context=self._context,
             ref=self.ref,
-            hand_on=self._front.hand_on,
-            answer=self._front.answered,
+            deliver_locally=self._proxy.on_deliver,
+            reply_locally=self._proxy.on_reply,
         )
 
-    def _replace_hold(self) -> None:
-        """Take the place of an earlier leader, or instance, that was doing something; then lead.
+    def _replace_fencing_token(self) -> None:
+        """Invalidate an earlier leader's unfinished operator action, then start leading.
 
-        What it has under way comes to the log behind this, and is void: so nothing is delivered
-        here that it takes away.
+        The action's pending commands carry the old fencing token, so they are ignored if they reach
+        the log later. They therefore can't remove a message that this leader delivers.
         """
 
-        def held(reply: object) -> None:
-            self._is_replacing = False
+        def on_fenced(reply: object) -> None:
+            self._is_replacing_fence = False
             match reply:
                 case ("held", int(number), _):
-                    self._own_hold = number
+                    self._own_fencing_token = number
             tell(self.ref, RoleChanged())
 
-        if not self._is_replacing:
-            self._is_replacing = True
-            self._log.submit(machine.hold(self.uid, None), held)
+        if not self._is_replacing_fence:
+            self._is_replacing_fence = True
+            self._log.submit(machine.acquire_fence(self.uid, None), on_fenced)
 
-    def _act(self, action: LeadAction[Any]) -> None:
-        lead = self._leading()
-        if self._gone:
+    def _handle_action(self, action: LeaderAction[Any]) -> None:
+        queue_leader = self._current_leader()
+        if self._is_deleted:
             action.fail(QueueGone())
         elif self._recovery is not None:
-            self._actions.append(action)
-        elif lead is None:
-            action.fail(NotLeading())
+            self._deferred_actions.append(action)
+        elif queue_leader is None:
+            action.fail(NotLeader())
         else:
             try:
-                self._carry_out(action, lead)
+                self._execute_action(action, queue_leader)
             except DamagedEntry as error:
-                action.fail(NotLeading())
+                action.fail(NotLeader())
                 self.handle_error(error)
 
-    def _carry_out(self, action: LeadAction[Any], lead: Lead | StreamLead) -> None:
-        if isinstance(lead, StreamLead):
+    def _execute_action(
+        self, action: LeaderAction[Any], queue_leader: QueueLeader | StreamLeader
+    ) -> None:
+        if isinstance(queue_leader, StreamLeader):
             try:
-                action.carry_out_on_stream(lead)
-            except Unfinished as unfinished:
-                lead.retry(action, unfinished.cursor)
+                action.execute_on_stream(queue_leader)
+            except UnpackingUnfinished as unfinished:
+                queue_leader.retry_action(action, unfinished.cursor)
         else:
-            action.carry_out(lead)
+            action.execute(queue_leader)
 
-    def _serve(self, node: int, said: protocol.ToLeader) -> None:
-        """Do what the actor on `node` asks of the leader.
+    def _handle_as_leader(self, node: int, body: protocol.ToLeader) -> None:
+        """Handle a message that the actor on `node` sent to the leader.
 
-        If this node does not lead (any more), the other one learns so from the log, and asks
-        the new leader.  If it leads but has not applied yet what came before, that waits.
+        If this node doesn't lead, the message is dropped: the sender learns of the new leader from
+        the log and resends. If this node leads but isn't ready yet, the message waits.
         """
-        lead = self._leading()
-        if lead is not None:
-            lead.serve(node, said)
-        elif self._log.leader == self._context.node and not self._gone:
-            self._early.append((node, said))
+        queue_leader = self._current_leader()
+        if queue_leader is not None:
+            queue_leader.handle_message(node, body)
+        elif self._log.leader == self._context.node and not self._is_deleted:
+            self._requests_awaiting_leader.append((node, body))
             if self._recovery is not None:
-                self._recovery.receive(node, said)
+                self._recovery.receive(node, body)
 
     def _forget_node(self, node: int) -> None:
-        self._early = [(asker, said) for asker, said in self._early if asker != node]
-        self._reporter.questions.pop(node, None)
+        self._requests_awaiting_leader = [
+            (sender, body) for sender, body in self._requests_awaiting_leader if sender != node
+        ]
+        self._recovery_reporter.pending_requests.pop(node, None)
         if self._recovery is not None:
-            self._recovery.awaited.discard(node)
-        if self._lead is not None:
-            self._lead.forget_node(node)
+            self._recovery.awaited_nodes.discard(node)
+        if self._leader is not None:
+            self._leader.forget_node(node)

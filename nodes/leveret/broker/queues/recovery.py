@@ -1,12 +1,13 @@
-"""Before a new leader delivers anything, every node reports what its consumers have.
+"""Recovery after a leader change: every node reports its consumers' messages to the new leader.
 
-The log doesn't say who holds a message, and the last acknowledgements may still be on their way to
-it. So the new leader sends `Recover` to each node, itself included. A node attaches its consumers
-again with the messages that they hold, waits until the log has applied what it has settled, and
-answers `Reported`. Until then, the queue's actor keeps all requests for the leader.
+The log doesn't record which consumer holds a message, and the last acknowledgements may not be in
+the log yet. So before it delivers anything, the new leader sends `RequestRecoveryReport` to each
+node, itself included. A node reattaches its consumers with their unacknowledged messages, waits
+until the log has applied its acknowledgements, and replies `RecoveryReported`. Until all nodes have
+replied, the queue's actor holds back all requests for the leader.
 
-A node that doesn't answer in time counts as lost: the messages of its consumers are delivered
-again, and marked.
+A node that doesn't reply in time counts as lost. Its consumers' messages are delivered again, with
+the redelivered flag.
 
 Spec: docs/decisions/0006-deliveries-carry-bodies-from-the-leader.md.
 """
@@ -18,7 +19,7 @@ from typing import TYPE_CHECKING, Final
 from leveret.actors import tell
 
 from . import protocol
-from .messages import GoOn, RecoveryTick, ReportOverdue
+from .messages import ReattachTimeout, RecoveryTick, ResumeWork
 from .replicated import machine
 
 if TYPE_CHECKING:
@@ -26,127 +27,144 @@ if TYPE_CHECKING:
 
     from leveret.actors import Ref
 
-    from .front import Front
-    from .seams import Desk, QueueContext, QueueLog
+    from .interfaces import QueueActorState, QueueContext, QueueLog
+    from .leader_proxy import LeaderProxy
 
-Request = tuple[int, protocol.ToLeader]
+RequestFromNode = tuple[int, protocol.ToLeader]
 """A message for the leader, and the node that sent it."""
 
-FORMAT: Final = 5
-"""From this format on, every node answers `Recover`."""
+RECOVERY_FORMAT: Final = 5
+"""The first cluster format version in which every node replies to `RequestRecoveryReport`."""
 TICK_MS: Final = 250
-OLDER_NODES_MS: Final = 500
-"""How long older nodes get. They don't answer, but they do attach their consumers again."""
-SILENT_MS: Final = 1_000
-"""How long a node gets that may have failed: it has no link, or is silent after a crash."""
-BUSY_MS: Final = 5_000
-"""How long any other node gets."""
-CONNECTION_S: Final = 0.2
-"""How long a report waits for a connection, which may be stuck sending to its client."""
+OLDER_NODE_TIMEOUT_MS: Final = 500
+"""The time to wait if some nodes run an older release. Such nodes reattach but send no report."""
+SILENT_NODE_TIMEOUT_MS: Final = 1_000
+"""The timeout for the report of a node that has probably failed.
 
-_READS: Final = (protocol.Get, protocol.Count, protocol.Purge)
+This applies if there is no link to the node, or if it has sent nothing since an unplanned leader
+change."""
+NODE_TIMEOUT_MS: Final = 5_000
+"""The timeout for the report of a node that appears to be healthy."""
+REATTACH_TIMEOUT_S: Final = 0.2
+"""The timeout for a connection to reattach its consumers. It may be stuck sending to its client."""
+
+_READ_REQUEST_TYPES: Final = (protocol.Get, protocol.GetCounts, protocol.Purge)
 
 
-class Recovery:
-    """The new leader's side: which nodes it still waits for."""
+class LeaderRecovery:
+    """Tracks which nodes still have to report their consumers to a queue's new leader."""
 
     def __init__(
         self,
         uid: int,
-        number: int,
+        recovery_id: int,
         nodes: Iterable[int],
         *,
         log: QueueLog,
         context: QueueContext,
-        ref: Ref[RecoveryTick | GoOn],
+        ref: Ref[RecoveryTick | ResumeWork],
     ) -> None:
-        """Ask the other ones of `nodes` for report `number`; the caller asks its own node."""
+        """Request a report from each remote node in `nodes`. The caller asks the local node."""
         self._uid = uid
-        self.number = number
-        self.reign = log.reign
+        self.recovery_id = recovery_id
+        self.leader_epoch = log.leader_epoch
         self._log = log
         self._context = context
         self._ref = ref
-        self.awaited = set(nodes)
-        self._asked = set(self.awaited)
-        self._heard: set[int] = set()
-        self._is_planned = False
+        self.awaited_nodes = set(nodes)
+        self._asked_nodes = set(self.awaited_nodes)
+        self._responded_nodes: set[int] = set()
+        self._is_planned_handoff = False
         self._waited_ms = 0
         self._is_flushing = self._is_flushed = False
-        for node in sorted(self.awaited - {context.node}):
-            self.ask(node)
-        context.after(TICK_MS / 1000, ref, RecoveryTick(number))
+        for node in sorted(self.awaited_nodes - {context.node}):
+            self.request_report(node)
+        context.after(TICK_MS / 1000, ref, RecoveryTick(recovery_id))
 
-    def ask(self, node: int) -> None:
-        """Send the question to a node, if its report is missing."""
-        if node in self.awaited:
-            self._context.send(node, self._uid, protocol.Recover(self.number))
+    def request_report(self, node: int) -> None:
+        """Ask a node for its report, if the report is still missing."""
+        if node in self.awaited_nodes:
+            self._context.send_to_peer(
+                node, self._uid, protocol.RequestRecoveryReport(self.recovery_id)
+            )
 
     def receive(self, node: int, message: protocol.ToLeader) -> None:
-        """Take note of a message for the leader."""
-        self._heard.add(node)
+        """Inspect a message from `node` to see whether the node has finished reporting."""
+        self._responded_nodes.add(node)
         match message:
-            case protocol.Reported() if message.number == self.number:
-                self.awaited.discard(node)
-            case protocol.Served():
-                # A leader that has just started may not have a link to all of these yet.
-                self._is_planned = True
-                for other in sorted(set(message.nodes) - self._asked - {self._context.node}):
-                    self._asked.add(other)
-                    self.awaited.add(other)
-                    self.ask(other)
+            case protocol.RecoveryReported() if message.recovery_id == self.recovery_id:
+                self.awaited_nodes.discard(node)
+            case protocol.ConsumerNodes():
+                # Wait for these nodes too. If this node has just started, it may not have links to
+                # all of them yet.
+                self._is_planned_handoff = True
+                for other in sorted(set(message.nodes) - self._asked_nodes - {self._context.node}):
+                    self._asked_nodes.add(other)
+                    self.awaited_nodes.add(other)
+                    self.request_report(other)
 
     def is_complete(self) -> bool:
-        """Whether the lead can start: the reports are in, and this node has applied them."""
-        if not (self.awaited or self._is_flushing):
+        """Return whether the leader can start: all reports are in, and the log is applied."""
+        if not (self.awaited_nodes or self._is_flushing):
             self._is_flushing = True
-            # Another node may have applied its last settlements before this one has.
-            self._log.submit(machine.settle(self._uid, ()), self._applied)
+            # Submit an empty command as a barrier, because this node may not yet have applied the
+            # acknowledgements that other nodes have.
+            self._log.submit(machine.settle(self._uid, ()), self._on_flushed)
         return self._is_flushed
 
-    def _applied(self, _: object) -> None:
+    def _on_flushed(self, _: object) -> None:
         self._is_flushed = True
-        tell(self._ref, GoOn())
+        tell(self._ref, ResumeWork())
 
     def tick(self) -> None:
-        """Give up on the nodes that have had their time."""
+        """Stop waiting for the nodes whose timeout has passed."""
         context = self._context
         self._waited_ms += TICK_MS
-        if self._waited_ms >= (BUSY_MS if context.format() >= FORMAT else OLDER_NODES_MS):
-            self.awaited.clear()
-        elif self._waited_ms >= SILENT_MS:
-            self.awaited &= {context.node, *context.peers()}
-            if not self._is_planned:
-                self.awaited &= {context.node, *self._heard}
-        if self.awaited:
-            context.after(TICK_MS / 1000, self._ref, RecoveryTick(self.number))
+        if self._waited_ms >= (
+            NODE_TIMEOUT_MS
+            if context.cluster_format() >= RECOVERY_FORMAT
+            else OLDER_NODE_TIMEOUT_MS
+        ):
+            self.awaited_nodes.clear()
+        elif self._waited_ms >= SILENT_NODE_TIMEOUT_MS:
+            self.awaited_nodes &= {context.node, *context.peers()}
+            if not self._is_planned_handoff:
+                self.awaited_nodes &= {context.node, *self._responded_nodes}
+        if self.awaited_nodes:
+            context.after(TICK_MS / 1000, self._ref, RecoveryTick(self.recovery_id))
 
 
-def in_serving_order(requests: Iterable[Request]) -> list[Request]:
-    """Put the requests that look at ready messages after those that say who holds what."""
-    first: list[Request] = []
-    rejected: list[Request] = []
-    reads: list[Request] = []
+def sort_requests_for_new_leader(requests: Iterable[RequestFromNode]) -> list[RequestFromNode]:
+    """Reorder the requests that waited for a new leader, so that get, count and purge come last.
+
+    The leader must first learn which messages consumers hold or have rejected.
+    """
+    first: list[RequestFromNode] = []
+    rejected: list[RequestFromNode] = []
+    reads: list[RequestFromNode] = []
     for request in requests:
         node, message = request
-        if isinstance(message, protocol.Known):  # the node asks again for what it still wants
+        # Drop this node's earlier read requests. The node resends those that it still needs.
+        if isinstance(message, protocol.KnownConsumers):
             reads = [read for read in reads if read[0] != node]
-        elif isinstance(message, protocol.Detach | protocol.Attach):  # an earlier `Get` is void
-            gone = message.consumer
+        elif isinstance(message, protocol.Detach | protocol.Attach):  # cancels an earlier `Get`
+            consumer = message.consumer
             reads = [
-                (asker, read)
-                for asker, read in reads
-                if not (asker == node and isinstance(read, protocol.Get) and read.consumer == gone)
+                (sender, read)
+                for sender, read in reads
+                if not (
+                    sender == node and isinstance(read, protocol.Get) and read.consumer == consumer
+                )
             ]
-        if isinstance(message, _READS):
+        if isinstance(message, _READ_REQUEST_TYPES):
             reads.append(request)
         else:
-            (rejected if isinstance(message, protocol.Rejected) else first).append(request)
+            (rejected if isinstance(message, protocol.RecentlyRejected) else first).append(request)
     return first + rejected + reads
 
 
-class Reporter:
-    """One node's side: it answers the new leader."""
+class RecoveryReporter:
+    """Sends one node's recovery report to a new leader."""
 
     def __init__(
         self,
@@ -154,44 +172,54 @@ class Reporter:
         *,
         log: QueueLog,
         context: QueueContext,
-        desk: Desk,
-        ref: Ref[GoOn | ReportOverdue],
+        actor_state: QueueActorState,
+        ref: Ref[ResumeWork | ReattachTimeout],
     ) -> None:
         self._uid = uid
         self._log = log
         self._context = context
-        self._desk = desk
+        self._actor_state = actor_state
         self._ref = ref
-        self.questions: dict[int, int] = {}
-        """The number of the report that each node waits for. This node may not know yet which
-        of them leads."""
-        self._flushing: tuple[int, int] | None = None
-        """The question for which the log is applying this node's last commands."""
-        self._flushed: tuple[int, int] | None = None
+        self.pending_requests: dict[int, int] = {}
+        """The recovery ID of each node that has asked for a report.
 
-    def ask(self, node: int, number: int) -> None:
-        """Take a node's question; the caller attaches the consumers again."""
-        self.questions[node] = number
-        if self._desk.consumers:
-            self._context.after(CONNECTION_S, self._ref, ReportOverdue())
+        There can be several, because this node may not know yet which of them is the leader."""
+        self._report_being_flushed: tuple[int, int] | None = None
+        """The (leader, recovery ID) of the report that is waiting for this node's acks to be
+        applied."""
+        self._report_flushed: tuple[int, int] | None = None
 
-    def report(self, front: Front, to_leader: Callable[[protocol.ToLeader], None]) -> None:
-        """Answer the leader's question, if everything that belongs in the answer is known."""
-        leader, desk = self._log.leader, self._desk
-        if leader is None or leader not in self.questions:
+    def on_request(self, node: int, recovery_id: int) -> None:
+        """Record a node's request for a report. The caller reattaches the consumers."""
+        self.pending_requests[node] = recovery_id
+        if self._actor_state.consumers:
+            self._context.after(REATTACH_TIMEOUT_S, self._ref, ReattachTimeout())
+
+    def send_report_if_ready(
+        self, proxy: LeaderProxy, send_to_leader: Callable[[protocol.ToLeader], None]
+    ) -> None:
+        """Send the report once all consumers are reattached and all acks are applied."""
+        leader, actor_state = self._log.leader, self._actor_state
+        if leader is None or leader not in self.pending_requests:
             return
-        question = leader, self.questions[leader]
-        if self._flushed != question and desk.was_used:
-            is_complete = not (front.is_reattaching or desk.letters or desk.settling)
-            if is_complete and self._flushing != question:
-                self._flushing = question
-                # The log applies a node's commands in order.
-                self._log.submit(machine.settle(self._uid, ()), lambda _: self._applied(question))
+        report_request = leader, self.pending_requests[leader]
+        if self._report_flushed != report_request and actor_state.may_have_held_messages:
+            is_complete = not (
+                proxy.is_reattaching
+                or actor_state.orphaned_dead_letters
+                or actor_state.pending_acks
+            )
+            if is_complete and self._report_being_flushed != report_request:
+                self._report_being_flushed = report_request
+                # The log applies a node's commands in order, so an empty command acts as a barrier.
+                self._log.submit(
+                    machine.settle(self._uid, ()), lambda _: self._on_flushed(report_request)
+                )
             return
-        if desk.rejected:
-            to_leader(protocol.Rejected(list(desk.rejected)))
-        to_leader(protocol.Reported(self.questions.pop(leader)))
+        if actor_state.recently_rejected:
+            send_to_leader(protocol.RecentlyRejected(list(actor_state.recently_rejected)))
+        send_to_leader(protocol.RecoveryReported(self.pending_requests.pop(leader)))
 
-    def _applied(self, question: tuple[int, int]) -> None:
-        self._flushed = question
-        tell(self._ref, GoOn())
+    def _on_flushed(self, report_request: tuple[int, int]) -> None:
+        self._report_flushed = report_request
+        tell(self._ref, ResumeWork())

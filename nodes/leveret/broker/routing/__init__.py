@@ -1,1 +1,1 @@
-"""Which queues a message goes to: the exchange types and the walk over exchange bindings. Pure."""
+"""Routing: the exchange types, and the traversal of bindings to queues. No I/O."""

@@ -1,8 +1,8 @@
-"""Topic patterns that a trie is slow with, compared with a key all at once. Pure.
+"""Matches a routing key against many complex topic patterns at once. No I/O.
 
-In a trie, a key may have to be followed to very many places for a pattern such as `#.a.#.a.b`.
-Here each place is a bit of an integer, and a word of the key moves all of them by a few operations
-(the algorithm is known as Shift-And, or bitap).
+With a pattern such as `#.a.#.a.b`, a trie may have to follow a key to very many nodes. Here each
+state is one bit of an integer, and a few operations advance all states by one word. The algorithm
+is known as Shift-And, or bitap.
 """
 
 from __future__ import annotations
@@ -12,99 +12,102 @@ from typing import Final
 
 from leveret.catalog.model import Binding
 
-SLOT: Final = 258
-"""Bits of a pattern: one for each of its words, of which 255 octets make 256 at most, one before
-them, and one that keeps it apart from the next pattern."""
-SLOTS: Final = 32
-"""Patterns in one integer. With more of them the integers of rare words would be long."""
+SLOT_BITS: Final = 258
+"""The number of bits per pattern: one for each of up to 256 words, a start bit, and a separator."""
+SLOTS_PER_BLOCK: Final = 32
+"""The number of patterns that share one integer.
+
+With more, the masks of rare words would be wastefully long."""
 
 
-class _Block:
-    """Up to `SLOTS` patterns."""
+class _PatternBlock:
+    """The bit masks that match up to `SLOTS_PER_BLOCK` topic patterns at once."""
 
     def __init__(self) -> None:
-        self.free = list(range(SLOTS))
-        self.words: dict[str, int] = {}
-        """The places that each word leads to."""
-        self.any_word = 0
-        """Those that every word leads to, as a `*` says."""
-        self.stays = 0
-        """Those where every word may be passed over, as a `#` says."""
-        self.starts = 0
-        self.ends: dict[int, dict[Binding, None]] = {}
-        """The bindings of the patterns, by their last places."""
+        self.free_slots = list(range(SLOTS_PER_BLOCK))
+        self.word_masks: dict[str, int] = {}
+        """For each word, the mask of the states that it leads to."""
+        self.any_word_mask = 0
+        """The mask of the states that any word leads to, because of a `*`."""
+        self.self_loop_mask = 0
+        """The mask of the states that can skip any word, because of a `#`."""
+        self.start_mask = 0
+        self.bindings_by_final_state: dict[int, dict[Binding, None]] = {}
+        """The bindings of each pattern, by the bit of its final state."""
 
-    def set(self, slot: int, words: Sequence[str], *, is_there: bool) -> int:
-        """Write or clear the places of a pattern, and return the last of them."""
-        place = 1 << slot * SLOT
-        of_slot = (1 << SLOT) - 1 << slot * SLOT
-        if is_there:
-            self.starts |= place
+    def set_pattern(self, slot: int, words: Sequence[str], *, is_present: bool) -> int:
+        """Set or clear a pattern's states, and return the bit of its final state."""
+        bit = 1 << slot * SLOT_BITS
+        slot_mask = (1 << SLOT_BITS) - 1 << slot * SLOT_BITS
+        if is_present:
+            self.start_mask |= bit
         else:
-            self.starts &= ~of_slot
-            self.any_word &= ~of_slot
-            self.stays &= ~of_slot
+            self.start_mask &= ~slot_mask
+            self.any_word_mask &= ~slot_mask
+            self.self_loop_mask &= ~slot_mask
         for word in words:
             if word == "#":
-                if is_there:
-                    self.stays |= place
+                if is_present:
+                    self.self_loop_mask |= bit
                 continue
-            place <<= 1
+            bit <<= 1
             if word != "*":
-                places = self.words.get(word, 0)
-                self.words[word] = places | place if is_there else places & ~of_slot
-                if not self.words[word]:
-                    del self.words[word]
-            elif is_there:
-                self.any_word |= place
-        return place
+                bits = self.word_masks.get(word, 0)
+                self.word_masks[word] = bits | bit if is_present else bits & ~slot_mask
+                if not self.word_masks[word]:
+                    del self.word_masks[word]
+            elif is_present:
+                self.any_word_mask |= bit
+        return bit
 
     def match(self, words: Sequence[str]) -> Iterator[Binding]:
-        """Yield the bindings whose patterns fit a key with these words."""
-        places, any_word, stays = self.starts, self.any_word, self.stays
+        """Yield the bindings whose patterns match a key with these words."""
+        bits, any_word, self_loops = self.start_mask, self.any_word_mask, self.self_loop_mask
         for word in words:
-            places = (places << 1) & (self.words.get(word, 0) | any_word) | places & stays
-            if not places:
+            bits = (bits << 1) & (self.word_masks.get(word, 0) | any_word) | bits & self_loops
+            if not bits:
                 return
-        for end, bindings in self.ends.items():
-            if places & end:
+        for end, bindings in self.bindings_by_final_state.items():
+            if bits & end:
                 yield from bindings
 
 
-class Automaton:
-    """See the module."""
+class TopicAutomaton:
+    """A bit-parallel matcher for topic patterns."""
 
     def __init__(self) -> None:
-        self._blocks: dict[_Block, None] = {}
-        self._patterns: dict[str, tuple[_Block, int, int]] = {}
-        """Block, slot and last place of each pattern."""
+        self._blocks: dict[_PatternBlock, None] = {}
+        self._patterns: dict[str, tuple[_PatternBlock, int, int]] = {}
+        """The block, slot and final state of each pattern."""
 
     def add(self, binding: Binding, words: Sequence[str]) -> None:
-        """Take a binding; `words` are those of its pattern."""
+        """Add a binding whose pattern consists of `words`."""
         found = self._patterns.get(binding.routing_key)
         if found is None:
-            block = next((block for block in self._blocks if block.free), None) or _Block()
+            block = (
+                next((block for block in self._blocks if block.free_slots), None) or _PatternBlock()
+            )
             self._blocks[block] = None
-            slot = block.free.pop()
-            end = block.set(slot, words, is_there=True)
+            slot = block.free_slots.pop()
+            end = block.set_pattern(slot, words, is_present=True)
             found = self._patterns[binding.routing_key] = block, slot, end
-            block.ends[end] = {}
-        found[0].ends[found[2]][binding] = None
+            block.bindings_by_final_state[end] = {}
+        found[0].bindings_by_final_state[found[2]][binding] = None
 
     def remove(self, binding: Binding, words: Sequence[str]) -> None:
-        """Forget a binding, if it is there."""
+        """Remove a binding, if it is present."""
         found = self._patterns.get(binding.routing_key)
         if found is None:
             return
         block, slot, end = found
-        block.ends[end].pop(binding, None)
-        if not block.ends[end]:
-            del self._patterns[binding.routing_key], block.ends[end]
-            block.set(slot, words, is_there=False)
-            block.free.append(slot)
-            if not block.ends:
+        block.bindings_by_final_state[end].pop(binding, None)
+        if not block.bindings_by_final_state[end]:
+            del self._patterns[binding.routing_key], block.bindings_by_final_state[end]
+            block.set_pattern(slot, words, is_present=False)
+            block.free_slots.append(slot)
+            if not block.bindings_by_final_state:
                 del self._blocks[block]
 
     def match(self, words: Sequence[str]) -> list[Binding]:
-        """Return the bindings whose patterns fit a key with these words."""
+        """Return the bindings whose patterns match a key with these words."""
         return [binding for block in self._blocks for binding in block.match(words)]

@@ -1,13 +1,13 @@
-"""What a binding must be like for the exchange that it starts from. Pure."""
+"""Validates a binding for the type of its source exchange. No I/O."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 
 from leveret.amqp import errors
-from leveret.broker.routing.exchange_types import CONSISTENT_HASH, LOCAL_RANDOM, routes_like
+from leveret.broker.routing.exchange_types import CONSISTENT_HASH, LOCAL_RANDOM, effective_type
 from leveret.broker.routing.headers import check_arguments as check_header_arguments
-from leveret.broker.routing.spreading import check_weight
+from leveret.broker.routing.load_balancing import check_binding_weight
 
 
 def check_binding(
@@ -18,26 +18,26 @@ def check_binding(
     *,
     queue_type: str | None = "classic",
 ) -> None:
-    """Accept or refuse a binding from an exchange of this type, with these arguments.
+    """Validate a binding from an exchange with this type and these arguments.
 
-    queue_type: that of the destination; None: it is an exchange.
+    queue_type: the destination queue's type, or None if the destination is an exchange.
 
     Raises:
-        AmqpError: 406, it says nothing to such an exchange.
+        AmqpError: 406 if the binding is invalid for this type of exchange.
     """
     try:
-        kind = routes_like(exchange_type, exchange_arguments)
+        kind = effective_type(exchange_type, exchange_arguments)
         if kind == "headers":
             check_header_arguments(arguments)
         elif kind == CONSISTENT_HASH:
-            check_weight(routing_key)
+            check_binding_weight(routing_key)
         elif kind == LOCAL_RANDOM:
-            _check_local(routing_key, queue_type)
+            _check_local_random(routing_key, queue_type)
     except ValueError as error:
         raise errors.precondition_failed(str(error)) from None
 
 
-def _check_local(routing_key: str, queue_type: str | None) -> None:
+def _check_local_random(routing_key: str, queue_type: str | None) -> None:
     if routing_key:
         raise ValueError(f"Non empty binding '{routing_key}' key not permitted")
     if queue_type is None:

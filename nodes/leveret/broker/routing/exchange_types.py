@@ -1,4 +1,4 @@
-"""The types of exchanges. Pure."""
+"""The exchange types and their arguments. No I/O."""
 
 from __future__ import annotations
 
@@ -14,34 +14,39 @@ EXCHANGE_TYPES: Final = frozenset(
     {"direct", "fanout", "headers", "topic", CONSISTENT_HASH, MODULUS_HASH, RANDOM, LOCAL_RANDOM}
 )
 
-DELAYED: Final = "x-delayed-message"
-"""An exchange of this type routes like the type in its argument `DELAYED_TYPE`.  What asks for a
-delay waits in its queues (see `queues.replicated.message_life`)."""
-DELAYED_TYPE: Final = "x-delayed-type"
+DELAYED_MESSAGE: Final = "x-delayed-message"
+"""The type of a delayed-message exchange, which routes like the type in `x-delayed-type`.
+
+Delayed messages wait in their destination queues, not in the exchange."""
+DELAYED_TYPE_ARGUMENT: Final = "x-delayed-type"
 
 
 HASH_HEADER: Final = "hash-header"
 """The argument of a consistent-hash exchange that names the header to hash."""
 HASH_PROPERTY: Final = "hash-property"
-"""Likewise the property: one of `HASH_PROPERTIES`."""
+"""The argument of a consistent-hash exchange that names the message property to hash."""
 HASH_PROPERTIES: Final = ("correlation_id", "message_id", "timestamp")
 
 
-def routes_like(exchange_type: str, arguments: Mapping[str, object]) -> str:
-    """Return the type that says how an exchange of this type, with these arguments, routes."""
-    return str(arguments.get(DELAYED_TYPE)) if exchange_type == DELAYED else exchange_type
+def effective_type(exchange_type: str, arguments: Mapping[str, object]) -> str:
+    """Return the type by which an exchange routes. A delayed exchange wraps another type."""
+    return (
+        str(arguments.get(DELAYED_TYPE_ARGUMENT))
+        if exchange_type == DELAYED_MESSAGE
+        else exchange_type
+    )
 
 
 def check_hash_exchange(arguments: Mapping[str, object]) -> None:
-    """Accept or refuse the arguments of a consistent-hash exchange.
+    """Validate the arguments of a consistent-hash exchange.
 
     Raises:
-        ValueError: they do not say what to hash; the text is RabbitMQ's detail of the 406.
+        ValueError: they are invalid. The text is the detail of RabbitMQ's 406 error.
     """
     if HASH_HEADER in arguments and HASH_PROPERTY in arguments:
         raise ValueError(f"{HASH_HEADER} and {HASH_PROPERTY} are mutually exclusive")
     if not isinstance(arguments.get(HASH_HEADER, ""), str):
-        # RabbitMQ ends the connection with an internal error.
+        # RabbitMQ closes the connection with an internal error in this case.
         raise ValueError(f"Unsupported header: {arguments[HASH_HEADER]}")  # noqa: TRY004
     if HASH_PROPERTY in arguments and arguments[HASH_PROPERTY] not in HASH_PROPERTIES:
         raise ValueError(f"Unsupported property: {arguments[HASH_PROPERTY]}")

@@ -1,8 +1,8 @@
-"""The headers exchange: the binding's arguments are compared with the message's headers. Pure.
+"""The headers exchange, which compares a binding's arguments with a message's headers.
 
-As RabbitMQ 3.10 does, values are compared without their wire type: a short string equals a long
-one or a byte array with the same bytes, an integer equals a timestamp, a decimal equals only a
-decimal, a truth value only a truth value. A void value in the binding means "present".
+As in RabbitMQ 3.10, the exact wire type of a value doesn't matter. Strings and byte arrays with the
+same bytes are equal, and an integer can equal a timestamp. Decimals and booleans equal only values
+of their own type. A void value in a binding matches any header of that name.
 """
 
 from __future__ import annotations
@@ -13,27 +13,27 @@ from datetime import UTC, datetime
 from decimal import Decimal
 from typing import ClassVar, Final
 
-from leveret.broker.routing.matcher import Reads
+from leveret.broker.routing.matcher import RoutingInput
 from leveret.broker.wire_types import wire_type
 from leveret.catalog.model import Binding
 
-ARGUMENTS_MAX: Final = 256
-"""Of a binding: each message to the exchange may be compared with all of them."""
+BINDING_ARGUMENTS_MAX: Final = 256
+"""The maximum number of arguments of a binding. Each message may be compared with all of them."""
 
-_KINDS = ("all", "any", "all-with-x", "any-with-x")
+_MATCH_MODES = ("all", "any", "all-with-x", "any-with-x")
 
 
 def check_arguments(arguments: Mapping[str, object]) -> None:
-    """Accept or refuse the arguments of a binding to a headers exchange.
+    """Validate the arguments of a binding to a headers exchange.
 
     Raises:
-        ValueError: they are too many, or `x-match` is none of the four; the text is the detail of
-            the 406, for `x-match` that of RabbitMQ.
+        ValueError: there are too many, or `x-match` is invalid. The text is the detail of the 406
+            error.
     """
-    if len(arguments) > ARGUMENTS_MAX:
+    if len(arguments) > BINDING_ARGUMENTS_MAX:
         raise ValueError(
-            f"a binding to a headers exchange can have at most {ARGUMENTS_MAX} arguments, not"
-            f" {len(arguments)}"
+            f"a binding to a headers exchange can have at most {BINDING_ARGUMENTS_MAX} arguments, "
+            f"not {len(arguments)}"
         )
     if "x-match" not in arguments:
         return
@@ -43,113 +43,123 @@ def check_arguments(arguments: Mapping[str, object]) -> None:
             f"Invalid x-match field type {wire_type(kind)} (value {erlang_term(kind)}); "
             "expected longstr"
         )
-    if kind not in _KINDS:
+    if kind not in _MATCH_MODES:
         raise ValueError(
             f"Invalid x-match field value {erlang_term(kind)}; "
             "expected all, any, all-with-x, or any-with-x"
         )
 
 
-class _Item:
-    """A header with a value, in normal form, that some binding asks for; None for "present"."""
+class _HeaderCondition:
+    """A header name and normalized value that some binding requires."""
 
-    __slots__ = ("all", "any", "uses")
+    __slots__ = ("all_bindings", "any_bindings", "binding_count")
 
     def __init__(self) -> None:
-        self.uses = 0
-        """Bindings that ask for it."""
-        self.any: dict[Binding, None] = {}
-        """Of these, those for which it is enough."""
-        self.all: dict[Binding, frozenset[_Item]] = {}
-        """Some that need all of several, and this was the rarest of them."""
+        self.binding_count = 0
+        """The number of bindings that have this condition."""
+        self.any_bindings: dict[Binding, None] = {}
+        """The `x-match=any` bindings that have this condition, and so match whenever it does."""
+        self.all_bindings: dict[Binding, frozenset[_HeaderCondition]] = {}
+        """The `x-match=all` bindings whose rarest condition this is, each with all of its
+        conditions."""
 
 
 class HeadersMatcher:
-    """Bindings by what they ask for, so that a message looks at few of them.
+    """Indexes bindings by their conditions, so that each message tests only a few.
 
-    decode: gives the view of a binding's arguments, an encoded table.
+    decode: decodes a binding's arguments table.
     """
 
-    reads: ClassVar[Reads] = "headers"
+    routes_by: ClassVar[RoutingInput] = "headers"
 
     def __init__(self, decode: Callable[[bytes], Mapping[str, object]]) -> None:
         self._decode = decode
-        self._items: dict[tuple[str, object], _Item] = {}
-        self._names: Counter[str] = Counter()
-        """How often the bindings ask for each header."""
-        self._values_max = 1
-        """No binding asks for a header with more values, so larger ones needn't be read."""
-        self._bound: dict[Binding, _Item | None] = {}
-        """Where in `all` each binding is, if it is in one."""
-        self._always: dict[Binding, None] = {}
-        """Those that ask for nothing."""
+        self._conditions: dict[tuple[str, object], _HeaderCondition] = {}
+        self._condition_counts: Counter[str] = Counter()
+        """For each header name, the number of conditions on it."""
+        self._nested_values_max = 1
+        """An upper bound on the number of elements in any binding's array or table value.
+
+        Larger header values can't match, so they needn't be read."""
+        self._indexed_under: dict[Binding, _HeaderCondition | None] = {}
+        """For each `all` binding, the condition under which it is indexed. None for other
+        bindings."""
+        self._unconditional_bindings: dict[Binding, None] = {}
+        """The bindings that have no conditions and so match every message."""
 
     def add(self, binding: Binding) -> None:
-        if binding in self._bound:
+        if binding in self._indexed_under:
             return
-        needs_all, names = _wanted(self._decode(binding.arguments))
-        self._names.update(name for name, _ in names)
+        needs_all, names = _parse_conditions(self._decode(binding.arguments))
+        self._condition_counts.update(name for name, _ in names)
         # Each value takes at least one byte.
-        self._values_max = max(self._values_max, len(binding.arguments))
-        items = [self._items.setdefault(name, _Item()) for name in names]
-        place = None
+        self._nested_values_max = max(self._nested_values_max, len(binding.arguments))
+        items = [self._conditions.setdefault(name, _HeaderCondition()) for name in names]
+        rarest = None
         if not needs_all:
             for item in items:
-                item.any[binding] = None
+                item.any_bindings[binding] = None
         elif items:
-            place = min(items, key=lambda item: item.uses)
-            place.all[binding] = frozenset(items)
+            rarest = min(items, key=lambda item: item.binding_count)
+            rarest.all_bindings[binding] = frozenset(items)
         else:
-            self._always[binding] = None
+            self._unconditional_bindings[binding] = None
         for item in items:
-            item.uses += 1
-        self._bound[binding] = place
+            item.binding_count += 1
+        self._indexed_under[binding] = rarest
 
     def remove(self, binding: Binding) -> None:
-        if binding not in self._bound:
+        if binding not in self._indexed_under:
             return
-        place = self._bound.pop(binding)
-        if place is not None:
-            del place.all[binding]
-        self._always.pop(binding, None)
-        for name in _wanted(self._decode(binding.arguments))[1]:
-            item = self._items[name]
-            item.any.pop(binding, None)
-            item.uses -= 1
-            if not item.uses:
-                del self._items[name]
-            self._names[name[0]] -= 1
-            if not self._names[name[0]]:
-                del self._names[name[0]]
+        rarest = self._indexed_under.pop(binding)
+        if rarest is not None:
+            del rarest.all_bindings[binding]
+        self._unconditional_bindings.pop(binding, None)
+        for name in _parse_conditions(self._decode(binding.arguments))[1]:
+            item = self._conditions[name]
+            item.any_bindings.pop(binding, None)
+            item.binding_count -= 1
+            if not item.binding_count:
+                del self._conditions[name]
+            self._condition_counts[name[0]] -= 1
+            if not self._condition_counts[name[0]]:
+                del self._condition_counts[name[0]]
 
     def match(self, routing_key: str, headers: Mapping[str, object]) -> Iterable[Binding]:
-        found = self._always.copy()
-        # One message may pass many exchanges, so its size must not decide what each of them costs.
-        names: Iterable[str] = headers if len(headers) <= len(self._names) else self._names
+        found = self._unconditional_bindings.copy()
+        # Iterate over the smaller set of names. A message with many headers may pass through many
+        # exchanges, and must not be expensive in each.
+        names: Iterable[str] = (
+            headers if len(headers) <= len(self._condition_counts) else self._condition_counts
+        )
         items = [
             item
             for name in names
-            if name in headers and name in self._names
-            for normal in self._forms(headers[name])
-            if (item := self._items.get((name, normal))) is not None
+            if name in headers and name in self._condition_counts
+            for normal in self._matching_values(headers[name])
+            if (item := self._conditions.get((name, normal))) is not None
         ]
-        there = set(items)
+        met = set(items)
         for item in items:
-            found |= item.any
-            for binding, wanted in item.all.items():
-                if wanted <= there:
+            found |= item.any_bindings
+            for binding, wanted in item.all_bindings.items():
+                if wanted <= met:
                     found[binding] = None
         return found
 
-    def _forms(self, value: object) -> tuple[object, ...]:
-        """Return what a binding may ask for to match `value`: "present", or its normal form."""
-        if isinstance(value, list | dict) and _has_more_values(value, self._values_max):
+    def _matching_values(self, value: object) -> tuple[object, ...]:
+        """Return the condition values that a header's value satisfies.
+
+        These are None, which only requires the header to be present, and the normalized value.
+        """
+        if isinstance(value, list | dict) and _exceeds_value_count(value, self._nested_values_max):
             return (None,)
-        return None, _normal(value)
+        return None, _normalize(value)
 
 
-def _has_more_values(value: object, limit: int) -> bool:
-    """Say whether arrays and tables hold more than `limit` values, without reading more."""
+def _exceeds_value_count(value: object, limit: int) -> bool:
+    """Return whether nested arrays and tables hold more than `limit` values. Stop early if so."""
     pending = [value]
     while pending:
         one = pending.pop()
@@ -161,33 +171,33 @@ def _has_more_values(value: object, limit: int) -> bool:
     return False
 
 
-def unmet(arguments: Mapping[str, object], headers: Mapping[str, object]) -> list[str]:
-    """Return the headers that a binding asks for, and that are missing or have another value."""
+def unmet_headers(arguments: Mapping[str, object], headers: Mapping[str, object]) -> list[str]:
+    """Return the headers that a binding requires but that are missing or have another value."""
     return [
         name
-        for name, normal in _wanted(arguments)[1]
-        if name not in headers or normal not in (None, _normal(headers[name]))
+        for name, normal in _parse_conditions(arguments)[1]
+        if name not in headers or normal not in (None, _normalize(headers[name]))
     ]
 
 
-def _wanted(arguments: Mapping[str, object]) -> tuple[bool, list[tuple[str, object]]]:
-    """Return whether a binding needs all that it asks for, and that."""
+def _parse_conditions(arguments: Mapping[str, object]) -> tuple[bool, list[tuple[str, object]]]:
+    """Return whether a binding requires all of its conditions to match, and the conditions."""
     kind = arguments.get("x-match", "all")
     with_x = kind in ("all-with-x", "any-with-x")
     return kind not in ("any", "any-with-x"), [
-        (name, _normal(value))
+        (name, _normalize(value))
         for name, value in arguments.items()
         if name != "x-match" and (with_x or not name.startswith("x-"))
     ]
 
 
-def _normal(value: object) -> object:
-    """Return a form in which RabbitMQ's equality of two field values is Python's `==`.
+def _normalize(value: object) -> object:
+    """Convert a field value so that Python's `==` compares it as RabbitMQ would.
 
-    Tuples carry a tag so that values of different families are never equal.
-    None stays None: a header that is void equals nothing but "present".
+    The result is tagged, so that values of different type families are never equal. None stays
+    None, so a void header matches only a condition that it be present.
     """
-    if type(value) is int:  # common, and the last to be found below
+    if type(value) is int:  # a fast path for a common case
         return value
     match value:
         case bool():
@@ -197,19 +207,19 @@ def _normal(value: object) -> object:
         case bytes() | bytearray():
             return ("bytes", bytes(value))
         case datetime():
-            return _seconds(value)
+            return _unix_timestamp(value)
         case Decimal():
             return ("decimal", value.as_tuple())  # 1.5 and 1.50 differ, as their bytes do
         case list() | tuple():
-            return ("array", tuple(_normal(item) for item in value))
+            return ("array", tuple(_normalize(item) for item in value))
         case Mapping():
-            # The order of the fields of a nested table counts, observed on 3.10.8.
-            return ("table", tuple((name, _normal(item)) for name, item in value.items()))
+            # The order of a nested table's fields matters, as observed with RabbitMQ 3.10.8.
+            return ("table", tuple((name, _normalize(item)) for name, item in value.items()))
     return value
 
 
-def _seconds(value: datetime) -> int:
-    """Return the timestamp of `value`, which is in UTC if it names no zone."""
+def _unix_timestamp(value: datetime) -> int:
+    """Return the Unix timestamp of `value`. A naive datetime is taken as UTC."""
     return int((value if value.tzinfo else value.replace(tzinfo=UTC)).timestamp())
 
 
@@ -221,11 +231,11 @@ def erlang_term(value: object) -> str:
         case bool():
             return str(value).lower()
         case str():
-            return _binary_term(value.encode("utf-8", "surrogateescape"))
+            return _erlang_binary(value.encode("utf-8", "surrogateescape"))
         case bytes() | bytearray():
-            return _binary_term(bytes(value))
+            return _erlang_binary(bytes(value))
         case datetime():
-            return str(_seconds(value))
+            return str(_unix_timestamp(value))
         case Decimal():
             sign, digits, exponent = value.as_tuple()
             unscaled = int("".join(map(str, digits)))
@@ -246,8 +256,8 @@ _ESCAPES = {'"': '\\"', "\\": "\\\\", "\n": "\\n", "\r": "\\r", "\t": "\\t", "\v
 _ESCAPES |= {"\b": "\\b", "\f": "\\f", "\x1b": "\\e"}
 
 
-def _binary_term(data: bytes) -> str:
-    """Return a binary as Erlang prints it: as text if all its bytes print in Latin-1."""
+def _erlang_binary(data: bytes) -> str:
+    """Format bytes as Erlang prints a binary: as text if all bytes are printable in Latin-1."""
     if not data:
         return "<<>>"
     characters = data.decode("latin-1")

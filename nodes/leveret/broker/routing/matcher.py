@@ -1,4 +1,4 @@
-"""What an exchange type has to do with its bindings, and the two simplest types. Pure."""
+"""The interface that each exchange type implements, and the direct and fanout types. No I/O."""
 
 from __future__ import annotations
 
@@ -7,24 +7,24 @@ from typing import ClassVar, Final, Literal, Protocol
 
 from leveret.catalog.model import Binding
 
-Reads = Literal["nothing", "keys", "key", "headers", "properties", "chance"]
-"""What of a message says which bindings it follows: each of its routing keys, the one that it was
-published with, and so on; by chance each message goes its own way."""
+RoutingInput = Literal["nothing", "keys", "key", "headers", "properties", "chance"]
+"""The part of a message that an exchange routes by. "keys" includes the CC keys, "key" is only the
+main routing key, and "chance" means random."""
 
-READS_EACH_MESSAGE: Final = frozenset({"headers", "properties", "chance"})
-"""With these, two messages with the same key may follow different bindings."""
+PER_MESSAGE_INPUTS: Final = frozenset({"headers", "properties", "chance"})
+"""The routing inputs with which two messages that have the same key may be routed differently."""
 
 
 class Matcher(Protocol):
-    """The compiled bindings of one exchange.
+    """Finds the bindings of one exchange that match a message.
 
-    Adding a binding that is there and removing one that is not change nothing, so that the news of
-    a change may come after a compilation that saw it already.
+    Adding and removing bindings is idempotent, because a catalog event may arrive after the matcher
+    was built with that change already included.
     """
 
     @property
-    def reads(self) -> Reads:
-        """What the answer depends on; always the same."""
+    def routes_by(self) -> RoutingInput:
+        """The part of a message that the result depends on. It never changes."""
 
     def add(self, binding: Binding) -> None: ...
 
@@ -33,7 +33,7 @@ class Matcher(Protocol):
     def match(self, routing_key: str, view: Mapping[str, object]) -> Iterable[Binding]:
         """Return the bindings that a message follows, each once.
 
-        view: the message's decoded headers, or its properties, as it `reads` them; else empty.
+        view: the message's headers or properties if the matcher routes by them, otherwise empty.
         """
         ...
 
@@ -41,7 +41,7 @@ class Matcher(Protocol):
 class DirectMatcher:
     """The direct exchange: the routing key must equal the binding key."""
 
-    reads: ClassVar[Reads] = "keys"
+    routes_by: ClassVar[RoutingInput] = "keys"
 
     def __init__(self) -> None:
         self._by_key: dict[str, dict[Binding, None]] = {}
@@ -64,16 +64,16 @@ class DirectMatcher:
 class FanoutMatcher:
     """The fanout exchange: every binding matches, whatever the key is."""
 
-    reads: ClassVar[Reads] = "nothing"
+    routes_by: ClassVar[RoutingInput] = "nothing"
 
     def __init__(self) -> None:
-        self._bound: dict[Binding, None] = {}
+        self._bindings: dict[Binding, None] = {}
 
     def add(self, binding: Binding) -> None:
-        self._bound[binding] = None
+        self._bindings[binding] = None
 
     def remove(self, binding: Binding) -> None:
-        self._bound.pop(binding, None)
+        self._bindings.pop(binding, None)
 
     def match(self, routing_key: str, view: Mapping[str, object]) -> Iterable[Binding]:
-        return self._bound
+        return self._bindings

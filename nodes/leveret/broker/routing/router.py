@@ -1,8 +1,8 @@
-"""From an exchange and a routing key to queues, over exchange-to-exchange bindings. Pure.
+"""Routes from an exchange to queues, following exchange-to-exchange bindings. No I/O.
 
-A `Router` stands for one exchange, compiles its bindings when it first routes, and follows the
-catalog's events afterwards. It remembers answers, because compiled routing of a key costs
-microseconds per word and binding while a dict costs one lookup.
+A `Router` represents one exchange. It compiles the bindings on first use, and then follows the
+catalog's events. It caches results, because matching a key costs microseconds per word and binding,
+while a cache hit costs one dict lookup.
 """
 
 from __future__ import annotations
@@ -14,80 +14,84 @@ from typing import Final, Literal
 
 from leveret.broker.routing import exchange_types
 from leveret.broker.routing.headers import HeadersMatcher
-from leveret.broker.routing.matcher import READS_EACH_MESSAGE, DirectMatcher, FanoutMatcher, Matcher
-from leveret.broker.routing.spreading import (
+from leveret.broker.routing.load_balancing import (
     ConsistentHashMatcher,
     ModulusHashMatcher,
     RandomMatcher,
 )
+from leveret.broker.routing.matcher import PER_MESSAGE_INPUTS, DirectMatcher, FanoutMatcher, Matcher
 from leveret.broker.routing.topic import TopicMatcher
 from leveret.catalog.commands import Changed, Created, Deleted, Event, Restored
-from leveret.catalog.model import Binding, Exchange, Model, Policy, Queue
+from leveret.catalog.model import Binding, CatalogModel, Exchange, Policy, Queue
 
 Headers = Mapping[str, object]
 
-MEMO_WEIGHT_MAX: Final = 16384
-"""The most that one exchange remembers, in keys plus queues of their answers: about 2 MiB with
-short keys. At the limit it forgets everything and begins anew."""
+ROUTE_CACHE_SIZE_MAX: Final = 16384
+"""The maximum size of one exchange's route cache, counted in routing keys plus queues.
 
-HOPS_MAX: Final = 1_000
-"""How many exchange-to-exchange hops a router follows between two pauses: about 5 ms of work."""
+With short keys that is about 2 MiB. The cache is cleared when it is full."""
+
+HOPS_BEFORE_PAUSE_MAX: Final = 1_000
+"""The number of exchange-to-exchange hops after which routing pauses (about 5 ms of work)."""
 
 _NO_HEADERS: Headers = {}
 
-# What an answer depends on: on nothing (fanout), on the key, or on things that the events of
-# bindings do not tell (headers, alternate exchanges), which must not be remembered.
-_Dependence = Literal["nothing", "key", "more"]
+# This says what a routing result depends on: nothing (fanout), the routing key, or more. "more"
+# covers headers and alternate exchanges, and such a result can't be cached.
+_ResultDependsOn = Literal["nothing", "key", "more"]
 
-Walk = Iterator[tuple[Queue, ...] | None]
-"""The routing of one message. It yields None at each pause, and finally the queues."""
+RoutingIterator = Iterator[tuple[Queue, ...] | None]
+"""An iterator that routes one message. It yields None at each pause, and finally the queues."""
 
 
 class RoutingPaused(Exception):
-    """A router has followed `HOPS_MAX` hops. Serve other clients, and then continue `walk`."""
+    """Routing has paused to let other clients be served. Resume it by iterating over `walk`."""
 
-    def __init__(self, walk: Walk) -> None:
+    def __init__(self, walk: RoutingIterator) -> None:
         self.walk = walk
 
 
 class Router:
-    """Routes what is published to one exchange; valid until the exchange is deleted."""
+    """Routes the messages published to one exchange, until the exchange is deleted."""
 
-    def __init__(self, table: Routers, exchange: Exchange) -> None:
+    def __init__(self, registry: RouterRegistry, exchange: Exchange) -> None:
         self.exchange = exchange
-        self._matcher = table.compile(exchange)
-        self._unbound: list[Binding] = []
-        """What the matcher still has and the catalog has not."""
-        self._table = table
-        self._named = table.queue_named(exchange.vhost) if exchange.name == "" else None
-        """Of the default exchange: what finds the one queue that a key names."""
-        self._one_by_one: bool | None = None
-        self._constant: tuple[Queue, ...] | None = None
-        self._memo: dict[str, tuple[Queue, ...]] = {}
-        self._memo_weight = 0
-        self.hops = 0
-        """Hops since the last pause, over all messages."""
+        self._matcher = registry.build_matcher(exchange)
+        self._pending_unbinds: list[Binding] = []
+        """Deleted bindings that haven't been removed from the matcher yet."""
+        self._registry = registry
+        self._find_queue_by_name = (
+            registry.queue_finder(exchange.vhost) if exchange.name == "" else None
+        )
+        """A function that looks up a queue by name. It is set only for the default exchange."""
+        self._routes_per_message: bool | None = None
+        self._constant_result: tuple[Queue, ...] | None = None
+        self._cache: dict[str, tuple[Queue, ...]] = {}
+        self._cache_size = 0
+        self.hops_since_pause = 0
+        """The number of exchange-to-exchange hops since routing last paused, summed over all
+        messages."""
         self.is_downstream = False
-        """Whether another router's cached answers may depend on this exchange's bindings."""
+        """Whether another exchange's cached routes may depend on this exchange's bindings."""
 
     @property
     def matcher(self) -> Matcher:
-        """The bindings that start from the exchange."""
-        if self._unbound:
-            unbound, self._unbound = self._unbound, []
-            if len(unbound) > len(self._table.bindings_of(self.exchange)):
-                self._matcher = self._table.compile(self.exchange)
+        """The matcher for the exchange's outgoing bindings."""
+        if self._pending_unbinds:
+            unbound, self._pending_unbinds = self._pending_unbinds, []
+            if len(unbound) > len(self._registry.bindings_of(self.exchange)):
+                self._matcher = self._registry.build_matcher(self.exchange)
             else:
                 for binding in unbound:
                     self._matcher.remove(binding)
         return self._matcher
 
     def unbind(self, binding: Binding) -> None:
-        """Follow no more a binding that is gone, from the next message on.
+        """Remove a binding lazily, before the next message is routed.
 
-        With a queue or exchange, ten thousands of them may go at once.
+        Deleting a queue or exchange may remove tens of thousands at once.
         """
-        self._unbound.append(binding)
+        self._pending_unbinds.append(binding)
 
     def route(
         self,
@@ -95,82 +99,86 @@ class Router:
         headers: Callable[[], Headers],
         properties: Callable[[], Headers] = dict,
         *,
-        copies: tuple[str, ...] = (),
+        cc_keys: tuple[str, ...] = (),
         may_pause: bool = False,
     ) -> tuple[Queue, ...]:
-        """Return the queues that a message goes to, each once; empty if it is unroutable.
+        """Return the distinct queues that a message goes to.
 
-        copies: the routing keys that it has besides.
-        headers: gives the message's decoded headers; called once or not at all.
-        properties: gives those of its properties that exchanges may route by, likewise.
+        The result is empty if it is unroutable.
+
+        headers: returns the message's decoded headers. It is called at most once.
+        properties: returns the properties that exchanges may route by. It is called only if needed.
+        cc_keys: additional routing keys from the CC and BCC headers.
 
         Raises:
             RoutingPaused: only if `may_pause` is true.
         """
-        if self._named is not None and not copies:
-            queue = self._named(routing_key)
+        if self._find_queue_by_name is not None and not cc_keys:
+            queue = self._find_queue_by_name(routing_key)
             return () if queue is None else (queue,)
-        if self._constant is not None:
-            return self._constant
-        queues = None if copies else self._memo.get(routing_key)
+        if self._constant_result is not None:
+            return self._constant_result
+        queues = None if cc_keys else self._cache.get(routing_key)
         if queues is None:
-            walk = self._table.walk(self, (routing_key, *copies), headers, properties)
+            walk = self._registry.iter_routing(self, (routing_key, *cc_keys), headers, properties)
             for queues in walk:
                 if queues is None and may_pause:
                     raise RoutingPaused(walk)
             assert queues is not None
         return queues
 
-    def only_queue(self, routing_key: str) -> Queue | None:
-        """Return the queue that alone gets all messages with this key, if that is known by now."""
-        if self._named is not None:
-            return self._named(routing_key)
-        queues = self._memo.get(routing_key) if self._constant is None else self._constant
+    def cached_single_queue(self, routing_key: str) -> Queue | None:
+        """Return the one queue that gets all messages with this key, if that is cached."""
+        if self._find_queue_by_name is not None:
+            return self._find_queue_by_name(routing_key)
+        queues = (
+            self._cache.get(routing_key) if self._constant_result is None else self._constant_result
+        )
         return queues[0] if queues is not None and len(queues) == 1 else None
 
     @property
-    def routes_one_by_one(self) -> bool:
+    def routes_per_message(self) -> bool:
         """Whether two messages with the same key may go to different queues."""
-        if self._one_by_one is None:
-            self._one_by_one = self._table.reaches_one_by_one(self)
-        return self._one_by_one
+        if self._routes_per_message is None:
+            self._routes_per_message = self._registry.reaches_per_message_routing(self)
+        return self._routes_per_message
 
     def recompile(self) -> None:
-        """Take the bindings from the model anew."""
-        self._matcher, self._unbound = self._table.compile(self.exchange), []
-        self.forget()
+        """Compile the bindings again from the catalog."""
+        self._matcher, self._pending_unbinds = self._registry.build_matcher(self.exchange), []
+        self.clear_cache()
 
-    def forget(self) -> None:
-        """Forget the remembered answers: a binding on the way of some message has changed."""
-        self._one_by_one = None
-        self._constant = None
-        self._memo.clear()
-        self._memo_weight = 0
+    def clear_cache(self) -> None:
+        """Clear the cached results, because a binding along some route has changed."""
+        self._routes_per_message = None
+        self._constant_result = None
+        self._cache.clear()
+        self._cache_size = 0
 
-    def remember(self, routing_key: str | None, queues: tuple[Queue, ...]) -> None:
+    def cache_result(self, routing_key: str | None, queues: tuple[Queue, ...]) -> None:
         """Cache the queues for a routing key, or for all keys if it is None."""
         if routing_key is None:
-            self._constant = queues
+            self._constant_result = queues
             return
         weight = 1 + len(queues)
-        if self._memo_weight + weight > MEMO_WEIGHT_MAX:
-            self.forget()
-        self._memo[routing_key] = queues
-        self._memo_weight += weight
+        if self._cache_size + weight > ROUTE_CACHE_SIZE_MAX:
+            self.clear_cache()
+        self._cache[routing_key] = queues
+        self._cache_size += weight
 
 
-class Routers:
-    """The routers of all exchanges of the node.
+class RouterRegistry:
+    """The routers of all exchanges on the node.
 
-    model: the applied catalog; its events go to `apply`, in order.
-    decode: gives the view of the encoded arguments of a binding.
-    alternate: gives the name of an exchange's alternate exchange, or None; it changes only with a
-        policy.
+    model: the applied catalog, whose events must be passed to `on_catalog_event` in order.
+    decode: decodes a binding's arguments.
+    alternate: returns the name of an exchange's alternate exchange, or None. Only a policy can
+        change it.
     """
 
     def __init__(
         self,
-        model: Model,
+        model: CatalogModel,
         *,
         decode: Callable[[bytes], Mapping[str, object]],
         alternate: Callable[[Exchange], str | None],
@@ -178,12 +186,14 @@ class Routers:
         self._model = model
         self._decode = decode
         self._alternate = alternate
-        self.is_led_here: Callable[[Queue], bool] = lambda _: True
-        """Says whether this node serves a queue's consumers; who only looks at routes has all."""
+        self.is_local_leader: Callable[[Queue], bool] = lambda _: True
+        """A function that returns whether this node leads a queue.
+
+        The default always returns True, which is enough for callers that only inspect routes."""
         self._routers: dict[tuple[str, str], Router] = {}
-        self._upstream: set[Router] = set()
-        """The routers whose cached answers may depend on other exchanges."""
-        self._changes = 0
+        self._upstream_routers: set[Router] = set()
+        """The routers whose cached routes may depend on other exchanges' bindings."""
+        self._catalog_event_count = 0
 
     def router(self, vhost: str, name: str) -> Router | None:
         """Return the router of an exchange, or None if there is no such exchange."""
@@ -195,21 +205,21 @@ class Routers:
             router = self._routers[vhost, name] = Router(self, exchange)
         return router
 
-    def apply(self, event: Event) -> None:
-        """Follow one change of the catalog."""
-        self._changes += 1
+    def on_catalog_event(self, event: Event) -> None:
+        """Update the routers for one catalog event."""
+        self._catalog_event_count += 1
         match event:
             case Created(Binding() as binding):
-                self._follow_binding(binding, is_there=True)
+                self._on_binding_changed(binding, is_present=True)
             case Deleted(Binding() as binding):
-                self._follow_binding(binding, is_there=False)
+                self._on_binding_changed(binding, is_present=False)
             case Deleted(Exchange() as exchange):
-                # Of the exchanges bound to it, their deleted bindings tell.
+                # Exchanges bound to it are updated by the events for their deleted bindings.
                 if deleted := self._routers.pop((exchange.vhost, exchange.name), None):
-                    self._upstream.discard(deleted)
+                    self._upstream_routers.discard(deleted)
             case Created(Policy()) | Changed(Policy()) | Deleted(Policy()):
                 for router in self._routers.values():
-                    router.forget()
+                    router.clear_cache()
             case Restored():
                 for key, router in list(self._routers.items()):
                     if self._model.exchange(*key) == router.exchange:
@@ -217,10 +227,10 @@ class Routers:
                     else:
                         del self._routers[key]
 
-    def compile(self, exchange: Exchange) -> Matcher:
+    def build_matcher(self, exchange: Exchange) -> Matcher:
         """Return a matcher with the bindings that start from `exchange`."""
         matcher: Matcher
-        match exchange_types.routes_like(exchange.type, self._decode(exchange.arguments)):
+        match exchange_types.effective_type(exchange.type, self._decode(exchange.arguments)):
             case "direct":
                 matcher = DirectMatcher()
             case "fanout":
@@ -236,107 +246,109 @@ class Routers:
             case exchange_types.RANDOM:
                 matcher = RandomMatcher()
             case exchange_types.LOCAL_RANDOM:
-                matcher = RandomMatcher(self._leads_here)
+                matcher = RandomMatcher(self._is_local_binding)
             case other:
                 raise AssertionError(f"the exchange has an unknown type: {other!r}")
         for binding in self.bindings_of(exchange):
             matcher.add(binding)
         return matcher
 
-    def _leads_here(self, binding: Binding) -> bool:
+    def _is_local_binding(self, binding: Binding) -> bool:
         queue = self._model.queue(binding.vhost, binding.destination)
-        return queue is not None and self.is_led_here(queue)
+        return queue is not None and self.is_local_leader(queue)
 
-    def queue_named(self, vhost: str) -> Callable[[str], Queue | None]:
-        """Return what finds the queues of a virtual host by their names."""
+    def queue_finder(self, vhost: str) -> Callable[[str], Queue | None]:
+        """Return a function that looks up a virtual host's queues by name."""
         return partial(self._model.queue, vhost)
 
     def bindings_of(self, exchange: Exchange) -> Collection[Binding]:
         """Return the bindings that start from `exchange`."""
         return self._model.bindings_from(exchange.vhost, exchange.name)
 
-    def walk(
+    def iter_routing(
         self,
         start: Router,
         routing_keys: tuple[str, ...],
         headers: Callable[[], Headers],
         properties: Callable[[], Headers],
-    ) -> Walk:
-        """Follow the bindings from `start`, visit each exchange once, and cache the answer.
+    ) -> RoutingIterator:
+        """Route a message from `start` through all bound exchanges, and cache the result.
 
-        An exchange from which no binding leads on, for any of the keys, hands over to its alternate
-        exchange.
+        Each exchange is visited once. If none of an exchange's bindings matches any of the keys,
+        the message goes to its alternate exchange.
         """
-        vhost, changes = start.exchange.vhost, self._changes
-        found: dict[int, Queue] = {}  # by uid
+        vhost, changes = start.exchange.vhost, self._catalog_event_count
+        queues_by_uid: dict[int, Queue] = {}
         views: dict[str, Headers] = {}
-        dependence: _Dependence = "nothing"
+        dependence: _ResultDependsOn = "nothing"
         seen = {start.exchange.name}
-        pending = [start]
-        while pending:
-            router = pending.pop()
+        routers_to_visit = [start]
+        while routers_to_visit:
+            router = routers_to_visit.pop()
             matcher = router.matcher
             if router.exchange.name == "":
-                # Each queue is bound to the default exchange without a binding to tell of it.
+                # The default exchange's bindings are implicit, so no event would invalidate a
+                # cached result.
                 dependence = "more"
                 named = (self._model.queue(vhost, key) for key in routing_keys)
-                found |= {queue.uid: queue for queue in named if queue is not None}
+                queues_by_uid |= {queue.uid: queue for queue in named if queue is not None}
                 continue
             view = _NO_HEADERS
-            if matcher.reads in READS_EACH_MESSAGE:
+            if matcher.routes_by in PER_MESSAGE_INPUTS:
                 dependence = "more"
-                if matcher.reads != "chance":
-                    give = headers if matcher.reads == "headers" else properties
-                    view = views[matcher.reads] = views.get(matcher.reads) or give()
-            elif matcher.reads != "nothing" and dependence == "nothing":
+                if matcher.routes_by != "chance":
+                    get_view = headers if matcher.routes_by == "headers" else properties
+                    view = views[matcher.routes_by] = views.get(matcher.routes_by) or get_view()
+            elif matcher.routes_by != "nothing" and dependence == "nothing":
                 dependence = "key"
-            keys = routing_keys if matcher.reads == "keys" else routing_keys[:1]
-            onward: list[str] = []
+            keys = routing_keys if matcher.routes_by == "keys" else routing_keys[:1]
+            next_exchanges: list[str] = []
             is_dead_end = True
             for binding in chain.from_iterable(matcher.match(key, view) for key in keys):
                 is_dead_end = False
                 if binding.kind == "exchange":
-                    onward.append(binding.destination)
+                    next_exchanges.append(binding.destination)
                     continue
                 queue = self._model.queue(vhost, binding.destination)
-                if queue is None:  # deleted; the news that its bindings went is on the way
+                # The queue was deleted, and the events that delete its bindings will follow.
+                if queue is None:
                     dependence = "more"
                 else:
-                    found[queue.uid] = queue
+                    queues_by_uid[queue.uid] = queue
             if is_dead_end:
                 dependence = "more"
                 alternate = self._alternate(router.exchange)
                 if alternate is not None:
-                    onward.append(alternate)
-            for name in onward:
+                    next_exchanges.append(alternate)
+            for name in next_exchanges:
                 if name not in seen:
                     seen.add(name)
-                    self._hop(start, name, pending)
-                    start.hops += 1
-                    if start.hops >= HOPS_MAX:
-                        start.hops = 0
+                    self._visit_exchange(start, name, routers_to_visit)
+                    start.hops_since_pause += 1
+                    if start.hops_since_pause >= HOPS_BEFORE_PAUSE_MAX:
+                        start.hops_since_pause = 0
                         yield None
-        queues = tuple(found.values())
-        if dependence != "more" and len(routing_keys) == 1 and changes == self._changes:
-            start.remember(routing_keys[0] if dependence == "key" else None, queues)
+        queues = tuple(queues_by_uid.values())
+        if dependence != "more" and len(routing_keys) == 1 and changes == self._catalog_event_count:
+            start.cache_result(routing_keys[0] if dependence == "key" else None, queues)
         yield queues
 
-    def _hop(self, start: Router, name: str, pending: list[Router]) -> None:
-        """Add the router of the exchange `name` to `pending`, and note that `start` reaches it."""
+    def _visit_exchange(self, start: Router, name: str, routers_to_visit: list[Router]) -> None:
+        """Add exchange `name` to `routers_to_visit`, and note that `start` routes to it."""
         router = self.router(start.exchange.vhost, name)
         if router is not None:
             router.is_downstream = True
-            self._upstream.add(start)
-            pending.append(router)
+            self._upstream_routers.add(start)
+            routers_to_visit.append(router)
 
-    def reaches_one_by_one(self, start: Router) -> bool:
-        """Say whether some message to `start` may be routed by more than its key."""
+    def reaches_per_message_routing(self, start: Router) -> bool:
+        """Return whether some message to `start` may be routed by more than its key."""
         seen = {start.exchange.name}
-        pending = [start]
-        while pending:
-            router = pending.pop()
+        routers_to_visit = [start]
+        while routers_to_visit:
+            router = routers_to_visit.pop()
             exchange = router.exchange
-            if router.matcher.reads in READS_EACH_MESSAGE:
+            if router.matcher.routes_by in PER_MESSAGE_INPUTS:
                 return True
             onward = {
                 binding.destination
@@ -348,22 +360,25 @@ class Routers:
                 onward.add(alternate)
             for name in onward - seen:
                 seen.add(name)
-                self._hop(start, name, pending)
-                if len(seen) > HOPS_MAX:
-                    return True  # routing one by one is always correct, and it can pause
+                self._visit_exchange(start, name, routers_to_visit)
+                if len(seen) > HOPS_BEFORE_PAUSE_MAX:
+                    # Stop searching. Routing each message separately is always correct, and can be
+                    # paused.
+                    return True
         return False
 
-    def _follow_binding(self, binding: Binding, *, is_there: bool) -> None:
+    def _on_binding_changed(self, binding: Binding, *, is_present: bool) -> None:
         router = self._routers.get((binding.vhost, binding.source))
         if router is None:
             return
-        if is_there:
+        if is_present:
             router.matcher.add(binding)
         else:
             router.unbind(binding)
-        router.forget()
+        router.clear_cache()
         if router.is_downstream:
-            # Finding exactly the exchanges that lead here would take a walk for each binding.
+            # Clear the caches of all upstream routers, because finding exactly those that lead here
+            # would take a traversal per binding.
             router.is_downstream = False
-            while self._upstream:
-                self._upstream.pop().forget()
+            while self._upstream_routers:
+                self._upstream_routers.pop().clear_cache()

@@ -1,9 +1,9 @@
-"""The topic exchange: binding keys are patterns over the words of the routing key. Pure.
+"""The topic exchange, whose binding keys are patterns over the routing key's words.
 
-`*` stands for one word, `#` for any number of words, none included. The patterns form a trie, which
-is read as a non-deterministic automaton: a set of places advances word by word. So the cost of a
-key is at most words times places, however the `#` are nested; descending the trie recursively
-would be exponential in them. Patterns for which these are many are in an `Automaton`.
+`*` matches one word, and `#` matches zero or more. The patterns form a trie, which is run as a
+nondeterministic automaton: a set of nodes advances word by word. So a key costs at most words times
+nodes, whereas a recursive descent would be exponential in the number of `#`. Patterns that would
+still keep many nodes active go into a `TopicAutomaton`.
 """
 
 from __future__ import annotations
@@ -11,144 +11,146 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import ClassVar, Final
 
-from leveret.broker.routing.automaton import Automaton
-from leveret.broker.routing.matcher import Reads
+from leveret.broker.routing.automaton import TopicAutomaton
+from leveret.broker.routing.matcher import RoutingInput
 from leveret.catalog.model import Binding
 
 
 def split_words(key: str) -> list[str]:
-    """Return the words of a routing key or pattern; empty ones count, the empty key has none.
+    """Split a routing key or pattern into words. The empty key has no words.
 
     `a.` has the two words `a` and ``, as RabbitMQ 3.10 counts them.
     """
     return key.split(".") if key else []
 
 
-WORDS_MAX: Final = 10
-"""Words that a pattern with wildcards may have in the trie; a `#` at its end does not count."""
-WILDCARDS_MAX: Final = 3
-"""Wildcards, if one of them is a `#`."""
+TRIE_WORDS_MAX: Final = 10
+"""The maximum number of words for a wildcard pattern in the trie. A final `#` doesn't count.
+
+Longer patterns go into the `TopicAutomaton`."""
+TRIE_WILDCARDS_MAX: Final = 3
+"""The maximum number of wildcards for a trie pattern that has a `#` before its end."""
 
 
-def _is_for_trie(words: list[str]) -> bool:
-    """Say whether a key is followed to few places of a pattern."""
+def _fits_trie(words: list[str]) -> bool:
+    """Return whether matching a pattern keeps only a few trie nodes active."""
     inside = words[:-1] if words[-1:] == ["#"] else words
     wildcards = inside.count("*") + inside.count("#")
     return not wildcards or (
-        len(inside) <= WORDS_MAX and ("#" not in inside or wildcards <= WILDCARDS_MAX)
+        len(inside) <= TRIE_WORDS_MAX and ("#" not in inside or wildcards <= TRIE_WILDCARDS_MAX)
     )
 
 
-class _Place:
-    """A node of the trie: what patterns go on with, and which end here."""
+class _TrieNode:
+    """A trie node, with its children and the bindings whose patterns end here."""
 
-    __slots__ = ("any_words", "bindings", "is_any_words", "one_word", "words")
+    __slots__ = ("bindings", "children", "hash_child", "is_hash_node", "star_child")
 
-    def __init__(self, *, is_any_words: bool = False) -> None:
-        self.words: dict[str, _Place] = {}
-        self.one_word: _Place | None = None  # after `*`
-        self.any_words: _Place | None = None  # after `#`
-        self.is_any_words = is_any_words  # this is the place after `#`: every word stays here
+    def __init__(self, *, is_hash_node: bool = False) -> None:
+        self.children: dict[str, _TrieNode] = {}
+        self.star_child: _TrieNode | None = None
+        self.hash_child: _TrieNode | None = None
+        self.is_hash_node = is_hash_node  # A node for `#` can consume any number of words.
         self.bindings: dict[Binding, None] = {}
 
     def is_empty(self) -> bool:
-        return not (self.bindings or self.words or self.one_word or self.any_words)
+        return not (self.bindings or self.children or self.star_child or self.hash_child)
 
-    def next(self, word: str) -> _Place | None:
-        """Return the place after the pattern word `word`, or None."""
+    def child(self, word: str) -> _TrieNode | None:
+        """Return the child for the pattern word `word`, or None."""
         if word == "*":
-            return self.one_word
+            return self.star_child
         if word == "#":
-            return self.any_words
-        return self.words.get(word)
+            return self.hash_child
+        return self.children.get(word)
 
-    def grow(self, word: str) -> _Place:
-        """Return the place after the pattern word `word`, made if need be."""
-        place = self.next(word)
-        if place is None:
-            place = _Place(is_any_words=word == "#")
+    def get_or_add_child(self, word: str) -> _TrieNode:
+        """Return the child for the pattern word `word`, creating it if necessary."""
+        node = self.child(word)
+        if node is None:
+            node = _TrieNode(is_hash_node=word == "#")
             if word == "*":
-                self.one_word = place
+                self.star_child = node
             elif word == "#":
-                self.any_words = place
+                self.hash_child = node
             else:
-                self.words[word] = place
-        return place
+                self.children[word] = node
+        return node
 
-    def cut(self, word: str) -> None:
-        """Remove the place after the pattern word `word`."""
+    def remove_child(self, word: str) -> None:
+        """Remove the child for the pattern word `word`."""
         if word == "*":
-            self.one_word = None
+            self.star_child = None
         elif word == "#":
-            self.any_words = None
+            self.hash_child = None
         else:
-            del self.words[word]
+            del self.children[word]
 
 
 class TopicMatcher:
-    """Bindings by the words of their patterns."""
+    """Matches routing keys against the patterns of a topic exchange's bindings."""
 
-    reads: ClassVar[Reads] = "keys"
+    routes_by: ClassVar[RoutingInput] = "keys"
 
     def __init__(self) -> None:
-        self._root = _Place()
-        self._automaton = Automaton()
+        self._root = _TrieNode()
+        self._automaton = TopicAutomaton()
 
     def add(self, binding: Binding) -> None:
         words = split_words(binding.routing_key)
-        if not _is_for_trie(words):
+        if not _fits_trie(words):
             self._automaton.add(binding, words)
             return
-        place = self._root
+        node = self._root
         for word in words:
-            place = place.grow(word)
-        place.bindings[binding] = None
+            node = node.get_or_add_child(word)
+        node.bindings[binding] = None
 
     def remove(self, binding: Binding) -> None:
         words = split_words(binding.routing_key)
-        if not _is_for_trie(words):
+        if not _fits_trie(words):
             self._automaton.remove(binding, words)
             return
         path = [self._root]
         for word in words:
-            place = path[-1].next(word)
-            if place is None:
+            node = path[-1].child(word)
+            if node is None:
                 return
-            path.append(place)
+            path.append(node)
         path[-1].bindings.pop(binding, None)
         for word in reversed(words):
             if not path.pop().is_empty():
                 return
-            path[-1].cut(word)
+            path[-1].remove_child(word)
 
     def match(self, routing_key: str, view: Mapping[str, object]) -> Iterable[Binding]:
         # Dicts serve as sets that keep their order.
         words = split_words(routing_key)
         found = self._automaton.match(words)
-        places = _with_any_words({self._root: None})
+        nodes = _add_zero_word_matches({self._root: None})
         for word in words:
-            after: dict[_Place, None] = {}
-            for place in places:
-                exact = place.words.get(word)
+            after: dict[_TrieNode, None] = {}
+            for node in nodes:
+                exact = node.children.get(word)
                 if exact is not None:
                     after[exact] = None
-                if place.one_word is not None:
-                    after[place.one_word] = None
-                if place.is_any_words:
-                    after[place] = None
+                if node.star_child is not None:
+                    after[node.star_child] = None
+                if node.is_hash_node:
+                    after[node] = None
             if not after:
                 return found
-            places = _with_any_words(after)
-        found += [binding for place in places for binding in place.bindings]
+            nodes = _add_zero_word_matches(after)
+        found += [binding for node in nodes for binding in node.bindings]
         return found
 
 
-def _with_any_words(places: dict[_Place, None]) -> dict[_Place, None]:
-    """Add to `places` what a `#` that takes no word leads to; returns the same dict."""
-    pending = [place for place in places if place.any_words is not None]
+def _add_zero_word_matches(nodes: dict[_TrieNode, None]) -> dict[_TrieNode, None]:
+    """Add the nodes reached by a `#` that matches no word. Return the same dict."""
+    pending = [node for node in nodes if node.hash_child is not None]
     while pending:
-        after = pending.pop().any_words
-        if after is not None and after not in places:
-            places[after] = None
+        after = pending.pop().hash_child
+        if after is not None and after not in nodes:
+            nodes[after] = None
             pending.append(after)
-    return places
+    return nodes

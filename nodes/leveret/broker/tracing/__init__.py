@@ -1,1 +1,1 @@
-"""What happened to single messages: nodes record it, and keep copies for each other."""
+"""Message tracing: nodes record what happens to messages, and replicate the events."""

@@ -1,7 +1,7 @@
-"""The recorded events that a node has in memory: its own, and copies from other nodes. Pure.
+"""A node's in-memory store of its own trace events and of replicas from other nodes. No I/O.
 
-A node appends the events of each virtual host to a page, and compresses the page when it is full.
-If the pages take more memory than they may, the virtual host that has the most loses its oldest.
+A node appends each virtual host's events to a buffer, called a page, and compresses the page when
+it is full. At the memory limit, the virtual host that uses the most memory loses its oldest page.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ from typing import Final, Literal, NamedTuple
 import msgpack
 
 PAGE_BYTES: Final = 64 * 1024
-"""A page is full at this size, before it is compressed."""
-_HEAD_BYTES: Final = 2048
-"""Enough of a page, compressed or not, to contain the name of its virtual host."""
+"""The uncompressed size at which a page of trace events is full."""
+_PAGE_PREFIX_BYTES: Final = 2048
+"""The number of bytes at the start of a page that are read to find its virtual host."""
 
-Kind = Literal[
+EventKind = Literal[
     "published",
     "refused",
     "unroutable",
@@ -36,120 +36,132 @@ Kind = Literal[
     "deleted",
     "moved",
 ]
-"""requeued: a consumer gave the message back. returned: its channel closed."""
+"""The kinds of events. "requeued" means that a consumer gave the message back, and "returned" that
+its channel closed."""
 
 
-class Group(NamedTuple):
-    """The same event for one or more messages. Later versions may add fields at the end."""
+class EventGroup(NamedTuple):
+    """A trace event that applies to one or more messages. Later versions may append fields."""
 
     serial: int
-    """Counts the groups of the node that recorded it."""
+    """The group's serial number on the node that recorded it."""
     at_ms: int
-    kind: Kind
+    kind: EventKind
     vhost: str
     queue: str
     user: str
     client: str
     details: Sequence[str]
-    """Their meaning depends on the kind; see `Recorder`."""
-    marks: Sequence[bytes]
+    """Extra values that depend on the event's kind, such as the routing key or consumer tag."""
+    fingerprints: Sequence[bytes]
 
 
-class PageKey(NamedTuple):
-    """Identifies a page in the whole cluster."""
+class TracePageKey(NamedTuple):
+    """The cluster-wide ID of a page of trace events."""
 
     node: int
-    """The node that writes it."""
-    began_ms: int
+    """The node that records the page's events."""
+    started_ms: int
     is_by_policy: bool
-    """Such pages can't displace tasks and dead letters from their half of the memory."""
+    """Whether the page holds events that were selected by a trace policy.
+
+    Such pages can't evict the events of tasks and dead letters from their half of the memory."""
 
 
-class Page(NamedTuple):
-    """Packed groups, one after another."""
+class TracePage(NamedTuple):
+    """A block of encoded trace events, which is compressed once it is full."""
 
     last_ms: int
     size: int
-    """Bytes before compression."""
+    """The size in bytes before compression."""
     is_compressed: bool
     data: bytes | bytearray
 
-    def octets(self) -> bytes | bytearray:
-        """Return the packed groups."""
+    def decompressed(self) -> bytes | bytearray:
+        """Return the page's encoded event groups, decompressing them if necessary."""
         return zlib.decompress(self.data) if self.is_compressed else self.data
 
 
-def groups_in(octets: bytes | bytearray) -> Iterator[Group]:
-    """Yield the groups of a page."""
+def unpack_event_groups(data: bytes | bytearray) -> Iterator[EventGroup]:
+    """Decode and yield the event groups in a page's uncompressed data."""
     unpacker = msgpack.Unpacker(use_list=False)
-    unpacker.feed(octets)
+    unpacker.feed(data)
     for fields in unpacker:
-        yield Group(*fields[: len(Group._fields)])
+        yield EventGroup(*fields[: len(EventGroup._fields)])
 
 
-def _vhost_of(page: Page) -> str:
-    """Return whose page it is. Pages of older versions are mixed; they go by their first event."""
+def _vhost_of(page: TracePage) -> str:
+    """Return the virtual host of a page's first event.
+
+    Only pages written by older versions mix several virtual hosts.
+    """
     try:
-        head = page.data[:_HEAD_BYTES]
+        head = page.data[:_PAGE_PREFIX_BYTES]
         unpacker = msgpack.Unpacker()
         unpacker.feed(
-            zlib.decompressobj().decompress(head, _HEAD_BYTES) if page.is_compressed else head
+            zlib.decompressobj().decompress(head, _PAGE_PREFIX_BYTES)
+            if page.is_compressed
+            else head
         )
         unpacker.read_array_header()
-        for _ in range(Group._fields.index("vhost")):
+        for _ in range(EventGroup._fields.index("vhost")):
             unpacker.skip()
         return str(unpacker.unpack())
     except (zlib.error, ValueError, msgpack.UnpackException):
-        return ""  # a form that this version doesn't know
+        return ""  # This version doesn't know the page's format.
 
 
-class Archive:
-    """The pages of one node, within a fixed size."""
+class TraceArchive:
+    """Stores one node's trace pages within a memory limit."""
 
     def __init__(self, size_max: int) -> None:
         self._size_max = size_max
-        self.pages: dict[PageKey, Page] = {}
-        self._sizes = [0, 0]
-        """Bytes in memory, by `is_by_policy`."""
-        self.vhosts: dict[PageKey, str] = {}
+        self.pages: dict[TracePageKey, TracePage] = {}
+        self._sizes_by_kind = [0, 0]
+        """The bytes in memory for always-traced events (index 0) and for policy-traced events
+        (index 1)."""
+        self.vhost_by_page: dict[TracePageKey, str] = {}
         """The virtual host of each page."""
-        self.forgotten_ms: dict[str, int] = {}
-        """By virtual host: the time of the newest dropped event of a task or a dead letter."""
+        self.evicted_until_ms: dict[str, int] = {}
+        """For each virtual host, the time of the newest evicted event about a task or dead
+        letter."""
 
     @property
     def size(self) -> int:
-        """Bytes in memory."""
-        return sum(self._sizes)
+        """The total bytes in memory."""
+        return sum(self._sizes_by_kind)
 
-    def append(self, key: PageKey, last_ms: int, groups: bytes) -> int:
-        """Add packed groups to a page; return its size."""
-        page = self.pages.get(key) or Page(last_ms, 0, False, bytearray())
+    def append(self, key: TracePageKey, last_ms: int, groups: bytes) -> int:
+        """Append encoded event groups to a page, and return the page's new size."""
+        page = self.pages.get(key) or TracePage(last_ms, 0, False, bytearray())
         if isinstance(page.data, bytearray):
             page.data.extend(groups)
-            page = self.pages[key] = Page(last_ms, len(page.data), False, page.data)
-            self._grow(key, len(groups))
+            page = self.pages[key] = TracePage(last_ms, len(page.data), False, page.data)
+            self._update_size_and_evict(key, len(groups))
         return page.size
 
-    def compress(self, key: PageKey) -> None:
+    def compress(self, key: TracePageKey) -> None:
         """Compress a page that is full, unless it was dropped."""
         page = self.pages.get(key)
         if page is not None:
-            self.put(key, Page(page.last_ms, page.size, True, zlib.compress(page.data, 1)))
+            self.put_page(
+                key, TracePage(page.last_ms, page.size, True, zlib.compress(page.data, 1))
+            )
 
-    def put(self, key: PageKey, page: Page) -> None:
-        """Keep a whole page, unless this node already has more of it."""
+    def put_page(self, key: TracePageKey, page: TracePage) -> None:
+        """Store a whole page, unless this node already has a longer version of it."""
         known = self.pages.get(key)
         if known is None or known.size <= page.size:
             data = page.data if page.is_compressed else bytearray(page.data)
             self.pages[key] = page._replace(data=data)
-            self._grow(key, len(data) - (0 if known is None else len(known.data)))
+            self._update_size_and_evict(key, len(data) - (0 if known is None else len(known.data)))
 
-    def _grow(self, key: PageKey, size: int) -> None:
-        if key not in self.vhosts:
-            self.vhosts[key] = _vhost_of(self.pages[key])
-        self._sizes[key.is_by_policy] += size
+    def _update_size_and_evict(self, key: TracePageKey, size: int) -> None:
+        if key not in self.vhost_by_page:
+            self.vhost_by_page[key] = _vhost_of(self.pages[key])
+        self._sizes_by_kind[key.is_by_policy] += size
         while self.size > self._size_max:
-            self._drop_page(is_by_policy=self._sizes[True] > self._sizes[False])
+            self._drop_page(is_by_policy=self._sizes_by_kind[True] > self._sizes_by_kind[False])
 
     def _drop_page(self, *, is_by_policy: bool) -> None:
         """Drop the oldest page of the virtual host that uses the most memory."""
@@ -158,12 +170,12 @@ class Archive:
         ]
         used = Counter[str]()
         for key, page in pages:
-            used[self.vhosts[key]] += len(page.data)
+            used[self.vhost_by_page[key]] += len(page.data)
         [(vhost, _)] = used.most_common(1)
         last_ms, oldest = min(
-            (page.last_ms, key) for key, page in pages if self.vhosts[key] == vhost
+            (page.last_ms, key) for key, page in pages if self.vhost_by_page[key] == vhost
         )
-        del self.vhosts[oldest]
-        self._sizes[is_by_policy] -= len(self.pages.pop(oldest).data)
+        del self.vhost_by_page[oldest]
+        self._sizes_by_kind[is_by_policy] -= len(self.pages.pop(oldest).data)
         if not is_by_policy:
-            self.forgotten_ms[vhost] = max(self.forgotten_ms.get(vhost, 0), last_ms)
+            self.evicted_until_ms[vhost] = max(self.evicted_until_ms.get(vhost, 0), last_ms)

@@ -1,8 +1,8 @@
-"""Records what happens to tasks, dead letters, and the messages that a policy chooses.
+"""Records what happens to tasks, dead letters, and messages selected by a policy.
 
-Channels and queues report whole batches, and only for queues that aren't in `Recorder.quiet`. A
-report just remembers the batch. The recorder turns reports into events a moment later, so no client
-waits for it.
+Channels and queues report whole batches, except for queues in `untraced_queues`. A report only
+stores a reference to the batch. The recorder turns reports into events shortly afterwards, so no
+client waits for it.
 """
 
 from __future__ import annotations
@@ -14,56 +14,62 @@ from typing import Any, Final, NamedTuple
 import msgpack
 import trio
 
-from leveret.broker.policies.in_force import Policies
-from leveret.broker.publishing.run import BROKER, Origin, PublishRun
+from leveret.broker.policies.resolver import PolicyResolver
+from leveret.broker.publishing.batch import BROKER_IDENTITY, ChannelIdentity, PublishBatch
 from leveret.broker.stream_arguments import is_stream
 from leveret.catalog import Catalog
 from leveret.catalog.commands import Changed, Created, Deleted, Event, Restored
 from leveret.catalog.model import Policy, Queue, VirtualHost
 from leveret.transport import Peers
 
-from .archive import Archive, Kind
-from .copies import Copies
-from .marks import (
-    ALWAYS,
-    SAMPLES,
-    Octets,
-    full_mark,
-    is_always_recorded,
-    sample_of,
-    short_mark,
+from .archive import EventKind, TraceArchive
+from .fingerprints import (
+    ALWAYS_TRACED_MARKERS,
+    SAMPLE_RANGE,
+    RawBytes,
+    full_fingerprint,
+    is_always_traced_message,
+    sample_hash,
+    short_fingerprint,
 )
-from .spans import TRACEPARENT, Spans
+from .replication import TraceReplicator
+from .spans import TRACEPARENT_HEADER_BYTES, SpanCollector
 
 log = logging.getLogger(__name__)
 
-POLICY_KEY: Final = "trace"
-"""Its value is the percentage of messages that are traced."""
-DELAY_S: Final = 0.05
-"""How long reports wait. If a node dies, the events of this time are lost."""
-WAITING_MAX: Final = 1_000
-"""Reported messages that are recorded at once, which takes a few milliseconds."""
-HELD_MAX: Final = 100_000
-"""Unacknowledged messages whose marks are remembered. Beyond this, acks aren't recorded."""
-READS_MAX: Final = 5_000
-"""Messages that are read within `DELAY_S` only to record that they expired or were purged."""
+TRACE_POLICY_KEY: Final = "trace"
+"""The policy key whose value is the percentage of messages to trace."""
+FLUSH_DELAY_S: Final = 0.05
+"""The delay before reported activity is turned into stored trace events.
 
-Reasons = Callable[[str, PublishRun], Mapping[str, str]]
-"""Returns why a run in a virtual host goes to each of its queues."""
+If the node crashes, events that are still waiting are lost."""
+FLUSH_THRESHOLD_MESSAGES: Final = 1_000
+"""The number of waiting messages at which their trace events are recorded without further delay.
+
+Recording this many takes a few milliseconds."""
+UNACKED_FINGERPRINTS_MAX: Final = 100_000
+"""The maximum number of unacknowledged messages whose fingerprints are kept.
+
+Beyond it, the fingerprints are discarded, and the acks of those messages aren't traced."""
+REMOVAL_READS_MAX: Final = 5_000
+"""The maximum number of messages read per flush interval just to trace their expiry or purge."""
+
+RoutingExplainer = Callable[[str, PublishBatch], Mapping[str, str]]
+"""A function that describes, for each destination queue of a batch, why it was routed there."""
 
 
-class _Place(NamedTuple):
-    """A queue, or an exchange that found no queue."""
+class _TracedQueue(NamedTuple):
+    """A queue's trace settings. The queue name is empty for unroutable messages."""
 
     vhost: str
     queue: str
-    samples: int
-    """A policy traces the messages whose `sample_of` is below this."""
+    sample_threshold: int
+    """The policy traces the messages whose `sample_hash` is below this."""
     is_stream: bool = False
 
 
-class Recorder:
-    """The recorder of one node.
+class TraceRecorder:
+    """Records the trace events of one node.
 
     The details of an event are, by its kind:
 
@@ -78,200 +84,265 @@ class Recorder:
     def __init__(
         self,
         catalog: Catalog,
-        policies: Policies,
+        policies: PolicyResolver,
         links: Peers,
         *,
         node: int,
-        reasons: Reasons,
+        explain_routing: RoutingExplainer,
         now_ms: Callable[[], int],
         memory_bytes: int,
-        spans: Spans | None = None,
+        spans: SpanCollector | None = None,
     ) -> None:
-        """memory_bytes: for events; 0: none are kept. spans: gets the reports too, if given."""
+        """Create the recorder.
+
+        memory_bytes: the memory for events. With 0, none are kept.
+        spans: if given, it also receives the reports.
+        """
         self.spans = spans
         self._model = catalog.model
         self._policies = policies
-        self._reasons = reasons
+        self._explain_routing = explain_routing
         self._now_ms = now_ms
-        self.is_on = memory_bytes > 0
-        self.signs: tuple[bytes, ...] = ALWAYS if self.is_on else ()
-        """If a content header contains one of these, its run has to be `is_recorded`."""
+        self.is_enabled = memory_bytes > 0
+        self.always_traced_header_bytes: tuple[bytes, ...] = (
+            ALWAYS_TRACED_MARKERS if self.is_enabled else ()
+        )
+        """Byte strings whose presence in a content header marks a batch as `is_always_traced`."""
         if spans is not None:
-            self.signs += (TRACEPARENT,)
-        self.quiet: set[int] = set()
-        """Queues that are known to have nothing to record."""
-        self._loud: set[int] = set()
-        """Queues in which some node has seen tasks or dead letters."""
-        self._places: dict[int, _Place] = {}
-        self.reads_left = READS_MAX
-        self._reports: list[tuple[Callable[..., None], tuple[Any, ...]]] = []
-        self._waiting = 0
+            self.always_traced_header_bytes += (TRACEPARENT_HEADER_BYTES,)
+        self.untraced_queues: set[int] = set()
+        """The uids of the queues that are known to have nothing to trace."""
+        self._always_traced_queues: set[int] = set()
+        """The uids of the queues in which any node has seen tasks or dead letters."""
+        self._traced_queue_cache: dict[int, _TracedQueue] = {}
+        self.removal_reads_left = REMOVAL_READS_MAX
+        self._pending_reports: list[tuple[Callable[..., None], tuple[Any, ...]]] = []
+        self._pending_messages = 0
         self._has_reports = trio.Event()
-        self._held: dict[tuple[int, int], bytes] = {}
-        """The marks of delivered messages, by queue and sequence number."""
-        self._why: dict[tuple[object, ...], Mapping[str, str]] = {}
-        self._serial = 0
-        self._packed: dict[tuple[str, bool], list[bytes]] = {}
-        """Groups that aren't in a page yet, by virtual host and whether a policy traces them."""
+        self._unacked_fingerprints: dict[tuple[int, int], bytes] = {}
+        """The fingerprints of delivered messages, by queue and sequence number."""
+        self._routing_reasons: dict[tuple[object, ...], Mapping[str, str]] = {}
+        self._last_serial = 0
+        self._encoded_event_groups: dict[tuple[str, bool], list[bytes]] = {}
+        """The encoded event groups that haven't been written to the archive yet.
+
+        The key is the virtual host, and whether a policy selected the events."""
         self._pack = msgpack.Packer(unicode_errors="replace").pack
-        self.archive = Archive(memory_bytes)
-        self._copies: Copies | None = None
-        if self.is_on:
-            self._copies = Copies(
+        self.archive = TraceArchive(memory_bytes)
+        self._replicator: TraceReplicator | None = None
+        if self.is_enabled:
+            self._replicator = TraceReplicator(
                 self.archive,
                 node=node,
                 links=links,
                 model=catalog.model,
-                queues=self._loud,
-                heard_of=self._make_loud,
+                queues=self._always_traced_queues,
+                on_traced_queue=self._mark_always_traced,
             )
-        catalog.on_change(self._catalog_changed)
+        catalog.on_change(self._on_catalog_changed)
 
     async def run(self) -> None:
-        """Record what is reported, until cancelled."""
+        """Record reports as they arrive, until cancelled."""
         async with trio.open_nursery() as nursery:
-            if self._copies is not None:
-                nursery.start_soon(self._copies.run)
+            if self._replicator is not None:
+                nursery.start_soon(self._replicator.run)
             while True:
                 await self._has_reports.wait()
-                await trio.sleep(DELAY_S)
+                await trio.sleep(FLUSH_DELAY_S)
                 self._has_reports = trio.Event()
-                self.reads_left = READS_MAX
+                self.removal_reads_left = REMOVAL_READS_MAX
                 self.flush()
 
-    # Reports
+    # The following methods are called by channels and queues.
 
-    def published(self, uid: int, runs: Iterable[PublishRun]) -> None:
-        """Report that a queue passes these runs to its log."""
-        for run in runs:
-            place = self._place(uid, is_loud=run.is_recorded)
-            if place is not None and not run.is_transfer:
-                self._report(len(run.records), self._published, place, "published", run, 0)
+    def on_published(self, uid: int, batches: Iterable[PublishBatch]) -> None:
+        """Report that a queue is submitting these batches to its log."""
+        for batch in batches:
+            traced_queue = self._traced_queue(uid, is_always_traced=batch.is_always_traced)
+            if traced_queue is not None and not batch.is_queue_move:
+                self._add_report(
+                    len(batch.records), self._record_published, traced_queue, "published", batch, 0
+                )
 
-    def refused(self, uid: int, runs: Iterable[PublishRun], taken: int) -> None:
-        """Report that a queue stored only the first `taken` messages of these runs."""
-        place = self._place(uid)
-        for run in runs:
-            if place is not None and taken < len(run.records) and not run.is_transfer:
-                self._report(len(run.records), self._published, place, "refused", run, taken)
-            taken = max(taken - len(run.records), 0)
+    def on_refused(self, uid: int, batches: Iterable[PublishBatch], accepted_count: int) -> None:
+        """Report that a queue stored only the first `accepted_count` messages of these batches."""
+        traced_queue = self._traced_queue(uid)
+        for batch in batches:
+            if (
+                traced_queue is not None
+                and accepted_count < len(batch.records)
+                and not batch.is_queue_move
+            ):
+                self._add_report(
+                    len(batch.records),
+                    self._record_published,
+                    traced_queue,
+                    "refused",
+                    batch,
+                    accepted_count,
+                )
+            accepted_count = max(accepted_count - len(batch.records), 0)
 
-    def unroutable(self, vhost: str, run: PublishRun) -> None:
-        """Report that no queue got a run. A policy for its exchange can trace this."""
-        exchange = self._model.exchange(vhost, run.exchange)
+    def on_unroutable(self, vhost: str, batch: PublishBatch) -> None:
+        """Report that a batch was unroutable.
+
+        A trace policy on its exchange applies to this event.
+        """
+        exchange = self._model.exchange(vhost, batch.exchange)
         definition = {} if exchange is None else self._policies.exchange_definition(exchange)
-        place = _Place(vhost, "", _samples(definition))
-        if self.signs and (run.is_recorded or place.samples):
-            self._report(len(run.records), self._published, place, "unroutable", run, 0)
+        traced_queue = _TracedQueue(vhost, "", _sample_threshold(definition))
+        if self.always_traced_header_bytes and (
+            batch.is_always_traced or traced_queue.sample_threshold
+        ):
+            self._add_report(
+                len(batch.records), self._record_published, traced_queue, "unroutable", batch, 0
+            )
 
-    def delivered(
+    def on_delivered(
         self,
         uid: int,
-        to: Origin,
+        client: ChannelIdentity,
         tag: str,
         sequences: Sequence[int],
-        records: Sequence[Octets],
+        records: Sequence[RawBytes],
         redelivered: Sequence[bool],
         *,
         no_ack: bool,
     ) -> None:
-        """Report that a consumer gets messages."""
-        place = self._place(uid, first=records[0] if records else None)
-        if place is not None and (place.samples or not place.is_stream):
+        """Report that messages were delivered to a consumer."""
+        traced_queue = self._traced_queue(uid, sample_message=records[0] if records else None)
+        if traced_queue is not None and (
+            traced_queue.sample_threshold or not traced_queue.is_stream
+        ):
             messages = zip(sequences, records, redelivered, strict=False)
-            self._report(len(records), self._delivered, place, uid, to, tag, messages, no_ack)
+            self._add_report(
+                len(records),
+                self._record_delivered,
+                traced_queue,
+                uid,
+                client,
+                tag,
+                messages,
+                no_ack,
+            )
 
-    def settled(
-        self, uid: int, by: Origin, kind: Kind, sequences: Sequence[int], *details: str
+    def on_settled(
+        self,
+        uid: int,
+        client: ChannelIdentity,
+        kind: EventKind,
+        sequences: Sequence[int],
+        *details: str,
     ) -> None:
-        """Report that a consumer no longer has these messages."""
-        place = self._place(uid)
-        if place is not None and not place.is_stream:
-            self._report(len(sequences), self._settled, place, uid, by, kind, sequences, details)
+        """Report that a consumer has acknowledged, rejected, requeued or lost these messages."""
+        traced_queue = self._traced_queue(uid)
+        if traced_queue is not None and not traced_queue.is_stream:
+            self._add_report(
+                len(sequences),
+                self._record_settled,
+                traced_queue,
+                uid,
+                client,
+                kind,
+                sequences,
+                details,
+            )
 
-    def wants(self, uid: int, first: Octets) -> bool:
-        """Whether it is worth reading messages of a queue for `left`, given the first of them."""
-        return self._place(uid, first=first) is not None
+    def is_traced(self, uid: int, sample_message: RawBytes) -> bool:
+        """Return whether a queue's removals must be traced, judging by one of its messages."""
+        return self._traced_queue(uid, sample_message=sample_message) is not None
 
-    def read(self, count: int) -> None:
-        """Report that messages were read for `left`."""
-        self.reads_left -= count
+    def count_removal_reads(self, count: int) -> None:
+        """Count messages that were read only to report their removal."""
+        self.removal_reads_left -= count
         self._has_reports.set()
 
-    def left(self, uid: int, kind: Kind, records: Sequence[Octets], *details: str) -> None:
-        """Report that the queue's leader took messages out."""
-        place = self._place(uid, is_loud=kind == "dead_lettered")
-        if place is not None:
-            self._report(len(records), self._left, place, kind, records, details)
+    def on_removed(
+        self, uid: int, kind: EventKind, records: Sequence[RawBytes], *details: str
+    ) -> None:
+        """Report that the queue's leader removed messages."""
+        traced_queue = self._traced_queue(uid, is_always_traced=kind == "dead_lettered")
+        if traced_queue is not None:
+            self._add_report(
+                len(records), self._record_removed, traced_queue, kind, records, details
+            )
 
-    def is_loud(self, source: int, made: Octets) -> bool:
-        """Whether what a processor made of a message of a queue has to be `is_recorded`."""
-        return source in self._loud and is_always_recorded(made, self.signs)
+    def should_record_output(self, source: int, output: RawBytes) -> bool:
+        """Return whether a message that a processor produced from queue `source` must be traced."""
+        return source in self._always_traced_queues and is_always_traced_message(
+            output, self.always_traced_header_bytes
+        )
 
-    def follow(self, source: int, destination: int) -> None:
-        """Report that messages move from one queue to another."""
-        if source in self._loud:
-            self._place(destination, is_loud=True)
+    def propagate_tracing(self, source: int, destination: int) -> None:
+        """Mark `destination` as always traced if `source` is, because messages are moving there."""
+        if source in self._always_traced_queues:
+            self._traced_queue(destination, is_always_traced=True)
 
-    def _report(self, count: int, record: Callable[..., None], *arguments: object) -> None:
-        if not self._reports:
+    def _add_report(self, count: int, record: Callable[..., None], *arguments: object) -> None:
+        if not self._pending_reports:
             self._has_reports.set()
-        self._reports.append((record, (self._now_ms(), *arguments)))
-        self._waiting += count
-        if self._waiting >= WAITING_MAX:
+        self._pending_reports.append((record, (self._now_ms(), *arguments)))
+        self._pending_messages += count
+        if self._pending_messages >= FLUSH_THRESHOLD_MESSAGES:
             self.flush()
 
-    # Which queues are recorded
+    # Selecting the queues to trace
 
-    def _place(
-        self, uid: int, *, is_loud: bool = False, first: Octets | None = None
-    ) -> _Place | None:
-        """Return a queue, unless it has nothing to record.
+    def _traced_queue(
+        self, uid: int, *, is_always_traced: bool = False, sample_message: RawBytes | None = None
+    ) -> _TracedQueue | None:
+        """Return a queue's trace settings, or None if it has nothing to trace.
 
-        first: one of its messages. After all nodes have restarted, nobody has seen its publishes.
+        sample_message: one of the queue's messages, which shows whether the queue holds tasks. This
+            is needed after a restart of the whole cluster, when no node has seen the publishes.
         """
-        place = self._places.get(uid)
-        if place is None:
+        traced_queue = self._traced_queue_cache.get(uid)
+        if traced_queue is None:
             queue = self._model.queue_by_uid(uid)
             if queue is None:
                 return None
-            samples = _samples(self._policies.definition(queue))
-            place = self._places[uid] = _Place(queue.vhost, queue.name, samples, is_stream(queue))
-        if uid in self._loud:
-            return place
-        if self.signs:
-            if is_loud or (first is not None and is_always_recorded(first, self.signs)):
-                self._make_loud(uid)
-                if self._copies is not None:
-                    self._copies.announce(uid)
-                return place
-            if place.samples:
-                return place
-        self.quiet.add(uid)
+            threshold = _sample_threshold(self._policies.queue_definition(queue))
+            traced_queue = self._traced_queue_cache[uid] = _TracedQueue(
+                queue.vhost, queue.name, threshold, is_stream(queue)
+            )
+        if uid in self._always_traced_queues:
+            return traced_queue
+        if self.always_traced_header_bytes:
+            if is_always_traced or (
+                sample_message is not None
+                and is_always_traced_message(sample_message, self.always_traced_header_bytes)
+            ):
+                self._mark_always_traced(uid)
+                if self._replicator is not None:
+                    self._replicator.announce_traced_queue(uid)
+                return traced_queue
+            if traced_queue.sample_threshold:
+                return traced_queue
+        self.untraced_queues.add(uid)
         return None
 
-    def _make_loud(self, uid: int) -> None:
-        self._loud.add(uid)
-        self.quiet.discard(uid)
+    def _mark_always_traced(self, uid: int) -> None:
+        self._always_traced_queues.add(uid)
+        self.untraced_queues.discard(uid)
 
-    def _catalog_changed(self, event: Event) -> None:
+    def _on_catalog_changed(self, event: Event) -> None:
         match event:
             case Deleted(Queue(uid=uid)):
-                self._loud.discard(uid)
-                self.quiet.discard(uid)
-                self._places.pop(uid, None)
-            case Deleted(VirtualHost(name=vhost)) if self._copies is not None:
-                self._copies.forget(vhost)
-                self.archive.forgotten_ms.pop(vhost, None)
+                self._always_traced_queues.discard(uid)
+                self.untraced_queues.discard(uid)
+                self._traced_queue_cache.pop(uid, None)
+            case Deleted(VirtualHost(name=vhost)) if self._replicator is not None:
+                self._replicator.close_pages(vhost)
+                self.archive.evicted_until_ms.pop(vhost, None)
             case Created(Policy()) | Changed(Policy()) | Deleted(Policy()) | Restored():
-                self.quiet.clear()
-                self._places.clear()
+                self.untraced_queues.clear()
+                self._traced_queue_cache.clear()
 
-    # From reports to events
+    # Turning reports into trace events
 
     def flush(self) -> None:
-        """Record everything that was reported."""
-        reports, self._reports, self._waiting = self._reports, [], 0
+        """Turn all pending reports into trace events, and store them."""
+        reports, self._pending_reports, self._pending_messages = self._pending_reports, [], 0
         for record, arguments in reports:
             try:
                 record(*arguments)
@@ -280,124 +351,171 @@ class Recorder:
                     "could not trace a message because of an error in Leveret; please report the "
                     "stack trace"
                 )
-        self._why.clear()
-        if self._copies is not None:
+        self._routing_reasons.clear()
+        if self._replicator is not None:
             now_ms = self._now_ms()
-            for (vhost, is_by_policy), packed in self._packed.items():
-                self._copies.write(b"".join(packed), now_ms, vhost, is_by_policy=is_by_policy)
-        self._packed.clear()
+            for (vhost, is_by_policy), packed in self._encoded_event_groups.items():
+                self._replicator.write_events(
+                    b"".join(packed), now_ms, vhost, is_by_policy=is_by_policy
+                )
+        self._encoded_event_groups.clear()
 
-    def _published(
-        self, at_ms: int, place: _Place, kind: Kind, run: PublishRun, start: int
+    def _record_published(
+        self,
+        at_ms: int,
+        traced_queue: _TracedQueue,
+        kind: EventKind,
+        batch: PublishBatch,
+        start: int,
     ) -> None:
-        records = run.records[start:]
+        records = batch.records[start:]
         if self.spans is not None:
-            destination = place.queue or run.exchange or run.routing_key
-            self.spans.add(at_ms, kind, place.vhost, destination, records)
-            records = _wanted(place, records)  # a trace context alone isn't a reason
-        elif not run.is_recorded:
-            records = _sampled(place, records)
+            destination = traced_queue.queue or batch.exchange or batch.routing_key
+            self.spans.add_instant_spans(at_ms, kind, traced_queue.vhost, destination, records)
+            # A `traceparent` header produces a span, but isn't by itself a reason to store a trace
+            # event.
+            records = _traced_records(traced_queue, records)
+        elif not batch.is_always_traced:
+            records = _sampled_records(traced_queue, records)
         if not records:
             return
         why = ""
-        if run.exchange and place.queue:
-            # All queues that get a run report it, and one explanation serves them all.
-            route = place.vhost, run.exchange, run.routing_key, id(records[0])
-            if route not in self._why:
-                self._why[route] = self._reasons(place.vhost, run)
-            why = self._why[route].get(place.queue, "")
-        details = run.exchange, run.routing_key, why
-        self._add(at_ms, kind, place, run.sender, details, list(map(full_mark, records)))
+        if batch.exchange and traced_queue.queue:
+            # Every queue that gets a batch reports it, and they share one explanation.
+            route = traced_queue.vhost, batch.exchange, batch.routing_key, id(records[0])
+            if route not in self._routing_reasons:
+                self._routing_reasons[route] = self._explain_routing(traced_queue.vhost, batch)
+            why = self._routing_reasons[route].get(traced_queue.queue, "")
+        details = batch.exchange, batch.routing_key, why
+        self._add_event_group(
+            at_ms, kind, traced_queue, batch.sender, details, list(map(full_fingerprint, records))
+        )
 
-    def _delivered(
+    def _record_delivered(
         self,
         at_ms: int,
-        place: _Place,
+        traced_queue: _TracedQueue,
         uid: int,
-        to: Origin,
+        client: ChannelIdentity,
         tag: str,
-        messages: Iterable[tuple[int, Octets, bool]],
+        messages: Iterable[tuple[int, RawBytes, bool]],
         no_ack: bool,  # noqa: FBT001 - reports are positional
     ) -> None:
-        held, samples, is_loud = self._held, place.samples, uid in self._loud
-        is_held = not no_ack and not place.is_stream
-        if len(held) > HELD_MAX:
+        held, threshold, is_always_traced = (
+            self._unacked_fingerprints,
+            traced_queue.sample_threshold,
+            uid in self._always_traced_queues,
+        )
+        is_held = not no_ack and not traced_queue.is_stream
+        if len(held) > UNACKED_FINGERPRINTS_MAX:
             held.clear()
         if self.spans is not None:
             messages = list(messages)
-            self.spans.delivered(at_ms, uid, *place[:2], messages, is_held=is_held)
-        marks: tuple[list[bytes], list[bytes]] = ([], [])
-        for sequence, record, again in messages:
-            mark = short_mark(record) if is_loud else None
-            if mark is None:
-                if not samples or (samples < SAMPLES and sample_of(record) >= samples):
+            self.spans.start_delivery_spans(
+                at_ms, uid, *traced_queue[:2], messages, is_held=is_held
+            )
+        fingerprints: tuple[list[bytes], list[bytes]] = ([], [])
+        for sequence, record, is_redelivered in messages:
+            fingerprint = short_fingerprint(record) if is_always_traced else None
+            if fingerprint is None:
+                if not threshold or (threshold < SAMPLE_RANGE and sample_hash(record) >= threshold):
                     continue
-                mark = full_mark(record)
-            marks[again].append(mark)
+                fingerprint = full_fingerprint(record)
+            fingerprints[is_redelivered].append(fingerprint)
             if is_held:
-                held[uid, sequence] = mark
+                held[uid, sequence] = fingerprint
         details = tag, "no_ack" if no_ack else ""
-        self._add(at_ms, "delivered", place, to, details, marks[False])
-        self._add(at_ms, "redelivered", place, to, details, marks[True])
+        self._add_event_group(
+            at_ms, "delivered", traced_queue, client, details, fingerprints[False]
+        )
+        self._add_event_group(
+            at_ms, "redelivered", traced_queue, client, details, fingerprints[True]
+        )
 
-    def _settled(
+    def _record_settled(
         self,
         at_ms: int,
-        place: _Place,
+        traced_queue: _TracedQueue,
         uid: int,
-        by: Origin,
-        kind: Kind,
+        client: ChannelIdentity,
+        kind: EventKind,
         sequences: Iterable[int],
         details: Sequence[str],
     ) -> None:
         if self.spans is not None:
-            self.spans.settled(at_ms, kind, uid, sequences)
-        take = self._held.pop
-        marks = [mark for sequence in sequences if (mark := take((uid, sequence), None))]
-        self._add(at_ms, kind, place, by, details, marks)
+            self.spans.end_delivery_spans(at_ms, kind, uid, sequences)
+        take = self._unacked_fingerprints.pop
+        fingerprints = [
+            fingerprint for sequence in sequences if (fingerprint := take((uid, sequence), None))
+        ]
+        self._add_event_group(at_ms, kind, traced_queue, client, details, fingerprints)
 
-    def _left(
+    def _record_removed(
         self,
         at_ms: int,
-        place: _Place,
-        kind: Kind,
-        records: Sequence[Octets],
+        traced_queue: _TracedQueue,
+        kind: EventKind,
+        records: Sequence[RawBytes],
         details: Sequence[str],
     ) -> None:
         if self.spans is not None:
-            self.spans.add(at_ms, kind, place.vhost, place.queue, records)
+            self.spans.add_instant_spans(
+                at_ms, kind, traced_queue.vhost, traced_queue.queue, records
+            )
         if kind != "dead_lettered":
-            records = _wanted(place, records)
-        self._add(at_ms, kind, place, BROKER, details, list(map(full_mark, records)))
+            records = _traced_records(traced_queue, records)
+        self._add_event_group(
+            at_ms,
+            kind,
+            traced_queue,
+            BROKER_IDENTITY,
+            details,
+            list(map(full_fingerprint, records)),
+        )
 
-    def _add(
+    def _add_event_group(
         self,
         at_ms: int,
-        kind: Kind,
-        place: _Place,
-        who: Origin,
+        kind: EventKind,
+        traced_queue: _TracedQueue,
+        client: ChannelIdentity,
         details: Sequence[str],
-        marks: Sequence[bytes],
+        fingerprints: Sequence[bytes],
     ) -> None:
-        if marks:
-            self._serial += 1
-            group = self._serial, at_ms, kind, *place[:2], who.user, who.connection, details, marks
-            self._packed.setdefault((place.vhost, place.samples > 0), []).append(self._pack(group))
+        if fingerprints:
+            self._last_serial += 1
+            group = (
+                self._last_serial,
+                at_ms,
+                kind,
+                *traced_queue[:2],
+                client.user,
+                client.connection,
+                details,
+                fingerprints,
+            )
+            self._encoded_event_groups.setdefault(
+                (traced_queue.vhost, traced_queue.sample_threshold > 0), []
+            ).append(self._pack(group))
 
 
-def _samples(definition: Mapping[str, object]) -> int:
-    percent = definition.get(POLICY_KEY)
-    return int(SAMPLES * percent / 100) if isinstance(percent, (int, float)) else 0
+def _sample_threshold(definition: Mapping[str, object]) -> int:
+    percent = definition.get(TRACE_POLICY_KEY)
+    return int(SAMPLE_RANGE * percent / 100) if isinstance(percent, (int, float)) else 0
 
 
-def _wanted(place: _Place, records: Iterable[Any]) -> list[Any]:
+def _traced_records(traced_queue: _TracedQueue, records: Iterable[Any]) -> list[Any]:
     """Return the messages that are always recorded, or that the policy traces."""
-    return [one for one in records if is_always_recorded(one) or _sampled(place, [one])]
+    return [
+        one
+        for one in records
+        if is_always_traced_message(one) or _sampled_records(traced_queue, [one])
+    ]
 
 
-def _sampled(place: _Place, records: list[Any]) -> list[Any]:
+def _sampled_records(traced_queue: _TracedQueue, records: list[Any]) -> list[Any]:
     """Return the messages that the policy traces."""
-    samples = place.samples
-    if not 0 < samples < SAMPLES:
-        return records if samples else []
-    return [record for record in records if sample_of(record) < samples]
+    threshold = traced_queue.sample_threshold
+    if not 0 < threshold < SAMPLE_RANGE:
+        return records if threshold else []
+    return [record for record in records if sample_hash(record) < threshold]

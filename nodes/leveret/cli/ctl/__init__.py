@@ -1,1 +1,1 @@
-"""`leveret ctl`: what an operator asks of a running node; `command` has the list of verbs."""
+"""`leveret ctl`, the operator's commands for a running node."""

@@ -1,4 +1,4 @@
-"""`leveret ctl`: stopping and starting what a node's process does."""
+"""`leveret ctl stop_app` and `leveret ctl start_app`."""
 
 from __future__ import annotations
 
@@ -8,19 +8,19 @@ from typing import Final
 import click
 import trio
 
-from leveret.cli.ask import ask_node
-from leveret.cli.ctl.target import Target, asks
-from leveret.cli.exits import NodeUnreachable, NotDone
+from leveret.cli.control_client import call_node
+from leveret.cli.ctl.target import CtlTarget, pass_target
+from leveret.cli.exits import NodeUnreachable, OperationFailed
 from leveret.management.operations.application import ApplicationState
 
 SUBJECT: Final = "Nodes and cluster"
-WITHIN_S: Final = 60.0
-LOOK_S: Final = 0.2
+STATE_CHANGE_TIMEOUT_S: Final = 60.0
+POLL_INTERVAL_S: Final = 0.2
 
 
 @click.command("stop_app")
-@asks
-def stop_app(*, target: Target) -> None:
+@pass_target
+def stop_app(*, target: CtlTarget) -> None:
     """Stop the broker on this node, but keep its process running.
 
     As on SIGTERM, the node disconnects its clients, and other nodes take over its queues.
@@ -30,14 +30,14 @@ def stop_app(*, target: Target) -> None:
     \b
     Examples:
       leveret ctl stop_app --node node-2
-    """  # noqa: D301 - click's mark for lines that are kept as they are
-    state = _bring_to(target, "stop_app", "stopped")
-    target.say(state, "the node is stopped; start it again with: leveret ctl start_app")
+    """  # noqa: D301 - click's marker against rewrapping
+    state = _reach_state(target, "stop_app", "stopped")
+    target.print_result(state, "the node is stopped; start it again with: leveret ctl start_app")
 
 
 @click.command("start_app")
-@asks
-def start_app(*, target: Target) -> None:
+@pass_target
+def start_app(*, target: CtlTarget) -> None:
     """Start the node again after stop_app.
 
     The command returns when the node serves clients.
@@ -46,34 +46,36 @@ def start_app(*, target: Target) -> None:
     Examples:
       leveret ctl start_app --node node-2
     """  # noqa: D301
-    target.say(_bring_to(target, "start_app", "running"), "running")
+    target.print_result(_reach_state(target, "start_app", "running"), "running")
 
 
-def _bring_to(target: Target, verb: str, wanted: str) -> ApplicationState:
-    """Ask for `verb` until the node is as `wanted`.
+def _reach_state(target: CtlTarget, operation_name: str, target_state: str) -> ApplicationState:
+    """Repeat an operation until the node reaches `target_state`.
 
     Raises:
-        Failure: it is not there, or not so in time.
+        CommandError: the node is unreachable, or didn't reach the state in time.
     """
-    return trio.run(_brought_to, target.folder(), verb, wanted)
+    return trio.run(_poll_until_state, target.node_folder(), operation_name, target_state)
 
 
-async def _brought_to(folder: Path, verb: str, wanted: str) -> ApplicationState:
-    was_there = False
-    with trio.move_on_after(WITHIN_S):
+async def _poll_until_state(
+    folder: Path, operation_name: str, target_state: str
+) -> ApplicationState:
+    has_connected = False
+    with trio.move_on_after(STATE_CHANGE_TIMEOUT_S):
         while True:
             try:
-                reply = await ask_node(folder, verb, ApplicationState)
+                reply = await call_node(folder, operation_name, ApplicationState)
             except NodeUnreachable:
-                # Between the two its socket is another one; before, there is none.
-                if not was_there:
+                # The control socket is briefly missing while the node switches state.
+                if not has_connected:
                     raise
             else:
-                was_there = True
-                if reply.state == wanted:
+                has_connected = True
+                if reply.state == target_state:
                     return reply
-            await trio.sleep(LOOK_S)
-    raise NotDone(
-        f"the node did not reach the state '{wanted}' within {WITHIN_S:g} s; look at `leveret ctl "
-        "status` and the node's log"
+            await trio.sleep(POLL_INTERVAL_S)
+    raise OperationFailed(
+        f"the node did not reach the state '{target_state}' within {STATE_CHANGE_TIMEOUT_S:g} s; "
+        "look at `leveret ctl status` and the node's log"
     )

@@ -1,4 +1,4 @@
-"""`leveret ctl backup` copies a cluster that runs, `restore` makes a data folder of the copy."""
+"""`leveret ctl backup` and `leveret ctl restore`."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ import click
 import trio
 from rich.progress import Progress
 
-from leveret.cli.ask import ANSWER_WITHIN_S, NodeSocket, in_words
+from leveret.cli.control_client import REPLY_TIMEOUT_S, ControlClient, translate_node_errors
 from leveret.cli.ctl.tables import new_console
 from leveret.cli.ctl.target import node_options, print_json
-from leveret.cli.exits import BadConfiguration, DataUnusable, NotDone
-from leveret.cli.figures import bytes_text
-from leveret.cli.find import find_node
-from leveret.cli.say import say
-from leveret.consensus import NoCopy
-from leveret.server.backup import BackedUp, back_up
-from leveret.server.environment import REAL
+from leveret.cli.exits import BadConfiguration, DataUnusable, OperationFailed
+from leveret.cli.formatting import format_bytes
+from leveret.cli.node_discovery import find_node
+from leveret.cli.output import echo_escaped
+from leveret.consensus import GroupBackupFailed
+from leveret.server.backup import BackupResult, back_up
+from leveret.server.environment import SYSTEM_ENVIRONMENT
 from leveret.server.restore import CannotRestore
 from leveret.server.restore import restore as do_restore
 from leveret.storage import RealDisk, StorageError, SyncFailed
@@ -48,21 +48,21 @@ def backup(*, folder: Path, data_dir: Path | None, node_name: str | None, as_jso
     Examples:
       leveret ctl backup /backups/monday
       leveret ctl backup --data-dir /var/lib/leveret /backups/monday
-    """  # noqa: D301 - click's mark for lines that are kept as they are
-    node = find_node(data_dir, node_name, is_any_member=True)
+    """  # noqa: D301 - click's marker against rewrapping
+    node = find_node(data_dir, node_name, accepts_any_member=True)
     folder = folder.absolute()
     try:
         if folder.exists() and any(folder.iterdir()):
             raise BadConfiguration(
                 f"the folder {folder} is not empty; give the name of a new folder"
             )
-        if folder.is_mount():  # a finished copy cannot take its place
+        if folder.is_mount():  # the finished copy can't be renamed onto a mount point
             raise BadConfiguration(
                 f"cannot write the back-up directly to {folder}, because it is a mount point. "
                 "Choose a new folder inside it"
             )
         folder.parent.mkdir(parents=True, exist_ok=True)
-        # Under its name it is whole, or not there.
+        # Write to a temporary folder, so that the target is either complete or absent.
         unfinished = tempfile.mkdtemp(prefix=f".{folder.name}.", dir=folder.parent)
     except OSError as error:
         raise BadConfiguration(f"the folder {folder} cannot be written: {error.strerror}") from None
@@ -76,9 +76,9 @@ def backup(*, folder: Path, data_dir: Path | None, node_name: str | None, as_jso
     if as_json:
         print_json(done._asdict() | {"folder": str(folder)})
     else:
-        say(
+        echo_escaped(
             f"{folder} now contains a back-up of the cluster {done.cluster!r} "
-            f"({bytes_text(done.size_bytes)}).\n"
+            f"({format_bytes(done.size_bytes)}).\n"
             f"To restore it: leveret ctl restore {folder} DATA_FOLDER"
         )
 
@@ -114,48 +114,51 @@ def restore(*, folder: Path, data_folder: Path, as_json: bool) -> None:
         print_json(done._asdict() | {"folder": str(data_folder)})
         return
     made = datetime.fromtimestamp(done.made_ms / 1000, UTC)
-    say(
+    echo_escaped(
         f"{data_folder} now contains the cluster {done.cluster!r} as it was on "
-        f"{made:%Y-%m-%d at %H:%M} UTC ({bytes_text(done.size_bytes)}). "
+        f"{made:%Y-%m-%d at %H:%M} UTC ({format_bytes(done.size_bytes)}). "
         "The data was checked and is undamaged.\n"
         f"To start it: leveret node --data-dir {data_folder}"
     )
 
 
-class _Node:
-    """Asks for one thing after another."""
+class _BackupClient:
+    """A control socket client that adds a timeout to each request, and raises command errors."""
 
-    def __init__(self, node: NodeSocket, folder: Path) -> None:
+    def __init__(self, node: ControlClient, folder: Path) -> None:
         self._node = node
         self._folder = folder
 
-    async def ask(self, do: str, kind: type[R], **arguments: object) -> R:
-        with in_words(self._folder), trio.fail_after(ANSWER_WITHIN_S):
-            return await self._node.ask(do, kind, **arguments)
+    async def call(self, operation_name: str, reply_type: type[R], **arguments: object) -> R:
+        with translate_node_errors(self._folder), trio.fail_after(REPLY_TIMEOUT_S):
+            return await self._node.call(operation_name, reply_type, **arguments)
 
 
-async def _back_up(node: Path, unfinished: Path, *, is_quiet: bool) -> BackedUp:
+async def _back_up(node_folder: Path, temporary_folder: Path, *, is_quiet: bool) -> BackupResult:
     with Progress(console=new_console(), transient=True, disable=is_quiet) as progress:
         task = progress.add_task("backup", total=None)
 
-        def told(done: int, count: int, size_bytes: int) -> None:
+        def show_progress(done: int, count: int, size_bytes: int) -> None:
             progress.update(
                 task,
                 total=count,
                 completed=done,
-                description=f"{done} of {count} groups, {bytes_text(size_bytes)}",
+                description=f"{done} of {count} groups, {format_bytes(size_bytes)}",
             )
 
-        disk = RealDisk(unfinished)
+        disk = RealDisk(temporary_folder)
         try:
-            async with AsyncExitStack() as held:
-                with in_words(node):
-                    socket = await held.enter_async_context(NodeSocket(node))
+            async with AsyncExitStack() as exit_stack:
+                with translate_node_errors(node_folder):
+                    socket = await exit_stack.enter_async_context(ControlClient(node_folder))
                 return await back_up(
-                    disk, _Node(socket, node), now_ms=REAL.wall_clock_ms(), told=told
+                    disk,
+                    _BackupClient(socket, node_folder),
+                    now_ms=SYSTEM_ENVIRONMENT.wall_clock_ms(),
+                    on_progress=show_progress,
                 )
-        except NoCopy as error:
-            raise NotDone(
+        except GroupBackupFailed as error:
+            raise OperationFailed(
                 f"{error}; look at `leveret ctl cluster status` and `leveret ctl scrub --status`, "
                 "then try again"
             ) from None

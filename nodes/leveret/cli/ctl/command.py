@@ -1,4 +1,4 @@
-"""`leveret ctl`: asks a running node, over the control socket in its data folder."""
+"""The `leveret ctl` command group, which talks to a node through its control socket."""
 
 from __future__ import annotations
 
@@ -7,55 +7,74 @@ from typing import Final
 
 import click
 
-from leveret.cli.ctl.target import asks
+from leveret.cli.ctl.target import pass_target
 from leveret.management.click_commands import commands_of
-from leveret.management.operations.registry import OPERATIONS, find, subject_of
+from leveret.management.operations.registry import OPERATIONS, find_instances, help_heading_of
 
-LONG: Final = 1000
-"""Longer than any name or description, so that none is cut."""
-FIRST: Final = ("Nodes", "Queues", "Messages", "Users", "Virtual", "Policies", "Definitions")
-"""The help begins with the subjects whose headings start with these words."""
+NO_TRUNCATION_WIDTH: Final = 1000
+"""A column width so large that click never truncates a command's name or description."""
+SECTION_ORDER: Final = (
+    "Nodes",
+    "Queues",
+    "Messages",
+    "Users",
+    "Virtual",
+    "Policies",
+    "Definitions",
+)
+"""The order of the leading help sections, each identified by the first word of its title."""
 
 
-def _commands() -> Iterator[tuple[str, click.Command]]:
-    """Yield each command with its module's name; those with their own code are imported last."""
+def _all_commands() -> Iterator[tuple[str, click.Command]]:
+    """Yield each command with the name of the module that determines its help section.
+
+    Generated commands come first, so that hand-written commands are imported only if needed.
+    """
     for operation in OPERATIONS.values():
-        for command in commands_of(operation, asks):
-            yield operation.run.__module__, command
-    inner: set[click.Command] = {ctl}
-    for module, command in find(click.Command, "leveret.cli.ctl"):
-        if command not in inner:
-            inner |= {command, *getattr(command, "commands", {}).values()}
-            described = OPERATIONS.get(command.name or "")
-            yield described.run.__module__ if described else module.__name__, command
+        for command in commands_of(operation, pass_target):
+            yield operation.function.__module__, command
+    seen: set[click.Command] = {ctl}
+    for module, command in find_instances(click.Command, "leveret.cli.ctl"):
+        if command not in seen:
+            seen |= {command, *getattr(command, "commands", {}).values()}
+            operation_of_command = OPERATIONS.get(command.name or "")
+            yield (
+                operation_of_command.function.__module__
+                if operation_of_command
+                else module.__name__,
+                command,
+            )
 
 
-def subjects() -> dict[str, list[click.Command]]:
-    """Return all commands under the headings of the help, each list in alphabetical order."""
+def commands_by_subject() -> dict[str, list[click.Command]]:
+    """Return all commands, grouped by help section and sorted by name."""
     found: dict[str, list[click.Command]] = {}
-    for module, command in sorted(_commands(), key=lambda pair: pair[1].name or ""):
-        found.setdefault(subject_of(module), []).append(command)
-    first = [title for word in FIRST for title in found if title.startswith(word)]
+    for module, command in sorted(_all_commands(), key=lambda pair: pair[1].name or ""):
+        found.setdefault(help_heading_of(module), []).append(command)
+    first = [title for word in SECTION_ORDER for title in found if title.startswith(word)]
     return {title: found[title] for title in (*first, *sorted(found))}
 
 
-class _Verbs(click.Group):
-    """Lists the commands by subject, each with its whole description."""
+class _CtlGroup(click.Group):
+    """A click group that lists its commands by section, with their full descriptions."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        return [one.name or "" for commands in subjects().values() for one in commands]
+        return [one.name or "" for commands in commands_by_subject().values() for one in commands]
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        return next((one for _, one in _commands() if one.name == cmd_name), None)
+        return next((one for _, one in _all_commands() if one.name == cmd_name), None)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        for title, commands in subjects().items():
+        for title, commands in commands_by_subject().items():
             with formatter.section(title):
-                rows = [(one.name or "", one.get_short_help_str(LONG)) for one in commands]
-                formatter.write_dl(rows, col_max=LONG)
+                rows = [
+                    (one.name or "", one.get_short_help_str(NO_TRUNCATION_WIDTH))
+                    for one in commands
+                ]
+                formatter.write_dl(rows, col_max=NO_TRUNCATION_WIDTH)
 
 
-@click.group(cls=_Verbs)
+@click.group(cls=_CtlGroup)
 def ctl() -> None:
     """Show and change a running node and its cluster.
 
@@ -78,4 +97,4 @@ def ctl() -> None:
       5   no running node was found, or it does not answer
       6   the node refused, or could not do it now; the error says why
       70  internal failure
-    """  # noqa: D301 - click's mark for lines that are kept as they are
+    """  # noqa: D301 - click's marker against rewrapping

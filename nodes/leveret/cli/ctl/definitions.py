@@ -1,4 +1,4 @@
-"""`leveret ctl`: definitions, out to a file and in from one."""
+"""`leveret ctl export_definitions` and `leveret ctl import_definitions`."""
 
 from __future__ import annotations
 
@@ -10,25 +10,30 @@ from typing import Any, Final
 import click
 import msgspec
 
-from leveret.cli.ctl.target import Target, command_of, json_text, print_json
-from leveret.cli.exits import BadConfiguration, NotDone
+from leveret.cli.ctl.target import CtlTarget, custom_command, json_text, print_json
+from leveret.cli.exits import BadConfiguration, OperationFailed
 from leveret.management.operations.definitions import (
-    Imported,
+    ImportResult,
     export_definitions,
     import_definitions,
 )
-from leveret.node.definitions.contents import Definitions, DefinitionsError, Start, named
-from leveret.node.definitions.files import batches, decode_definitions
-from leveret.node.visible import visible
+from leveret.node.definitions.files import decode_definitions, split_into_batches
+from leveret.node.definitions.schema import (
+    Definitions,
+    DefinitionsError,
+    ImportContext,
+    truncate_list,
+)
+from leveret.node.escaping import escape_invisible
 
-ONE_VHOST: Final = click.Option(
+SINGLE_VHOST_OPTION: Final = click.Option(
     ["-p", "--vhost"], metavar="VHOST", help="Only this virtual host; its name is not in the file."
 )
 
 
-@command_of(export_definitions, click.Argument(["file"]), ONE_VHOST, has_quiet=True)
-def _export_definitions(target: Target, file: str, vhost: str | None) -> None:
-    definitions = target.do(export_definitions, vhost=vhost)
+@custom_command(export_definitions, click.Argument(["file"]), SINGLE_VHOST_OPTION, has_quiet=True)
+def _export_definitions(target: CtlTarget, file: str, vhost: str | None) -> None:
+    definitions = target.invoke(export_definitions, vhost=vhost)
     if file == "-":
         print_json(definitions)
         return
@@ -38,50 +43,54 @@ def _export_definitions(target: Target, file: str, vhost: str | None) -> None:
             opened.write(f"{json_text(definitions)}\n".encode())
     except OSError as error:
         raise BadConfiguration(f"the file {file} cannot be written: {error.strerror}") from None
-    counts = {part: len(of_it) for part, of_it in definitions.items() if isinstance(of_it, list)}
+    counts = {part: len(items) for part, items in definitions.items() if isinstance(items, list)}
     text = ", ".join(f"{count} {part}" for part, count in counts.items())
-    target.say(counts, f"{file}: {text}")
+    target.print_result(counts, f"{file}: {text}")
 
 
-@command_of(
+@custom_command(
     import_definitions,
     click.Argument(["file"], default="-"),
-    ONE_VHOST,
-    without=("definitions",),
+    SINGLE_VHOST_OPTION,
+    omitted_arguments=("definitions",),
     has_quiet=True,
 )
-def _import_definitions(target: Target, file: str, vhost: str | None) -> None:
+def _import_definitions(target: CtlTarget, file: str, vhost: str | None) -> None:
     try:
-        definitions, left_out = decode_definitions(_read(file), file, vhost=vhost)
-        # The node hashes passwords; here they are only to be told apart from what is wrong.
-        _without_passwords(definitions).commands(Start(node=1, boot=1))
+        definitions, left_out = decode_definitions(_read_input(file), file, vhost=vhost)
+        # Validate the file locally before changing anything. Skip the passwords, which are slow to
+        # hash.
+        _without_passwords(definitions).commands(ImportContext(node=1, boot=1))
     except DefinitionsError as error:
         raise BadConfiguration(f"{error}; nothing was changed") from None
-    for what in named(left_out):
-        target.warn(f"not supported: {visible(what)}")
-    parts: Iterable[Any] = batches(definitions)  # the node makes definitions of them again
-    told = [target.do(import_definitions, definitions=part) for part in parts]
-    total = Imported(
-        created=sum(one.created for one in told),
-        changed=sum(one.changed for one in told),
-        exists=sum(one.exists for one in told),
-        refused=[refused for one in told for refused in one.refused],
+    for what in truncate_list(left_out):
+        target.warn(f"not supported: {escape_invisible(what)}")
+    # The node converts each batch back to `Definitions`.
+    parts: Iterable[Any] = split_into_batches(definitions)
+    results = [target.invoke(import_definitions, definitions=part) for part in parts]
+    total = ImportResult(
+        created=sum(one.created for one in results),
+        changed=sum(one.changed for one in results),
+        exists=sum(one.exists for one in results),
+        refused=[refused for one in results for refused in one.refused],
     )
-    target.say(total, f"{total.created} created, {total.changed} changed, {total.exists} unchanged")
-    for refused in named(total.refused):
-        target.warn(f"refused: {visible(refused)}")
+    target.print_result(
+        total, f"{total.created} created, {total.changed} changed, {total.exists} unchanged"
+    )
+    for refused in truncate_list(total.refused):
+        target.warn(f"refused: {escape_invisible(refused)}")
     if total.refused:
-        raise NotDone(
+        raise OperationFailed(
             f"{len(total.refused)} definitions were refused. Correct the file and import it "
             "again. A second import is safe, because it keeps the definitions that already exist"
         )
 
 
-def _read(file: str) -> bytes:
+def _read_input(file: str) -> bytes:
     if file == "-":
         return sys.stdin.buffer.read()
     try:
-        with open(file, "rb") as opened:  # noqa: PTH123 - as the shell gave it
+        with open(file, "rb") as opened:  # noqa: PTH123 - use the path exactly as given
             return opened.read()
     except OSError as error:
         raise BadConfiguration(f"the file {file} cannot be read: {error.strerror}") from None

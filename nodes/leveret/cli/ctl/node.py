@@ -1,29 +1,31 @@
-"""`leveret ctl`: the state of a node, and the limit of its memory."""
+"""`leveret ctl status` and `leveret ctl set_vm_memory_high_watermark`."""
 
 from __future__ import annotations
 
 import click
 
-from leveret.cli.ask import ask_once
-from leveret.cli.ctl.tables import node_table
-from leveret.cli.ctl.target import Target, command_of
-from leveret.cli.figures import bytes_text
+from leveret.cli.control_client import call_node_blocking
+from leveret.cli.ctl.tables import print_node_status
+from leveret.cli.ctl.target import CtlTarget, custom_command
+from leveret.cli.formatting import format_bytes
 from leveret.management.operations.cluster.node import set_vm_memory_high_watermark, status
 from leveret.node.configuration.units import WATERMARK
 
 
-@command_of(
+@custom_command(
     set_vm_memory_high_watermark,
     click.Argument(["watermark"], nargs=-1, required=True, metavar="FRACTION | absolute SIZE"),
     has_quiet=True,
 )
-def _set_vm_memory_high_watermark(target: Target, watermark: tuple[str, ...]) -> None:
-    reply = target.do(set_vm_memory_high_watermark, watermark=_given(watermark))
+def _set_vm_memory_high_watermark(target: CtlTarget, watermark: tuple[str, ...]) -> None:
+    reply = target.invoke(
+        set_vm_memory_high_watermark, watermark=_parse_watermark_arguments(watermark)
+    )
     limit_bytes = reply.memory_limit_bytes
-    target.say(
+    target.print_result(
         reply,
-        f"{reply.node} now makes publishers wait when it uses more than {bytes_text(limit_bytes)} "
-        "of memory"
+        f"{reply.node} now makes publishers wait when it uses more than "
+        f"{format_bytes(limit_bytes)} of memory"
         if limit_bytes is not None
         else (
             f"nothing was changed, because {reply.node} cannot find out how much memory "
@@ -32,11 +34,11 @@ def _set_vm_memory_high_watermark(target: Target, watermark: tuple[str, ...]) ->
     )
 
 
-def _given(words: tuple[str, ...]) -> str:
-    """Return the watermark in the form of the setting.
+def _parse_watermark_arguments(words: tuple[str, ...]) -> str:
+    """Convert rabbitmqctl-style arguments to the setting's watermark syntax.
 
     Raises:
-        click.BadParameter: it is none.
+        click.BadParameter: the arguments aren't a valid watermark.
     """
     expected = (
         "expected a fraction of the total memory, such as `0.4`, or a fixed size, such as "
@@ -58,6 +60,8 @@ def _given(words: tuple[str, ...]) -> str:
     return text
 
 
-@command_of(status)
-def _status(target: Target) -> None:
-    target.report(ask_once(target.folder(), status.name, status.reply), node_table)
+@custom_command(status)
+def _status(target: CtlTarget) -> None:
+    target.print_reply(
+        call_node_blocking(target.node_folder(), status.name, status.reply), print_node_status
+    )

@@ -1,4 +1,4 @@
-"""The node that a verb asks, and how its answer is printed: for people, programs or scripts."""
+"""Selects the node that a `ctl` command talks to, and prints replies as tables, JSON or TSV."""
 
 from __future__ import annotations
 
@@ -10,19 +10,19 @@ from typing import Any, ParamSpec, TypeVar
 import click
 import msgspec
 
-from leveret.cli.ask import ask_once
+from leveret.cli.control_client import call_node_blocking
 from leveret.cli.ctl.tables import new_console, new_table
-from leveret.cli.find import find_node
-from leveret.cli.say import say
-from leveret.management.click_commands import handler_command
+from leveret.cli.node_discovery import find_node
+from leveret.cli.output import echo_escaped
+from leveret.management.click_commands import build_handler_command
 from leveret.management.operations.operation import CommandHandler, Operation
-from leveret.node.visible import visible, visible_json
+from leveret.node.escaping import escape_invisible, escape_invisible_json
 
 F = TypeVar("F", bound=Callable[..., object])
 
 
 def node_options(command: F) -> F:
-    """Add the options to a verb."""
+    """Add the `--data-dir`, `--node` and `--json` options to a command."""
     options = [
         click.option(
             "--data-dir",
@@ -44,12 +44,12 @@ def node_options(command: F) -> F:
 
 
 def json_text(reply: object) -> str:
-    """Return an answer as indented JSON: its values are exact, and a terminal can show it."""
-    return visible_json(msgspec.json.format(msgspec.json.encode(reply), indent=2).decode())
+    """Format a reply as indented JSON that is safe to print on a terminal."""
+    return escape_invisible_json(msgspec.json.format(msgspec.json.encode(reply), indent=2).decode())
 
 
 def print_json(reply: object) -> None:
-    """Print an answer as indented JSON."""
+    """Print a reply as indented JSON."""
     click.echo(json_text(reply))
 
 
@@ -57,8 +57,8 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 
-class Target:
-    """Which node is asked, and in which form its answers are printed."""
+class CtlTarget:
+    """The node that a `ctl` command talks to, and the output format for the node's replies."""
 
     def __init__(
         self, data_dir: Path | None, node_name: str | None, *, as_json: bool, is_quiet: bool
@@ -66,79 +66,84 @@ class Target:
         self.data_dir = data_dir
         self.node_name = node_name
         self.as_json = as_json
-        """Programs read it: all there is to know is wanted."""
+        """Whether to print JSON, which includes all available fields."""
         self._is_quiet = is_quiet
 
     @property
-    def is_for_people(self) -> bool:
-        """Whether lists are tables, which may get a column more: no script counts them."""
+    def is_table_output(self) -> bool:
+        """Whether the output is a table for people.
+
+        Tables may have more columns than output for scripts.
+        """
         return not self.as_json and not self._is_quiet
 
-    def do(self, operation: Operation[P, R], *_: P.args, **arguments: P.kwargs) -> R:
-        """Have the node do something; return its answer. Blocks.
+    def invoke(self, operation: Operation[P, R], *_: P.args, **arguments: P.kwargs) -> R:
+        """Run an operation on the node, blocking until it replies.
 
         Raises:
-            Failure: it does not run, or did not do it; the text says what to do.
+            CommandError: the node isn't running, or the operation failed.
         """
-        return ask_once(self.any_folder(), operation.name, operation.reply, **arguments)
+        return call_node_blocking(
+            self.any_member_folder(), operation.name, operation.reply, **arguments
+        )
 
-    def any_folder(self) -> Path:
+    def any_member_folder(self) -> Path:
         """Return the data folder of the chosen node, or else of any member of a local cluster."""
-        return find_node(self.data_dir, self.node_name, is_any_member=True)
+        return find_node(self.data_dir, self.node_name, accepts_any_member=True)
 
-    def folder(self) -> Path:
-        """Return the data folder of the one node that is meant, where another will not do.
+    def node_folder(self) -> Path:
+        """Return the selected node's data folder, for commands that need one specific node.
 
         Raises:
-            Failure: it is not clear which one is.
+            CommandError: the selection is ambiguous, or no node is running.
         """
         return find_node(self.data_dir, self.node_name)
 
-    def say(self, reply: object, text: str) -> None:
-        """Print what a change did: `text`, or the reply as JSON, or nothing."""
+    def print_result(self, reply: object, text: str) -> None:
+        """Print `text`, or `reply` as JSON with `--json`. With `--quiet`, print no text."""
         if self.as_json:
             print_json(reply)
         elif not self._is_quiet:
-            say(visible(text))
+            echo_escaped(escape_invisible(text))
 
     def print_lines(self, reply: object, lines: Iterable[str]) -> None:
-        """Print these lines, or the reply if the user has asked for JSON."""
-        for line in [json_text(reply)] if self.as_json else map(visible, lines):
+        """Print `lines`, or `reply` as JSON with `--json`."""
+        for line in [json_text(reply)] if self.as_json else map(escape_invisible, lines):
             click.echo(line)
 
-    def report(self, reply: R, describe: Callable[[R], object]) -> None:
-        """Print the reply with `describe`, or as JSON if the user has asked for that."""
-        (print_json if self.as_json else describe)(reply)
+    def print_reply(self, reply: R, print_text: Callable[[R], object]) -> None:
+        """Print `reply` by calling `print_text`, or as JSON with `--json`."""
+        (print_json if self.as_json else print_text)(reply)
 
-    def show(self, rows: Sequence[object], columns: Sequence[str]) -> None:
-        """Print rows: a table, or JSON, or lines with tabs and without headings."""
+    def print_table(self, rows: Sequence[object], columns: Sequence[str]) -> None:
+        """Print rows as a table, as JSON, or as tab-separated lines without headings."""
         chosen = [{name: row.get(name) for name in columns} for row in msgspec.to_builtins(rows)]
         if self.as_json:
             print_json(chosen)
         elif self._is_quiet:
             for row in chosen:
-                click.echo("\t".join(_line_cell(value) for value in row.values()))
+                click.echo("\t".join(_format_tsv_cell(value) for value in row.values()))
         else:
-            # Its headings are the names by which columns are asked for.
+            # Keep the column names as headings, because users select columns by these names.
             table = new_table(*columns)
             for row in chosen:
-                table.add_row(*(_cell(value) for value in row.values()))
+                table.add_row(*(_format_cell(value) for value in row.values()))
             new_console().print(table)
 
     def warn(self, text: str) -> None:
         """Print a warning on the standard error."""
-        say(f"leveret: {text}", err=True)
+        echo_escaped(f"leveret: {text}", err=True)
 
-    def warn_of(self, silent: Sequence[str], so: str) -> None:
-        """Say on the standard error which nodes told nothing, and what that means."""
-        if silent:
-            self.warn(f"{', '.join(silent)} did not answer: {so}")
+    def warn_unresponsive(self, nodes: Sequence[str], consequence: str) -> None:
+        """Warn on stderr that `nodes` didn't reply, and explain the `consequence`."""
+        if nodes:
+            self.warn(f"{', '.join(nodes)} did not answer: {consequence}")
 
 
-def asks(run: Callable[..., None], *, has_quiet: bool = True) -> Callable[..., None]:
-    """Add the options that choose a node and an output format, and pass them on as `target`."""
+def pass_target(command: Callable[..., None], *, has_quiet: bool = True) -> Callable[..., None]:
+    """Add the options for node and output format to a command, and pass it a `CtlTarget`."""
 
-    @wraps(run)
+    @wraps(command)
     def with_target(
         *,
         data_dir: Path | None,
@@ -147,42 +152,50 @@ def asks(run: Callable[..., None], *, has_quiet: bool = True) -> Callable[..., N
         quiet: bool = False,
         **arguments: object,
     ) -> None:
-        run(target=Target(data_dir, node_name, as_json=as_json, is_quiet=quiet), **arguments)
+        command(target=CtlTarget(data_dir, node_name, as_json=as_json, is_quiet=quiet), **arguments)
 
     text = "Print no headings, and separate columns with tabs."
     add_quiet = click.option("-q", "--quiet", is_flag=True, help=text)
     return node_options(add_quiet(with_target) if has_quiet else with_target)
 
 
-def command_of(
+def custom_command(
     operation: Operation[..., Any],
     *parameters: click.Parameter,
-    without: tuple[str, ...] = (),
+    omitted_arguments: tuple[str, ...] = (),
     has_quiet: bool = False,
 ) -> Callable[[Callable[..., None]], click.Command]:
-    """Like `Operation.command`, for a command that needs prompts, progress bars or files."""
-    connect = partial(asks, has_quiet=has_quiet)
-    return lambda run: handler_command(operation, CommandHandler(run, parameters, without), connect)
+    """Return a decorator that turns a function into the `ctl` command for `operation`.
+
+    Use it instead of the generated command if you need prompts, progress bars or files.
+    """
+    connect = partial(pass_target, has_quiet=has_quiet)
+    return lambda run: build_handler_command(
+        operation, CommandHandler(run, parameters, omitted_arguments), connect
+    )
 
 
-def flag(name: str, text: str) -> click.Option:
-    """Return an option that takes no value."""
-    return click.Option([name], is_flag=True, help=text)
+def flag_option(name: str, help_text: str) -> click.Option:
+    """Return a click option that is a boolean flag."""
+    return click.Option([name], is_flag=True, help=help_text)
 
 
-def _cell(value: object) -> str:
+def _format_cell(value: object) -> str:
     match value:
         case None:
             return ""
         case bool():
             return "true" if value else "false"
         case [*items]:
-            return f"[{', '.join(_cell(item) for item in items)}]"
+            return f"[{', '.join(_format_cell(item) for item in items)}]"
         case {}:
             return msgspec.json.encode(value).decode()
     return str(value)
 
 
-def _line_cell(value: object) -> str:
-    """Return a cell in which a backslash always begins an escape, so that scripts can undo them."""
-    return visible(_cell(value).replace("\\", "\\\\"))
+def _format_tsv_cell(value: object) -> str:
+    """Format a cell for tab-separated output.
+
+    Backslashes are doubled, so that scripts can unescape it.
+    """
+    return escape_invisible(_format_cell(value).replace("\\", "\\\\"))

@@ -1,1 +1,1 @@
-"""`leveret cluster`: nodes on this machine, with their traffic and a screen to watch them."""
+"""`leveret cluster`: a cluster on this machine, with demo traffic and a live status table."""

@@ -1,4 +1,4 @@
-"""Child processes that a command looks after: it starts them, sees them end, and stops them."""
+"""Starts, polls and stops child processes."""
 # ruff: noqa: S603 - the commands are ours
 
 from __future__ import annotations
@@ -13,12 +13,12 @@ from typing import IO, TypeVar
 
 import trio
 
-NODE_PROGRAM = (sys.executable, "-m", "leveret.cli.main", "node")
-POLL_S = 0.1
+NODE_COMMAND = (sys.executable, "-m", "leveret.cli.main", "node")
+POLL_INTERVAL_S = 0.1
 
 
-class State(enum.Enum):
-    """What a child is doing, as people are told."""
+class ProcessState(enum.Enum):
+    """The state of a child process, as shown to the user."""
 
     STARTING = "starting"
     UP = "up"
@@ -26,14 +26,14 @@ class State(enum.Enum):
 
 
 @dataclass(kw_only=True)
-class Child:
-    """A process that is started again and again."""
+class ChildProcess:
+    """A child process that can be started repeatedly."""
 
     process: subprocess.Popen[bytes] | None = None
-    state: State = State.DOWN
-    ending: str = ""
-    """How the last process ended, in words."""
-    starts: int = 0
+    state: ProcessState = ProcessState.DOWN
+    exit_reason: str = ""
+    """A description of how the last process exited."""
+    start_count: int = 0
     down_since: float = field(default=0.0, repr=False)
 
     @property
@@ -41,50 +41,58 @@ class Child:
         return self.process.pid if self.process is not None else None
 
     def launch(
-        self, command: Sequence[str], output: IO[bytes] | None = None, *, keeps: Sequence[int] = ()
+        self,
+        command: Sequence[str],
+        output: IO[bytes] | None = None,
+        *,
+        pass_fds: Sequence[int] = (),
     ) -> None:
-        """Start the process; it must not run.
+        """Start the process, which must not be running.
 
-        output: takes all that it says; None: it says it where we do. keeps: descriptors that it
-            holds open, too.
+        output: the file for its stdout and stderr. With None, it shares ours.
+        pass_fds: the file descriptors that the process inherits.
         """
         assert self.process is None
-        # Not by trio, which forks in a thread: the child would be told of that thread's end.
-        # A process group of its own, so that Ctrl-C comes to us and we stop it in order.
+        # Don't use trio, which forks in a thread: the child would get its parent-death signal when
+        # that thread ends. Use a new process group, so that only we get Ctrl-C and can stop the
+        # child gracefully.
         self.process = subprocess.Popen(
             command,
             stdin=subprocess.DEVNULL,
             stdout=output,
             stderr=None if output is None else subprocess.STDOUT,
             process_group=0,
-            pass_fds=keeps,
+            pass_fds=pass_fds,
         )
-        self.state, self.ending = State.STARTING, ""
-        self.starts += 1
+        self.state, self.exit_reason = ProcessState.STARTING, ""
+        self.start_count += 1
 
-    def see_end(self) -> int | None:
-        """Return the code of a process that has ended since the last look; None if none has."""
+    def poll_exit(self) -> int | None:
+        """Return the exit code if the process has exited since the last call, or else None."""
         if self.process is None or self.process.poll() is None:
             return None
         code = self.process.returncode
-        self.ending = f"killed by {signal.Signals(-code).name}" if code < 0 else f"code {code}"
-        self.process, self.state, self.down_since = None, State.DOWN, trio.current_time()
+        self.exit_reason = f"killed by {signal.Signals(-code).name}" if code < 0 else f"code {code}"
+        self.process, self.state, self.down_since = None, ProcessState.DOWN, trio.current_time()
         return code
 
 
-C = TypeVar("C", bound=Child)
+C = TypeVar("C", bound=ChildProcess)
 
 
-async def stop_children(children: Sequence[C], within_s: float) -> list[C]:
-    """Stop all by SIGTERM, and kill those that take too long, which are returned; a checkpoint."""
+async def stop_children(children: Sequence[C], timeout_s: float) -> list[C]:
+    """Stop all children with SIGTERM.
+
+    Kill the children that are still running after `timeout_s`, and return them.
+    """
     for child in children:
         if child.process is not None:
             child.process.terminate()
-    with trio.move_on_after(within_s):
+    with trio.move_on_after(timeout_s):
         while any(child.process is not None for child in children):
             for child in children:
-                child.see_end()
-            await trio.sleep(POLL_S / 2)
+                child.poll_exit()
+            await trio.sleep(POLL_INTERVAL_S / 2)
     late = [child for child in children if child.process is not None]
     for child in late:
         assert child.process is not None

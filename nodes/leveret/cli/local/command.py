@@ -1,4 +1,4 @@
-"""`leveret cluster`: a whole cluster on this machine, to try out, to develop on, to see it fail."""
+"""`leveret cluster`, which runs a whole cluster on this machine for development and demos."""
 # ruff: noqa: ASYNC110 - what processes do is polled, nothing would set an event
 
 from __future__ import annotations
@@ -13,41 +13,47 @@ import click
 import trio
 from rich.text import Text
 
-from leveret.cli.exits import DataUnusable, PromiseBroken, failure_in
-from leveret.cli.lifetime import stopped_by_signals
-from leveret.cli.local.children import NODE_PROGRAM
-from leveret.cli.local.nodes import LocalCluster, LocalNode, check_ports, pick, prepare_folder
-from leveret.cli.local.screen import REFRESH_PER_S, Row, Screen
+from leveret.cli.banner import cluster_banner
+from leveret.cli.exits import DataUnusable, VerificationFailed, first_command_error
+from leveret.cli.lifetime import stop_on_signals
+from leveret.cli.local.children import NODE_COMMAND
+from leveret.cli.local.nodes import (
+    LocalCluster,
+    LocalNode,
+    check_ports,
+    pick_random_up_node,
+    prepare_folder,
+)
+from leveret.cli.local.screen import REFRESH_PER_S, ClusterScreen, NodeRow
+from leveret.cli.local.status_poller import StatusPoller
 from leveret.cli.local.terminal import pressed_keys
-from leveret.cli.local.traffic import Traffic
-from leveret.cli.local.watch import Watch
-from leveret.cli.welcome import cluster_welcome
+from leveret.cli.local.traffic import DemoTraffic
 from leveret.node.configuration.sections import AMQP_PORT
-from leveret.node.machine.folder import FolderUnusable, hold_folder
+from leveret.node.machine.folder import FolderUnusable, lock_folder
 
-COUNTS_EVERY_S = 5.0
-ENDS_WITHIN_S = 60.0
-"""Longer than all the single deadlines of an orderly end."""
-STEP_CONFIRMS = 200
-"""A round goes on when so many more messages are confirmed."""
-STEP_WITHIN_S = 60.0
+PRINT_COUNTS_INTERVAL_S = 5.0
+SHUTDOWN_TIMEOUT_S = 60.0
+"""Timeout for stopping the whole cluster. It exceeds the sum of the individual stop timeouts."""
+CONFIRMS_PER_STEP = 200
+"""With `--rounds`, the number of confirms to wait for after each kill or restart of a node."""
+STEP_TIMEOUT_S = 60.0
 NODES_MAX = 15
 _KEYS_HELP = "keys: k kills a random node, r restarts dead nodes, q stops everything"
 
 
 @dataclass(frozen=True, kw_only=True)
-class Plan:
-    """What `leveret cluster` was asked to do."""
+class ClusterOptions:
+    """The options of `leveret cluster`."""
 
     folder: Path
-    nodes: int = 3
+    node_count: int = 3
     base_port: int = AMQP_PORT
-    is_fresh: bool = False
+    deletes_old_data: bool = False
     has_demo: bool = False
     has_table: bool = True
-    restarts: bool = False
+    auto_restart: bool = False
     rounds: int = 0
-    """Automatic rounds of the demonstration; 0 leaves the killing to the person."""
+    """How many times to kill and restart each node automatically; 0 leaves it to the user."""
 
 
 @click.command()
@@ -109,186 +115,199 @@ def cluster(
     \b
     Exit codes: 0 no error, 1 a confirmed message was lost or an unknown one arrived (--rounds).
     If a node cannot start, the exit code is that of `leveret node`.
-    """  # noqa: D301 - click's mark for lines that are kept as they are
+    """  # noqa: D301 - click's marker against rewrapping
     run_cluster(
-        Plan(
+        ClusterOptions(
             folder=data_dir.absolute(),
-            nodes=nodes,
+            node_count=nodes,
             base_port=port,
-            is_fresh=fresh,
+            deletes_old_data=fresh,
             has_demo=demo or rounds is not None,
             has_table=not no_table,
-            restarts=restart,
+            auto_restart=restart,
             rounds=rounds or 0,
         )
     )
 
 
-def run_cluster(plan: Plan, *, program: Sequence[str] = NODE_PROGRAM) -> None:
-    """Run a local cluster until a signal, `q`, or the end of its rounds.
+def run_cluster(options: ClusterOptions, *, node_command: Sequence[str] = NODE_COMMAND) -> None:
+    """Run a local cluster until a signal arrives, the user presses `q`, or `--rounds` are done.
 
-    program: the command line of a node, before its flags.
+    node_command: the command that starts a node, without its flags.
 
     Raises:
-        Failure: a node could not start, or the demonstration found a broken promise.
+        CommandError: a node could not start, or the demo found lost or unexpected messages.
     """
     try:
-        with hold_folder(plan.folder):
-            check_ports(plan.base_port, plan.nodes)
+        with lock_folder(options.folder):
+            check_ports(options.base_port, options.node_count)
             prepare_folder(
-                plan.folder, nodes=plan.nodes, base_port=plan.base_port, is_fresh=plan.is_fresh
+                options.folder,
+                node_count=options.node_count,
+                base_port=options.base_port,
+                deletes_old_data=options.deletes_old_data,
             )
-            trio.run(_Session(plan, program).run)
+            trio.run(_ClusterSession(options, node_command).run)
     except FolderUnusable as error:
         raise DataUnusable(str(error)) from error
     except OSError as error:
-        if not str(error.filename or "").startswith(str(plan.folder)):
+        if not str(error.filename or "").startswith(str(options.folder)):
             raise
         raise DataUnusable(
             f"the path {error.filename} cannot be used: {error.strerror}; correct the permissions "
             "of the data folder or choose another one with --data-dir"
         ) from error
     except BaseExceptionGroup as group:
-        failure = failure_in(group)
+        failure = first_command_error(group)
         if failure is None:
             raise
         raise failure from None
 
 
-class _Session:
-    """One run of a local cluster: processes, screen, keys, and maybe traffic."""
+class _ClusterSession:
+    """One run of a local cluster, with its processes, screen, keys and optional traffic."""
 
-    def __init__(self, plan: Plan, program: Sequence[str]) -> None:
-        self._plan = plan
+    def __init__(self, options: ClusterOptions, node_command: Sequence[str]) -> None:
+        self._options = options
         self._scope = trio.CancelScope()
-        self._screen = Screen(has_table=plan.has_table, rows=self._rows, footer=self._footer)
-        self._cluster = LocalCluster(
-            plan.folder,
-            nodes=plan.nodes,
-            base_port=plan.base_port,
-            restarts=plan.restarts,
-            note=self._screen.note,
-            program=program,
+        self._screen = ClusterScreen(
+            has_table=options.has_table, rows=self._table_rows, footer=self._footer_lines
         )
-        self._watch = Watch(plan.folder, self._cluster.nodes)
+        self._cluster = LocalCluster(
+            options.folder,
+            node_count=options.node_count,
+            base_port=options.base_port,
+            auto_restart=options.auto_restart,
+            print_event=self._screen.print_event,
+            node_command=node_command,
+        )
+        self._status_poller = StatusPoller(options.folder, self._cluster.nodes)
         self._traffic = (
-            Traffic(self._cluster.urls, plan.folder / "node-demo.log", note=self._screen.note)
-            if plan.has_demo
+            DemoTraffic(
+                self._cluster.urls,
+                options.folder / "node-demo.log",
+                print_event=self._screen.print_event,
+            )
+            if options.has_demo
             else None
         )
 
     async def run(self) -> None:
         token = trio.lowlevel.current_trio_token()
         stop = partial(token.run_sync_soon, self._scope.cancel, idempotent=True)
-        with stopped_by_signals(stop, within_s=ENDS_WITHIN_S):
+        with stop_on_signals(stop, timeout_s=SHUTDOWN_TIMEOUT_S):
             with self._screen, self._scope:
                 async with self._running_nodes() as nursery:
-                    await self._serve(nursery)
+                    await self._run_demo_and_keys(nursery)
                     nursery.cancel_scope.cancel()
-            self._screen.note("all nodes stopped; their data is kept")
+            self._screen.print_event("all nodes stopped; their data is kept")
 
     @asynccontextmanager
     async def _running_nodes(self) -> AsyncIterator[trio.Nursery]:
-        """Have all nodes answering; stop them in order at the end, whatever ended it."""
+        """Start all nodes and wait until they are ready. Always stop them gracefully on exit."""
         try:
             async with trio.open_nursery() as nursery:
                 for node in self._cluster.nodes:
-                    self._cluster.start(node)
-                nursery.start_soon(self._cluster.watch)
-                nursery.start_soon(self._refresh)
+                    self._cluster.start_node(node)
+                nursery.start_soon(self._cluster.supervise)
+                nursery.start_soon(self._refresh_screen_forever)
                 if self._screen.is_live:
-                    nursery.start_soon(self._watch.run)
-                await self._cluster.until_up(self._cluster.nodes)
+                    nursery.start_soon(self._status_poller.run)
+                await self._cluster.wait_until_up(self._cluster.nodes)
                 yield nursery
         finally:
             if self._traffic is not None:
-                if not self._plan.rounds:
-                    self._screen.note(self._traffic.counts())
+                if not self._options.rounds:
+                    self._screen.print_event(self._traffic.format_counts())
                 self._traffic.close()
             with trio.CancelScope(shield=True):
                 await self._cluster.stop()
 
-    async def _serve(self, nursery: trio.Nursery) -> None:
-        self._screen.say(
-            cluster_welcome(self._cluster.urls, self._cluster.pages, self._plan.folder)
+    async def _run_demo_and_keys(self, nursery: trio.Nursery) -> None:
+        self._screen.print_text(
+            cluster_banner(self._cluster.urls, self._cluster.management_urls, self._options.folder)
         )
         first = self._cluster.nodes[0]
-        keys = "" if self._screen.is_live else f"; {_KEYS_HELP}"  # the table has them
-        self._screen.note(f"to see a node die: kill -9 {first.pid}{keys}")
-        nursery.start_soon(self._keys)
+        # The live table already shows the keys.
+        keys = "" if self._screen.is_live else f"; {_KEYS_HELP}"
+        self._screen.print_event(f"to see a node die: kill -9 {first.pid}{keys}")
+        nursery.start_soon(self._handle_keys)
         if self._traffic is None:
             await trio.sleep_forever()
             return
         nursery.start_soon(self._traffic.run)
-        nursery.start_soon(self._count, self._traffic)
-        if not self._plan.rounds:
+        nursery.start_soon(self._print_counts, self._traffic)
+        if not self._options.rounds:
             await trio.sleep_forever()
-        await self._play(self._traffic)
+        await self._run_rounds(self._traffic)
         await self._traffic.finish()
 
-    async def _play(self, traffic: Traffic) -> None:
-        """Kill and restart each node in turn; the next step comes when confirms go on."""
-        await self._until_confirms_go_on(traffic, "at the start")
-        for round_number in range(1, self._plan.rounds + 1):
-            self._screen.note(f"round {round_number} of {self._plan.rounds}")
+    async def _run_rounds(self, traffic: DemoTraffic) -> None:
+        """Kill and restart each node in turn, waiting after each step until confirms resume."""
+        await self._wait_for_confirms(traffic, "at the start")
+        for round_number in range(1, self._options.rounds + 1):
+            self._screen.print_event(f"round {round_number} of {self._options.rounds}")
             for node in self._cluster.nodes:
-                self._cluster.kill(node)
-                await self._until_down(node)
-                if self._plan.nodes >= 3:
-                    await self._until_confirms_go_on(traffic, f"without {node.name}")
-                if node.process is None:  # with --restart it may be back already
-                    self._cluster.start(node)
-                await self._cluster.until_up([node])
-                await self._until_confirms_go_on(traffic, f"with {node.name} back")
-                self._screen.note(traffic.counts())
+                self._cluster.kill_node(node)
+                await self._wait_until_down(node)
+                if self._options.node_count >= 3:
+                    await self._wait_for_confirms(traffic, f"without {node.name}")
+                # With --restart, the node may have been restarted already.
+                if node.process is None:
+                    self._cluster.start_node(node)
+                await self._cluster.wait_until_up([node])
+                await self._wait_for_confirms(traffic, f"with {node.name} back")
+                self._screen.print_event(traffic.format_counts())
 
-    async def _until_down(self, node: LocalNode) -> None:
-        starts, pid = node.starts, node.pid
-        while node.starts == starts and node.pid == pid and pid is not None:
+    async def _wait_until_down(self, node: LocalNode) -> None:
+        starts, pid = node.start_count, node.pid
+        while node.start_count == starts and node.pid == pid and pid is not None:
             await trio.sleep(0.05)
 
-    async def _until_confirms_go_on(self, traffic: Traffic, step: str) -> None:
-        goal = traffic.ledger.confirmed + STEP_CONFIRMS
-        with trio.move_on_after(STEP_WITHIN_S):
+    async def _wait_for_confirms(self, traffic: DemoTraffic, step: str) -> None:
+        goal = traffic.ledger.confirmed + CONFIRMS_PER_STEP
+        with trio.move_on_after(STEP_TIMEOUT_S):
             while traffic.ledger.confirmed < goal:
                 await trio.sleep(0.05)
             return
-        raise PromiseBroken(
-            f"the cluster confirmed fewer than {STEP_CONFIRMS} messages in {STEP_WITHIN_S:g} s "
-            f"(test step: {step}). Look at the logs in {self._plan.folder}"
+        raise VerificationFailed(
+            f"the cluster confirmed fewer than {CONFIRMS_PER_STEP} messages in {STEP_TIMEOUT_S:g} "
+            f"s (test step: {step}). Look at the logs in {self._options.folder}"
         )
 
-    def _rows(self) -> list[Row]:
-        watch = self._watch
-        return [Row(node, watch.told(node), watch.lag(node)) for node in self._cluster.nodes]
+    def _table_rows(self) -> list[NodeRow]:
+        watch = self._status_poller
+        return [
+            NodeRow(node, watch.status_of(node), watch.lag(node)) for node in self._cluster.nodes
+        ]
 
-    def _footer(self) -> list[str | Text]:
-        lines: list[str | Text] = [_leaders(self._watch), _KEYS_HELP]
+    def _footer_lines(self) -> list[str | Text]:
+        lines: list[str | Text] = [_leaderless_line(self._status_poller), _KEYS_HELP]
         up = next((node for node in self._cluster.nodes if node.pid is not None), None)
         if up is not None:
             lines.append(f"or from another terminal: kill -9 {up.pid}")
         if self._traffic is not None:
-            waits = f"; waiting {self._traffic.pause_s:.1f} s for a confirm"
-            pause = waits if self._traffic.pause_s > 0.5 else ""
-            lines += ["", *(self._traffic.counts() + pause).split("; ")]
+            waits = f"; waiting {self._traffic.confirm_wait_s:.1f} s for a confirm"
+            pause = waits if self._traffic.confirm_wait_s > 0.5 else ""
+            lines += ["", *(self._traffic.format_counts() + pause).split("; ")]
         return lines
 
-    async def _refresh(self) -> None:
+    async def _refresh_screen_forever(self) -> None:
         while True:
             self._screen.refresh()
             await trio.sleep(1 / REFRESH_PER_S)
 
-    async def _count(self, traffic: Traffic) -> None:
-        """Print the counts now and then where there is no table that shows them."""
+    async def _print_counts(self, traffic: DemoTraffic) -> None:
+        """Print the counts periodically, unless a live table shows them."""
         while not self._screen.is_live:
-            await trio.sleep(COUNTS_EVERY_S)
-            self._screen.note(traffic.counts())
+            await trio.sleep(PRINT_COUNTS_INTERVAL_S)
+            self._screen.print_event(traffic.format_counts())
 
-    async def _keys(self) -> None:
-        """Obey what is typed; ends quietly where nobody types."""
+    async def _handle_keys(self) -> None:
+        """Run the command for each key that the user presses. Return if stdin can't be read."""
         commands: dict[str, Callable[[], None]] = {
-            "r": self._restart_dead,
-            "k": self._kill_one,
+            "r": self._restart_dead_nodes,
+            "k": self._kill_random_node,
             "q": self._scope.cancel,
         }
         async with aclosing(pressed_keys()) as keys:
@@ -297,28 +316,28 @@ class _Session:
                 if command is not None:
                     command()
                 else:
-                    self._screen.note(f"{key!r} does nothing; {_KEYS_HELP}")
+                    self._screen.print_event(f"{key!r} does nothing; {_KEYS_HELP}")
 
-    def _restart_dead(self) -> None:
-        for node in self._cluster.down():
-            self._cluster.start(node)
+    def _restart_dead_nodes(self) -> None:
+        for node in self._cluster.down_nodes():
+            self._cluster.start_node(node)
 
-    def _kill_one(self) -> None:
-        node = pick(self._cluster.nodes)
+    def _kill_random_node(self) -> None:
+        node = pick_random_up_node(self._cluster.nodes)
         if node is None:
-            self._screen.note("no node is up")
+            self._screen.print_event("no node is up")
         else:
-            self._cluster.kill(node)
+            self._cluster.kill_node(node)
 
 
-def _leaders(watch: Watch) -> str | Text:
-    """Return the line about groups that nobody leads: nobody can use their queues meanwhile."""
-    leaderless = watch.leaderless()
+def _leaderless_line(poller: StatusPoller) -> str | Text:
+    """Return the status line about groups without a leader, whose queues are unavailable."""
+    leaderless = poller.leaderless_groups()
     if leaderless is None:
         return ""
     if not leaderless:
         return "every group has a leader"
-    if watch.is_minority:
+    if poller.lacks_majority:
         text = "no Raft group has a leader: more than half of the nodes must be running"
     else:
         text = f"groups without a leader: {' '.join(map(str, leaderless))}"

@@ -1,9 +1,9 @@
-"""The demonstration's two programs: a producer with confirms, and a consumer with acks.
+"""The demo's two programs: a producer with confirms, and a consumer with acks.
 
-`python -m leveret.cli.local.demo produce|consume RUN PARENT URL…` uses `leveret.client` as any
-application would: it knows all nodes, and goes on at another one when its own is lost. What happens
-is told as JSON lines on standard output; SIGTERM asks for the end, the producer first waits for
-its last confirms.
+Run them as `python -m leveret.cli.local.demo produce|consume RUN PARENT URL…`. They use
+`leveret.client` like any application, and fail over to another node when theirs is lost. They
+report progress as JSON lines on stdout. SIGTERM stops them; the producer first waits for its
+outstanding confirms.
 """
 
 from __future__ import annotations
@@ -17,100 +17,102 @@ from contextlib import AsyncExitStack, asynccontextmanager
 
 import trio
 
-from leveret.cli.lifetime import end_with_parent
+from leveret.cli.lifetime import exit_with_parent
 from leveret.client import Channel, ConnectFailed, Message, connect
 
 QUEUE = "demo"
-WINDOW = 256
-"""Unconfirmed messages at most; then the producer waits."""
+CONFIRM_WINDOW = 256
+"""Maximum number of unconfirmed messages. At this limit, the producer waits."""
 PREFETCH = 200
 TICK_S = 0.02
-BURST = 10
-"""Messages a tick: a demonstration, not a benchmark."""
-TELL_S = 0.1
-"""How often the programs tell what happened."""
-RETRY_S = 0.2
+MESSAGES_PER_TICK = 10
+"""The number of messages to publish every `TICK_S`. It is low, because the demo isn't a
+benchmark."""
+REPORT_INTERVAL_S = 0.1
+"""How often the programs report their progress."""
+RETRY_DELAY_S = 0.2
 
 
-def tell(**facts: object) -> None:
-    """Print one line for the parent."""
-    print(json.dumps(facts, separators=(",", ":")), flush=True)
+def print_report(**fields: object) -> None:
+    """Print one JSON line for the parent process."""
+    print(json.dumps(fields, separators=(",", ":")), flush=True)
 
 
 @asynccontextmanager
-async def channel_to(urls: Sequence[str]) -> AsyncIterator[Channel]:
-    """A channel to the first node that is there, with the queue declared."""
-    async with AsyncExitStack() as held:
+async def open_demo_channel(urls: Sequence[str]) -> AsyncIterator[Channel]:
+    """Open a channel to the first available node, and declare the demo queue."""
+    async with AsyncExitStack() as exit_stack:
         while True:
             try:
-                connection = await held.enter_async_context(connect(urls))
+                connection = await exit_stack.enter_async_context(connect(urls))
             except ConnectFailed as error:
                 print(error, file=sys.stderr, flush=True)
-                await trio.sleep(RETRY_S)
+                await trio.sleep(RETRY_DELAY_S)
             else:
                 break
-        channel = await held.enter_async_context(connection.channel())
+        channel = await exit_stack.enter_async_context(connection.channel())
         await channel.declare_queue(QUEUE)
         yield channel
 
 
 class Producer:
-    """Publishes numbered messages, and knows which are confirmed."""
+    """Publishes numbered messages, and tracks which are confirmed."""
 
-    def __init__(self, run: str) -> None:
-        self._run = run
+    def __init__(self, run_id: str) -> None:
+        self._run_id = run_id
         self._published = 0
         self._confirmed: list[int] = []
         self._in_flight = 0
-        self._heard_s = 0.0
+        self._last_confirm_s = 0.0
         self._longest_pause_s = 0.0
 
-    async def produce(self, urls: Sequence[str], asked: trio.Event) -> None:
-        """Publish until asked to end and everything sent is confirmed."""
+    async def produce(self, urls: Sequence[str], stop: trio.Event) -> None:
+        """Publish until `stop` is set, then wait for all outstanding confirms."""
         async with (
-            channel_to(urls) as channel,
+            open_demo_channel(urls) as channel,
             trio.open_nursery() as nursery,
-            channel.publisher(QUEUE, window=WINDOW, on_settled=self._settled) as publisher,
+            channel.publisher(
+                QUEUE, window=CONFIRM_WINDOW, on_settled=self._on_settled
+            ) as publisher,
         ):
-            nursery.start_soon(self._tell_forever)
-            while not asked.is_set():
-                for _ in range(BURST):
+            nursery.start_soon(self._report_forever)
+            while not stop.is_set():
+                for _ in range(MESSAGES_PER_TICK):
                     await publisher.ready()
-                    await publisher.send(self._next())
+                    await publisher.send(self._next_body())
                 await trio.sleep(TICK_S)
             await publisher.flush()
             nursery.cancel_scope.cancel()
-        self._tell()
+        self._print_progress()
 
-    def _next(self) -> bytes:
-        """Return the next body."""
+    def _next_body(self) -> bytes:
         if not self._in_flight:
-            self._heard_s = trio.current_time()
+            self._last_confirm_s = trio.current_time()
         self._in_flight += 1
         self._published += 1
-        return json.dumps([self._run, self._published - 1]).encode()
+        return json.dumps([self._run_id, self._published - 1]).encode()
 
-    def _settled(self, body: bytes, error: Exception | None) -> None:
-        self._pause_s()
-        self._heard_s = trio.current_time()
+    def _on_settled(self, body: bytes, error: Exception | None) -> None:
+        self._measure_confirm_wait_s()
+        self._last_confirm_s = trio.current_time()
         self._in_flight -= 1
-        if error is None:  # what is refused may come or not, and nothing was promised
+        if error is None:  # Don't count a refused message, which may or may not arrive.
             self._confirmed.append(json.loads(body)[1])
 
-    def _pause_s(self) -> float:
-        """Return how long confirms have been missing now; remembers the longest."""
-        pause_s = trio.current_time() - self._heard_s if self._in_flight else 0.0
+    def _measure_confirm_wait_s(self) -> float:
+        """Return how long the producer has been waiting for a confirm, and track the maximum."""
+        pause_s = trio.current_time() - self._last_confirm_s if self._in_flight else 0.0
         self._longest_pause_s = max(self._longest_pause_s, pause_s)
         return pause_s
 
-    async def _tell_forever(self) -> None:
+    async def _report_forever(self) -> None:
         while True:
-            await trio.sleep(TELL_S)
-            self._tell()
+            await trio.sleep(REPORT_INTERVAL_S)
+            self._print_progress()
 
-    def _tell(self) -> None:
-        pause_s = self._pause_s()
-        tell(
+    def _print_progress(self) -> None:
+        pause_s = self._measure_confirm_wait_s()
+        print_report(
             published=self._published,
             confirmed=self._confirmed,
             pause_s=round(pause_s, 3),
@@ -119,64 +121,69 @@ class Producer:
         self._confirmed = []
 
 
-async def produce(run: str, urls: Sequence[str], asked: trio.Event) -> None:
-    """Publish until asked to end and everything sent is confirmed."""
-    await Producer(run).produce(urls, asked)
+async def produce(run_id: str, urls: Sequence[str], stop: trio.Event) -> None:
+    """Publish until `stop` is set, then wait for all outstanding confirms."""
+    await Producer(run_id).produce(urls, stop)
 
 
-async def consume(run: str, urls: Sequence[str], asked: trio.Event) -> None:
-    """Receive and acknowledge until asked to end; what is acknowledged was told before."""
-    # Begins at another node than the producer, so that messages cross the cluster.
+async def consume(run_id: str, urls: Sequence[str], stop: trio.Event) -> None:
+    """Consume until `stop` is set, reporting each message before acknowledging it."""
+    # Start at a different node from the producer, so that messages cross the cluster.
     async with (
-        channel_to([*urls[1:], urls[0]]) as channel,
+        open_demo_channel([*urls[1:], urls[0]]) as channel,
         channel.consume(QUEUE, prefetch=PREFETCH) as deliveries,
     ):
-        while not asked.is_set():
+        while not stop.is_set():
             got: list[Message] = []
-            with trio.move_on_after(TELL_S):
+            with trio.move_on_after(REPORT_INTERVAL_S):
                 while len(got) < PREFETCH // 2:
                     got.append(await anext(deliveries))
             if got:
-                tell(received=[(read_body(one.body, run), one.redelivered) for one in got])
+                print_report(
+                    received=[
+                        (parse_message_number(one.body, run_id), one.redelivered) for one in got
+                    ]
+                )
             for message in got:
                 await message.ack()
 
 
-def read_body(body: bytes, run: str) -> int:
-    """Return the number of a message; -1 for another run's, -2 for rubbish."""
+def parse_message_number(body: bytes, run_id: str) -> int:
+    """Return a message's number; -1 if it is from another run, and -2 if it is malformed."""
     try:
         its_run, number = json.loads(body)
-    except (ValueError, TypeError):  # no JSON, or JSON that is no pair
+    except (ValueError, TypeError):  # not JSON, or not a pair
         return -2
     if type(number) is not int or number < 0:
         return -2
-    return number if its_run == run else -1
+    return number if its_run == run_id else -1
 
 
-async def _until_asked(
+async def _run_until_sigterm(
     program: Callable[[str, Sequence[str], trio.Event], Awaitable[None]],
-    run: str,
+    run_id: str,
     urls: Sequence[str],
 ) -> None:
-    asked = trio.Event()
+    stop = trio.Event()
     with trio.open_signal_receiver(signal.SIGTERM) as signals:
         async with trio.open_nursery() as nursery:
 
-            async def hear() -> None:
+            async def watch_signals() -> None:
                 async for _ in signals:
-                    asked.set()
+                    stop.set()
 
-            nursery.start_soon(hear)
-            await program(run, urls, asked)
+            nursery.start_soon(watch_signals)
+            await program(run_id, urls, stop)
             nursery.cancel_scope.cancel()
 
 
 def _main() -> None:
-    role, run, parent, *urls = sys.argv[1:]
+    role, run_id, parent, *urls = sys.argv[1:]
     logging.basicConfig(level=logging.WARNING)
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the parent, which then asks
-    end_with_parent(int(parent))
-    trio.run(_until_asked, {"produce": produce, "consume": consume}[role], run, urls)
+    # The parent handles Ctrl-C, and then sends SIGTERM.
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    exit_with_parent(int(parent))
+    trio.run(_run_until_sigterm, {"produce": produce, "consume": consume}[role], run_id, urls)
 
 
 if __name__ == "__main__":

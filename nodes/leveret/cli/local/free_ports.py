@@ -1,4 +1,4 @@
-"""Whether an address can be listened on, found by trying, and which one could be instead."""
+"""Checks whether an address can be bound, and suggests a free one."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ from collections.abc import Callable, Iterable
 from leveret.node.configuration.sections import AMQP_PORT
 from leveret.transport.identity import Address
 
-PRIVILEGED_BELOW = 1024
-_LOOKS_MAX = 50
-"""Ports that are tried before a free one is named without having been tried."""
+FIRST_UNPRIVILEGED_PORT = 1024
+_PROBES_MAX = 50
+"""Maximum number of ports to probe. If none is free, the first candidate is suggested anyway."""
 
 
-def trouble_with(address: Address, *, is_shared: bool = False) -> int | None:
-    """Return the errno of listening on an address for a moment; None if it works.
+def bind_errno(address: Address, *, is_shared: bool = False) -> int | None:
+    """Try to bind an address briefly. Return the errno, or None on success.
 
-    is_shared: those who listen there and share it are no trouble.
+    is_shared: use SO_REUSEPORT, so that other listeners with that option aren't a conflict.
     """
     family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
     try:
@@ -27,18 +27,20 @@ def trouble_with(address: Address, *, is_shared: bool = False) -> int | None:
     return None
 
 
-def free_port(after: int, *, step: int = 1, needs: Callable[[int], Iterable[Address]]) -> int:
-    """Return the next port behind `after` for which all the addresses that it needs are free."""
-    first = max(after + step, AMQP_PORT) if after < PRIVILEGED_BELOW else after + step
-    for port in range(first, min(first + _LOOKS_MAX * step, 65_000), step):
-        if all(trouble_with(address) is None for address in needs(port)):
+def find_free_port(
+    after: int, *, step: int = 1, addresses_for: Callable[[int], Iterable[Address]]
+) -> int:
+    """Return the next port above `after` for which all of `addresses_for(port)` are free."""
+    first = max(after + step, AMQP_PORT) if after < FIRST_UNPRIVILEGED_PORT else after + step
+    for port in range(first, min(first + _PROBES_MAX * step, 65_000), step):
+        if all(bind_errno(address) is None for address in addresses_for(port)):
             return port
     return first
 
 
-def free_address(instead_of: Address) -> Address:
-    """Return an address like one that cannot be had, which can."""
+def find_free_address(instead_of: Address) -> Address:
+    """Return a free address that is similar to an unusable one."""
     host, port = instead_of
-    if trouble_with(instead_of) == errno.EADDRNOTAVAIL:
+    if bind_errno(instead_of) == errno.EADDRNOTAVAIL:
         host, port = "127.0.0.1", port - 1
-    return Address(host, free_port(port, needs=lambda one: [Address(host, one)]))
+    return Address(host, find_free_port(port, addresses_for=lambda one: [Address(host, one)]))

@@ -1,7 +1,7 @@
-"""The demonstration's bookkeeping: what was published, confirmed, received. Pure.
+"""Tracks which demo messages were published, confirmed and received.
 
-The judge hears of both the producer and the consumer, in any order between the two.
-Numbers are the messages' own, from 0 without gaps; times are seconds of one monotonic clock.
+The producer's and the consumer's reports may arrive in any order. Messages are numbered from 0
+without gaps. Times are in seconds, on one monotonic clock.
 """
 
 from __future__ import annotations
@@ -9,71 +9,78 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 
-class Ledger:
-    """What became of each message, and whether the broker's promise held."""
+class MessageLedger:
+    """Records each demo message's progress, to detect losses and duplicates."""
 
     def __init__(self) -> None:
         self.published = 0
         self.confirmed = 0
         self.received = 0
-        """Different messages that the consumer got."""
-        self.redelivered = 0
-        """Duplicates that the broker marked as such."""
-        self.unmarked = 0
-        """Duplicates that the broker did not mark."""
-        self.foreign = 0
-        """Messages of an earlier demonstration, left in the queue."""
-        self.unreadable = 0
-        """Bodies that nobody sent so."""
+        """The number of distinct messages that the consumer has received."""
+        self.redelivered_duplicates = 0
+        """The number of duplicates that the broker marked as redelivered."""
+        self.unmarked_duplicates = 0
+        """The number of duplicates that the broker didn't mark as redelivered."""
+        self.from_earlier_runs = 0
+        """The number of messages left in the queue by an earlier demo."""
+        self.malformed = 0
+        """The number of messages with a malformed body."""
         self.longest_pause_s = 0.0
-        self._all_below = 0  # every number below was received
-        self._above: set[int] = set()  # those received besides
-        self._waiting: dict[int, float] = {}  # confirmed at, not received; oldest first
+        self._lowest_unreceived = 0
+        self._received_out_of_order: set[int] = set()
+        # Maps each confirmed message that hasn't been received to its confirm time, oldest first.
+        self._confirm_times: dict[int, float] = {}
 
-    def publish(self, published: int) -> None:
-        """Note that the messages below number `published` were sent."""
-        self.published = max(self.published, published)
+    def record_published(self, count: int) -> None:
+        """Record that the producer has published `count` messages in total."""
+        self.published = max(self.published, count)
 
-    def confirm(self, numbers: Iterable[int], now: float) -> None:
-        """Note that the broker confirmed messages; each comes here once."""
+    def record_confirmed(self, numbers: Iterable[int], now: float) -> None:
+        """Record that the broker confirmed the messages with these sequence numbers.
+
+        Pass each message only once.
+        """
         for number in numbers:
             self.confirmed += 1
             if not self._was_received(number):
-                self._waiting[number] = now
+                self._confirm_times[number] = now
 
-    def receive(self, number: int, *, redelivered: bool) -> None:
-        """Note that the consumer got a message."""
+    def record_received(self, number: int, *, redelivered: bool) -> None:
+        """Record that the consumer received the message with this sequence number."""
         if not self._was_received(number):
             self.received += 1
-            self._waiting.pop(number, None)
-            self._above.add(number)
-            while self._all_below in self._above:
-                self._above.discard(self._all_below)
-                self._all_below += 1
+            self._confirm_times.pop(number, None)
+            self._received_out_of_order.add(number)
+            while self._lowest_unreceived in self._received_out_of_order:
+                self._received_out_of_order.discard(self._lowest_unreceived)
+                self._lowest_unreceived += 1
         elif redelivered:
-            self.redelivered += 1
+            self.redelivered_duplicates += 1
         else:
-            self.unmarked += 1
+            self.unmarked_duplicates += 1
 
     @property
-    def waiting(self) -> int:
-        """How many messages are confirmed and not received yet."""
-        return len(self._waiting)
+    def awaiting_delivery(self) -> int:
+        """The number of messages that are confirmed, but not yet received."""
+        return len(self._confirm_times)
 
-    def missing(self, now: float, *, after_s: float) -> list[int]:
+    def missing_messages(self, now: float, *, after_s: float) -> list[int]:
         """Return the messages confirmed more than `after_s` ago and still not received."""
         found = []
-        for number, since in self._waiting.items():
+        for number, since in self._confirm_times.items():
             if now - since < after_s:
                 break
             found.append(number)
         return found
 
     @property
-    def invented(self) -> int:
-        """How many messages came that nobody sent; true once the producer has told its end."""
-        numbers = sum(1 for number in self._above if number >= self.published)
-        return numbers + max(0, self._all_below - self.published) + self.unreadable
+    def unexpected(self) -> int:
+        """The number of received messages that the producer never sent.
+
+        This is accurate only after the producer's last report.
+        """
+        numbers = sum(1 for number in self._received_out_of_order if number >= self.published)
+        return numbers + max(0, self._lowest_unreceived - self.published) + self.malformed
 
     def _was_received(self, number: int) -> bool:
-        return number < self._all_below or number in self._above
+        return number < self._lowest_unreceived or number in self._received_out_of_order

@@ -1,4 +1,4 @@
-"""A cluster of node processes on this machine: its folder, its processes, their states."""
+"""Manages the folder and the node processes of a local cluster."""
 
 from __future__ import annotations
 
@@ -17,17 +17,23 @@ from typing import Any
 
 import trio
 
+from leveret.cli.banner import local_client_url
 from leveret.cli.exits import (
-    KINDS,
+    ERRORS_BY_EXIT_CODE,
     BadConfiguration,
+    CommandError,
     DataUnusable,
-    Failure,
     InternalFailure,
     PortUnusable,
 )
-from leveret.cli.local.children import NODE_PROGRAM, POLL_S, Child, State, stop_children
-from leveret.cli.local.free_ports import free_port, trouble_with
-from leveret.cli.welcome import url_of
+from leveret.cli.local.children import (
+    NODE_COMMAND,
+    POLL_INTERVAL_S,
+    ChildProcess,
+    ProcessState,
+    stop_children,
+)
+from leveret.cli.local.free_ports import bind_errno, find_free_port
 from leveret.node.configuration.sections import SETTINGS, StreamSection, environment_name
 from leveret.transport.identity import Address
 from leveret.transport.security import new_token, write_private
@@ -38,25 +44,25 @@ TOKEN_FILE = "token"  # noqa: S105 - a file's name
 PEER_PORT_OFFSET = 20_000
 MANAGEMENT_PORT_OFFSET = 10_000
 PORT_STEP = 10
-"""How far the ports that are proposed are from those that are taken."""
-START_WITHIN_S = 60.0
-STOP_WITHIN_S = 9.5
-"""A node ends itself within 9 seconds; after this it is killed."""
-RESTART_AFTER_S = 1.0
+"""The distance between the alternative base ports that are tried when a port is in use."""
+START_TIMEOUT_S = 60.0
+STOP_TIMEOUT_S = 9.5
+"""Timeout for a node to stop, after which it is killed. Normally it exits by itself within 9 s."""
+RESTART_DELAY_S = 1.0
 _PROTOCOL_HEADER = b"AMQP\x00\x00\x09\x01"
-_TAIL_BYTES = 3000
+_LOG_TAIL_BYTES = 3000
 
 
 @dataclass
-class LocalNode(Child):
+class LocalNode(ChildProcess):
     """One node of the cluster, running or not."""
 
     id: int
     address: Address
-    """Where it takes clients."""
-    log: Path
-    management: Address | None = None
-    """Where it takes browsers and tools; None: as its environment says."""
+    """The node's AMQP address."""
+    log_file: Path
+    management_address: Address | None = None
+    """The node's management address, or None if an environment variable sets it instead."""
 
     @property
     def name(self) -> str:
@@ -64,31 +70,34 @@ class LocalNode(Child):
 
     @property
     def url(self) -> str:
-        return url_of(self.address)
+        return local_client_url(self.address)
 
     def log_tail(self) -> str:
         """Return the end of the node's log, indented."""
         try:
-            text = self.log.read_bytes()[-_TAIL_BYTES:].decode(errors="replace")
+            text = self.log_file.read_bytes()[-_LOG_TAIL_BYTES:].decode(errors="replace")
         except OSError:
             return ""
         return "\n".join(f"    {line}" for line in text.splitlines()[-15:])
 
 
-def prepare_folder(folder: Path, *, nodes: int, base_port: int, is_fresh: bool) -> None:
-    """Write what the nodes of a local cluster share: `cluster.toml` and, once, the token.
+def prepare_folder(
+    folder: Path, *, node_count: int, base_port: int, deletes_old_data: bool
+) -> None:
+    """Write the local cluster's shared `cluster.toml`, and its token if there is none yet.
 
-    The caller holds the folder.
+    The caller must hold the folder's lock.
 
     Raises:
-        BadConfiguration: the folder has a cluster of another size, or is not ours.
+        BadConfiguration: the folder has a cluster of another size, or was created by something
+            else.
     """
     path = folder / CLUSTER_FILE
-    if is_fresh and path.exists():
-        _clear(folder)
+    if deletes_old_data and path.exists():
+        _delete_cluster_files(folder)
     if path.exists():
         found = len(set(re.findall(r'"(\d+)@', path.read_text(errors="replace"))))
-        if found != nodes:
+        if found != node_count:
             raise BadConfiguration(
                 f"{folder} contains the data of a cluster of {found} nodes; use --nodes {found} "
                 "to start that cluster, or choose another --data-dir. To delete the old data, use "
@@ -101,7 +110,9 @@ def prepare_folder(folder: Path, *, nodes: int, base_port: int, is_fresh: bool) 
         )
     if not (folder / TOKEN_FILE).exists():
         write_private(folder / TOKEN_FILE, new_token().hex().encode() + b"\n")
-    members = json.dumps([f"{i}@{HOST}:{_peer_port(base_port, i, nodes)}" for i in _ids(nodes)])
+    members = json.dumps(
+        [f"{i}@{HOST}:{_peer_port(base_port, i, node_count)}" for i in _node_ids(node_count)]
+    )
     text = (
         "# Made by `leveret cluster` at each start. To change a setting of all its nodes, set an\n"
         "# environment variable, such as LEVERET_LOGGING_LEVEL=debug.\n"
@@ -110,72 +121,77 @@ def prepare_folder(folder: Path, *, nodes: int, base_port: int, is_fresh: bool) 
     write_private(path, text.encode())
 
 
-def _ids(nodes: int) -> range:
-    return range(1, nodes + 1)
+def _node_ids(node_count: int) -> range:
+    return range(1, node_count + 1)
 
 
-def _peer_port(base_port: int, number: int, nodes: int) -> int:
-    """Return the port for other nodes: 20,000 above that for clients, or below at the end."""
-    return _port_beside(base_port, PEER_PORT_OFFSET, number, nodes)
+def _peer_port(base_port: int, node_id: int, node_count: int) -> int:
+    """Return a node's peer port, which is its AMQP port plus 20,000.
+
+    If that would be too high, 20,000 is subtracted instead.
+    """
+    return _offset_port(base_port, PEER_PORT_OFFSET, node_id, node_count)
 
 
-def _port_beside(base_port: int, offset: int, number: int, nodes: int) -> int:
-    return base_port + (offset if base_port + offset + nodes <= 65536 else -offset) + number - 1
+def _offset_port(base_port: int, offset: int, node_id: int, node_count: int) -> int:
+    return (
+        base_port + (offset if base_port + offset + node_count <= 65536 else -offset) + node_id - 1
+    )
 
 
-def _management(base_port: int, number: int, nodes: int) -> Address | None:
-    """Return where a node is managed, 10,000 above its clients; None if the environment says it."""
+def _management_address(base_port: int, node_id: int, node_count: int) -> Address | None:
+    """Return a node's management address, or None if an environment variable sets it instead."""
     if environment_name("management.listen") in os.environ:
         return None
-    return Address(HOST, _port_beside(base_port, MANAGEMENT_PORT_OFFSET, number, nodes))
+    return Address(HOST, _offset_port(base_port, MANAGEMENT_PORT_OFFSET, node_id, node_count))
 
 
-def _stream_settings(number: int) -> list[str]:
-    """Return the options that give a node its own ports, if the stream protocol is on."""
+def _stream_settings(node_id: int) -> list[str]:
+    """Return the `--set` options that give a node its own stream protocol ports, if any."""
     given: dict[str, Any] = {}
     for field in fields(StreamSection):
         name = f"stream.{field.name}"
-        with suppress(KeyError, ValueError):  # the node itself explains a wrong value
+        with suppress(KeyError, ValueError):  # the node will report an invalid value
             given[field.name] = SETTINGS[name].parse(os.environ[environment_name(name)])
-    own = StreamSection(**given).of_process(number)
+    own = StreamSection(**given).for_process(node_id)
     return [f"--set=stream.{key}={','.join(map(str, getattr(own, key)))}" for key in given]
 
 
-def check_ports(base_port: int, nodes: int) -> None:
-    """See that all ports of a local cluster are free.
+def check_ports(base_port: int, node_count: int) -> None:
+    """Check that all ports of a local cluster are free.
 
-    A node whose port is taken would find out by itself. But if a broker has it, that one answers
-    in the node's place, and the cluster would look as if it were up.
+    A node would notice a used port by itself. But if another broker has the port, that broker would
+    answer the readiness probe, and the cluster would appear to be up.
 
     Raises:
-        PortUnusable: one is not.
+        PortUnusable: a port is in use.
     """
 
-    def needs(base: int) -> list[Address]:
-        """Those of nodes for clients, then those for each other, then for their management."""
-        peers = [Address(HOST, _peer_port(base, i, nodes)) for i in _ids(nodes)]
-        managed = [_management(base, i, nodes) for i in _ids(nodes)]
+    def all_addresses(base: int) -> list[Address]:
+        """Return the AMQP addresses, then the peer addresses, then the management addresses."""
+        peers = [Address(HOST, _peer_port(base, i, node_count)) for i in _node_ids(node_count)]
+        managed = [_management_address(base, i, node_count) for i in _node_ids(node_count)]
         return [
-            *(Address(HOST, base + i - 1) for i in _ids(nodes)),
+            *(Address(HOST, base + i - 1) for i in _node_ids(node_count)),
             *peers,
             *(address for address in managed if address is not None),
         ]
 
-    for place, address in enumerate(needs(base_port)):
-        number = trouble_with(address)
-        if number is None:
+    for index, address in enumerate(all_addresses(base_port)):
+        error_number = bind_errno(address)
+        if error_number is None:
             continue
-        name = f"node-{place % nodes + 1}"
-        port_kind = ("AMQP", "cluster", "management")[place // nodes]
-        other = free_port(base_port, step=PORT_STEP, needs=needs)
+        name = f"node-{index % node_count + 1}"
+        port_kind = ("AMQP", "cluster", "management")[index // node_count]
+        other = find_free_port(base_port, step=PORT_STEP, addresses_for=all_addresses)
         raise PortUnusable(
-            f"{name} cannot open its {port_kind} port {address}: {os.strerror(number)}. Stop the "
-            "program that uses the port (perhaps RabbitMQ, or another cluster), or run: "
+            f"{name} cannot open its {port_kind} port {address}: {os.strerror(error_number)}. Stop "
+            "the program that uses the port (perhaps RabbitMQ, or another cluster), or run: "
             f"leveret cluster --port {other}"
         )
 
 
-def _clear(folder: Path) -> None:
+def _delete_cluster_files(folder: Path) -> None:
     """Delete the files of an earlier local cluster, and nothing else."""
     for path in folder.glob("node-*"):
         if path.is_dir() and not path.is_symlink():
@@ -187,23 +203,23 @@ def _clear(folder: Path) -> None:
 
 
 class LocalCluster:
-    """The node processes of one folder. `watch` must run while they do."""
+    """The node processes of a local cluster. `supervise` must run as long as they do."""
 
     def __init__(
         self,
         folder: Path,
         *,
-        nodes: int,
+        node_count: int,
         base_port: int,
-        restarts: bool,
-        note: Callable[[str], None],
-        program: Sequence[str] = NODE_PROGRAM,
+        auto_restart: bool,
+        print_event: Callable[[str], None],
+        node_command: Sequence[str] = NODE_COMMAND,
     ) -> None:
-        """Take what to run; nothing is started yet.
+        """Create the cluster, without starting anything.
 
-        restarts: start a node again by itself, a second after it ended.
-        note: called with a line for people whenever something happened.
-        program: the command line of a node, before its flags.
+        auto_restart: whether to restart a node automatically, a second after it exits.
+        print_event: called with a message for the user after each event.
+        node_command: the command that starts a node, without its flags.
         """
         self.folder = folder
         self.nodes = [
@@ -211,116 +227,118 @@ class LocalCluster:
                 i,
                 Address(HOST, base_port + i - 1),
                 folder / f"node-{i}.log",
-                _management(base_port, i, nodes),
+                _management_address(base_port, i, node_count),
             )
-            for i in _ids(nodes)
+            for i in _node_ids(node_count)
         ]
-        self._restarts = restarts
-        self._note = note
-        self._program = list(program)
+        self._auto_restart = auto_restart
+        self._print_event = print_event
+        self._node_command = list(node_command)
 
     @property
     def urls(self) -> list[str]:
         return [node.url for node in self.nodes]
 
     @property
-    def pages(self) -> list[str]:
-        """The URLs of the nodes' management."""
-        return [f"http://{node.management}/" for node in self.nodes if node.management is not None]
+    def management_urls(self) -> list[str]:
+        return [
+            f"http://{node.management_address}/"
+            for node in self.nodes
+            if node.management_address is not None
+        ]
 
-    def start(self, node: LocalNode) -> None:
+    def start_node(self, node: LocalNode) -> None:
         """Start the process of a node that is down.
 
         Raises:
-            DataUnusable: its log cannot be written.
+            DataUnusable: the node's log file cannot be written.
         """
         command = [
-            *self._program,
+            *self._node_command,
             *("--config", str(self.folder / CLUSTER_FILE)),
             *("--id", str(node.id), "--name", node.name),
             *("--data-dir", str(self.folder / node.name), "--listen", str(node.address)),
             *("--parent", str(os.getpid())),
         ]
-        if node.management is not None:
-            command += ["--set", f"management.listen={node.management}"]
+        if node.management_address is not None:
+            command += ["--set", f"management.listen={node.management_address}"]
         command += _stream_settings(node.id)
         try:
-            log = node.log.open("ab")
+            log = node.log_file.open("ab")
         except OSError as error:
             raise DataUnusable(
-                f"the log file {node.log} cannot be opened: {error.strerror}; correct the "
+                f"the log file {node.log_file} cannot be opened: {error.strerror}; correct the "
                 "permissions of the data folder or choose another one with --data-dir"
             ) from error
         with log:
             node.launch(command, log)
-        self._note(f"{node.name} starting (process {node.pid})")
+        self._print_event(f"{node.name} starting (process {node.pid})")
 
-    def kill(self, node: LocalNode) -> None:
-        """End a node's process by SIGKILL; `watch` sees it end."""
+    def kill_node(self, node: LocalNode) -> None:
+        """Kill a node's process with SIGKILL. `supervise` will notice the exit."""
         if node.process is not None:
-            self._note(f"kill -9 {node.pid} ({node.name})")
+            self._print_event(f"kill -9 {node.pid} ({node.name})")
             node.process.kill()
 
-    def down(self) -> list[LocalNode]:
-        """Return the nodes that are down."""
-        return [node for node in self.nodes if node.state is State.DOWN]
+    def down_nodes(self) -> list[LocalNode]:
+        return [node for node in self.nodes if node.state is ProcessState.DOWN]
 
-    async def watch(self) -> None:
-        """Follow the processes for ever: see them end, see them answer, restart if asked."""
+    async def supervise(self) -> None:
+        """Poll the processes forever, tracking their states and restarting them if enabled."""
         while True:
             for node in self.nodes:
-                self._see_end(node)
-                if node.state is State.STARTING and await _answers(node.address):
-                    node.state = State.UP
-                    self._note(f"{node.name} up on {node.address} (process {node.pid})")
-            if self._restarts:
-                for node in self.down():
-                    if trio.current_time() - node.down_since >= RESTART_AFTER_S:
-                        self.start(node)
-            await trio.sleep(POLL_S)
+                self._check_exit(node)
+                if node.state is ProcessState.STARTING and await _accepts_amqp(node.address):
+                    node.state = ProcessState.UP
+                    self._print_event(f"{node.name} up on {node.address} (process {node.pid})")
+            if self._auto_restart:
+                for node in self.down_nodes():
+                    if trio.current_time() - node.down_since >= RESTART_DELAY_S:
+                        self.start_node(node)
+            await trio.sleep(POLL_INTERVAL_S)
 
-    def _see_end(self, node: LocalNode) -> None:
-        was_starting = node.state is State.STARTING
-        code = node.see_end()
+    def _check_exit(self, node: LocalNode) -> None:
+        was_starting = node.state is ProcessState.STARTING
+        code = node.poll_exit()
         if code is None:
             return
-        where = "" if code < 0 else f", see {node.log}"
-        self._note(f"{node.name} down ({node.ending}{where})")
+        where = "" if code < 0 else f", see {node.log_file}"
+        self._print_event(f"{node.name} down ({node.exit_reason}{where})")
         if was_starting and code >= 0:
             raise _start_failure(node, code)
 
-    async def until_up(self, nodes: Sequence[LocalNode]) -> None:
-        """Wait until the nodes answer clients.
+    async def wait_until_up(self, nodes: Sequence[LocalNode]) -> None:
+        """Wait until the nodes accept clients.
 
         Raises:
-            Failure: one did not within a minute, or died and nobody starts it again.
+            CommandError: a node didn't start within a minute, or exited and won't be restarted.
         """
-        with trio.move_on_after(START_WITHIN_S):
-            while any(node.state is not State.UP for node in nodes):
+        with trio.move_on_after(START_TIMEOUT_S):
+            while any(node.state is not ProcessState.UP for node in nodes):
                 for node in nodes:
-                    if node.state is State.DOWN and not self._restarts:
+                    if node.state is ProcessState.DOWN and not self._auto_restart:
                         raise InternalFailure(
-                            f"{node.name} exited while it was starting ({node.ending}). These are "
-                            f"the last lines of {node.log}:\n{node.log_tail()}"
+                            f"{node.name} exited while it was starting ({node.exit_reason}). These "
+                            f"are the last lines of {node.log_file}:\n{node.log_tail()}"
                         )
-                await trio.sleep(POLL_S)
+                await trio.sleep(POLL_INTERVAL_S)
             return
-        silent = next(node for node in nodes if node.state is not State.UP)
+        silent = next(node for node in nodes if node.state is not ProcessState.UP)
         raise InternalFailure(
-            f"{silent.name} did not answer within {START_WITHIN_S:g} s. These are the last lines "
-            f"of {silent.log}:\n{silent.log_tail()}"
+            f"{silent.name} did not answer within {START_TIMEOUT_S:g} s. These are the last lines "
+            f"of {silent.log_file}:\n{silent.log_tail()}"
         )
 
     async def stop(self) -> None:
-        """Stop all nodes by SIGTERM, and kill those that take too long; a checkpoint."""
-        for node in await stop_children(self.nodes, STOP_WITHIN_S):
-            self._note(f"{node.name} did not stop within {STOP_WITHIN_S:g} s: killed")
+        """Stop all nodes with SIGTERM, and kill those that take too long."""
+        for node in await stop_children(self.nodes, STOP_TIMEOUT_S):
+            self._print_event(f"{node.name} did not stop within {STOP_TIMEOUT_S:g} s: killed")
 
 
-def _start_failure(node: LocalNode, code: int) -> Failure:
-    kind = KINDS.get(code, InternalFailure)
-    log = f"the end of {node.log}:\n{node.log_tail()}"
-    if not code:  # so ends one that was removed
+def _start_failure(node: LocalNode, code: int) -> CommandError:
+    kind = ERRORS_BY_EXIT_CODE.get(code, InternalFailure)
+    log = f"the end of {node.log_file}:\n{node.log_tail()}"
+    if not code:  # A node that was removed from the cluster exits with code 0.
         return kind(
             f"{node.name} exited right after it started. If it was removed from the cluster, run "
             "`leveret cluster --fresh`. This deletes the old data and starts a new cluster; "
@@ -329,8 +347,8 @@ def _start_failure(node: LocalNode, code: int) -> Failure:
     return kind(f"{node.name} ended with code {code}; {log}")
 
 
-async def _answers(address: Address) -> bool:
-    """Say whether a node answers a protocol header with the first octet of a frame."""
+async def _accepts_amqp(address: Address) -> bool:
+    """Return whether the address replies to an AMQP protocol header with a method frame."""
     with trio.move_on_after(1), contextlib.suppress(OSError):
         probe = trio.socket.socket(socket.AF_INET)
         with probe:
@@ -340,7 +358,7 @@ async def _answers(address: Address) -> bool:
     return False
 
 
-def pick(nodes: Sequence[LocalNode]) -> LocalNode | None:
-    """Return one of the nodes that are up, by chance; None if none is."""
-    up = [node for node in nodes if node.state is State.UP]
+def pick_random_up_node(nodes: Sequence[LocalNode]) -> LocalNode | None:
+    """Return a random node that is up, or None if there is none."""
+    up = [node for node in nodes if node.state is ProcessState.UP]
     return secrets.choice(up) if up else None

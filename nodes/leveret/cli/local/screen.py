@@ -1,4 +1,4 @@
-"""What a local cluster shows: a live table on a terminal, plain lines elsewhere."""
+"""The local cluster's display: a live table on a terminal, or else plain lines."""
 
 from __future__ import annotations
 
@@ -10,22 +10,22 @@ from rich.console import Console, ConsoleOptions, Group, RenderResult
 from rich.table import Table
 from rich.text import Text
 
-from leveret.cli.figures import short_count
-from leveret.cli.local.children import State
+from leveret.cli.formatting import format_short_count
+from leveret.cli.local.children import ProcessState
 from leveret.cli.local.nodes import LocalNode
 from leveret.cli.local.terminal import LiveTable
 from leveret.management.operations.replies import NodeStatus
 
-_COLORS = {State.UP: "green", State.STARTING: "yellow", State.DOWN: "red"}
+_COLORS = {ProcessState.UP: "green", ProcessState.STARTING: "yellow", ProcessState.DOWN: "red"}
 REFRESH_PER_S: Final = 4.0
-LAG_MUCH: Final = 100
-"""Entries that a node may lack while it keeps up under load."""
-WIDE: Final = 130
-"""Columns of a terminal from which there is room for everything."""
+HIGH_LAG_ENTRIES: Final = 100
+"""A node that lags by at least this many log entries is highlighted."""
+WIDE_TERMINAL_COLUMNS: Final = 130
+"""The minimum terminal width for the wide layout of the table."""
 
 
-class Row(NamedTuple):
-    """One node: its process, what it told lately, and how many entries it lacks."""
+class NodeRow(NamedTuple):
+    """One node's process, its latest status, and its lag in log entries."""
 
     node: LocalNode
     status: NodeStatus | None = None
@@ -36,33 +36,33 @@ class Column(NamedTuple):
     """One column of the table of nodes."""
 
     title: str
-    cell: Callable[[Row], str | Text]
+    format_cell: Callable[[NodeRow], str | Text]
     is_number: bool = False
     is_narrow: bool | None = None
-    """Only on a narrow terminal, or only on a wide one; None: on both."""
+    """True shows the column only on narrow terminals, False only on wide ones, None on both."""
 
 
-def _state(row: Row) -> Text:
+def _state_cell(row: NodeRow) -> Text:
     node, status = row.node, row.status
-    if node.state is State.UP and status is None:
+    if node.state is ProcessState.UP and status is None:
         return Text("silent", style="yellow")
     return Text(node.state.value, style=_COLORS[node.state])
 
 
-def _terms(status: NodeStatus) -> str:
+def _terms_cell(status: NodeStatus) -> str:
     terms = [group.term for group in status.groups]
     low, high = min(terms), max(terms)
     return str(high) if low == high else f"{low}-{high}"
 
 
-def _lag(row: Row) -> str | Text:
+def _lag_cell(row: NodeRow) -> str | Text:
     if row.lag is None:
         return ""
-    return Text(short_count(row.lag), style="yellow" if row.lag >= LAG_MUCH else "")
+    return Text(format_short_count(row.lag), style="yellow" if row.lag >= HIGH_LAG_ENTRIES else "")
 
 
-def _told(cell: Callable[[NodeStatus], str]) -> Callable[[Row], str]:
-    """Return a cell that is empty while its node tells nothing."""
+def _status_cell(cell: Callable[[NodeStatus], str]) -> Callable[[NodeRow], str]:
+    """Wrap `cell` so that it returns an empty string for a node that has no status."""
     return lambda row: cell(row.status) if row.status is not None else ""
 
 
@@ -71,45 +71,63 @@ COLUMNS: Final = (
     Column("process", lambda row: str(row.node.pid or ""), is_number=True),
     Column("port", lambda row: str(row.node.address.port), is_number=True, is_narrow=True),
     Column("clients", lambda row: str(row.node.address), is_narrow=False),
-    Column("state", _state),
+    Column("state", _state_cell),
     Column(
         "leads",
-        _told(lambda told: str(sum(group.role == "leader" for group in told.groups))),
+        _status_cell(lambda status: str(sum(group.role == "leader" for group in status.groups))),
         is_number=True,
     ),
-    Column("term", _told(_terms), is_number=True),
-    Column("lag", _lag, is_number=True),
-    Column("conns", _told(lambda told: short_count(told.connections)), is_number=True),
-    Column("ready", _told(lambda told: short_count(told.messages_ready)), is_number=True),
-    Column("pub/s", _told(lambda told: short_count(told.rates.published)), is_number=True),
-    Column("conf/s", _told(lambda told: short_count(told.rates.confirmed)), is_number=True),
-    Column("dlvr/s", _told(lambda told: short_count(told.rates.delivered)), is_number=True),
-    Column("starts", lambda row: str(row.node.starts), is_number=True, is_narrow=False),
-    Column("last end", lambda row: row.node.ending, is_narrow=False),
+    Column("term", _status_cell(_terms_cell), is_number=True),
+    Column("lag", _lag_cell, is_number=True),
+    Column(
+        "conns", _status_cell(lambda status: format_short_count(status.connections)), is_number=True
+    ),
+    Column(
+        "ready",
+        _status_cell(lambda status: format_short_count(status.messages_ready)),
+        is_number=True,
+    ),
+    Column(
+        "pub/s",
+        _status_cell(lambda status: format_short_count(status.rates.published)),
+        is_number=True,
+    ),
+    Column(
+        "conf/s",
+        _status_cell(lambda status: format_short_count(status.rates.confirmed)),
+        is_number=True,
+    ),
+    Column(
+        "dlvr/s",
+        _status_cell(lambda status: format_short_count(status.rates.delivered)),
+        is_number=True,
+    ),
+    Column("starts", lambda row: str(row.node.start_count), is_number=True, is_narrow=False),
+    Column("last end", lambda row: row.node.exit_reason, is_narrow=False),
 )
 
 
-class Screen(LiveTable):
-    """Prints events as lines; the table is always true."""
+class ClusterScreen(LiveTable):
+    """Prints events as lines, above a live table of the nodes."""
 
     def __init__(
         self,
         *,
         has_table: bool,
-        rows: Callable[[], Sequence[Row]],
+        rows: Callable[[], Sequence[NodeRow]],
         footer: Callable[[], Sequence[str | Text]],
         console: Console | None = None,
     ) -> None:
-        """Take what to show, and how; see `LiveTable`."""
+        """Create the screen. `rows` and `footer` return the current content of the table."""
         super().__init__(has_table=has_table, console=console)
         self._rows, self._footer = rows, footer
 
-    def note(self, text: str) -> None:
-        """Print one event."""
+    def print_event(self, text: str) -> None:
+        """Print one event, with the current time."""
         self._console.print(Text(f"{time.strftime('%H:%M:%S')} {text}"))
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
-        is_narrow = options.max_width < WIDE
+        is_narrow = options.max_width < WIDE_TERMINAL_COLUMNS
         columns = [c for c in COLUMNS if c.is_narrow is None or c.is_narrow == is_narrow]
         table = Table(
             box=None, padding=(0, 1 if is_narrow else 2, 0, 0), pad_edge=False, header_style="bold"
@@ -119,6 +137,6 @@ class Screen(LiveTable):
                 column.title, justify="right" if column.is_number else "left", no_wrap=True
             )
         for row in self._rows():
-            table.add_row(*(column.cell(row) for column in columns))
+            table.add_row(*(column.format_cell(row) for column in columns))
         lines = [line if isinstance(line, Text) else Text(line) for line in self._footer()]
         yield Group(Text(), table, *lines)

@@ -1,4 +1,4 @@
-"""The terminal while a command runs: a table below the printed lines, and the pressed keys."""
+"""Terminal helpers: a live table below the printed lines, and single key presses."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ from rich.text import Text
 
 
 class LiveTable:
-    """Prints lines, and below them, on a terminal, what `__rich_console__` gives.
+    """A context manager that prints lines, with a live table below them on a terminal.
 
-    A context manager: the table is there between enter and exit.
+    Subclasses provide the table by implementing `__rich_console__`.
     """
 
     def __init__(self, *, has_table: bool, console: Console | None = None) -> None:
-        """Take how to show; `has_table` False prints lines only, on a terminal too."""
+        """Create the display. If `has_table` is False, print only lines, even on a terminal."""
         self._console = console or Console(highlight=False, soft_wrap=True)
-        # On a dumb terminal a Live shows nothing.
+        # On a dumb terminal, rich's `Live` display shows nothing.
         self.is_live = (
             has_table and self._console.is_terminal and not self._console.is_dumb_terminal
         )
@@ -33,7 +33,7 @@ class LiveTable:
 
     def __enter__(self) -> Self:
         if self.is_live:
-            # The last table is wiped at the end: what counts then is the lines.
+            # Erase the table at the end, leaving only the printed lines.
             self._live = Live(self, console=self._console, auto_refresh=False, transient=True)
             self._live.start()
         return self
@@ -42,35 +42,35 @@ class LiveTable:
         if self._live is not None:
             self._live.stop()
 
-    def say(self, text: str) -> None:
-        """Print a block as it is."""
+    def print_text(self, text: str) -> None:
+        """Print text without interpreting markup."""
         self._console.print(Text(text))
 
     def refresh(self) -> None:
-        """Draw the table anew; no-op without one."""
+        """Redraw the table, if there is one."""
         if self._live is not None:
             self._live.refresh()
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
-        """Give what the table is now."""
+        """Yield the table's current content."""
         raise NotImplementedError
 
 
 async def pressed_keys() -> AsyncGenerator[str, None]:
-    """Yield the characters that are typed, at once and without an echo, or that come by a pipe.
+    """Yield each character typed or piped to stdin, immediately and without echo.
 
-    White space is passed over. Ends where nobody can type. To be closed by whoever iterates, so
-    that the terminal is as before.
+    Whitespace is skipped. The generator ends if stdin can't be read. The caller must close it, to
+    restore the terminal's settings.
     """
     fd = sys.stdin.fileno()
-    with _without_echo(fd) as is_ours:
-        if not is_ours:
-            return  # reading from behind would stop this process
+    with _without_echo(fd) as is_foreground:
+        if not is_foreground:
+            return  # reading from the background would suspend this process
         while True:
             try:
                 await trio.lowlevel.wait_readable(fd)
             except OSError:
-                return  # a plain file or /dev/null, for which there is no waiting
+                return  # a regular file or /dev/null can't be polled
             chunk = os.read(fd, 4096)
             if not chunk:
                 return
@@ -81,7 +81,10 @@ async def pressed_keys() -> AsyncGenerator[str, None]:
 
 @contextlib.contextmanager
 def _without_echo(fd: int) -> Iterator[bool]:
-    """Have a terminal give each key at once; False if another process is in front of us."""
+    """Read single keys without echo during the block, by putting the terminal in cbreak mode.
+
+    Yield False if this process runs in the background, and so must not read the terminal.
+    """
     if not os.isatty(fd):
         yield True
         return
@@ -89,7 +92,7 @@ def _without_echo(fd: int) -> Iterator[bool]:
         yield False
         return
     before = termios.tcgetattr(fd)
-    # Signals stay: Ctrl-C is one.
+    # Unlike raw mode, cbreak mode keeps Ctrl-C working.
     tty.setcbreak(fd, termios.TCSADRAIN)
     try:
         yield True

@@ -1,4 +1,4 @@
-"""Runs the demonstration's producer and consumer, and keeps the ledger of what they tell."""
+"""Runs the demo's producer and consumer, and checks their reports against each other."""
 # ruff: noqa: ASYNC110, S603 - processes are polled, nothing would set an event; commands are ours
 
 from __future__ import annotations
@@ -13,53 +13,53 @@ from pathlib import Path
 
 import trio
 
-from leveret.cli.exits import InternalFailure, PromiseBroken
-from leveret.cli.local.ledger import Ledger
+from leveret.cli.exits import InternalFailure, VerificationFailed
+from leveret.cli.local.ledger import MessageLedger
 
 MISSING_AFTER_S = 10.0
-"""A confirmed message that was not received for so long is shown as missing."""
-PRODUCER_ENDS_WITHIN_S = 30.0
-ARRIVES_WITHIN_S = 30.0
-"""How long the last messages may take once the producer has ended."""
-_POLL_S = 0.05
-_PROGRAM = (sys.executable, "-m", "leveret.cli.local.demo")
+"""A confirmed message that isn't received within this time is shown as missing."""
+PROGRAM_STOP_TIMEOUT_S = 30.0
+DRAIN_TIMEOUT_S = 30.0
+"""Timeout for the last messages to arrive after the producer has stopped."""
+_POLL_INTERVAL_S = 0.05
+_DEMO_COMMAND = (sys.executable, "-m", "leveret.cli.local.demo")
 
 
-class Traffic:
-    """A producer process, a consumer process, and the judgement over them."""
+class DemoTraffic:
+    """The demo's producer and consumer processes, and the ledger of their messages."""
 
     def __init__(
         self,
         urls: Sequence[str],
         log: Path,
         *,
-        note: Callable[[str], None],
-        program: Sequence[str] = _PROGRAM,
+        print_event: Callable[[str], None],
+        program: Sequence[str] = _DEMO_COMMAND,
     ) -> None:
-        """Take the nodes' URLs; `log` gets what the programs complain about."""
-        self.ledger = Ledger()
-        self.pause_s = 0.0
+        """Prepare the demo for the nodes at `urls`. The programs' stderr goes to `log`."""
+        self.ledger = MessageLedger()
+        self.confirm_wait_s = 0.0
         """How long the producer has been waiting for a confirm."""
         self._urls = list(urls)
         self._log = log
-        self._note = note
+        self._print_event = print_event
         self._program = list(program)
-        self._run = secrets.token_hex(6)
-        self._roles: dict[str, subprocess.Popen[bytes]] = {}
-        self._ended: set[str] = set()
+        self._run_id = secrets.token_hex(6)
+        self._processes: dict[str, subprocess.Popen[bytes]] = {}
+        self._exited_roles: set[str] = set()
 
     async def run(self) -> None:
-        """Start both programs and hear them until both have ended.
+        """Start both programs, and read their reports until both have exited.
 
         Raises:
-            InternalFailure: one ended by itself.
+            InternalFailure: a program failed.
         """
         async with trio.open_nursery() as nursery:
             for role in ("consume", "produce"):
-                nursery.start_soon(self._hear, role, self._start(role))
+                nursery.start_soon(self._read_reports, role, self._start_program(role))
 
-    def _start(self, role: str) -> subprocess.Popen[bytes]:
-        command = [*self._program, role, self._run, str(os.getpid()), *self._urls]
+    def _start_program(self, role: str) -> subprocess.Popen[bytes]:
+        command = [*self._program, role, self._run_id, str(os.getpid()), *self._urls]
         with self._log.open("ab") as log:
             process = subprocess.Popen(
                 command,
@@ -68,108 +68,110 @@ class Traffic:
                 stderr=log,
                 process_group=0,
             )
-        self._roles[role] = process
+        self._processes[role] = process
         return process
 
-    async def _hear(self, role: str, process: subprocess.Popen[bytes]) -> None:
-        async for line in _lines(process):
-            self._take(json.loads(line))
+    async def _read_reports(self, role: str, process: subprocess.Popen[bytes]) -> None:
+        async for line in _output_lines(process):
+            self._apply_report(json.loads(line))
         while process.poll() is None:
-            await trio.sleep(_POLL_S)
-        self._ended.add(role)
+            await trio.sleep(_POLL_INTERVAL_S)
+        self._exited_roles.add(role)
         if process.returncode != 0:
             raise InternalFailure(
                 f"the demonstration's {role} program ended with code {process.returncode}; see"
                 f" {self._log}"
             )
 
-    def _take(self, facts: dict[str, object]) -> None:
+    def _apply_report(self, report: dict[str, object]) -> None:
         now = trio.current_time()
         ledger = self.ledger
-        match facts:
+        match report:
             case {
                 "published": int(published),
                 "confirmed": list(confirmed),
                 "pause_s": float(pause_s),
                 "longest_pause_s": float(longest_pause_s),
             }:
-                ledger.publish(published)
-                ledger.confirm(confirmed, now)
+                ledger.record_published(published)
+                ledger.record_confirmed(confirmed, now)
                 ledger.longest_pause_s = longest_pause_s
-                self.pause_s = pause_s
+                self.confirm_wait_s = pause_s
             case {"received": list(received)}:
                 for number, redelivered in received:
                     if number == -1:
-                        ledger.foreign += 1
+                        ledger.from_earlier_runs += 1
                     elif number < 0:
-                        ledger.unreadable += 1
+                        ledger.malformed += 1
                     else:
-                        ledger.receive(number, redelivered=redelivered)
+                        ledger.record_received(number, redelivered=redelivered)
             case _:
-                raise AssertionError(facts)
+                raise AssertionError(report)
 
     async def finish(self) -> None:
-        """End the producer, wait for the last messages, end the consumer, and judge.
+        """Stop the producer, let the consumer catch up, stop it, and check for lost messages.
 
         Raises:
-            PromiseBroken: a confirmed message is missing, or one came that nobody sent.
+            VerificationFailed: a confirmed message is missing, or a message arrived that was never
+                sent.
         """
-        await self._end("produce", within_s=PRODUCER_ENDS_WITHIN_S)
-        with trio.move_on_after(ARRIVES_WITHIN_S):
-            while self.ledger.waiting:
-                await trio.sleep(_POLL_S)
-        await self._end("consume", within_s=PRODUCER_ENDS_WITHIN_S)
-        self._note(f"totals: {self.counts()}")
-        lost = self.ledger.missing(trio.current_time(), after_s=0)
+        await self._stop_program("produce", timeout_s=PROGRAM_STOP_TIMEOUT_S)
+        with trio.move_on_after(DRAIN_TIMEOUT_S):
+            while self.ledger.awaiting_delivery:
+                await trio.sleep(_POLL_INTERVAL_S)
+        await self._stop_program("consume", timeout_s=PROGRAM_STOP_TIMEOUT_S)
+        self._print_event(f"totals: {self.format_counts()}")
+        lost = self.ledger.missing_messages(trio.current_time(), after_s=0)
         if lost:
-            raise PromiseBroken(
-                f"{len(lost)} confirmed messages did not arrive within {ARRIVES_WITHIN_S:g} s, "
+            raise VerificationFailed(
+                f"{len(lost)} confirmed messages did not arrive within {DRAIN_TIMEOUT_S:g} s, "
                 f"starting with message {lost[0]}. They are lost, or stuck in the queue 'demo'"
             )
-        if self.ledger.invented:
-            raise PromiseBroken(
-                f"the consumer received {self.ledger.invented} messages that nobody sent"
+        if self.ledger.unexpected:
+            raise VerificationFailed(
+                f"the consumer received {self.ledger.unexpected} messages that nobody sent"
             )
 
-    async def _end(self, role: str, *, within_s: float) -> None:
-        self._roles[role].terminate()
-        with trio.move_on_after(within_s):
-            while role not in self._ended:
-                await trio.sleep(_POLL_S)
+    async def _stop_program(self, role: str, *, timeout_s: float) -> None:
+        self._processes[role].terminate()
+        with trio.move_on_after(timeout_s):
+            while role not in self._exited_roles:
+                await trio.sleep(_POLL_INTERVAL_S)
             return
-        raise PromiseBroken(
-            f"the demo program `{role}` did not finish within {within_s:g} s ({self.counts()})"
+        raise VerificationFailed(
+            f"the demo program `{role}` did not finish within {timeout_s:g} s "
+            f"({self.format_counts()})"
         )
 
     def close(self) -> None:
-        """End both programs at once, if they run."""
-        for process in self._roles.values():
+        """Kill both programs, if they are running."""
+        for process in self._processes.values():
             if process.poll() is None:
                 process.kill()
                 process.wait()
 
-    def counts(self) -> str:
-        """Return the running counts in one line."""
+    def format_counts(self) -> str:
+        """Return the current message counts as one line of text."""
         ledger = self.ledger
-        missing = ledger.missing(trio.current_time(), after_s=MISSING_AFTER_S)
+        missing = ledger.missing_messages(trio.current_time(), after_s=MISSING_AFTER_S)
         parts = [
             # The consumer's report may arrive before the producer's.
             f"published {max(ledger.published, ledger.received):,}",
             f"confirmed {ledger.confirmed:,}",
             f"received {ledger.received:,}",
-            f"on their way {ledger.waiting:,}",
+            f"on their way {ledger.awaiting_delivery:,}",
             f"missing {len(missing):,}",
-            f"duplicates redelivered {ledger.redelivered:,}",
-            f"unmarked {ledger.unmarked:,}",
+            f"duplicates redelivered {ledger.redelivered_duplicates:,}",
+            f"unmarked {ledger.unmarked_duplicates:,}",
             f"longest pause of confirms {ledger.longest_pause_s:.2f} s",
         ]
-        if ledger.foreign:
-            parts.append(f"left by an earlier demonstration {ledger.foreign:,}")
+        if ledger.from_earlier_runs:
+            parts.append(f"left by an earlier demonstration {ledger.from_earlier_runs:,}")
         return "; ".join(parts)
 
 
-async def _lines(process: subprocess.Popen[bytes]) -> AsyncIterator[bytes]:
-    """Yield the whole lines that a process prints, until it closes its output."""
+async def _output_lines(process: subprocess.Popen[bytes]) -> AsyncIterator[bytes]:
+    """Yield the complete lines that a process prints, until it closes its output."""
     assert process.stdout is not None
     buffer = b""
     async with trio.lowlevel.FdStream(os.dup(process.stdout.fileno())) as stream:

@@ -1,1 +1,1 @@
-"""`leveret perf`: options, the screen while it measures, and the tables at its end."""
+"""The `leveret perf` command: its options, live display and result tables."""

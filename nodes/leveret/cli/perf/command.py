@@ -1,4 +1,4 @@
-"""`leveret perf`: puts load on brokers, shows what they make of it, and says it in figures."""
+"""`leveret perf`, which puts load on brokers and reports their rates and latencies."""
 
 from __future__ import annotations
 
@@ -16,43 +16,43 @@ import trio
 
 from leveret.cli.exits import (
     BadConfiguration,
-    Failure,
+    CommandError,
     InternalFailure,
     NodeUnreachable,
-    NotDone,
-    PromiseBroken,
+    OperationFailed,
+    VerificationFailed,
 )
-from leveret.cli.lifetime import stopped_by_signals
+from leveret.cli.lifetime import stop_on_signals
 from leveret.cli.perf.options import (
     DEFAULT_URL,
-    Asked,
+    LoadOptions,
     SectionedCommand,
-    hosts_of,
+    build_plan,
     perf_options,
-    plan_of,
+    split_host_urls,
 )
 from leveret.cli.perf.screen import PerfScreen
-from leveret.cli.perf.tables import load_text, remarks_of, table_of, verdict_text
+from leveret.cli.perf.tables import describe_load, format_verdict, summary_caveats, summary_table
 from leveret.client.address import without_password
 from leveret.node.version import version
-from leveret.perf.chart import svg_of
-from leveret.perf.errors import Kind, PerfError
-from leveret.perf.plan import Plan
-from leveret.perf.result import Result, Summary, summary_of
-from leveret.perf.run import Run
+from leveret.perf.chart import render_svg
+from leveret.perf.errors import PerfError, PerfErrorKind
+from leveret.perf.plan import LoadPlan
+from leveret.perf.result import BrokerSummary, RunResult, summarize_runs
+from leveret.perf.run import LoadRun
 
-_ENDS_WITHIN_S: Final = 30.0
-"""How long a run may take to end after Ctrl-C, besides what it drains."""
-_FAILURES: Final[dict[Kind, type[Failure]]] = {
-    Kind.WRONG: BadConfiguration,
-    Kind.UNREACHABLE: NodeUnreachable,
-    Kind.REFUSED: NotDone,
-    Kind.BROKEN: InternalFailure,
+_SHUTDOWN_TIMEOUT_S: Final = 30.0
+"""Timeout for a run to stop after Ctrl-C, not counting the time to drain the queues."""
+_ERROR_CLASS_BY_KIND: Final[dict[PerfErrorKind, type[CommandError]]] = {
+    PerfErrorKind.INVALID_OPTIONS: BadConfiguration,
+    PerfErrorKind.UNREACHABLE: NodeUnreachable,
+    PerfErrorKind.REFUSED: OperationFailed,
+    PerfErrorKind.INTERNAL_ERROR: InternalFailure,
 }
 
 
-class Output(NamedTuple):
-    """What is shown and written."""
+class OutputOptions(NamedTuple):
+    """How results are displayed, and which files they are written to."""
 
     is_plain: bool
     json_file: Path | None
@@ -91,132 +91,147 @@ def perf(
     \b
     Exit codes: 0 done, 1 --verify found a fault, 2 the command line is wrong, 5 no broker was
     reached, 6 the broker refused, 70 internal failure.
-    """  # noqa: D301 - click's mark for lines that are kept as they are
-    asked = msgspec.convert(options, Asked)
-    groups = [hosts_of(urls or (DEFAULT_URL,))]
+    """  # noqa: D301 - click's marker against rewrapping
+    load_options = msgspec.convert(options, LoadOptions)
+    groups = [split_host_urls(urls or (DEFAULT_URL,))]
     if compare is not None:
-        if asked.duration is None:
+        if load_options.duration is None:
             raise click.UsageError(
                 "--compare needs a duration: add an option such as --duration 60s"
             )
-        groups.append(hosts_of((compare,)))
-    output = Output(
+        groups.append(split_host_urls((compare,)))
+    output = OutputOptions(
         is_plain=plain,
         json_file=Path(json_file) if json_file else None,
         plot_file=Path(plot_file) if plot_file else None,
     )
-    # Losses are counted and shown; lines of the client's log would go through the table.
+    # Connection losses are counted and shown anyway, and log lines would garble the table.
     logging.getLogger("leveret.client").setLevel(logging.CRITICAL)
-    session = _Session(asked, groups, slices if compare is not None else 1, output)
+    session = _PerfSession(load_options, groups, slices if compare is not None else 1, output)
     trio.run(session.run)
-    session.report()
+    session.report_results()
 
 
-class _Session:
-    """The runs of one command: one, or some in turn on two brokers."""
+class _PerfSession:
+    """One `leveret perf` command: a single run, or alternating runs against two brokers."""
 
     def __init__(
-        self, asked: Asked, groups: Sequence[tuple[str, ...]], slices: int, output: Output
+        self,
+        load_options: LoadOptions,
+        urls_by_broker: Sequence[tuple[str, ...]],
+        runs_per_broker: int,
+        output: OutputOptions,
     ) -> None:
-        self._groups = groups
-        self._slices = slices
+        self._urls_by_broker = urls_by_broker
+        self._runs_per_broker = runs_per_broker
         self._output = output
-        self._asked = asked
+        self._load_options = load_options
         self._screen = PerfScreen(is_plain=output.is_plain)
-        self._results: list[list[Result]] = [[] for _ in groups]
-        self._run: Run | None = None
+        self._results: list[list[RunResult]] = [[] for _ in urls_by_broker]
+        self._current_run: LoadRun | None = None
         self._is_stopped = False
         self._started_at = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
-        # What is wrong with the options is said before anything is done.
-        self._plan(0)
+        # Report invalid options and unwritable files before starting.
+        self._build_load_plan(0)
         for path in (output.json_file, output.plot_file):
-            _write(path, "")
+            _write_output_file(path, "")
 
     async def run(self) -> None:
-        """Make all runs, until Ctrl-C.
+        """Perform all runs, stopping early on Ctrl-C.
 
         Raises:
-            Failure: one cannot be made.
+            CommandError: a run failed.
         """
         token = trio.lowlevel.current_trio_token()
         stop = partial(token.run_sync_soon, self._stop, idempotent=True)
-        within_s = _ENDS_WITHIN_S + 2 * self._asked.drain
-        with stopped_by_signals(stop, within_s=within_s), self._screen:
-            for turn in range(self._slices):
-                for place in range(len(self._groups)):
+        timeout_s = _SHUTDOWN_TIMEOUT_S + 2 * self._load_options.drain
+        with stop_on_signals(stop, timeout_s=timeout_s), self._screen:
+            for round_index in range(self._runs_per_broker):
+                for broker_index in range(len(self._urls_by_broker)):
                     if not self._is_stopped:
-                        await self._take_turn(turn, place)
+                        await self._run_load(round_index, broker_index)
 
     def _stop(self) -> None:
         self._is_stopped = True
-        if self._run is not None:
-            self._run.stop()
+        if self._current_run is not None:
+            self._current_run.stop()
 
-    def _plan(self, place: int) -> Plan:
-        plan = plan_of(self._asked, urls=self._groups[place], run=secrets.randbits(32))
-        return msgspec.structs.replace(plan, duration_s=plan.duration_s / self._slices)
+    def _build_load_plan(self, broker_index: int) -> LoadPlan:
+        plan = build_plan(
+            self._load_options, urls=self._urls_by_broker[broker_index], run_id=secrets.randbits(32)
+        )
+        return msgspec.structs.replace(plan, duration_s=plan.duration_s / self._runs_per_broker)
 
-    async def _take_turn(self, turn: int, place: int) -> None:
-        plan = self._plan(place)
-        slice_text = f"slice {turn + 1} of {self._slices}" if self._slices > 1 else ""
-        self._run = Run(
+    async def _run_load(self, round_index: int, broker_index: int) -> None:
+        plan = self._build_load_plan(broker_index)
+        slice_text = (
+            f"slice {round_index + 1} of {self._runs_per_broker}"
+            if self._runs_per_broker > 1
+            else ""
+        )
+        self._current_run = LoadRun(
             plan,
-            # Bodies say when they were sent, and are read in other processes.
+            # Use the wall clock, because other processes compare it with the send times in message
+            # bodies.
             wall_ns=time.time_ns,
-            on_frame=self._screen.add,
-            on_begin=lambda broker: self._screen.begin(broker, plan, slice_text),
+            on_interval=self._screen.add_frame,
+            on_start=lambda broker: self._screen.start_run(broker, plan, slice_text),
         )
         try:
-            self._results[place].append(await self._run.run())
+            self._results[broker_index].append(await self._current_run.run())
         except PerfError as error:
-            if error.kind is Kind.STOPPED:
+            if error.kind is PerfErrorKind.STOPPED:
                 self._is_stopped = True
                 return
-            raise _FAILURES[error.kind](str(error)) from None
+            raise _ERROR_CLASS_BY_KIND[error.kind](str(error)) from None
 
-    def report(self) -> None:
-        """Print and write what the runs found.
+    def report_results(self) -> None:
+        """Print the results, and write the requested files.
 
         Raises:
-            PromiseBroken: messages were lost, duplicated, out of order or corrupt.
+            VerificationFailed: messages were lost, duplicated, out of order or corrupt.
             BadConfiguration: a file cannot be written.
         """
-        done = [results for results in self._results if results]
-        if not done:
-            self._screen.say("stopped before the load began")
+        results_by_broker = [results for results in self._results if results]
+        if not results_by_broker:
+            self._screen.print_text("stopped before the load began")
             return
-        summaries = [summary_of(results) for results in done]
-        self._screen.say("")
-        self._screen.show(table_of(summaries))
+        summaries = [summarize_runs(results) for results in results_by_broker]
+        self._screen.print_text("")
+        self._screen.print_table(summary_table(summaries))
         for summary in summaries:
-            for remark in remarks_of(summary):
-                self._screen.say(f"{summary.broker}: {remark}")
-        _write(self._output.json_file, self._json(done, summaries))
-        _write(self._output.plot_file, self._picture(done))
-        self._judge(summaries)
+            for remark in summary_caveats(summary):
+                self._screen.print_text(f"{summary.broker}: {remark}")
+        _write_output_file(
+            self._output.json_file, self._format_json_report(results_by_broker, summaries)
+        )
+        _write_output_file(self._output.plot_file, self._render_plot(results_by_broker))
+        self._check_verification_results(summaries)
 
-    def _judge(self, summaries: Sequence[Summary]) -> None:
+    def _check_verification_results(self, summaries: Sequence[BrokerSummary]) -> None:
         broken: list[str] = []
         for summary in summaries:
             if summary.verdict is not None:
-                text = f"{summary.broker}: {verdict_text(summary.verdict)}"
+                text = f"{summary.broker}: {format_verdict(summary.verdict)}"
                 if summary.verdict.is_clean:
-                    self._screen.say(text)
+                    self._screen.print_text(text)
                 else:
                     broken.append(text)
         if broken:
-            raise PromiseBroken("\n".join(broken))
+            raise VerificationFailed("\n".join(broken))
 
-    def _picture(self, done: Sequence[Sequence[Result]]) -> str:
-        return svg_of(
+    def _render_plot(self, results_by_broker: Sequence[Sequence[RunResult]]) -> str:
+        return render_svg(
             [
                 (results[0].broker, [frame for one in results for frame in one.frames])
-                for results in done
+                for results in results_by_broker
             ],
-            title=load_text(done[0][0].plan),
+            title=describe_load(results_by_broker[0][0].plan),
         )
 
-    def _json(self, done: Sequence[Sequence[Result]], summaries: Sequence[Summary]) -> str:
+    def _format_json_report(
+        self, results_by_broker: Sequence[Sequence[RunResult]], summaries: Sequence[BrokerSummary]
+    ) -> str:
         brokers = [
             {
                 "broker": summary.broker,
@@ -235,18 +250,18 @@ class _Session:
                     for one in results
                 ],
             }
-            for results, summary in zip(done, summaries, strict=True)
+            for results, summary in zip(results_by_broker, summaries, strict=True)
         ]
         document = {
             "leveret": version(),
             "started_at": self._started_at,
-            "load": msgspec.structs.replace(done[0][0].plan, urls=()),
+            "load": msgspec.structs.replace(results_by_broker[0][0].plan, urls=()),
             "brokers": brokers,
         }
         return msgspec.json.format(msgspec.json.encode(document), indent=2).decode() + "\n"
 
 
-def _write(path: Path | None, text: str) -> None:
+def _write_output_file(path: Path | None, text: str) -> None:
     if path is None:
         return
     try:

@@ -1,4 +1,4 @@
-"""The figures of `leveret perf` as text: a line an interval, a table at the end. Pure."""
+"""Formats the results of `leveret perf`: one line per interval, and a final table."""
 
 from __future__ import annotations
 
@@ -7,32 +7,32 @@ from typing import Final
 
 from rich.table import Table
 
-from leveret.cli.figures import bytes_text, count_text
-from leveret.perf.plan import Plan
-from leveret.perf.receipts import Verdict
-from leveret.perf.result import Frame, Latency, Summary
+from leveret.cli.formatting import format_bytes, format_count
+from leveret.perf.plan import LoadPlan
+from leveret.perf.result import BrokerSummary, IntervalResult, LatencyStats
+from leveret.perf.verification import VerificationResult
 
-HEADER: Final = (
+INTERVAL_TABLE_HEADER: Final = (
     "           messages a second         confirm, ms         delivery, ms   uncon-\n"
     "    time  publ.  conf.  cons.     p50   p95   p99     p50   p95   p99  firmed"
 )
-FAULTS: Final = (
+VERIFICATION_FAULTS: Final = (
     ("lost", "lost"),
     ("duplicated", "duplicated"),
     ("out of order", "unordered"),
     ("corrupt", "corrupt"),
     ("never sent", "invented"),
 )
-"""What a verdict counts against a broker: in words, and its field."""
-BUSY: Final = 0.9
-"""The part of a processor from which a process of clients is what limits the load."""
+"""Pairs of (label, field name) for the kinds of errors that `--verify` counts."""
+CLIENT_CPU_SATURATION_THRESHOLD: Final = 0.9
+"""The fraction of a CPU above which a client process is probably the bottleneck."""
 
 
-def ms_text(ms: float) -> str:
+def format_ms(ms: float) -> str:
     """Return milliseconds in at most five characters: `0.123`, `12.3`, `1,234`, `12.3k`.
 
     Example:
-        >>> [ms_text(ms) for ms in (0, 0.1234, 9.876, 12.34, 123.4, 1234.5, 123456)]
+        >>> [format_ms(ms) for ms in (0, 0.1234, 9.876, 12.34, 123.4, 1234.5, 123456)]
         ['0', '0.123', '9.88', '12.3', '123', '1,234', '123k']
     """
     if ms == 0:
@@ -48,29 +48,31 @@ def ms_text(ms: float) -> str:
     return f"{ms / 1000:,.0f}k"
 
 
-def rate_of(count: int, frame: Frame) -> float:
-    """Return a count of an interval, a second."""
+def per_second(count: int, frame: IntervalResult) -> float:
+    """Convert a count in one interval to a rate per second."""
     return count / frame.span_s if frame.span_s else 0.0
 
 
-def line_of(frame: Frame) -> str:
-    """Return an interval as a line below `HEADER`; what is unusual stands at its end."""
+def format_interval_line(frame: IntervalResult) -> str:
+    """Format one interval's results as a table line, followed by any unusual events."""
     rates = (frame.published, frame.confirmed, frame.consumed)
     text = f"{frame.at_s:>6.1f} s"
-    text += "".join(f" {rate_of(count, frame):>6,.0f}" for count in rates)
+    text += "".join(f" {per_second(count, frame):>6,.0f}" for count in rates)
     for latency in (frame.confirm_ms, frame.delivery_ms):
         text += "  " + "".join(f" {percentile:>5}" for percentile in _percentiles(latency))
-    return text + f" {frame.unconfirmed:>7,}" + "".join(f"  {note}" for note in notes_of(frame))
+    return (
+        text + f" {frame.unconfirmed:>7,}" + "".join(f"  {note}" for note in interval_notes(frame))
+    )
 
 
-def _percentiles(latency: Latency) -> tuple[str, str, str]:
+def _percentiles(latency: LatencyStats) -> tuple[str, str, str]:
     if not latency.count:
         return ("-", "-", "-")
-    return ms_text(latency.p50), ms_text(latency.p95), ms_text(latency.p99)
+    return format_ms(latency.p50), format_ms(latency.p95), format_ms(latency.p99)
 
 
-def notes_of(frame: Frame) -> list[str]:
-    """Return what is unusual in an interval."""
+def interval_notes(frame: IntervalResult) -> list[str]:
+    """Return short notes on an interval's unusual events, such as reconnects."""
     counts = (
         (frame.disconnected, "without a broker"),
         (frame.blocked, "blocked by the broker"),
@@ -83,12 +85,12 @@ def notes_of(frame: Frame) -> list[str]:
     return notes + [f"{count:,} {what}" for count, what in counts if count]
 
 
-def load_text(plan: Plan) -> str:
-    """Return a load in a line."""
+def describe_load(plan: LoadPlan) -> str:
+    """Describe a plan's load in one line."""
     parts = [
-        _count(plan.producers, "producer"),
-        _count(plan.consumers, "consumer"),
-        _count(len(plan.queues), "durable queue" if plan.is_durable else "transient queue"),
+        _pluralize(plan.producers, "producer"),
+        _pluralize(plan.consumers, "consumer"),
+        _pluralize(len(plan.queues), "durable queue" if plan.is_durable else "transient queue"),
     ]
     if plan.processes > 1:
         parts.append(f"{plan.processes} processes")
@@ -102,22 +104,26 @@ def load_text(plan: Plan) -> str:
     return ", ".join(parts)
 
 
-def _count(count: int, what: str) -> str:
+def _pluralize(count: int, what: str) -> str:
     return f"{count:,} {what}" if count == 1 else f"{count:,} {what}s"
 
 
-# The table at the end
+# The final table
 
-Row = tuple[str, Callable[[Summary], str | None], Callable[[Summary], float | None] | None]
-"""Its label, its text for a broker, and the figure by which two brokers are compared, if any."""
+RowSpec = tuple[
+    str, Callable[[BrokerSummary], str | None], Callable[[BrokerSummary], float | None] | None
+]
+"""A row of the final table: (label, function for the cell text, function for the value).
+
+The value is used for the ratio between two brokers. Rows without a ratio have None instead."""
 
 
 def _rate_row(
     label: str,
-    rate: Callable[[Summary], float],
-    slices: Callable[[Summary], list[float]],
-) -> Row:
-    def text(summary: Summary) -> str | None:
+    rate: Callable[[BrokerSummary], float],
+    slices: Callable[[BrokerSummary], list[float]],
+) -> RowSpec:
+    def text(summary: BrokerSummary) -> str | None:
         if not rate(summary):
             return None
         parts = slices(summary)
@@ -127,64 +133,78 @@ def _rate_row(
     return label, text, rate
 
 
-def _latency_rows(label: str, latency: Callable[[Summary], Latency]) -> list[Row]:
-    def row(name: str, value: Callable[[Latency], float]) -> Row:
-        def text(summary: Summary) -> str | None:
-            return ms_text(value(latency(summary))) if latency(summary).count else None
+def _latency_rows(label: str, latency: Callable[[BrokerSummary], LatencyStats]) -> list[RowSpec]:
+    def row(name: str, value: Callable[[LatencyStats], float]) -> RowSpec:
+        def text(summary: BrokerSummary) -> str | None:
+            return format_ms(value(latency(summary))) if latency(summary).count else None
 
         return f"{label} {name}, ms", text, lambda summary: value(latency(summary))
 
     return [
-        row("p50", lambda of: of.p50),
-        row("p95", lambda of: of.p95),
-        row("p99", lambda of: of.p99),
-        row("p99.9", lambda of: of.p999),
-        row("max", lambda of: of.max),
+        row("p50", lambda source: source.p50),
+        row("p95", lambda source: source.p95),
+        row("p99", lambda source: source.p99),
+        row("p99.9", lambda source: source.p999),
+        row("max", lambda source: source.max),
     ]
 
 
-def _count_row(label: str, count: Callable[[Summary], int]) -> Row:
-    return label, lambda summary: count_text(count(summary)) if count(summary) else None, None
+def _count_row(label: str, count: Callable[[BrokerSummary], int]) -> RowSpec:
+    return label, lambda summary: format_count(count(summary)) if count(summary) else None, None
 
 
-def _verdict_row(label: str, field: str) -> Row:
-    def text(summary: Summary) -> str | None:
+def _verdict_row(label: str, field: str) -> RowSpec:
+    def text(summary: BrokerSummary) -> str | None:
         verdict = summary.verdict
-        return None if verdict is None else count_text(getattr(verdict, field))
+        return None if verdict is None else format_count(getattr(verdict, field))
 
     return label, text, None
 
 
-ROWS: Final[tuple[Row, ...]] = (
-    _count_row("published", lambda of: of.published),
-    _count_row("confirmed", lambda of: of.confirmed),
-    _count_row("consumed", lambda of: of.consumed),
-    _rate_row("published/s", lambda of: of.published_per_s, lambda of: of.published_slices_per_s),
-    _rate_row("confirmed/s", lambda of: of.confirmed_per_s, lambda of: of.confirmed_slices_per_s),
-    _rate_row("consumed/s", lambda of: of.consumed_per_s, lambda of: of.consumed_slices_per_s),
-    *_latency_rows("confirm", lambda of: of.confirm_ms),
-    *_latency_rows("delivery", lambda of: of.delivery_ms),
+SUMMARY_ROWS: Final[tuple[RowSpec, ...]] = (
+    _count_row("published", lambda source: source.published),
+    _count_row("confirmed", lambda source: source.confirmed),
+    _count_row("consumed", lambda source: source.consumed),
+    _rate_row(
+        "published/s",
+        lambda source: source.published_per_s,
+        lambda source: source.published_slices_per_s,
+    ),
+    _rate_row(
+        "confirmed/s",
+        lambda source: source.confirmed_per_s,
+        lambda source: source.confirmed_slices_per_s,
+    ),
+    _rate_row(
+        "consumed/s",
+        lambda source: source.consumed_per_s,
+        lambda source: source.consumed_slices_per_s,
+    ),
+    *_latency_rows("confirm", lambda source: source.confirm_ms),
+    *_latency_rows("delivery", lambda source: source.delivery_ms),
     (
         "broker CPU a message, µs",
-        lambda of: None if of.broker_cpu_us is None else f"{of.broker_cpu_us:,.1f}",
-        lambda of: of.broker_cpu_us,
+        lambda source: None if source.broker_cpu_us is None else f"{source.broker_cpu_us:,.1f}",
+        lambda source: source.broker_cpu_us,
     ),
     (
         "broker memory, most",
-        lambda of: None if of.broker_memory_bytes is None else bytes_text(of.broker_memory_bytes),
-        lambda of: of.broker_memory_bytes,
+        lambda source: (
+            None if source.broker_memory_bytes is None else format_bytes(source.broker_memory_bytes)
+        ),
+        lambda source: source.broker_memory_bytes,
     ),
-    ("client CPU a message, µs", lambda of: f"{of.client_cpu_us:,.1f}", None),
-    _count_row("reconnects", lambda of: of.reconnects),
-    _count_row("consumers cancelled", lambda of: of.cancelled),
-    _count_row("refused (basic.nack)", lambda of: of.refused),
-    _count_row("returned (no queue)", lambda of: of.returned),
+    ("client CPU a message, µs", lambda source: f"{source.client_cpu_us:,.1f}", None),
+    _count_row("reconnects", lambda source: source.reconnects),
+    _count_row("consumers cancelled", lambda source: source.cancelled),
+    _count_row("refused (basic.nack)", lambda source: source.refused),
+    _count_row("returned (no queue)", lambda source: source.returned),
     *(
         _verdict_row(label, field)
         for label, field in (
             ("verify: expected messages", "expected"),
             ("came", "received"),
-            *FAULTS,
+            *VERIFICATION_FAULTS,
             ("marked as redelivered", "redelivered"),
             ("of other runs", "foreign"),
         )
@@ -192,10 +212,13 @@ ROWS: Final[tuple[Row, ...]] = (
 )
 
 
-def cells_of(summaries: Sequence[Summary]) -> list[list[str]]:
-    """Return the rows that have anything: label, a cell for each broker, first to second."""
+def table_rows(summaries: Sequence[BrokerSummary]) -> list[list[str]]:
+    """Return the summary table's non-empty rows.
+
+    Each row has a label and one cell per broker, plus their ratio if there are two brokers.
+    """
     rows: list[list[str]] = []
-    for label, text, figure in ROWS:
+    for label, text, figure in SUMMARY_ROWS:
         texts = [text(summary) for summary in summaries]
         if any(one is not None for one in texts):
             cells = [label, *("-" if one is None else one for one in texts)]
@@ -209,28 +232,28 @@ def _ratio(first: float | None, second: float | None) -> str:
     return f"{first / second:.2f}" if first and second else ""
 
 
-def table_of(summaries: Sequence[Summary]) -> Table:
-    """Return the table at the end."""
+def summary_table(summaries: Sequence[BrokerSummary]) -> Table:
+    """Return the final table, with one column per broker."""
     table = Table(box=None, pad_edge=False, padding=(0, 2, 0, 0), header_style="bold")
     table.add_column("", no_wrap=True)
     for summary in summaries:
         table.add_column(summary.broker, justify="right", no_wrap=True)
     if len(summaries) > 1:
         table.add_column("ratio", justify="right", no_wrap=True)
-    for cells in cells_of(summaries):
+    for cells in table_rows(summaries):
         table.add_row(*cells)
     return table
 
 
-def remarks_of(summary: Summary) -> list[str]:
-    """Return what a reader of the table has to know besides."""
+def summary_caveats(summary: BrokerSummary) -> list[str]:
+    """Return the warnings to print below the summary, such as about overloaded clients."""
     remarks: list[str] = []
     if summary.broker_cpu_us is None:
         remarks.append(
             "the broker's CPU and memory use are unknown, because the broker runs on another "
             "machine or under another user account"
         )
-    if summary.client_busiest >= BUSY:
+    if summary.client_busiest >= CLIENT_CPU_SATURATION_THRESHOLD:
         remarks.append(
             f"a client process used {summary.client_busiest:.0%} of a core, so the clients may be "
             "the bottleneck; try a higher number for --processes"
@@ -238,10 +261,10 @@ def remarks_of(summary: Summary) -> list[str]:
     return remarks
 
 
-def verdict_text(verdict: Verdict) -> str:
-    """Return a verdict in a line."""
+def format_verdict(verdict: VerificationResult) -> str:
+    """Describe the result of the verification in one line."""
     if verdict.is_clean:
         return f"all {verdict.expected:,} messages arrived exactly once, complete and in order"
-    counts = [(getattr(verdict, field), label) for label, field in FAULTS]
+    counts = [(getattr(verdict, field), label) for label, field in VERIFICATION_FAULTS]
     found = ", ".join(f"{count:,} {label}" for count, label in counts if count)
     return f"of {verdict.expected:,} expected messages: {found}"

@@ -1,1 +1,1 @@
-"""The commands around tasks: workers, their remote control, their events, a shell."""
+"""The task queue commands: workers, remote control, events and a shell."""

@@ -1,4 +1,4 @@
-"""What the commands about tasks share: the app, names of workers, files of theirs."""
+"""Helpers for the task commands: loading the app, worker names, log and PID files."""
 
 from __future__ import annotations
 
@@ -16,40 +16,46 @@ from typing import NoReturn, TypeVar
 
 import click
 
-from leveret.cli.exits import BadConfiguration, Failure, InternalFailure, NodeUnreachable, NotDone
+from leveret.cli.exits import (
+    BadConfiguration,
+    CommandError,
+    InternalFailure,
+    NodeUnreachable,
+    OperationFailed,
+)
 from leveret.client import ChannelClosed, ClientError, Misuse
 from leveret.node.logs import set_up_logging
 from leveret.tasks import App, install_as_celery, signals
-from leveret.tasks.app.log import ChosenFormatter
+from leveret.tasks.app.loader import find_app
+from leveret.tasks.app.log import ConfiguredFormatter
 from leveret.tasks.exceptions import CeleryError, OperationalError
-from leveret.tasks.finding import find_app
 from leveret.tasks.utils.log import task_logger
 
 F = TypeVar("F", bound=Callable[..., object])
 
 log = logging.getLogger("leveret.tasks")
 
-_OURS = re.compile(r"^<frozen |/importlib/|/leveret/(cli|tasks)/")
-"""Files whose part of a stack says nothing about the project."""
+_INTERNAL_FILES = re.compile(r"^<frozen |/importlib/|/leveret/(cli|tasks)/")
+"""Matches the paths of Leveret's and importlib's files, whose frames are hidden in tracebacks."""
 
 
-def names_in(written: str | None) -> list[str]:
-    """Return names that stand in one option, with commas between and perhaps spaces.
+def split_names(text: str | None) -> list[str]:
+    """Split a comma-separated option value, ignoring spaces and empty items.
 
     Example:
-        >>> names_in(" feeds, celery ,")
+        >>> split_names(" feeds, celery ,")
         ['feeds', 'celery']
     """
-    return [one.strip() for one in (written or "").split(",") if one.strip()]
+    return [one.strip() for one in (text or "").split(",") if one.strip()]
 
 
-AS_CELERY = "leveret.as_celery"
-"""Where a command's context notes `--as-celery`: to read a command line changes nothing yet."""
-LEVELS = {"warn": "warning", "critical": "error", "fatal": "error"}
+AS_CELERY_KEY = "leveret.as_celery"
+"""The click context key for `--as-celery`, which takes effect only when the app is loaded."""
+LOG_LEVEL_ALIASES = {"warn": "warning", "critical": "error", "fatal": "error"}
 
 
 def app_option(command: F) -> F:
-    """Add `-A`, and `-b` for another broker than the app's."""
+    """Add the `-A`, `-b` and `--as-celery` options to a command."""
     command = click.option("-b", "--broker", metavar="URL", help="Another broker than the app's.")(
         command
     )
@@ -57,7 +63,7 @@ def app_option(command: F) -> F:
         "--as-celery",
         is_flag=True,
         expose_value=False,
-        callback=lambda context, _option, wanted: context.meta.update({AS_CELERY: wanted}),
+        callback=lambda context, _option, wanted: context.meta.update({AS_CELERY_KEY: wanted}),
         help="Run a Celery project unchanged: `import celery` imports Leveret.",
     )(command)
     return click.option(
@@ -69,24 +75,24 @@ def app_option(command: F) -> F:
     )(command)
 
 
-def before_command(name: str) -> str | None:
-    """Return an option that stands before the command, as in `leveret -A proj worker`."""
+def root_option(name: str) -> str | None:
+    """Return an option given before the subcommand, as in `leveret -A proj worker`."""
     found: str | None = click.get_current_context().find_root().params.get(name)
     return found
 
 
-def app_of(app_name: str | None, broker: str | None = None) -> App:
-    """Return the app that the options name, before the command or behind it.
+def load_app(app_name: str | None, broker: str | None = None) -> App:
+    """Import the app that `-A` names. The option may come before or after the subcommand.
 
     Raises:
-        BadConfiguration: there is none.
+        BadConfiguration: the app can't be found or imported.
     """
-    app_name = (app_name or before_command("app") or "").strip() or None
-    broker = broker or before_command("broker")
+    app_name = (app_name or root_option("app") or "").strip() or None
+    broker = broker or root_option("broker")
     bound = click.get_current_context().find_object(App)
-    if click.get_current_context().meta.get(AS_CELERY):
+    if click.get_current_context().meta.get(AS_CELERY_KEY):
         install_as_celery()
-    with of_the_project():
+    with translate_project_errors():
         app = find_app(app_name) if bound is None or app_name else bound
         if broker:
             app.conf.broker_url = broker
@@ -94,54 +100,54 @@ def app_of(app_name: str | None, broker: str | None = None) -> App:
 
 
 def with_app(command: Callable[..., None]) -> Callable[..., None]:
-    """Add the options of `app_option`, and give the command the app that they name."""
+    """Add the options `-A`, `-b` and `--as-celery` to a command, and pass it the loaded app."""
 
     @app_option
     @wraps(command)
     def run(app_name: str | None, broker: str | None, **options: object) -> None:
-        command(app_of(app_name, broker), **options)
+        command(load_app(app_name, broker), **options)
 
     return run
 
 
 @contextmanager
-def of_the_project() -> Iterator[None]:
-    """Tell what is wrong in the project's own modules, without our part of the stack."""
+def translate_project_errors() -> Iterator[None]:
+    """Convert errors in the user's modules to `BadConfiguration`, hiding our stack frames."""
     try:
         yield
     except CeleryError as error:
         raise BadConfiguration(str(error)) from error
     except Exception as error:
-        told = traceback.TracebackException.from_exception(error)
-        frames = [frame for frame in told.stack if not _OURS.search(frame.filename)]
-        told.stack = traceback.StackSummary.from_list(frames)
-        text = "".join(told.format(chain=False)).rstrip()
+        details = traceback.TracebackException.from_exception(error)
+        frames = [frame for frame in details.stack if not _INTERNAL_FILES.search(frame.filename)]
+        details.stack = traceback.StackSummary.from_list(frames)
+        text = "".join(details.format(chain=False)).rstrip()
         raise BadConfiguration(f"the project cannot be imported\n{text}") from error
 
 
 @contextmanager
-def in_words() -> Iterator[None]:
-    """Turn what ends a command about tasks into a text that says what to do."""
+def translate_task_errors() -> Iterator[None]:
+    """Convert exceptions from a task command into command errors that say what to do."""
     try:
         yield
     except (click.ClickException, BrokenPipeError):
         raise
     except BaseExceptionGroup as group:
-        # A handler of the program's own does not want the start, `| head` has read enough, or
-        # Ctrl-C came before somebody listened for it.
+        # Re-raise deliberate exits. They occur if one of the app's signal handlers refuses to
+        # start, if `| head` closes the pipe, or if Ctrl-C comes before our handler is installed.
         wanted = (SystemExit, BrokenPipeError, KeyboardInterrupt)
         exits: BaseException | None = group.subgroup(wanted)
         while isinstance(exits, BaseExceptionGroup):
             exits = exits.exceptions[0]
         if exits is not None:
             raise exits from None
-        _tell(group)
-    except Exception as error:  # noqa: BLE001 - it is told
-        _tell(error)
+        _raise_command_error(group)
+    except Exception as error:  # noqa: BLE001 - reported by `_raise_command_error`
+        _raise_command_error(error)
 
 
-def _tell(error: BaseException) -> NoReturn:
-    failure = _failure_of(error)
+def _raise_command_error(error: BaseException) -> NoReturn:
+    failure = _to_command_error(error)
     if failure is None:
         log.critical(
             "the command failed because of an error in Leveret; please report the stack trace",
@@ -154,35 +160,38 @@ def _tell(error: BaseException) -> NoReturn:
     raise failure from error
 
 
-def _failure_of(error: BaseException) -> Failure | None:
-    """Why a command ended, in words; None for what is a bug."""
+def _to_command_error(error: BaseException) -> CommandError | None:
+    """Convert a known error to a `CommandError`; return None if it is a bug."""
     if isinstance(error, BaseExceptionGroup):
-        return next((found for one in error.exceptions if (found := _failure_of(one))), None)
-    if isinstance(error, ImportError):  # of a class that a setting or an option names
+        return next((found for one in error.exceptions if (found := _to_command_error(one))), None)
+    if isinstance(error, ImportError):  # a class named in a setting or option is missing
         return BadConfiguration(str(error))
     cause = error.__cause__ if isinstance(error, OperationalError) else error
     if isinstance(cause, ChannelClosed | Misuse):
-        return NotDone(str(error))  # the broker is there, and says why not
+        return OperationFailed(str(error))  # the broker is reachable, and gave a reason
     if isinstance(error, OperationalError | ClientError):
         return NodeUnreachable(
             f"{error}\nCheck that the broker is running, and that its URL is correct: it is "
             "`broker` of the app, or the option -b"
         )
-    return NotDone(str(error)) if isinstance(error, CeleryError) else None
+    return OperationFailed(str(error)) if isinstance(error, CeleryError) else None
 
 
-def worker_name(written: str | None) -> str:
-    """Return the full name of a worker: `%h` is the host, `%n` the name, `%d` its domain."""
+def worker_name(text: str | None) -> str:
+    """Expand a worker's name: `%h` is the full host name, `%n` its first part, `%d` its domain."""
     host = socket.gethostname()
     name, _, domain = host.partition(".")
-    written = written or "celery@%h"
+    text = text or "celery@%h"
     for sign, value in (("%h", host), ("%n", name), ("%d", domain)):
-        written = written.replace(sign, value)
-    return written if "@" in written else f"{written}@{host}"
+        text = text.replace(sign, value)
+    return text if "@" in text else f"{text}@{host}"
 
 
-def worker_file(pattern: str | None, worker: str) -> Path | None:
-    """Return a file of a worker: `%n` is its name, `%h` its host, `%p` both; `%I` is nothing."""
+def expand_worker_path(pattern: str | None, worker: str) -> Path | None:
+    """Expand the placeholders in the path of a worker's file, and create the file's folder.
+
+    `%n` is the worker's name, `%h` its host and `%p` both. `%I` is removed.
+    """
     if pattern is None:
         return None
     name, _, host = worker.partition("@")
@@ -200,31 +209,31 @@ def worker_file(pattern: str | None, worker: str) -> Path | None:
     return path
 
 
-def log_to(level: str, file: Path | None, app: App | None = None) -> None:
-    """Set up the log of a worker: a file, or standard error; unless the program does."""
+def set_up_worker_logging(level: str, file: Path | None, app: App | None = None) -> None:
+    """Log to `file` or stderr, unless the app handles the `setup_logging` signal."""
     wanted = level.strip().lower()
-    wanted = LEVELS.get(wanted, wanted)
+    wanted = LOG_LEVEL_ALIASES.get(wanted, wanted)
     if wanted not in {"debug", "info", "warning", "error"}:
         raise BadConfiguration(f"-l must be debug, info, warning or error, not {level!r}")
     stream = file.open("a", buffering=1) if file is not None else None
-    said = {
+    signal_arguments = {
         "loglevel": getattr(logging, wanted.upper()),
         "logfile": str(file) if file is not None else None,
         "format": None,
         "colorize": False,
     }
-    if not signals.setup_logging.send(**said):
+    if not signals.setup_logging.send(**signal_arguments):
         set_up_logging(wanted, stream=stream)
         if app is not None:
             handler = logging.getLogger().handlers[0]
-            with of_the_project():  # this reads its configuration
+            with translate_project_errors():  # reading `app.conf` imports the project's settings
                 if app.conf.worker_log_format or app.conf.worker_task_log_format:
                     ours = handler.formatter or logging.Formatter()
-                    handler.setFormatter(ChosenFormatter(app.conf, ours))
+                    handler.setFormatter(ConfiguredFormatter(app.conf, ours))
         logging.getLogger("asyncio").setLevel(logging.WARNING)
-        signals.after_setup_logger.send(logger=logging.getLogger(), **said)
-        signals.after_setup_task_logger.send(logger=task_logger, **said)
+        signals.after_setup_logger.send(logger=logging.getLogger(), **signal_arguments)
+        signals.after_setup_task_logger.send(logger=task_logger, **signal_arguments)
     if stream is not None:
-        # What tasks print belongs there, too.
+        # Redirect the tasks' output to the log file, too.
         os.dup2(stream.fileno(), sys.stdout.fileno())
         os.dup2(stream.fileno(), sys.stderr.fileno())

@@ -1,4 +1,4 @@
-"""Commands that ask workers, or tell them what to do; they work with workers of Celery, too."""
+"""The commands that inspect and control Leveret or Celery workers, and that call tasks."""
 
 from __future__ import annotations
 
@@ -10,18 +10,18 @@ from typing import Any, TypeVar
 
 import click
 
-from leveret.cli.exits import BadConfiguration, NotDone
-from leveret.cli.say import say
-from leveret.cli.tasks.app import app_of, app_option, in_words, names_in, with_app
+from leveret.cli.exits import BadConfiguration, OperationFailed
+from leveret.cli.output import echo_escaped
+from leveret.cli.tasks.app import app_option, load_app, split_names, translate_task_errors, with_app
 from leveret.tasks import App
 from leveret.tasks.routing import Queues
-from leveret.tasks.worker.control import VERBS
+from leveret.tasks.worker.control import COMMANDS
 
 T = TypeVar("T")
 
-NOBODY = 69
-"""Exit code when no worker answers, as Celery's."""
-ASKING = frozenset(
+NO_WORKERS_EXIT_CODE = 69
+"""The exit code if no worker replies; the same as Celery's."""
+INSPECT_COMMANDS = frozenset(
     [
         "ping",
         "active",
@@ -37,7 +37,7 @@ ASKING = frozenset(
         "report",
     ]
 )
-ARGUMENTS: dict[str, tuple[str, ...]] = {
+COMMAND_ARGUMENTS: dict[str, tuple[str, ...]] = {
     "revoke": ("task_id",),
     "terminate": ("signal", "task_id"),
     "revoke_by_stamped_headers": ("name=value",),
@@ -52,28 +52,31 @@ ARGUMENTS: dict[str, tuple[str, ...]] = {
     "registered": ("attribute",),
     "conf": ("with_defaults",),
 }
-"""What stands behind a command on the command line, in Celery's order; the first one is needed."""
-WITHOUT = frozenset(["pool_grow", "pool_shrink", "registered", "conf"])
-"""Commands that need none of them."""
-SEVERAL = {
+"""The positional arguments of each remote-control command, in Celery's order.
+
+The first argument is usually required."""
+COMMANDS_WITH_OPTIONAL_ARGUMENTS = frozenset(["pool_grow", "pool_shrink", "registered", "conf"])
+VARIADIC_ARGUMENTS = {
     "query_task": "ids",
     "registered": "taskinfoitems",
     "revoke": "task_id",
     "revoke_by_stamped_headers": "headers",
     "terminate": "task_id",
 }
-"""Commands with as many arguments as one likes, and what workers call them."""
-LIKENESS = 0.8
-"""How like a command a word is that must be a slip; others may be known to the workers alone."""
+"""Maps each command that takes any number of arguments to the keyword under which they are sent."""
+TYPO_SIMILARITY = 0.8
+"""An unknown command that is at least this similar to a known one is reported as a typo.
+
+Other unknown commands are sent, because they may be the app's custom commands."""
 
 
-class NoWorkers(NotDone):
+class NoWorkers(OperationFailed):
     """No worker answered in time."""
 
-    exit_code = NOBODY
+    exit_code = NO_WORKERS_EXIT_CODE
 
 
-def _options(command: Callable[..., None]) -> Callable[..., None]:
+def _broadcast_options(command: Callable[..., None]) -> Callable[..., None]:
     command = click.option("-j", "--json", "as_json", is_flag=True, help="Print JSON.")(command)
     command = click.option("-d", "--destination", metavar="A,B", help="Ask only these workers.")(
         command
@@ -86,9 +89,9 @@ def _options(command: Callable[..., None]) -> Callable[..., None]:
 list_option = click.option("--list", "lists", is_flag=True, help="List the commands.")
 
 
-def _ask(
-    verb: str,
-    words: tuple[str, ...],
+def _broadcast(
+    command_name: str,
+    arguments: tuple[str, ...],
     *,
     app_name: str | None,
     broker: str | None,
@@ -96,86 +99,92 @@ def _ask(
     timeout: float,
     as_json: bool,
 ) -> None:
-    """Have workers do something, and show their answers. The options are those of the commands."""
-    app = app_of(app_name, broker)
-    near = difflib.get_close_matches(verb, VERBS, 1, LIKENESS)
-    if near and verb not in VERBS:
-        raise BadConfiguration(f"there is no command {verb!r}: did you mean {near[0]!r}?")
-    names = ARGUMENTS.get(verb, ())
-    usage = " ".join([verb, *map(str.upper, names)])
-    if len(words) > len(names) and verb not in SEVERAL:
+    """Send a remote-control command to the workers, and print their replies."""
+    app = load_app(app_name, broker)
+    similar = difflib.get_close_matches(command_name, COMMANDS, 1, TYPO_SIMILARITY)
+    if similar and command_name not in COMMANDS:
+        raise BadConfiguration(
+            f"there is no command {command_name!r}: did you mean {similar[0]!r}?"
+        )
+    names = COMMAND_ARGUMENTS.get(command_name, ())
+    usage = " ".join([command_name, *map(str.upper, names)])
+    if len(arguments) > len(names) and command_name not in VARIADIC_ARGUMENTS:
         raise BadConfiguration(f"too many arguments; the usage is: {usage}")
-    if names and not words and verb not in WITHOUT:
+    if names and not arguments and command_name not in COMMANDS_WITH_OPTIONAL_ARGUMENTS:
         raise BadConfiguration(f"an argument is missing; the usage is: {usage}")
-    said: dict[str, Any] = dict(zip(names, words, strict=False))
-    if verb in SEVERAL:
-        said = {SEVERAL[verb]: words}
-    if verb == "conf" and words:
-        said["with_defaults"] = words[0].lower() not in {"false", "no", "0"}
+    given: dict[str, Any] = dict(zip(names, arguments, strict=False))
+    if command_name in VARIADIC_ARGUMENTS:
+        given = {VARIADIC_ARGUMENTS[command_name]: arguments}
+    if command_name == "conf" and arguments:
+        given["with_defaults"] = arguments[0].lower() not in {"false", "no", "0"}
     for name in ("n", "hard", "soft"):
-        if name in said:
+        if name in given:
             try:
-                said[name] = float(said[name]) if name != "n" else int(said[name])
+                given[name] = float(given[name]) if name != "n" else int(given[name])
             except ValueError:
                 raise BadConfiguration(
-                    f"the argument {name.upper()} must be a number, not {said[name]!r}. The usage "
+                    f"the argument {name.upper()} must be a number, not {given[name]!r}. The usage "
                     f"is: {usage}"
                 ) from None
-    with in_words():
-        if verb == "revoke_by_stamped_headers":
-            answers = app.control.revoke_by_stamped_headers(
-                words,
-                names_in(destination) or None,
+    with translate_task_errors():
+        if command_name == "revoke_by_stamped_headers":
+            replies = app.control.revoke_by_stamped_headers(
+                arguments,
+                split_names(destination) or None,
                 reply=True,
                 timeout=timeout,
             )
-        elif verb in {"revoke", "terminate"}:
-            by, ids = _signal_of(words) if verb == "terminate" else ("SIGTERM", words)
-            answers = app.control.revoke(
+        elif command_name in {"revoke", "terminate"}:
+            signal_name, ids = (
+                _split_signal(arguments) if command_name == "terminate" else ("SIGTERM", arguments)
+            )
+            replies = app.control.revoke(
                 ids,
-                names_in(destination) or None,
-                terminate=verb == "terminate",
-                signal=by,
+                split_names(destination) or None,
+                terminate=command_name == "terminate",
+                signal=signal_name,
                 reply=True,
                 timeout=timeout,
             )
         else:
-            answers = app.control.broadcast(
-                verb,
-                said,
-                destination=names_in(destination) or None,
-                reply=verb != "shutdown",
+            replies = app.control.broadcast(
+                command_name,
+                given,
+                destination=split_names(destination) or None,
+                reply=command_name != "shutdown",
                 timeout=timeout,
             )
-    if verb != "shutdown":
-        _show({name: value for one in answers for name, value in one.items()}, as_json=as_json)
+    if command_name != "shutdown":
+        _print_replies(
+            {name: value for one in replies for name, value in one.items()}, as_json=as_json
+        )
 
 
-def _signal_of(words: tuple[str, ...]) -> tuple[str, tuple[str, ...]]:
-    """Return the signal that Celery wants before the ids of tasks, and the ids.
+def _split_signal(arguments: tuple[str, ...]) -> tuple[str, tuple[str, ...]]:
+    """Split the arguments of `terminate` into the optional signal and the task IDs.
 
     Example:
-        >>> _signal_of(("kill", "7")), _signal_of(("7",))
+        >>> _split_signal(("kill", "7")), _split_signal(("7",))
         (('SIGKILL', ('7',)), ('SIGTERM', ('7',)))
     """
-    name = f"SIG{words[0].strip().upper().removeprefix('SIG')}"
+    name = f"SIG{arguments[0].strip().upper().removeprefix('SIG')}"
     if name not in signal.Signals.__members__:
-        return "SIGTERM", words
-    if not words[1:]:
+        return "SIGTERM", arguments
+    if not arguments[1:]:
         raise BadConfiguration("the ID of the task is missing: write `terminate SIGNAL TASK_ID`")
-    return name, words[1:]
+    return name, arguments[1:]
 
 
-def _show(answers: dict[str, Any], *, as_json: bool) -> None:
+def _print_replies(replies: dict[str, Any], *, as_json: bool) -> None:
     if as_json:
-        click.echo(json.dumps(answers, indent=2, default=str))
+        click.echo(json.dumps(replies, indent=2, default=str))
         return
-    if not answers:
+    if not replies:
         raise NoWorkers(
             "no worker answered: check that one is running on the same broker, or wait longer"
             " with -t"
         )
-    for name, value in sorted(answers.items()):
+    for name, value in sorted(replies.items()):
         text = value.get("ok", value.get("error")) if isinstance(value, dict) else None
         if text is None:
             rows = value if isinstance(value, list) else [value]
@@ -183,17 +192,17 @@ def _show(answers: dict[str, Any], *, as_json: bool) -> None:
                 f"    * {one if isinstance(one, str) else json.dumps(one, default=str)}"
                 for one in rows
             )
-            say(f"->  {name}:\n{text or '    - empty -'}")
+            echo_escaped(f"->  {name}:\n{text or '    - empty -'}")
         else:
-            say(f"->  {name}: {'OK' if text == 'pong' else text}")
-    click.echo(f"\n{len(answers)} nodes online.")
+            echo_escaped(f"->  {name}: {'OK' if text == 'pong' else text}")
+    click.echo(f"\n{len(replies)} nodes online.")
 
 
-def _listing(verbs: list[str]) -> str:
+def _command_listing(command_names: list[str]) -> str:
     rows = [
-        f"  {name} {' '.join(ARGUMENTS.get(name, ())).upper()}".ljust(44)
-        + (VERBS[name].__doc__ or "")
-        for name in verbs
+        f"  {name} {' '.join(COMMAND_ARGUMENTS.get(name, ())).upper()}".ljust(44)
+        + (COMMANDS[name].__doc__ or "")
+        for name in command_names
     ]
     return "\n".join(rows)
 
@@ -203,23 +212,23 @@ def _listing(verbs: list[str]) -> str:
 @click.argument("verb", metavar="COMMAND", required=False)
 @click.argument("words", metavar="…", nargs=-1)
 @list_option
-@_options
+@_broadcast_options
 def inspect(
     verb: str | None,
     words: tuple[str, ...],
     *,
     lists: bool,
-    **options: Any,  # noqa: ANN401 - `_ask` names them
+    **options: Any,  # noqa: ANN401 - passed on to `_broadcast`
 ) -> None:
     """Ask workers about their state. Without a command, list the commands."""
     if verb is None or lists:
-        click.echo(_listing(sorted(ASKING)))
-    elif verb in VERBS and verb not in ASKING:
+        click.echo(_command_listing(sorted(INSPECT_COMMANDS)))
+    elif verb in COMMANDS and verb not in INSPECT_COMMANDS:
         raise BadConfiguration(
             f"{verb!r} is a control command, not an inspect command; use `leveret control {verb}`"
         )
     else:
-        _ask(verb, words, **options)
+        _broadcast(verb, words, **options)
 
 
 @click.command("control")
@@ -227,7 +236,7 @@ def inspect(
 @click.argument("verb", metavar="COMMAND", required=False)
 @click.argument("words", metavar="…", nargs=-1)
 @list_option
-@_options
+@_broadcast_options
 def control_command(
     verb: str | None,
     words: tuple[str, ...],
@@ -237,28 +246,28 @@ def control_command(
 ) -> None:
     """Change what workers do. Without a command, list the commands."""
     if verb is None or lists:
-        click.echo(_listing(sorted(set(VERBS) - ASKING - {"hello"})))
+        click.echo(_command_listing(sorted(set(COMMANDS) - INSPECT_COMMANDS - {"hello"})))
     else:
-        _ask(verb, words, **options)
+        _broadcast(verb, words, **options)
 
 
 @click.command("status")
 @app_option
-@_options
+@_broadcast_options
 def status_command(**options: Any) -> None:  # noqa: ANN401
     """Show which workers are online."""
-    _ask("ping", (), **options)
+    _broadcast("ping", (), **options)
 
 
-def _json(text: str | None, kind: type[T], option: str) -> T:
+def _parse_json_option(text: str | None, expected_type: type[T], option: str) -> T:
     if text is None:
-        return kind()
+        return expected_type()
     try:
         value = json.loads(text.removeprefix("\ufeff"))
     except ValueError as error:
         raise BadConfiguration(f"{option} must be JSON, such as '[2, 2]': {error}") from error
-    if not isinstance(value, kind):
-        json_type = "array" if kind is list else "object"
+    if not isinstance(value, expected_type):
+        json_type = "array" if expected_type is list else "object"
         raise BadConfiguration(f"{option} must be a JSON {json_type}")
     return value
 
@@ -297,18 +306,21 @@ def call(
     **options: object,
 ) -> None:
     """Call a task by its name, and print its ID."""
-    from datetime import datetime  # noqa: PLC0415 - here alone
+    from datetime import datetime  # noqa: PLC0415 - only needed here
 
-    args, kwargs = _json(arguments, list, "--args"), _json(named, dict, "--kwargs")
-    for option, said in (("eta", eta), ("expires", expires)):
+    args, kwargs = (
+        _parse_json_option(arguments, list, "--args"),
+        _parse_json_option(named, dict, "--kwargs"),
+    )
+    for option, given in (("eta", eta), ("expires", expires)):
         try:
-            if said is not None and option == "expires" and said.replace(".", "", 1).isdecimal():
-                options[option] = float(said)
-            elif said is not None:
-                options[option] = datetime.fromisoformat(said)
+            if given is not None and option == "expires" and given.replace(".", "", 1).isdecimal():
+                options[option] = float(given)
+            elif given is not None:
+                options[option] = datetime.fromisoformat(given)
         except ValueError as error:
             raise BadConfiguration(f"--{option}: {error}") from error
-    with in_words():
+    with translate_task_errors():
         try:
             result = app.send_task(name, args, kwargs, **options)
         except (TypeError, ValueError) as error:
@@ -317,7 +329,7 @@ def call(
         if wait:
             value = result.get(propagate=False)
             if isinstance(value, BaseException):
-                raise NotDone(f"the task failed: {type(value).__name__}: {value}")
+                raise OperationFailed(f"the task failed: {type(value).__name__}: {value}")
             click.echo(json.dumps(value, default=str))
 
 
@@ -336,20 +348,22 @@ def result(
     **_: object,
 ) -> None:
     """Show the states of a task, and its result, until `result_expires`."""
-    with in_words():
+    with translate_task_errors():
         found = app.AsyncResult(task_id)
         if wait:
             found.get(propagate=False)
         if not found.exists():
-            raise NotDone(
+            raise OperationFailed(
                 f"nothing is known about task {task_id}: either the task is still waiting, or its "
                 "result has expired (result_expires), or it never existed"
             )
         for state, at in found.history:
-            say(f"{at.astimezone():%Y-%m-%d %H:%M:%S}  {state}")
-        say(repr(found.result) if found.failed() else json.dumps(found.result, default=str))
+            echo_escaped(f"{at.astimezone():%Y-%m-%d %H:%M:%S}  {state}")
+        echo_escaped(
+            repr(found.result) if found.failed() else json.dumps(found.result, default=str)
+        )
         if traceback and found.traceback:
-            say(found.traceback)
+            echo_escaped(found.traceback)
 
 
 @click.command()
@@ -366,13 +380,13 @@ def purge(
 ) -> None:
     """Delete all waiting tasks."""
     if queues:
-        app.routes.queues = Queues({name: app.routes.queue(name) for name in names_in(queues)})
-    for name in names_in(exclude_queues):
+        app.routes.queues = Queues({name: app.routes.queue(name) for name in split_names(queues)})
+    for name in split_names(exclude_queues):
         app.routes.queues.pop(name, None)
     names = ", ".join(app.routes.queues)
     if not force:
         click.confirm(f"Delete all messages of {names}? This cannot be undone", abort=True)
-    with in_words():
+    with translate_task_errors():
         count = app.control.purge()
     click.echo(f"Purged {count} messages from {len(app.routes.queues)} known task queues.")
 
@@ -381,4 +395,4 @@ def purge(
 @with_app
 def report(app: App) -> None:
     """Print versions and settings for a bug report, without secrets."""
-    say(app.bugreport())
+    echo_escaped(app.bugreport())

@@ -1,4 +1,4 @@
-"""Workers and schedulers in the background: their files, their user, and how they get there."""
+"""Runs workers and schedulers as daemons: detached, with a PID file, or as another user."""
 # ruff: noqa: TID251 - it waits for a process, without a loop
 
 from __future__ import annotations
@@ -16,19 +16,19 @@ from typing import Final, TypeVar
 
 import click
 
-from leveret.cli.exits import BadConfiguration, DataUnusable, NotDone
-from leveret.cli.tasks.app import worker_file
+from leveret.cli.exits import BadConfiguration, DataUnusable, OperationFailed
+from leveret.cli.tasks.app import expand_worker_path
 
 F = TypeVar("F", bound=Callable[..., object])
 
-UP_WITHIN_S: Final = 30.0
-"""How long a worker in the background may take to begin."""
-ALIVE_S: Final = 1.0
-"""How long one that has no file for its id is watched."""
+START_TIMEOUT_S: Final = 30.0
+"""Timeout for a detached worker to write its PID file."""
+NO_PIDFILE_WAIT_S: Final = 1.0
+"""Without `--pidfile`, how long to wait after detaching to see whether the worker fails at once."""
 
 
 def daemon_options(command: F) -> F:
-    """Add the options that `start_daemon` obeys."""
+    """Add `--detach`, `--pidfile`, `--uid` and the other options that `start_daemon` reads."""
     for option in (
         click.option(
             "--executable", metavar="FILE", help="With --detach: use another Python program."
@@ -52,24 +52,27 @@ def daemon_options(command: F) -> F:
 
 
 def start_daemon(name: str) -> tuple[Path | None, Path | None]:
-    """Become the user that the options name, and go to the background if they say so.
+    """Switch user and detach, as the options say. Return the paths of the PID and log files.
 
-    Returns the files for the process's id and for the log. name: of the worker.
+    name: the worker's name, for placeholders in the paths.
     """
-    said = click.get_current_context().params
-    _become(said["uid"], said["gid"], said["umask"])
-    pid_path, log_path = worker_file(said["pidfile"], name), worker_file(said["logfile"], name)
-    if said["detach"]:
-        _detach(said["executable"] or sys.executable, pid_path, log_path)
+    options = click.get_current_context().params
+    _drop_privileges(options["uid"], options["gid"], options["umask"])
+    pid_path, log_path = (
+        expand_worker_path(options["pidfile"], name),
+        expand_worker_path(options["logfile"], name),
+    )
+    if options["detach"]:
+        _detach(options["executable"] or sys.executable, pid_path, log_path)
         click.get_current_context().exit()
     return pid_path, log_path
 
 
-def _become(user: str | None, group: str | None, umask: str | None) -> None:
-    """Give up the rights of who started us. Both may be a name or a number.
+def _drop_privileges(user: str | None, group: str | None, umask: str | None) -> None:
+    """Switch to a user and a group, each given by name or number, and set the umask.
 
     Raises:
-        BadConfiguration: there is no such user or group, or it takes root to become one.
+        BadConfiguration: the user or group doesn't exist, or this process isn't root.
     """
     try:
         if umask is not None:
@@ -86,7 +89,9 @@ def _become(user: str | None, group: str | None, umask: str | None) -> None:
             gid = entry.pw_gid
         uid = os.getuid() if entry is None else entry.pw_uid
         if (uid, gid) == (os.getuid(), os.getgid()):
-            return  # as when the worker in the background reads the same options
+            # Nothing has to change, for example in a detached child that gets the same options
+            # again.
+            return
         if entry is not None:
             os.initgroups(entry.pw_name, gid)
         os.setgid(gid)
@@ -100,12 +105,15 @@ def _become(user: str | None, group: str | None, umask: str | None) -> None:
 
 
 @contextlib.contextmanager
-def held_by(path: Path | None, pid: int) -> Iterator[None]:
-    """Have a file hold the id of a process; refuse if another one that lives has it."""
+def pid_file(path: Path | None, pid: int) -> Iterator[None]:
+    """Write a PID file for the duration of the block.
+
+    Raise DataUnusable if the file names another process that is still running.
+    """
     if path is None:
         yield
         return
-    other = pid_in(path)
+    other = read_live_pid(path)
     if other is not None and other != pid:
         raise DataUnusable(
             f"process {other} is using the file {path}. Stop that process, or choose another "
@@ -118,40 +126,40 @@ def held_by(path: Path | None, pid: int) -> Iterator[None]:
         path.unlink(missing_ok=True)
 
 
-def pid_in(path: Path) -> int | None:
-    """Return the process in a file if it lives."""
+def read_live_pid(path: Path) -> int | None:
+    """Return the PID in a file, or None if the file is invalid or the process is dead."""
     try:
         pid = int(path.read_text().strip())
         os.kill(pid, 0)
     except PermissionError:
-        return pid  # another user's
+        return pid  # the process belongs to another user
     except (OSError, ValueError):
         return None
     return pid
 
 
 def _detach(python: str, pid_path: Path | None, log_path: Path | None) -> None:
-    """Start the same command line again without a terminal, and see it run.
+    """Run the same command line in a new session, and wait until it has started.
 
     Raises:
-        NotDone: it ended at once.
+        OperationFailed: the new process exited during start-up.
     """
     arguments = [one for one in sys.argv[1:] if one not in {"-D", "--detach"}]
     with (log_path or Path(os.devnull)).open("ab") as output:
-        started = subprocess.Popen(  # noqa: S603 - what was typed
+        started = subprocess.Popen(  # noqa: S603 - the user's own command
             [python, "-m", "leveret.cli.main", *arguments],
             stdin=subprocess.DEVNULL,
             stdout=output,
             stderr=output,
             start_new_session=True,
         )
-    deadline = time.monotonic() + (ALIVE_S if pid_path is None else UP_WITHIN_S)
-    while time.monotonic() < deadline and (pid_path is None or pid_in(pid_path) is None):
+    deadline = time.monotonic() + (NO_PIDFILE_WAIT_S if pid_path is None else START_TIMEOUT_S)
+    while time.monotonic() < deadline and (pid_path is None or read_live_pid(pid_path) is None):
         if started.poll() is not None:
-            said = log_path.read_text(errors="replace").strip() if log_path is not None else ""
-            raise NotDone(
-                said.splitlines()[-1]
-                if said
+            log_text = log_path.read_text(errors="replace").strip() if log_path is not None else ""
+            raise OperationFailed(
+                log_text.splitlines()[-1]
+                if log_text
                 else "the worker ended; to see why, write its log to a file with -f FILE"
             )
         time.sleep(0.05)

@@ -1,4 +1,4 @@
-"""`leveret events`: workers and their tasks as they go, as a live view or as lines."""
+"""`leveret events`, which shows workers and their tasks in a live view or as lines."""
 
 from __future__ import annotations
 
@@ -16,18 +16,30 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from leveret.cli.figures import short_count
+from leveret.cli.formatting import format_short_count
 from leveret.cli.local.terminal import pressed_keys
-from leveret.cli.tasks.app import in_words, log_to, of_the_project, with_app
-from leveret.cli.tasks.daemon import daemon_options, held_by, start_daemon
+from leveret.cli.tasks.app import (
+    set_up_worker_logging,
+    translate_project_errors,
+    translate_task_errors,
+    with_app,
+)
+from leveret.cli.tasks.daemon import daemon_options, pid_file, start_daemon
 from leveret.client import connect
-from leveret.node.visible import visible
+from leveret.node.escaping import escape_invisible
 from leveret.tasks import App, states
-from leveret.tasks.configuration import named
-from leveret.tasks.events import QUEUE, State, Task, events_in, is_number, queue_name
+from leveret.tasks.config.configuration import import_by_name
+from leveret.tasks.events import (
+    MONITOR_QUEUE_OPTIONS,
+    State,
+    Task,
+    is_plausible_number,
+    monitor_queue_name,
+    parse_events,
+)
 from leveret.tasks.events.snapshot import evcam
 
-REFRESH_S: Final = 0.25
+REFRESH_INTERVAL_S: Final = 0.25
 _COLORS: Final = {
     states.SUCCESS: "green",
     states.FAILURE: "red",
@@ -37,12 +49,14 @@ _COLORS: Final = {
     states.RECEIVED: "dim",
     states.PENDING: "dim",
 }
-_RESTING: Final = {states.PENDING, states.RECEIVED, states.REJECTED} | states.READY_STATES
-"""States of tasks that do not run."""
-WIDE: Final = 120
-"""Columns of a terminal from which there is room for ids."""
-_BAR: Final = 12
-"""Characters of a bar of progress."""
+_NOT_RUNNING_STATES: Final = {
+    states.PENDING,
+    states.RECEIVED,
+    states.REJECTED,
+} | states.READY_STATES
+WIDE_TERMINAL_COLUMNS: Final = 120
+"""The minimum terminal width for showing task IDs."""
+_PROGRESS_BAR_WIDTH: Final = 12
 
 
 @click.command()
@@ -58,7 +72,8 @@ _BAR: Final = 12
     metavar="S",
     help="With --camera: seconds between two calls [1].",
 )
-@click.option("-r", "--maxrate", hidden=True)  # this and the rest are Celery's
+# This option and the next exist for Celery compatibility.
+@click.option("-r", "--maxrate", hidden=True)
 @click.option("-l", "--loglevel", hidden=True)
 @click.option(
     "-E", "--enable", is_flag=True, help="First make the workers send events about their tasks."
@@ -81,166 +96,171 @@ def events(
     """
     pid_path, log_path = start_daemon("events")
     if log_path is not None:
-        log_to("info", log_path)
-    # Ctrl-C is how to end it.
-    with suppress(KeyboardInterrupt), held_by(pid_path, os.getpid()), in_words():
+        set_up_worker_logging("info", log_path)
+    # Ctrl-C is the normal way to stop this command.
+    with suppress(KeyboardInterrupt), pid_file(pid_path, os.getpid()), translate_task_errors():
         if enable:
             app.control.enable_events()
         if camera:
-            with of_the_project():
-                chosen = named(camera)
+            with translate_project_errors():
+                chosen = import_by_name(camera)
             evcam(chosen, freq=frequency, app=app)
             return
         is_live = not dump and not as_json and sys.stdout.isatty()
-        watching = View(app) if is_live else Lines(as_json=as_json)
-        trio.run(_watch, app, watching)
+        display = LiveEventView(app) if is_live else EventPrinter(as_json=as_json)
+        trio.run(_consume_events, app, display)
 
 
-async def _watch(app: App, watching: View | Lines) -> None:
+async def _consume_events(app: App, display: LiveEventView | EventPrinter) -> None:
     async with (
         connect(app.broker_urls(), name="leveret events") as connection,
         connection.channel() as channel,
     ):
         exchange = app.conf.event_exchange
         await channel.declare_exchange(exchange, "topic")
-        name = queue_name()
-        await channel.declare_queue(name, **QUEUE)
+        name = monitor_queue_name()
+        await channel.declare_queue(name, **MONITOR_QUEUE_OPTIONS)
         await channel.bind_queue(name, exchange, "#")
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(watching.run, nursery.cancel_scope)
+            nursery.start_soon(display.run, nursery.cancel_scope)
             async for message in channel.consume(name, no_ack=True):
-                for event in events_in(message.body):
-                    watching.event(event)
+                for event in parse_events(message.body):
+                    display.on_event(event)
 
 
-class Lines:
-    """Prints each event."""
+class EventPrinter:
+    """Prints each event as one line."""
 
     def __init__(self, *, as_json: bool) -> None:
         self._as_json = as_json
         self._state = State()
 
     async def run(self, scope: trio.CancelScope) -> None:
-        """There is nothing to do between events."""
+        """Do nothing, because lines are printed only when events arrive."""
 
-    def event(self, event: dict[str, Any]) -> None:
+    def on_event(self, event: dict[str, Any]) -> None:
         """Print an event."""
         if self._as_json:
             click.echo(json.dumps(event))
             return
         self._state.event(event)
-        click.echo(line_of(event, self._state.tasks.get(str(event.get("uuid")))))
+        click.echo(format_event(event, self._state.tasks.get(str(event.get("uuid")))))
 
 
-def line_of(event: dict[str, Any], task: Task | None) -> str:
-    """Return an event as a line: when, who, what, and what it says beside."""
+def format_event(event: dict[str, Any], task: Task | None) -> str:
+    """Format an event as a line: its time, worker, type and other fields."""
     shown = {"type", "hostname", "timestamp", "uuid", "name", "utcoffset", "pid", "clock"}
-    said = [f"{key}={value}" for key, value in event.items() if key not in shown and value]
+    details = [f"{key}={value}" for key, value in event.items() if key not in shown and value]
     what = event["type"].replace("-", " ")
     if task is not None:
         what += f": {task.name or 'a task'}[{task.uuid}]"
-    when = _time(event.get("timestamp"), "%Y-%m-%d %H:%M:%S.%f")
-    return visible(" ".join([when, str(event.get("hostname")), what, *said]))
+    when = _format_time(event.get("timestamp"), "%Y-%m-%d %H:%M:%S.%f")
+    return escape_invisible(" ".join([when, str(event.get("hostname")), what, *details]))
 
 
-def _time(at: object, form: str) -> str:
+def _format_time(timestamp: object, time_format: str) -> str:
     try:
-        return datetime.fromtimestamp(at).astimezone().strftime(form)  # type: ignore[arg-type]
-    except (TypeError, ValueError, OverflowError, OSError):  # anybody may write events
+        return datetime.fromtimestamp(timestamp).astimezone().strftime(time_format)  # type: ignore[arg-type]
+    # Any client can send events, so the timestamp may be invalid.
+    except (TypeError, ValueError, OverflowError, OSError):
         return "?"
 
 
-class View:
-    """The live view: workers above, the latest tasks below, as many as the terminal has lines."""
+class LiveEventView:
+    """A full-screen view of the workers and the latest tasks."""
 
     def __init__(self, app: App) -> None:
         self._app = app
         self._state = State()
-        self._failures_alone = False
+        self._only_failures = False
 
-    def event(self, event: dict[str, Any]) -> None:
-        """Take an event; it is seen with the next picture."""
+    def on_event(self, event: dict[str, Any]) -> None:
+        """Record an event; it is shown at the next refresh."""
         self._state.event(event)
 
     async def run(self, scope: trio.CancelScope) -> None:
-        """Draw until somebody quits."""
+        """Redraw the view periodically, until the user quits."""
         with Live(
             self, console=Console(markup=False, highlight=False), screen=True, auto_refresh=False
         ) as live:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._obey, scope)
+                nursery.start_soon(self._handle_keys, scope)
                 while True:
                     live.refresh()
-                    await trio.sleep(REFRESH_S)
+                    await trio.sleep(REFRESH_INTERVAL_S)
 
-    async def _obey(self, scope: trio.CancelScope) -> None:
+    async def _handle_keys(self, scope: trio.CancelScope) -> None:
         async with aclosing(pressed_keys()) as keys:
             async for key in keys:
                 if key == "f":
-                    self._failures_alone = not self._failures_alone
+                    self._only_failures = not self._only_failures
                 elif key == "q":
                     scope.cancel()
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
-        workers = self._workers()
+        workers = self._workers_table()
         height = (options.height or console.height) - workers.row_count - 6
         yield Group(
-            workers, Text(), self._counts(), self._tasks(height, options.max_width), self._hint()
+            workers,
+            Text(),
+            self._counts_line(),
+            self._tasks_table(height, options.max_width),
+            self._hint_line(),
         )
 
-    def _workers(self) -> Table:
-        table = _table("worker", "state", "runs", "done", "load", "software")
+    def _workers_table(self) -> Table:
+        table = _new_table("worker", "state", "runs", "done", "load", "software")
         for worker in sorted(self._state.workers.values(), key=lambda one: one.hostname):
             state = ("online", "green") if worker.alive else ("offline", "red")
             table.add_row(
-                visible(worker.hostname),
+                escape_invisible(worker.hostname),
                 Text(*state),
-                _shown(worker.active),
-                _shown(worker.processed),
-                visible(" ".join(str(load) for load in worker.loadavg or ())),
-                visible(f"{worker.sw_ident or ''} {worker.sw_ver or ''}"),
+                _format_count(worker.active),
+                _format_count(worker.processed),
+                escape_invisible(" ".join(str(load) for load in worker.loadavg or ())),
+                escape_invisible(f"{worker.sw_ident or ''} {worker.sw_ver or ''}"),
             )
         return table
 
-    def _counts(self) -> Text:
+    def _counts_line(self) -> Text:
         counts = self._state.counts
-        told = [
-            f"{short_count(counts[f'task-{what}'])} {what}"
+        items = [
+            f"{format_short_count(counts[f'task-{what}'])} {what}"
             for what in ("received", "succeeded", "failed", "retried", "revoked")
         ]
-        return Text(f"{self._app.main or 'tasks'}: {', '.join(told)}", style="bold")
+        return Text(f"{self._app.main or 'tasks'}: {', '.join(items)}", style="bold")
 
-    def _chosen(self) -> list[Task]:
-        """The tasks in the order in which they are shown: those that run, then the latest."""
+    def _tasks_to_show(self) -> list[Task]:
+        """Return the tasks in display order: running tasks first, then the latest."""
         tasks = [task for _, task in self._state.tasks_by_timestamp()]
-        if self._failures_alone:
+        if self._only_failures:
             return [task for task in tasks if task.state in {states.FAILURE, states.RETRY}]
-        return sorted(tasks, key=lambda task: task.state in _RESTING)
+        return sorted(tasks, key=lambda task: task.state in _NOT_RUNNING_STATES)
 
-    def _tasks(self, height: int, width: int) -> Table:
-        has_ids = width >= WIDE
-        table = _table("time", "state", "task", *(["id"] if has_ids else []), "worker", "s", "")
-        for task in self._chosen()[: max(height - 1, 0)]:
+    def _tasks_table(self, height: int, width: int) -> Table:
+        has_ids = width >= WIDE_TERMINAL_COLUMNS
+        table = _new_table("time", "state", "task", *(["id"] if has_ids else []), "worker", "s", "")
+        for task in self._tasks_to_show()[: max(height - 1, 0)]:
             table.add_row(
-                _time(task.timestamp, "%H:%M:%S"),
-                Text(visible(task.state), style=_COLORS.get(task.state, "cyan")),
-                visible(task.name or "?"),
-                *([visible(task.uuid)] if has_ids else []),
-                visible(task.worker.hostname) if task.worker is not None else "",
+                _format_time(task.timestamp, "%H:%M:%S"),
+                Text(escape_invisible(task.state), style=_COLORS.get(task.state, "cyan")),
+                escape_invisible(task.name or "?"),
+                *([escape_invisible(task.uuid)] if has_ids else []),
+                escape_invisible(task.worker.hostname) if task.worker is not None else "",
                 f"{task.runtime:.2f}" if task.runtime is not None else "",
-                told_of(task),
+                task_details(task),
             )
         return table
 
-    def _hint(self) -> Text:
+    def _hint_line(self) -> Text:
         if not self._state.tasks:
             return Text(
                 "No tasks yet. To make workers send events, start this command with -E", "yellow"
             )
-        return Text(f"f {'all tasks' if self._failures_alone else 'only failures'}   q quit", "dim")
+        return Text(f"f {'all tasks' if self._only_failures else 'only failures'}   q quit", "dim")
 
 
-def _table(*titles: str) -> Table:
+def _new_table(*titles: str) -> Table:
     table = Table(box=None, padding=(0, 2, 0, 0), pad_edge=False, header_style="bold")
     for title in titles:
         table.add_column(
@@ -252,29 +272,31 @@ def _table(*titles: str) -> Table:
     return table
 
 
-def _shown(count: int | None) -> str:
-    return "" if count is None else short_count(count)
+def _format_count(count: int | None) -> str:
+    return "" if count is None else format_short_count(count)
 
 
-def told_of(task: Task) -> Text:
-    """Return what is worth knowing of a task: its value, its error, or how far it is.
+def task_details(task: Task) -> Text:
+    """Return a task's result, error, progress or arguments, whichever applies.
 
     Example:
-        >>> told_of(Task("1", state="PROGRESS", progress={"current": 3, "total": 6})).plain
+        >>> task_details(Task("1", state="PROGRESS", progress={"current": 3, "total": 6})).plain
         '██████░░░░░░ 3 of 6'
     """
     if task.state == states.SUCCESS:
-        return Text(visible(task.result or ""))
+        return Text(escape_invisible(task.result or ""))
     if task.exception and task.state in states.EXCEPTION_STATES:
-        return Text(visible(task.exception), style="red")
+        return Text(escape_invisible(task.exception), style="red")
     if not task.progress:
-        return Text(visible(f"{task.args or ''} {task.kwargs or ''}"), style="dim")
-    told = dict(task.progress)
-    done = told.pop("current", told.pop("done", None))
-    whole = told.pop("total", told.pop("of", None))
-    rest = visible(" ".join(f"{key}={value}" for key, value in told.items()))
-    if not is_number(done) or not is_number(whole) or whole <= 0:
-        parts = [visible(str(done))] if done is not None else []
+        return Text(escape_invisible(f"{task.args or ''} {task.kwargs or ''}"), style="dim")
+    items = dict(task.progress)
+    done = items.pop("current", items.pop("done", None))
+    total = items.pop("total", items.pop("of", None))
+    rest = escape_invisible(" ".join(f"{key}={value}" for key, value in items.items()))
+    if not is_plausible_number(done) or not is_plausible_number(total) or total <= 0:
+        parts = [escape_invisible(str(done))] if done is not None else []
         return Text(" ".join([*parts, rest]))
-    full = round(_BAR * min(max(done / whole, 0), 1))
-    return Text(f"{'█' * full}{'░' * (_BAR - full)} {done:g} of {whole:g} {rest}".rstrip())
+    full = round(_PROGRESS_BAR_WIDTH * min(max(done / total, 0), 1))
+    return Text(
+        f"{'█' * full}{'░' * (_PROGRESS_BAR_WIDTH - full)} {done:g} of {total:g} {rest}".rstrip()
+    )

@@ -1,4 +1,4 @@
-"""Commands that show an app to its programmer: a shell with its tasks, its queues."""
+"""`leveret shell` and `leveret list`, which let a developer explore an app."""
 
 from __future__ import annotations
 
@@ -9,14 +9,15 @@ from typing import Any
 
 import click
 
-from leveret.cli.say import say
-from leveret.cli.tasks.app import in_words, of_the_project, with_app
+from leveret.cli.output import echo_escaped
+from leveret.cli.tasks.app import translate_project_errors, translate_task_errors, with_app
 from leveret.tasks import App, AsyncResult, chain, chord, group, signature
 
 
-def names_of(app: App, *, with_tasks: bool = True) -> dict[str, Any]:
-    """Return what a shell knows by name: the app, what makes workflows, and its tasks."""
-    # Of two with the same last part, the app's own one: those of other apps came after it.
+def shell_namespace(app: App, *, with_tasks: bool = True) -> dict[str, Any]:
+    """Return the shell's variables: the app, the canvas functions and the tasks."""
+    # If two tasks have the same short name, the app's own task wins, because it was registered
+    # first.
     tasks = {
         name.rpartition(".")[2]: app.tasks[name]
         for name in reversed(app.tasks)
@@ -34,12 +35,12 @@ def names_of(app: App, *, with_tasks: bool = True) -> dict[str, Any]:
 @click.option("-T", "--without-tasks", is_flag=True, help="Do not define the tasks as variables.")
 def shell(app: App, wanted: str | None, *, without_tasks: bool) -> None:
     """Open a Python shell with the app and its tasks: add.delay(2, 2).get(timeout=10)."""
-    with of_the_project():
+    with translate_project_errors():
         app.import_modules()
     app.set_current()
-    names = names_of(app, with_tasks=not without_tasks)
+    names = shell_namespace(app, with_tasks=not without_tasks)
     if wanted is None:
-        # What is installed, where somebody types.
+        # Prefer an installed enhanced shell, if the session is interactive.
         found = [one for one in ("IPython", "bpython") if importlib.util.find_spec(one)]
         wanted = found[0] if found and sys.stdin.isatty() else ""
     if wanted and importlib.util.find_spec(wanted) is None:
@@ -47,7 +48,7 @@ def shell(app: App, wanted: str | None, *, without_tasks: bool) -> None:
             f"the shell {wanted} is not installed. To install it, run: pip install {wanted.lower()}"
         )
     banner = f"{app!r}: {', '.join(sorted(names))}"
-    with in_words():
+    with translate_task_errors():
         if wanted == "IPython":
             click.echo(banner)
             importlib.import_module("IPython").start_ipython(argv=[], user_ns=names)
@@ -61,9 +62,9 @@ def shell(app: App, wanted: str | None, *, without_tasks: bool) -> None:
 @click.command("list")
 @with_app
 @click.argument("what", type=click.Choice(["bindings"]))
-def list_command(app: App, what: str) -> None:  # noqa: ARG001 - there is but one
+def list_command(app: App, what: str) -> None:  # noqa: ARG001 - there is only one choice
     """List the bindings of an app's queues. `leveret ctl list_bindings` lists all bindings."""
-    with of_the_project():
+    with translate_project_errors():
         app.import_modules()
         queues = list(app.routes.queues.values())
     rows = [("Queue", "Exchange", "Routing Key"), ("-" * 16, "-" * 16, "-" * 16)]
@@ -71,4 +72,4 @@ def list_command(app: App, what: str) -> None:  # noqa: ARG001 - there is but on
         (one.name, one.exchange.name if one.exchange else "", one.routing_key) for one in queues
     ]
     for queue, exchange, key in rows:
-        say(f"{queue:<28} {exchange:<28} {key}")
+        echo_escaped(f"{queue:<28} {exchange:<28} {key}")

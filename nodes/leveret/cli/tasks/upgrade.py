@@ -1,4 +1,4 @@
-"""Commands for a move: `leveret migrate` moves tasks, `leveret upgrade` renames old settings."""
+"""`leveret migrate` moves tasks between brokers, and `leveret upgrade` renames old settings."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ from pathlib import Path
 
 import click
 
-from leveret.cli.tasks.app import in_words, names_in, with_app
+from leveret.cli.tasks.app import split_names, translate_task_errors, with_app
 from leveret.client import NotFound
 from leveret.client.blocking import connect
 from leveret.tasks import App
-from leveret.tasks.endpoint.link import declare
+from leveret.tasks.config.settings import canonical_name
+from leveret.tasks.endpoint.blocking_transport import declare_bound_queue
 from leveret.tasks.endpoint.urls import broker_urls
-from leveret.tasks.settings import known_name
 
 
 @click.command()
@@ -51,21 +51,22 @@ def migrate(
     \b
     Example:
       leveret -A proj migrate -a amqp://old.example// amqp://127.0.0.1//
-    """  # noqa: D301 - click's mark for lines that are kept as they are
-    wanted, count = names_in(tasks), 0
+    """  # noqa: D301 - click's marker against rewrapping
+    wanted, count = split_names(tasks), 0
     with (
-        in_words(),
+        translate_task_errors(),
         connect(broker_urls(source), name="leveret migrate") as old,
         connect(broker_urls(destination), name="leveret migrate") as new,
         new.channel() as writing,
     ):
-        for name in names_in(queues) or list(app.routes.queues):
-            with old.channel() as reading:  # which returns what isn't acknowledged
+        for name in split_names(queues) or list(app.routes.queues):
+            # Closing the channel requeues unacknowledged messages.
+            with old.channel() as reading:
                 try:
                     reading.declare_queue(name, passive=True)
                 except NotFound:
                     continue
-                declare(writing, app.routes.queue(name))
+                declare_bound_queue(writing, app.routes.queue(name))
                 prefetch = 100 if ack_messages else 0
                 wait_s = float("inf") if forever else timeout
                 with reading.consume(name, prefetch=prefetch, timeout_s=wait_s) as found:
@@ -96,7 +97,7 @@ def settings(filename: Path, *, django: bool, compat: bool, no_backup: bool) -> 
     before = filename.read_text(encoding="utf-8")
 
     def renamed(found: re.Match[str]) -> str:
-        name = known_name(found[0])
+        name = canonical_name(found[0])
         if name is None or found[0] == name:
             return found[0]
         return f"CELERY_{name.upper()}" if django or compat else name

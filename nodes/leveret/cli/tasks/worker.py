@@ -1,4 +1,4 @@
-"""`leveret worker` and `leveret beat`: what runs tasks, and what sends those that are periodic."""
+"""`leveret worker`, which runs tasks, and `leveret beat`, which sends periodic tasks."""
 
 from __future__ import annotations
 
@@ -13,36 +13,36 @@ from pathlib import Path
 import click
 import trio
 
+from leveret.cli.autoreload import run_with_reload
 from leveret.cli.exits import BadConfiguration
-from leveret.cli.reloading import run_again
-from leveret.cli.say import say
+from leveret.cli.output import echo_escaped
 from leveret.cli.tasks.app import (
-    app_of,
     app_option,
-    before_command,
-    in_words,
-    log_to,
-    names_in,
-    of_the_project,
+    load_app,
+    root_option,
+    set_up_worker_logging,
+    split_names,
+    translate_project_errors,
+    translate_task_errors,
     worker_name,
 )
-from leveret.cli.tasks.daemon import daemon_options, held_by, start_daemon
-from leveret.cli.tasks.parent import Child, with_parent
+from leveret.cli.tasks.daemon import daemon_options, pid_file, start_daemon
+from leveret.cli.tasks.supervisor import SupervisedProcess, fork_supervised
 from leveret.client import connect
 from leveret.node.version import version
 from leveret.tasks import App, signals
-from leveret.tasks.app import ALSO, URLS
+from leveret.tasks.app import INCLUDE_ENV_VARIABLE, URL_ENV_VARIABLES
+from leveret.tasks.app.loader import import_path_of
 from leveret.tasks.beat import Beat
-from leveret.tasks.endpoint.native import patient
-from leveret.tasks.endpoint.urls import DJANGO_DB, broker_urls, check_backend, store_of
-from leveret.tasks.finding import place_of
+from leveret.tasks.endpoint.trio_transport import connect_with_retry
+from leveret.tasks.endpoint.urls import DJANGO_DB, broker_urls, external_backend, results_enabled
 from leveret.tasks.worker import Worker
+from leveret.tasks.worker.autoscale import parse_bounds
 from leveret.tasks.worker.pools import PROCESSES, THREADS
-from leveret.tasks.worker.scaling import bounds
 
 log = logging.getLogger("leveret.tasks")
 
-POOLS = {
+POOL_TYPES = {
     "threads": THREADS,
     "gevent": THREADS,
     "eventlet": THREADS,
@@ -51,31 +51,35 @@ POOLS = {
     "prefork": PROCESSES,
     "custom": THREADS,
 }
-"""Pools by our names, and by Celery's."""
+"""Maps each pool name of Leveret or Celery to the pool type that implements it."""
 
 
-UNKNOWN = "leveret.unknown_option"
-"""Where a command's context keeps the error for an option that the app may define."""
+UNKNOWN_OPTION_KEY = "leveret.unknown_option"
+"""The click context key that stores an unknown-option error until the app is loaded.
+
+The app may define the option in its `user_options`."""
 
 
 class _WorkerCommand(click.Command):
-    """Leaves unknown options to the app, which is imported later."""
+    """A click command that tolerates unknown options, because the app may define them later."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         try:
             return super().parse_args(ctx, list(args))
         except click.NoSuchOption as error:
-            ctx.meta[UNKNOWN] = error
+            ctx.meta[UNKNOWN_OPTION_KEY] = error
             ctx.ignore_unknown_options = ctx.allow_extra_args = True
             return super().parse_args(ctx, args)
 
 
-def _app_and_options(app_name: str | None, broker: str | None) -> tuple[App, dict[str, object]]:
-    """Return the app, and the values of the options in its `user_options`."""
+def _load_app_and_user_options(
+    app_name: str | None, broker: str | None
+) -> tuple[App, dict[str, object]]:
+    """Load the app, and parse the command-line options that it adds through `user_options`."""
     context = click.get_current_context()
-    unknown = context.meta.get(UNKNOWN)
+    unknown = context.meta.get(UNKNOWN_OPTION_KEY)
     try:
-        app = app_of(app_name, broker)
+        app = load_app(app_name, broker)
     except BadConfiguration as error:
         raise unknown or error from None
     own = [*app.user_options["worker"], *app.user_options["preload"]]
@@ -131,7 +135,7 @@ def _app_and_options(app_name: str | None, broker: str | None) -> tuple[App, dic
 @click.option(
     "-P",
     "--pool",
-    type=click.Choice(sorted(POOLS)),
+    type=click.Choice(sorted(POOL_TYPES)),
     help="Run functions in threads or in processes [the setting worker_pool, or threads].",
 )
 @click.option("-I", "--include", metavar="M,N", help="Also import these modules.")
@@ -214,55 +218,55 @@ def worker(
       leveret worker -A proj
       leveret worker -A proj -Q feeds,celery -c 20 -B
       leveret worker -A proj -n w1@%h --pidfile run/%n.pid --logfile log/%n.log --detach
-    """  # noqa: D301 - click's mark for lines that are kept as they are
+    """  # noqa: D301 - click's marker against rewrapping
     if workdir:
         os.chdir(workdir)
     name = worker_name(hostname)
     pid_path, log_path = start_daemon(name)
-    broker = broker or before_command("broker")
+    broker = broker or root_option("broker")
     if reload:
-        trio.run(run_again, [one for one in sys.orig_argv if one != "--reload"], Path.cwd())
+        trio.run(run_with_reload, [one for one in sys.orig_argv if one != "--reload"], Path.cwd())
         return
-    child = with_parent()
-    app, own_options = _app_and_options(app_name, broker)
-    # Processes that it starts import the app anew.
-    os.environ.update({URLS["broker_url"]: broker} if broker else {})
-    log_to(loglevel, log_path, app)
-    if include:  # its processes import them, too
-        os.environ[ALSO] = include
-    _configure(app, settings)
+    child = fork_supervised()
+    app, own_options = _load_app_and_user_options(app_name, broker)
+    # Child processes import the app again, so pass the broker through the environment.
+    os.environ.update({URL_ENV_VARIABLES["broker_url"]: broker} if broker else {})
+    set_up_worker_logging(loglevel, log_path, app)
+    if include:  # child processes must import these modules, too
+        os.environ[INCLUDE_ENV_VARIABLE] = include
+    _apply_options(app, settings)
     pid = os.getpid() if child is None else os.getppid()
-    with held_by(pid_path, pid), in_words():
-        with of_the_project():
+    with pid_file(pid_path, pid), translate_task_errors():
+        with translate_project_errors():
             app.import_modules()
         if purge:
             click.echo(f"{app.control.purge()} messages deleted")
         options = {**click.get_current_context().params, **own_options}
         signals.celeryd_init.send(name, instance=None, conf=app.conf, options=options)
-        pool = pool or _pool_of(app)
-        wanted = names_in(queues) or None
+        pool = pool or _configured_pool(app)
+        wanted = split_names(queues) or None
         if exclude_queues:
-            wanted = [one for one in app.routes.queues if one not in names_in(exclude_queues)]
-        made = Worker(
+            wanted = [one for one in app.routes.queues if one not in split_names(exclude_queues)]
+        instance = Worker(
             app,
             queues=wanted,
             concurrency=1 if pool == "solo" else concurrency,
-            autoscale=_bounds(autoscale),
+            autoscale=_parse_autoscale(autoscale),
             hostname=name,
             beat=beat,
             events=task_events or None,
             heartbeats=heartbeat_interval or not without_heartbeat,
-            pool=POOLS[pool],
-            app_name=place_of(app, app_name or before_command("app")),
+            pool=POOL_TYPES[pool],
+            app_name=import_path_of(app, app_name or root_option("app")),
             pid=pid,
-            record=None if child is None else child.record,
-            lost=None if child is None else child.lost,
+            record=None if child is None else child.crash_journal,
+            lost=None if child is None else child.crash_report,
         )
-        made.options = own_options
-        signals.celeryd_after_setup.send(name, instance=made, conf=app.conf)
-        say(_banner(made, pool=pool, beat=beat))
-        _warn(app, pool=pool)
-        trio.run(until_signalled, made.stop, made.run, child)
+        instance.options = own_options
+        signals.celeryd_after_setup.send(name, instance=instance, conf=app.conf)
+        echo_escaped(_worker_banner(instance, pool=pool, beat=beat))
+        _warn_about_settings(app, pool=pool)
+        trio.run(run_until_signalled, instance.stop, instance.run, child)
     log.info("worker %s has stopped", name)
 
 
@@ -298,51 +302,55 @@ def beat_command(
     another one takes over if it fails.
     """
     pid_path, log_path = start_daemon("beat")
-    app = app_of(app_name, broker)
-    log_to(loglevel, log_path, app)
-    _configure(app, settings)
-    with held_by(pid_path, os.getpid()), in_words():
-        with of_the_project():
+    app = load_app(app_name, broker)
+    set_up_worker_logging(loglevel, log_path, app)
+    _apply_options(app, settings)
+    with pid_file(pid_path, os.getpid()), translate_task_errors():
+        with translate_project_errors():
             app.import_modules()
-        broker_urls(app.conf.broker_url)  # refuses `memory://`, which no worker could reach
+        # This rejects `memory://`, which no worker could reach.
+        broker_urls(app.conf.broker_url)
         beat = Beat(app)
         for entry in beat.entries if beat.service is None else ():
-            say(f"  {entry.name}: {entry.task} {entry.schedule!r}")
+            echo_escaped(f"  {entry.name}: {entry.task} {entry.schedule!r}")
         if beat.service is not None:
             click.echo(f"  periodic tasks are read from {app.conf.beat_scheduler}")
         elif not beat.entries:
             click.echo(
                 "  there are no periodic tasks: set beat_schedule, or call add_periodic_task"
             )
-        for name in app.conf.without_effect():
+        for name in app.conf.ignored_settings():
             log.warning("the setting %s has no effect in Leveret", name)
         signals.beat_init.send(beat)
-        trio.run(until_signalled, None, partial(_run_beat, app, beat))
+        trio.run(run_until_signalled, None, partial(_run_beat, app, beat))
 
 
 async def _run_beat(app: App, scheduler: Beat) -> None:
-    connect_to = patient() if app.conf.broker_connection_retry_on_startup else connect
+    connect_to = connect_with_retry() if app.conf.broker_connection_retry_on_startup else connect
     async with app.open(name="beat", connect_to=connect_to) as link:
         await scheduler.run(link)
 
 
-async def until_signalled(
-    stop: Callable[[], None] | None,
+async def run_until_signalled(
+    warm_shutdown: Callable[[], None] | None,
     run: Callable[[], Awaitable[None]],
-    child: Child | None = None,
+    child: SupervisedProcess | None = None,
 ) -> None:
-    """Run until the end, or until a signal ends it: the first one in order, the second at once.
+    """Run `run` until it returns or is stopped by signals.
 
-    child: its parent gets the signals.
+    The first signal calls `warm_shutdown`. A second signal, or SIGQUIT, cancels `run`. If
+    `warm_shutdown` is None, the first signal already cancels.
+
+    child: if given, signals are received from the supervising parent process.
     """
     async with trio.open_nursery() as nursery:
 
         async def listen(task_status: trio.TaskStatus[None]) -> None:
-            warm = stop
+            warm = warm_shutdown
             with (
                 trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM, signal.SIGQUIT)
                 if child is None
-                else child.signals()
+                else child.open_signal_receiver()
             ) as numbers:
                 task_status.started()
                 async for number in numbers:
@@ -361,7 +369,7 @@ async def until_signalled(
         nursery.cancel_scope.cancel()
 
 
-SETTINGS = {
+OPTION_SETTINGS = {
     "max_tasks_per_child": "worker_max_tasks_per_child",
     "max_memory_per_child": "worker_max_memory_per_child",
     "prefetch_multiplier": "worker_prefetch_multiplier",
@@ -371,52 +379,53 @@ SETTINGS = {
     "schedule": "beat_schedule_filename",
     "max_interval": "beat_max_loop_interval",
 }
-"""Options that stand for settings."""
+"""The app setting that each command-line option overrides."""
 
 
-def _configure(app: App, options: Mapping[str, object]) -> None:
-    """Have the command line go before the app's settings."""
-    for option, setting in SETTINGS.items():
+def _apply_options(app: App, options: Mapping[str, object]) -> None:
+    """Override the app's settings with the command-line options."""
+    for option, setting in OPTION_SETTINGS.items():
         if options.get(option) is not None:
             app.conf[setting] = options[option]
 
 
-def _pool_of(app: App) -> str:
-    """Return the pool that the setting `worker_pool` names. A class counts as "custom"."""
-    written = str(app.conf.worker_pool or "threads").strip().lower()
-    return written if written in POOLS else "custom"
+def _configured_pool(app: App) -> str:
+    """Return the pool name from the setting `worker_pool`, or "custom" if it isn't a known name."""
+    text = str(app.conf.worker_pool or "threads").strip().lower()
+    return text if text in POOL_TYPES else "custom"
 
 
-def _bounds(written: str | None) -> tuple[int, int] | None:
-    """Return what stands behind --autoscale: the most tasks at a time, and the fewest."""
-    return None if written is None else bounds(*written.split(",", 1))
+def _parse_autoscale(text: str | None) -> tuple[int, int] | None:
+    """Parse the value of --autoscale into the maximum and minimum concurrency."""
+    return None if text is None else parse_bounds(*text.split(",", 1))
 
 
-def _banner(made: Worker, *, pool: str, beat: bool) -> str:
-    """What a worker tells when it starts."""
-    app = made.app
+def _worker_banner(instance: Worker, *, pool: str, beat: bool) -> str:
+    """Return the banner that a worker prints at start-up."""
+    app = instance.app
     table = app.conf.table(with_defaults=True)
     names = [name for name in app.tasks.names() if not name.startswith("celery.")]
     names += [f"{name} (workflow)" for name in sorted(app.workflows)]
     broker = table["broker_url"] or "amqp://localhost//"
-    results = "kept in the broker" if check_backend(app.conf.result_backend) else "not kept"
+    results = "kept in the broker" if results_enabled(app.conf.result_backend) else "not kept"
     rows = [
         ("app", app.main or "default"),
         ("broker", str(broker)),
         ("results", str(results)),
-        ("concurrency", f"{made.concurrency} ({pool})"),
+        ("concurrency", f"{instance.concurrency} ({pool})"),
         ("periodic", "sent by this worker, too (-B)" if beat else "not sent here (-B)"),
-        ("queues", ", ".join(queue.name for queue in made.queues)),
+        ("queues", ", ".join(queue.name for queue in instance.queues)),
         ("tasks", "\n               ".join(names) or "none: import their modules (include=…)"),
     ]
     lines = "".join(f"\n  {name:<12} {value}" for name, value in rows)
-    return f"Leveret {version()}, worker {made.hostname}, process {made.pid}{lines}\n"
+    return f"Leveret {version()}, worker {instance.hostname}, process {instance.pid}{lines}\n"
 
 
-def _warn(app: App, *, pool: str) -> None:
-    """Tell of settings that do not do what somebody expects of them."""
-    broker_urls(app.conf.broker_url)  # refuses `memory://`, which no other process could reach
-    store = store_of(app.conf.result_backend)
+def _warn_about_settings(app: App, *, pool: str) -> None:
+    """Log a warning for each setting that has no effect in Leveret."""
+    # This rejects `memory://`, which no other process could reach.
+    broker_urls(app.conf.broker_url)
+    store = external_backend(app.conf.result_backend)
     if store is not None:
         if store == DJANGO_DB:
             log.info(
@@ -427,14 +436,14 @@ def _warn(app: App, *, pool: str) -> None:
             log.info(
                 "result_backend=%s has no effect, because results are stored in the broker", store
             )
-    for name in app.conf.without_effect():
+    for name in app.conf.ignored_settings():
         log.warning("the setting %s has no effect in Leveret", name)
     if pool == "custom":
         log.warning(
             "a custom pool has no effect in Leveret. The worker uses threads for ordinary tasks, "
             "and an event loop for async tasks"
         )
-    if POOLS[pool] == THREADS:
+    if POOL_TYPES[pool] == THREADS:
         for name in ("worker_max_tasks_per_child", "worker_max_memory_per_child"):
             if app.conf[name]:
                 log.warning(

@@ -1,4 +1,7 @@
-"""`leveret check-workflows`: replays all open runs on the code in this folder, and does no step."""
+"""`leveret check-workflows`, which replays open workflow runs against the local code.
+
+The replay executes no steps.
+"""
 
 from __future__ import annotations
 
@@ -15,23 +18,23 @@ from urllib.request import Request, urlopen
 import click
 import msgspec
 
-from leveret.cli.ask import ANSWER_WITHIN_S, ask_once
-from leveret.cli.exits import NodeUnreachable, NotDone, PromiseBroken
-from leveret.cli.find import find_node
-from leveret.cli.say import say
-from leveret.cli.tasks.app import of_the_project, with_app
+from leveret.cli.control_client import REPLY_TIMEOUT_S, call_node_blocking
+from leveret.cli.exits import NodeUnreachable, OperationFailed, VerificationFailed
+from leveret.cli.node_discovery import find_node
+from leveret.cli.output import echo_escaped
+from leveret.cli.tasks.app import translate_project_errors, with_app
 from leveret.client.address import parse_url
 from leveret.histories.history import History
 from leveret.histories.records import Record
 from leveret.management.operations.operation import Operation
-from leveret.management.operations.workflows.reading import read_history
-from leveret.management.operations.workflows.runs import OPEN, list_runs
-from leveret.node.visible import visible
+from leveret.management.operations.workflows.history import read_history
+from leveret.management.operations.workflows.runs import OPEN_STATE, list_runs
+from leveret.node.escaping import escape_invisible
 from leveret.tasks import App
 
-Ask = Callable[..., Any]
-"""Runs an operation on a node, with the arguments as keywords."""
-SHOWN_MAX: Final = 20
+OperationCaller = Callable[..., Any]
+"""A function that calls a management operation on a node, over HTTP or the control socket."""
+PROBLEMS_SHOWN_MAX: Final = 20
 
 
 @click.command("check-workflows")
@@ -55,48 +58,60 @@ def check_workflows(app: App, url: str | None, data_dir: Path | None) -> None:
     exit code 1 if a run would be paused. Without --url and --data-dir, it finds a node as
     `leveret ctl` does.
     """
-    with of_the_project():
+    with translate_project_errors():
         app.import_modules()
         vhost = parse_url(app.broker_urls()[0]).login.vhost
-    ask: Ask = partial(_by_http, url.strip()) if url else _by_socket(data_dir)
+    call: OperationCaller = (
+        partial(_call_over_http, url.strip()) if url else _socket_caller(data_dir)
+    )
     checked, broken, unknown = 0, 0, set[str]()
-    for run in ask(list_runs, vhost=vhost, state=OPEN, count=0):
+    for run in call(list_runs, vhost=vhost, state=OPEN_STATE, count=0):
         workflow = app.workflows.get(run.workflow)
         if workflow is None:
             unknown.add(run.workflow)
             continue
-        problem = workflow.misfit(History(_records(ask, vhost, run.workflow, run.run)), run.run)
+        problem = workflow.misfit(
+            History(_read_history_records(call, vhost, run.workflow, run.run)), run.run
+        )
         checked += 1
         broken += problem is not None
-        if problem is not None and broken <= SHOWN_MAX:
-            say(visible(f"{run.workflow} {run.run}: {problem.splitlines()[0]}"))
+        if problem is not None and broken <= PROBLEMS_SHOWN_MAX:
+            echo_escaped(escape_invisible(f"{run.workflow} {run.run}: {problem.splitlines()[0]}"))
     for name in sorted(unknown):
-        say(visible(f"{name} has open runs, but this app has no workflow with that name"))
+        echo_escaped(
+            escape_invisible(f"{name} has open runs, but this app has no workflow with that name")
+        )
     if broken:
-        raise PromiseBroken(
+        raise VerificationFailed(
             f"your new code is incompatible with {broken} of the {checked} unfinished workflow "
             "runs, so deploying it would pause them. Use flow.version() to keep the old code for "
             "these runs"
         )
-    say(f"This code can continue all open runs: {checked} checked.")
+    echo_escaped(f"This code can continue all open runs: {checked} checked.")
 
 
-def _records(ask: Ask, vhost: str, workflow: str, run: str) -> Iterator[Record]:
+def _read_history_records(
+    call: OperationCaller, vhost: str, workflow: str, run_id: str
+) -> Iterator[Record]:
     first = 1
-    while page := ask(read_history, vhost=vhost, workflow=workflow, run=run, first=first):
-        yield from (stored.record() for stored in page)
+    while page := call(read_history, vhost=vhost, workflow=workflow, run=run_id, first=first):
+        yield from (stored.to_record() for stored in page)
         first = page[-1].sequence + 1
 
 
-def _by_socket(data_dir: Path | None) -> Ask:
-    folder = find_node(data_dir, None, is_any_member=True)
-    return lambda operation, **told: ask_once(folder, operation.name, operation.reply, **told)
+def _socket_caller(data_dir: Path | None) -> OperationCaller:
+    folder = find_node(data_dir, None, accepts_any_member=True)
+    return lambda operation, **arguments: call_node_blocking(
+        folder, operation.name, operation.reply, **arguments
+    )
 
 
-def _by_http(url: str, operation: Operation[..., Any], **arguments: object) -> object:
-    place = operation.variants[0].http[0].removeprefix("GET ")
-    path = place.format_map({name: quote(str(one), safe="") for name, one in arguments.items()})
-    query = urlencode({name: one for name, one in arguments.items() if f"{{{name}}}" not in place})
+def _call_over_http(url: str, operation: Operation[..., Any], **arguments: object) -> object:
+    endpoint = operation.variants[0].http[0].removeprefix("GET ")
+    path = endpoint.format_map({name: quote(str(one), safe="") for name, one in arguments.items()})
+    query = urlencode(
+        {name: one for name, one in arguments.items() if f"{{{name}}}" not in endpoint}
+    )
     try:
         parts = urlsplit(url)
     except ValueError:
@@ -110,12 +125,14 @@ def _by_http(url: str, operation: Operation[..., Any], **arguments: object) -> o
         "Authorization", f"Basic {base64.b64encode(login.encode()).decode()}"
     )
     try:
-        with urlopen(request, timeout=ANSWER_WITHIN_S) as answer:  # noqa: S310
-            return msgspec.json.decode(answer.read(), type=operation.reply)
+        with urlopen(request, timeout=REPLY_TIMEOUT_S) as response:  # noqa: S310
+            return msgspec.json.decode(response.read(), type=operation.reply)
     except HTTPError as error:
         with error:
             reason = error.read(500).decode(errors="replace")
-        raise NotDone(f"the node at {node} answered with status {error.code}: {reason}") from None
+        raise OperationFailed(
+            f"the node at {node} answered with status {error.code}: {reason}"
+        ) from None
     except (OSError, HTTPException, ValueError) as error:
         raise NodeUnreachable(
             f"the server at {node} cannot be reached, or is not a Leveret node: {error}"

@@ -1,6 +1,6 @@
 """The client for programs without trio: scripts, threads, Django, Flask.
 
-The same core and the same names as `leveret.client`, without `async` and `await`:
+It has the same core and the same names as `leveret.client`, without `async` and `await`:
 
     with connect("amqp://guest:guest@localhost/") as connection:
         channel = connection.channel()
@@ -12,10 +12,9 @@ The same core and the same names as `leveret.client`, without `async` and `await
 
 `Producer` serializes and publishes values, and `Consumer` handles them in threads.
 
-Connections and channels may be used by any number of threads. A thread of the connection's own
-reads, sends heartbeats while the program is busy, and connects again after a loss. In a forked
-child a robust connection opens a transport of its own when it is used first; what was under way
-stays with the parent.
+Connections and channels may be used by any number of threads. Each connection has a background
+thread that reads, sends heartbeats while the program is busy, and reconnects. In a forked child a
+robust connection opens its own socket on first use. Operations in progress stay with the parent.
 """
 
 from .channel import Channel

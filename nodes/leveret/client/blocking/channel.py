@@ -1,7 +1,7 @@
-"""The blocking face of a channel: publish, consume, get, transactions, calls.
+"""`Channel` for threads: publishing, consuming, transactions and request-reply.
 
-A second face, not a wrapper: it makes the same calls to the core, and waits with locks in place of
-tasks. What the methods do is said at length in `leveret.client.channel`.
+This isn't a wrapper around the trio client. It calls the same core, and waits with locks.
+`leveret.client.channel` documents the methods in more detail.
 """
 
 from __future__ import annotations
@@ -16,21 +16,21 @@ from typing import Self
 from leveret.amqp import Properties, spec
 from leveret.amqp.fields import Value
 from leveret.client import tracing
-from leveret.client.core.consumer import PREFETCH, consume_arguments
-from leveret.client.core.content import Body, octets_of, template_of
+from leveret.client.base_connection import CLOSE_TIMEOUT_S
+from leveret.client.core.consumer import DEFAULT_PREFETCH, consume_arguments
+from leveret.client.core.content import Body, body_bytes, header_template
 from leveret.client.core.outcome import Outcome
-from leveret.client.core.requests import REPLY_QUEUE, answer_to
-from leveret.client.errors import ClientError, Misuse, ReplyLost, TimedOut, again
-from leveret.client.face import CLOSE_WITHIN_S
-from leveret.client.results import Queue, name_of
+from leveret.client.core.requests import REPLY_QUEUE, reply_destination
+from leveret.client.errors import ClientError, Misuse, ReplyLost, TimedOut, copy_error
+from leveret.client.results import Queue, declared_name
 
-from .declarations import Declarations
+from .declarations import ChannelDeclarations
 from .deliveries import Deliveries
 from .message import Message
 from .publisher import Publisher
 
 
-class Channel(Declarations):
+class Channel(ChannelDeclarations):
     """A channel; make it with `Connection.channel`. Any number of threads may use it.
 
     Examples:
@@ -62,10 +62,10 @@ class Channel(Declarations):
             connection._flush()
         try:
             with suppress(ClientError):
-                connection._wait(closing, CLOSE_WITHIN_S)
+                connection._wait(closing, CLOSE_TIMEOUT_S)
         finally:
             with connection._lock:
-                core.abandon()
+                core.close_locally()
 
     # Publishing
 
@@ -112,15 +112,15 @@ class Channel(Declarations):
         """
         if tracing.tracer is not None:
             properties = tracing.sent(exchange, routing_key, properties)
-        octets = octets_of(body)
-        header = template_of(properties).encode(len(octets))
+        data = body_bytes(body)
+        header = header_template(properties).encode(len(data))
         connection = self._connection
         if connection._core.blocked is not None:
             connection._wait_unblocked()
         if self._core.confirms:
             with connection.together():
                 pending = self._core.publish(
-                    exchange, routing_key, header, octets, mandatory=mandatory
+                    exchange, routing_key, header, data, mandatory=mandatory
                 )
             try:
                 connection._wait(pending)
@@ -136,10 +136,10 @@ class Channel(Declarations):
         while True:
             connection._wait_ready()
             with connection._lock:
-                commit = self._core.transaction.committing
+                commit = self._core.transaction.pending_commit
                 if commit is None:
-                    self._core.transaction.check()
-                    self._core.publish(exchange, routing_key, header, octets, mandatory=False)
+                    self._core.transaction.check_not_lost()
+                    self._core.publish(exchange, routing_key, header, data, mandatory=False)
                     connection._flush()
                     break
             try:
@@ -147,8 +147,8 @@ class Channel(Declarations):
             except TimedOut:
                 raise
             except ClientError:
-                continue  # whoever committed hears of it
-        connection._wait_room()
+                continue  # the committing thread gets this error
+        connection._wait_drained()
 
     def publish_soon(
         self,
@@ -162,12 +162,12 @@ class Channel(Declarations):
     ) -> Future[None]:
         """Publish a message without waiting, and return a future for its confirm.
 
-        The future has the errors of `publish`. If you cancel it or set its result, the message
-        isn't sent again after a reconnect. Its callbacks run in the connection's thread, and must
-        not block.
+        The future fails with the same errors as `publish`. If you cancel it or set its result, the
+        message isn't sent again after a reconnect. Its callbacks run in the connection's thread,
+        and must not block.
 
         - `declare`: first declare the durable queue `routing_key` with these arguments, which saves
-          a round trip. The future then also has the errors of `declare_queue`.
+          a round trip. The future can then also fail with the errors of `declare_queue`.
 
         Raises:
             Misuse: the channel has no confirms.
@@ -184,39 +184,40 @@ class Channel(Declarations):
                 "publish_soon needs a channel with confirms. Open one with "
                 "connection.channel(confirms=True)"
             )
-        octets = octets_of(body)
-        header = template_of(properties).encode(len(octets))
-        first = None
+        data = body_bytes(body)
+        header = header_template(properties).encode(len(data))
+        declaration = None
         if declare is not None:
-            first = spec.QueueDeclare(
+            declaration = spec.QueueDeclare(
                 queue=routing_key, durable=True, nowait=True, arguments=dict(declare)
             )
 
-        def told(pending: Outcome[None]) -> None:
+        def on_confirm(pending: Outcome[None]) -> None:
             try:
                 if pending.error is None:
-                    done.set_result(None)
+                    future.set_result(None)
                 else:
-                    done.set_exception(pending.error)
+                    future.set_exception(pending.error)
             except InvalidStateError:  # any thread may have settled it
-                if done.cancelled():
-                    done.set_running_or_notify_cancel()
+                if future.cancelled():
+                    future.set_running_or_notify_cancel()
 
         connection = self._connection
         with connection._lock:
             with connection.together():
                 pending = self._core.publish(
-                    exchange, routing_key, header, octets, mandatory=mandatory, declare=first
+                    exchange, routing_key, header, data, mandatory=mandatory, declare=declaration
                 )
-            done: Future[None] = Future()  # made while the message is on its way
-            pending.notify = told
+            # The future is created after sending, to reduce latency.
+            future: Future[None] = Future()
+            pending.notify = on_confirm
 
-        def given_up(_: Future[None]) -> None:
+        def on_future_done(_: Future[None]) -> None:
             if not pending.is_done:
                 pending.is_abandoned = True
 
-        done.add_done_callback(given_up)
-        return done
+        future.add_done_callback(on_future_done)
+        return future
 
     def publisher(
         self,
@@ -263,7 +264,7 @@ class Channel(Declarations):
         self,
         queue: str | Queue,
         *,
-        prefetch: int = PREFETCH,
+        prefetch: int = DEFAULT_PREFETCH,
         no_ack: bool = False,
         exclusive: bool = False,
         priority: int | None = None,
@@ -291,7 +292,7 @@ class Channel(Declarations):
         """
         with self._connection._lock:
             core = self._core.consume(
-                name_of(queue),
+                declared_name(queue),
                 no_ack=no_ack,
                 exclusive=exclusive,
                 prefetch=prefetch,
@@ -303,7 +304,7 @@ class Channel(Declarations):
         try:
             self._connection._wait(core.started)
         except BaseException:
-            deliveries.cancel()  # it may begin yet
+            deliveries.cancel()  # the consumer may still start
             raise
         return deliveries
 
@@ -322,7 +323,7 @@ class Channel(Declarations):
             ...     print(channel.get("empty"))
             None
         """
-        answer = self._call(partial(self._core.get, name_of(queue), no_ack=no_ack))
+        answer = self._call_blocking(partial(self._core.get, declared_name(queue), no_ack=no_ack))
         assert answer is None or isinstance(answer, Message)
         return answer
 
@@ -334,7 +335,7 @@ class Channel(Declarations):
 
         Raises:
             TransactionLost: the connection broke before the commit.
-            ConnectionLost: it broke during the commit, so the outcome is unknown.
+            ConnectionLost: the connection broke during the commit, so the outcome is unknown.
 
         Examples:
             >>> with connect(url) as connection:
@@ -386,26 +387,30 @@ class Channel(Declarations):
             ...     server.join()
             b'42'
         """
-        octets = octets_of(body)
-        self._listen_for_replies()
+        data = body_bytes(body)
+        self._ensure_reply_consumer()
         core, connection = self._core, self._connection
         while True:
             with connection._lock:
-                asked, reply = core.begin_request(properties)
+                request_properties, reply = core.start_request(properties)
             try:
                 self.publish(
-                    octets, routing_key, exchange=exchange, properties=asked, mandatory=True
+                    data,
+                    routing_key,
+                    exchange=exchange,
+                    properties=request_properties,
+                    mandatory=True,
                 )
                 answer = connection._wait(reply, timeout_s)
             except ReplyLost as error:
                 if not resend:
-                    raise again(error) from None
+                    raise copy_error(error) from None
                 connection._wait_ready()
             else:
                 assert isinstance(answer, Message)
                 return answer
             finally:
-                core.requests.end(asked)
+                core.requests.discard(request_properties)
 
     def reply(self, request: Message, body: Body, *, properties: Properties | None = None) -> None:
         """Answer a request that has the property `reply_to`, such as one from `call`.
@@ -425,19 +430,19 @@ class Channel(Declarations):
             ...     print(channel.get(queue, no_ack=True).body)
             b'abab'
         """
-        to, answer = answer_to(request, properties)
-        self.publish(body, to, properties=answer)
+        reply_to, reply_properties = reply_destination(request, properties)
+        self.publish(body, reply_to, properties=reply_properties)
 
-    def _listen_for_replies(self) -> None:
-        """Begin to consume replies, once."""
+    def _ensure_reply_consumer(self) -> None:
+        """Start the consumer for replies, unless it is already running."""
         core, connection = self._core, self._connection
-        if core.replies is None:
+        if core.reply_consumer is None:
             reply_to = REPLY_QUEUE
             if not connection._core.has_direct_reply_to:
                 queue = self.declare_queue(exclusive=True, durable=False, auto_delete=True)
                 reply_to = queue.declared_as
             with connection._lock:
-                core.listen(reply_to)
+                core.consume_replies(reply_to)
                 connection._flush()
-        assert core.replies is not None
-        connection._wait(core.replies.started)
+        assert core.reply_consumer is not None
+        connection._wait(core.reply_consumer.started)

@@ -1,9 +1,9 @@
-"""The blocking face of a connection: its thread, its locks, and what becomes of it in a fork.
+"""`Connection` for threads: its background thread, its lock, and fork handling.
 
-Threads of the program call the core under one lock, and write what comes of it themselves, as far
-as the socket takes it; so a publish costs no change of threads on its way out. The connection's
-own thread reads, and does what is due at a time: heartbeats, new attempts, acknowledgements that
-nobody has flushed. It holds the lock only while the core is at work, never while it waits.
+The program's threads call the core under one lock, and write its output to the socket themselves,
+so a publish needs no thread switch. The background thread reads, and handles timers: heartbeats,
+reconnects, and acknowledgements that nobody has flushed. It holds the lock only while it calls the
+core, never while it waits.
 """
 
 from __future__ import annotations
@@ -22,19 +22,19 @@ from dataclasses import replace
 from random import Random
 from typing import Self
 
-from leveret.client.address import Address, Target, parse_url
-from leveret.client.attempts import Attempts, log_loss
-from leveret.client.core.connection import ConnectionCore, State, closed_by_program
+from leveret.client.address import Address, ConnectionTarget, parse_url
+from leveret.client.base_connection import CLOSE_TIMEOUT_S, SILENT_HALF_INTERVALS_MAX
+from leveret.client.core.connection import ConnectionCore, State, closed_by_program_error
 from leveret.client.core.outcome import Outcome
 from leveret.client.errors import ClientError, ConnectionLost, TimedOut
-from leveret.client.face import CLOSE_WITHIN_S, SILENCE_MAX
-from leveret.client.reasons import reason_of
-from leveret.client.results import ConnectionStatistics, statistics_of
+from leveret.client.reconnect import ReconnectPolicy, log_connection_lost
+from leveret.client.results import ConnectionStatistics, connection_statistics
+from leveret.client.transport_errors import describe_transport_error
 
 from .channel import Channel
+from .connection_io import FLUSH_DELAY_S, ConnectionIO
 from .message import Message
-from .traffic import TICK_S, Traffic
-from .transport import Transport, dial
+from .transport import SocketTransport, dial
 
 log = logging.getLogger("leveret.client")
 
@@ -77,7 +77,7 @@ def connect(
     return connection
 
 
-class Connection(Traffic):
+class Connection(ConnectionIO):
     """A connection; make it with `connect`. Any number of threads may use it.
 
     Examples:
@@ -88,7 +88,7 @@ class Connection(Traffic):
 
     def __init__(
         self,
-        target: Target,
+        target: ConnectionTarget,
         *,
         is_robust: bool,
         timeout_s: float,
@@ -96,9 +96,9 @@ class Connection(Traffic):
         rng: Random,
     ) -> None:
         core = ConnectionCore(
-            Message, is_robust=is_robust, publisher=secrets.token_hex(12), wake=self._wake
+            Message, is_robust=is_robust, publisher=secrets.token_hex(12), wake=self._schedule_flush
         )
-        attempts = Attempts(target, rng, give_up_after_s=give_up_after_s)
+        attempts = ReconnectPolicy(target, rng, give_up_after_s=give_up_after_s)
         super().__init__(core, attempts, timeout_s)
         self._target = target
         self._login = target.login
@@ -128,23 +128,23 @@ class Connection(Traffic):
             leveret.client.errors.ConnectionClosed: the connection was closed by the ...
         """
         core = self._core
-        ended: Outcome[None] = Outcome()
+        closed: Outcome[None] = Outcome()
         with self._lock:
             if not core.is_closed:
-                core.ended.append(ended)
+                core.close_waiters.append(closed)
                 core.close()
                 self._flush()
         if not core.is_closed:
-            with suppress(TimedOut):  # it has had its time
-                self._wait(ended, CLOSE_WITHIN_S)
+            with suppress(TimedOut):  # close anyway
+                self._wait(closed, CLOSE_TIMEOUT_S)
         with self._lock:
-            core.end(closed_by_program())
-            self._pause.set()
+            core.close_with_error(closed_by_program_error())
+            self._interruptible_sleep.set()
             if self._transport is not None:
                 self._transport.wake()
         thread = self._thread
         if thread is not None and thread is not threading.current_thread():
-            thread.join(CLOSE_WITHIN_S)
+            thread.join(CLOSE_TIMEOUT_S)
 
     def channel(
         self,
@@ -158,8 +158,8 @@ class Connection(Traffic):
         - `confirms`: `publish` waits until the broker has stored the message, and raises otherwise.
         - `transactional`: publishes and acknowledgements take effect at `commit`. Such a channel
           has no confirms.
-        - `publisher`: a publisher's name, and the number of its first message. Leveret stores each
-          number of a name only once in a queue, whichever program sends it. See `guarantee`.
+        - `publisher`: a publisher's name, and the number of its first message. Leveret deduplicates
+          messages by this name and number, even if different programs send them. See `guarantee`.
 
         Raises:
             ConnectionClosed: the connection is closed.
@@ -179,7 +179,7 @@ class Connection(Traffic):
         try:
             self._wait(core.opened)
         except BaseException:
-            with self._lock:  # the broker may still open it
+            with self._lock:  # The broker may still open the channel, so close it.
                 core.close()
             raise
         return Channel(self, core)
@@ -209,166 +209,172 @@ class Connection(Traffic):
             READY
         """
         with self._lock:
-            return statistics_of(self._core)
+            return connection_statistics(self._core)
 
-    # The connection's own thread
+    # The background thread
 
-    def _keep(self) -> None:
-        """Connect, and in robust mode again and again, until the core is closed."""
-        core, attempts = self._core, self._attempts
-        attempts.begin(time.monotonic())
+    def _connect_loop(self) -> None:
+        """Connect, and in robust mode keep reconnecting, until the connection is closed."""
+        core, policy = self._core, self._reconnect_policy
+        policy.reset(time.monotonic())
         while not core.is_closed:
-            address = attempts.next(time.monotonic())
-            ready, error = self._attempt(address)
+            address = policy.next_address(time.monotonic())
+            ready, error = self._connect_once(address)
             if ready:
-                attempts.succeeded(time.monotonic())
+                policy.on_session_ended(time.monotonic())
                 if not core.is_closed:
-                    log_loss(address, error)
+                    log_connection_lost(address, error)
             else:
-                end = attempts.failed(address, error, time.monotonic())
-                if end is not None:
+                final_error = policy.on_attempt_failed(address, error, time.monotonic())
+                if final_error is not None:
                     with self._lock:
-                        core.end(end)
+                        core.close_with_error(final_error)
                     return
-            self._pause.wait(attempts.pause_s())
+            self._interruptible_sleep.wait(policy.next_delay_s())
 
-    def _attempt(self, address: Address) -> tuple[bool, ClientError]:
-        """Connect to one address and converse until that ends, see the trio face."""
+    def _connect_once(self, address: Address) -> tuple[bool, ClientError]:
+        """Connect to one address, and run the session until it ends.
+
+        Return whether the connection became ready, and the error that ended it.
+        """
         core = self._core
         target = self._target
         timeout_s = target.connect_timeout_s
         deadline = time.monotonic() + timeout_s
         try:
             transport = dial(address, target.tls, target.server_hostname, timeout_s)
-        except OSError as gone:
-            return False, ConnectionLost(reason_of(gone))
+        except OSError as socket_error:
+            return False, ConnectionLost(describe_transport_error(socket_error))
         with self._lock:
             if core.is_closed:
                 transport.close()
                 return False, ConnectionLost("the connection was closed by the program")
             self._transport = transport
-            self._unsendable = None
+            self._send_error = None
             self._address = address
-            core.attach(self._login)
+            core.start_handshake(self._login)
             self._flush()
         error: ClientError
         try:
-            error = self._converse(transport, deadline)
-        except OSError as gone:
-            error = ConnectionLost(reason_of(gone))
+            error = self._run_session(transport, deadline)
+        except OSError as socket_error:
+            error = ConnectionLost(describe_transport_error(socket_error))
         except Exception as bug:
             # Otherwise this thread would die, and every call would wait until its timeout.
             log.exception("closed the connection, because an error occurred in its thread")
             error = ConnectionLost(f"the connection was closed because of an error: {bug!r}")
             with self._lock:
-                core.end(error)
+                core.close_with_error(error)
         with self._lock:
             was_ready = core.was_ready
             self._transport = None
-            self._is_ticking = False
+            self._is_flush_scheduled = False
             transport.close()
-            core.lost(error)
+            core.on_connection_lost(error)
             return was_ready, core.wire.failure or error
 
-    def _converse(self, transport: Transport, deadline: float) -> ClientError:
-        """Read and write until the transport is of no use any more; why that is."""
+    def _run_session(self, transport: SocketTransport, deadline: float) -> ClientError:
+        """Read and write until the transport fails or closes, and return the reason."""
         core = self._core
-        silent = 0
-        beat_at = tick_at = float("inf")
-        has_heard = False
+        silent_half_intervals = 0
+        heartbeat_at = flush_at = float("inf")
+        has_received = False
         while True:
             now = time.monotonic()
-            if self._is_ticking and tick_at == float("inf"):
-                tick_at = now + TICK_S
-            next_at = min(beat_at, deadline, tick_at)
+            if self._is_flush_scheduled and flush_at == float("inf"):
+                flush_at = now + FLUSH_DELAY_S
+            next_at = min(heartbeat_at, deadline, flush_at)
             transport.wait(max(min(next_at, now + 60) - now, 0))
             data = None
-            if not core.is_full:
-                # TLS has one state for both directions, so nobody may write meanwhile.
+            if not core.is_buffer_full:
+                # TLS shares its state between both directions, so no thread may write during a
+                # read.
                 with self._lock if transport.is_tls else nullcontext():
                     data = transport.receive()
             if data == b"":
-                return core.wire.failure or ConnectionLost(core.closed_silently())
-            if data is None and self._unsendable is not None:
-                return ConnectionLost(reason_of(self._unsendable))
+                return core.wire.failure or ConnectionLost(core.describe_silent_close())
+            if data is None and self._send_error is not None:
+                return ConnectionLost(describe_transport_error(self._send_error))
             now = time.monotonic()
             with self._lock:
                 if data:
-                    has_heard = True
+                    has_received = True
                     core.receive(data)
-                    deadline = self._deadline(deadline, time.monotonic)
+                    deadline = self._session_deadline(deadline, time.monotonic)
                     is_ready = core.state is State.READY
-                    if is_ready and core.heartbeat_s and beat_at == float("inf"):
-                        beat_at = now + core.heartbeat_s / 2
-                if transport.unsent:
+                    if is_ready and core.heartbeat_s and heartbeat_at == float("inf"):
+                        heartbeat_at = now + core.heartbeat_s / 2
+                if transport.unsent_bytes:
                     transport.send(b"")
-                if data or now >= tick_at:
-                    self._is_ticking = False
-                    tick_at = float("inf")
+                if data or now >= flush_at:
+                    self._is_flush_scheduled = False
+                    flush_at = float("inf")
                     self._flush()
                 if core.wire.failure is not None:
                     return core.wire.failure
                 if core.is_closed:
                     return ConnectionLost("the connection was closed by the program")
                 if now >= deadline and core.is_cut_off:
-                    return self._leave(now)
+                    return self._fail_over(now)
                 if now >= deadline:
-                    return core.too_slow(self._target.connect_timeout_s)
-                if now >= beat_at:
-                    beat_at = now + core.heartbeat_s / 2
-                    if not self._has_spoken:
-                        core.beat()
+                    return core.handshake_timeout_error(self._target.connect_timeout_s)
+                if now >= heartbeat_at:
+                    heartbeat_at = now + core.heartbeat_s / 2
+                    if not self._has_sent:
+                        core.send_heartbeat()
                         self._flush()
-                    self._has_spoken = False
-                    silent = 0 if has_heard or core.is_full else silent + 1
-                    has_heard = False
-                    if silent >= SILENCE_MAX:
-                        silent_s = silent * core.heartbeat_s / 2
+                    self._has_sent = False
+                    silent_half_intervals = (
+                        0 if has_received or core.is_buffer_full else silent_half_intervals + 1
+                    )
+                    has_received = False
+                    if silent_half_intervals >= SILENT_HALF_INTERVALS_MAX:
+                        silent_s = silent_half_intervals * core.heartbeat_s / 2
                         return ConnectionLost(f"the broker was silent for {silent_s:g} s")
-            if core.is_full:
-                self._pause.wait(TICK_S)
+            if core.is_buffer_full:
+                self._interruptible_sleep.wait(FLUSH_DELAY_S)
 
     # Forks
 
-    def _forked(self) -> None:
-        """In the child: let go of the parent's transport, begin anew when used."""
+    def _reset_after_fork(self) -> None:
+        """Drop the parent's transport and thread in a forked child. The next use reconnects."""
         self._lock = threading.RLock()
         self._core.wire.lock = self._lock
-        self._pause = threading.Event()
+        self._interruptible_sleep = threading.Event()
         self._thread = None
         transport, self._transport = self._transport, None
         if transport is not None:
             transport.close()
-        self._is_ticking = False
+        self._is_flush_scheduled = False
         if not self._core.is_closed:
-            self._core.forked(secrets.token_hex(12))
+            self._core.reset_after_fork(secrets.token_hex(12))
 
 
 _connections: weakref.WeakSet[Connection] = weakref.WeakSet()
-_held: list[Connection] = []
+_locked_for_fork: list[Connection] = []
 
 
 def _before_fork() -> None:
-    """Wait until no core is in the middle of something."""
-    _held[:] = list(_connections)
-    for connection in _held:
+    """Acquire every connection's lock, so that the child gets consistent state."""
+    _locked_for_fork[:] = list(_connections)
+    for connection in _locked_for_fork:
         connection._lock.acquire()
 
 
 def _after_fork_in_parent() -> None:
-    for connection in _held:
+    for connection in _locked_for_fork:
         connection._lock.release()
-    _held.clear()
+    _locked_for_fork.clear()
 
 
 def _after_fork_in_child() -> None:
-    for connection in _held:
-        connection._forked()
-    _held.clear()
+    for connection in _locked_for_fork:
+        connection._reset_after_fork()
+    _locked_for_fork.clear()
 
 
 def _close_all() -> None:
-    """At the program's end: what was acknowledged and not told yet would be lost."""
+    """Close all connections at exit, so that buffered acknowledgements aren't lost."""
     for connection in list(_connections):
         connection.close()
 

@@ -1,9 +1,9 @@
 """`Consumer`, which passes decoded messages to a handler, retries failures, and stops cleanly.
 
-What becomes of a failed message is said in `leveret.client.handling`.  The threads of a `run`: so
-many that handle messages and settle them; one that holds the failed ones until their next attempt;
-and the caller's own, which waits for the end and takes care that it is a clean one.  They talk by
-queues alone, so that `stop` may come from anywhere, a signal's handler included.
+`leveret.client.base_consumer` defines what happens to a failed message. `run` starts handler
+threads, and one thread that holds failed messages until their retry. The caller's thread waits for
+the end and cleans up. The threads communicate only through queues, so `stop` is safe anywhere, even
+in a signal handler.
 """
 
 from __future__ import annotations
@@ -17,19 +17,19 @@ from queue import Empty, SimpleQueue
 from typing import NamedTuple, TypeVar
 
 from leveret.client import tracing
-from leveret.client.callbacks import USE_TRIO, check_finished, check_sync
-from leveret.client.errors import ClientError, NotFound
-from leveret.client.handling import (
-    ConsumerFace,
+from leveret.client.base_consumer import (
+    BaseConsumer,
     ConsumerStatistics,
     Undecodable,
-    dead_letter,
-    failures_of,
+    dead_letter_properties,
+    decode_body,
+    failure_count,
     log_failure,
     log_unsettled,
-    once_more,
-    value_of,
+    retry_properties,
 )
+from leveret.client.callbacks import USE_TRIO_ADVICE, check_handler_result, check_sync
+from leveret.client.errors import ClientError, NotFound
 
 from .channel import Channel
 from .connection import Connection
@@ -42,7 +42,7 @@ Handler = Callable[[object, Message], object]
 T = TypeVar("T")
 
 
-class Consumer(ConsumerFace[Connection, Handler]):
+class Consumer(BaseConsumer[Connection, Handler]):
     """Calls a handler in threads for each message of a queue, from `run` until `stop`.
 
     The handler is a `def handle(value, message)`. If it returns, the message is acknowledged. If it
@@ -53,8 +53,8 @@ class Consumer(ConsumerFace[Connection, Handler]):
         ...     queue = connection.channel().declare_queue("orders.threads")
         ...     with Producer(connection, "orders.threads") as producer:
         ...         producer.send({"order": 7})
-        ...     def handle(order, message):
-        ...         print(order)
+        ...     def handle(tiebreaker, message):
+        ...         print(tiebreaker)
         ...         consumer.stop()
         ...     consumer = Consumer(connection, "orders.threads", handle, concurrency=4)
         ...     consumer.run()
@@ -62,11 +62,11 @@ class Consumer(ConsumerFace[Connection, Handler]):
     """
 
     def _set_up(self) -> None:
-        check_sync(self._handler, "the handler", USE_TRIO)
-        self._ends: SimpleQueue[BaseException | None] = SimpleQueue()
-        """Why `run` ends; None for `stop`."""
-        self._counting = threading.Lock()
-        self._running = 0
+        check_sync(self._handler, "the handler", USE_TRIO_ADVICE)
+        self._stop_reasons: SimpleQueue[BaseException | None] = SimpleQueue()
+        """The queue on which `run` waits: it gets the exception to raise, or None from `stop`."""
+        self._counter_lock = threading.Lock()
+        self._running_handlers = 0
 
     def run(self) -> None:
         """Handle messages until `stop`, or until an exception such as `KeyboardInterrupt`.
@@ -77,7 +77,8 @@ class Consumer(ConsumerFace[Connection, Handler]):
         Raises:
             ClientError: the queue is missing or was deleted, or the connection is closed.
             Misuse: the handler returned an awaitable. Its message is requeued.
-            BaseException: a handler raised something that is no `Exception`, such as `SystemExit`.
+            BaseException: a handler raised something that isn't an `Exception`, such as
+                `SystemExit`.
 
         Examples:
             >>> with connect(url) as connection:
@@ -88,31 +89,31 @@ class Consumer(ConsumerFace[Connection, Handler]):
             404
         """
         with self._connection.channel() as channel:
-            self._prepare(channel)
-            held: SimpleQueue[_Held | None] = SimpleQueue()
+            self._ensure_dead_letter_queue(channel)
+            retries: SimpleQueue[_PendingRetry | None] = SimpleQueue()
             prefetch = self._concurrency + self._held_max
             deliveries = channel.consume(self._queue, prefetch=prefetch)
             handlers = [
-                _started("handler", self._work, channel, deliveries, held)
+                _start_thread("handler", self._handler_loop, channel, deliveries, retries)
                 for _ in range(self._concurrency)
             ]
-            holder = _started("holder", self._hold, channel, held)
+            retry_thread = _start_thread("holder", self._retry_loop, channel, retries)
             failure: BaseException | None = None
             try:
-                failure = _get(self._ends, float("inf"))
+                failure = _get_with_timeout(self._stop_reasons, float("inf"))
             finally:
-                deadline = time.monotonic() + self._drain_s
+                deadline = time.monotonic() + self._drain_timeout_s
                 deliveries.cancel()
-                _join(handlers, deadline)
-                held.put(None)
-                _join([holder], deadline)
-                while not self._ends.empty():
-                    self._ends.get()  # of several reasons the first one counts
+                _join_all(handlers, deadline)
+                retries.put(None)
+                _join_all([retry_thread], deadline)
+                while not self._stop_reasons.empty():
+                    self._stop_reasons.get()  # only the first reason is raised
         if failure is not None:
             raise failure
 
     def stop(self) -> None:
-        """Make `run` return. You can call this from any thread or signal handler, even earlier.
+        """Make `run` return. Any thread or signal handler may call this, even before `run`.
 
         Examples:
             >>> with connect(url) as connection:
@@ -121,7 +122,7 @@ class Consumer(ConsumerFace[Connection, Handler]):
             ...     consumer.stop()
             ...     consumer.run()
         """
-        self._ends.put(None)
+        self._stop_reasons.put(None)
 
     def statistics(self) -> ConsumerStatistics:
         """Return how many messages were handled, and with which outcome.
@@ -131,49 +132,52 @@ class Consumer(ConsumerFace[Connection, Handler]):
             ...     print(Consumer(connection, "orders.threads", print).statistics().running)
             0
         """
-        with self._counting:
+        with self._counter_lock:
             return ConsumerStatistics(
                 received=self._received,
                 succeeded=self._succeeded,
                 failed=self._failed,
                 retried=self._retried,
-                dead=self._dead,
-                running=self._running,
-                held=self._held,
+                dead=self._dead_lettered,
+                running=self._running_handlers,
+                held=self._awaiting_retry_count,
             )
 
-    def _prepare(self, channel: Channel) -> None:
-        """Have the queue for dead letters, however it was declared."""
-        if self._dead_letter:
+    def _ensure_dead_letter_queue(self, channel: Channel) -> None:
+        """Declare the dead-letter queue if it doesn't exist.
+
+        An existing queue keeps its arguments.
+        """
+        if self._dead_letter_queue:
             try:
-                channel.declare_queue(self._dead_letter, passive=True)
+                channel.declare_queue(self._dead_letter_queue, passive=True)
             except NotFound:
-                channel.declare_queue(self._dead_letter)
+                channel.declare_queue(self._dead_letter_queue)
 
-    # The threads that handle
+    # Handler threads
 
-    def _work(
-        self, channel: Channel, deliveries: Deliveries, held: SimpleQueue[_Held | None]
+    def _handler_loop(
+        self, channel: Channel, deliveries: Deliveries, retries: SimpleQueue[_PendingRetry | None]
     ) -> None:
-        """Handle one message after the other, until there are no more."""
+        """Handle messages one at a time, until the consumer ends."""
         try:
             for message in deliveries:
-                with self._counting:
+                with self._counter_lock:
                     self._received += 1
-                    self._running += 1
+                    self._running_handlers += 1
                 try:
-                    error = self._attempt(message)
+                    error = self._call_handler(message)
                 finally:
-                    with self._counting:
-                        self._running -= 1
-                self._settle(channel, message, error, held)
+                    with self._counter_lock:
+                        self._running_handlers -= 1
+                self._settle(channel, message, error, retries)
         except BaseException as error:  # noqa: BLE001 - it is raised by `run`
-            self._ends.put(error)
+            self._stop_reasons.put(error)
 
-    def _attempt(self, message: Message) -> Exception | None:
-        """Run the handler; what it raised."""
+    def _call_handler(self, message: Message) -> Exception | None:
+        """Run the handler, and return its exception or None."""
         try:
-            value = value_of(message, self._serializers)
+            value = decode_body(message, self._serializers)
         except Undecodable as error:
             return error
         try:
@@ -182,7 +186,7 @@ class Consumer(ConsumerFace[Connection, Handler]):
         except Exception as error:  # noqa: BLE001 - a handler may raise anything, it is retried
             return error
         if result is not None:
-            check_finished(result, USE_TRIO)
+            check_handler_result(result, USE_TRIO_ADVICE)
         return None
 
     def _settle(
@@ -190,104 +194,112 @@ class Consumer(ConsumerFace[Connection, Handler]):
         channel: Channel,
         message: Message,
         error: Exception | None,
-        held: SimpleQueue[_Held | None],
+        retries: SimpleQueue[_PendingRetry | None],
     ) -> None:
         try:
             if error is None:
-                with self._counting:
+                with self._counter_lock:
                     self._succeeded += 1
                 if not message.is_settled:
                     message.ack()
                 return
-            with self._counting:
+            with self._counter_lock:
                 self._failed += 1
-            failures = failures_of(message) + 1
+            failures = failure_count(message) + 1
             log_failure(self._queue, failures, error)
             if message.is_settled:
                 return
             if isinstance(error, Undecodable) or failures >= self._retry.attempts:
-                self._give_up(channel, message, failures, error)
+                self._dead_letter_or_reject(channel, message, failures, error)
                 return
-            with self._counting:
-                self._held += 1
+            with self._counter_lock:
+                self._awaiting_retry_count += 1
                 delay_s = self._retry.delay(failures, self._rng)
-            held.put(_Held(time.monotonic() + delay_s, next(_order), message, failures))
+            retries.put(
+                _PendingRetry(
+                    time.monotonic() + delay_s, next(_retry_tiebreakers), message, failures
+                )
+            )
         except ClientError as failed:
             self._log_unsettled(failed)
 
-    def _give_up(self, channel: Channel, message: Message, failures: int, error: Exception) -> None:
-        with self._counting:
-            self._dead += 1
-        if not self._dead_letter:
+    def _dead_letter_or_reject(
+        self, channel: Channel, message: Message, failures: int, error: Exception
+    ) -> None:
+        with self._counter_lock:
+            self._dead_lettered += 1
+        if not self._dead_letter_queue:
             message.reject()
             return
-        properties = dead_letter(message, failures, error, self._queue)
-        channel.publish(message.body, self._dead_letter, properties=properties, mandatory=True)
+        properties = dead_letter_properties(message, failures, error, self._queue)
+        channel.publish(
+            message.body, self._dead_letter_queue, properties=properties, mandatory=True
+        )
         message.ack()
 
-    # The thread that holds what failed
+    # The retry thread
 
-    def _hold(self, channel: Channel, held: SimpleQueue[_Held | None]) -> None:
-        """Publish each message once more when it is due; at the end return those that are not."""
-        waiting: list[_Held] = []
+    def _retry_loop(self, channel: Channel, retries: SimpleQueue[_PendingRetry | None]) -> None:
+        """Republish each failed message when its retry is due. On stop, requeue all that remain."""
+        waiting: list[_PendingRetry] = []
         while True:
-            due_s = waiting[0].at_s - time.monotonic() if waiting else float("inf")
+            due_s = waiting[0].due_at_s - time.monotonic() if waiting else float("inf")
             try:
-                arrived = _get(held, due_s)
+                arrived = _get_with_timeout(retries, due_s)
             except Empty:
-                self._release(heapq.heappop(waiting), channel)
+                self._retry_or_requeue(heapq.heappop(waiting), channel)
                 continue
             if arrived is None:
                 break
             heapq.heappush(waiting, arrived)
         for one in waiting:
-            self._release(one, None)
+            self._retry_or_requeue(one, None)
 
-    def _release(self, held: _Held, channel: Channel | None) -> None:
-        """Publish a message once more; without a channel it returns to its queue as it is."""
-        message = held.message
-        with self._counting:
-            self._held -= 1
+    def _retry_or_requeue(self, retry: _PendingRetry, channel: Channel | None) -> None:
+        """Republish a message for its retry. If `channel` is None, requeue it instead."""
+        message = retry.message
+        with self._counter_lock:
+            self._awaiting_retry_count -= 1
         try:
             if channel is None:
                 message.nack()
                 return
-            properties = once_more(message, held.failures)
+            properties = retry_properties(message, retry.failures)
             channel.publish(message.body, self._queue, properties=properties)
             message.ack()
         except ClientError as failed:
             self._log_unsettled(failed)
         else:
-            with self._counting:
+            with self._counter_lock:
                 self._retried += 1
 
     def _log_unsettled(self, error: ClientError) -> None:
-        # It comes again, to us or to another consumer.
+        # The message stays unacknowledged, so the broker redelivers it.
         log_unsettled(self._queue, error)
 
 
-class _Held(NamedTuple):
-    """A failed message, and when it is due."""
+class _PendingRetry(NamedTuple):
+    """A failed message, and the time of its next attempt."""
 
-    at_s: float
-    order: int
+    due_at_s: float
+    tiebreaker: int
     message: Message
     failures: int
 
 
-_order = itertools.count()
+_retry_tiebreakers = itertools.count()
 
 
-def _get(source: SimpleQueue[T], timeout_s: float) -> T:
-    """Take the next of a queue whose `put` may be called by a signal's handler meanwhile.
+def _get_with_timeout(source: SimpleQueue[T], timeout_s: float) -> T:
+    """Return the next item of a `SimpleQueue`, whose `put` is safe in signal handlers.
 
     Raises:
-        Empty: none came in time.
+        Empty: no item arrived in time.
     """
     return source.get(timeout=None if timeout_s == float("inf") else max(timeout_s, 0))
 
 
-def _started(role: str, target: Callable[..., None], *arguments: object) -> threading.Thread:
+def _start_thread(role: str, target: Callable[..., None], *arguments: object) -> threading.Thread:
     thread = threading.Thread(
         target=target, args=arguments, name=f"leveret.client {role}", daemon=True
     )
@@ -295,6 +307,6 @@ def _started(role: str, target: Callable[..., None], *arguments: object) -> thre
     return thread
 
 
-def _join(threads: Iterable[threading.Thread], deadline_s: float) -> None:
+def _join_all(threads: Iterable[threading.Thread], deadline_s: float) -> None:
     for thread in threads:
         thread.join(max(deadline_s - time.monotonic(), 0))

@@ -1,4 +1,4 @@
-"""The blocking face of a channel: its queues, exchanges and bindings, as the trio face has them."""
+"""The blocking channel's methods for queues, exchanges and bindings, derived from trio's."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ from collections.abc import Callable, Coroutine
 from functools import partial, wraps
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar
 
-from leveret.client import declarations as trio_face
+from leveret.client import declarations as trio_declarations
 
 if TYPE_CHECKING:
     from leveret.amqp import Method
-    from leveret.client.core.asked import Call
     from leveret.client.core.channel import ChannelCore
+    from leveret.client.core.pending_calls import MethodCall
 
-    from .traffic import Traffic
+    from .connection_io import ConnectionIO
 
 
 M = TypeVar("M", bound="Method")
@@ -22,85 +22,96 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-_MAIN = re.compile(r" *>>> async def main\(\) -> None:\n((?: *\.\.\. .*\n)*) *>>> trio.run.*\n")
-"""The body of an example's `main` stands for itself here."""
+_ASYNC_EXAMPLE_PATTERN = re.compile(
+    r" *>>> async def main\(\) -> None:\n((?: *\.\.\. .*\n)*) *>>> trio.run.*\n"
+)
+"""Matches the `async def main` wrapper in a docstring's example, so that it can be removed."""
 
 
-def _blocking(
-    call: Callable[Concatenate[Any, P], Coroutine[object, object, T]],
+def _make_blocking(
+    async_method: Callable[Concatenate[Any, P], Coroutine[object, object, T]],
 ) -> Callable[Concatenate[Any, P], T]:
-    """The same call without `await`. All that it awaits is `_ask` or `_done`, which block here."""
+    """Turn an async method of the trio channel into a blocking method.
 
-    @wraps(call)
-    def blocking(channel: Asking, /, *args: P.args, **kwargs: P.kwargs) -> T:
+    The method must await nothing but `_request` and `_run_call`.
+    """
+
+    @wraps(async_method)
+    def blocking(channel: ChannelRequests, /, *args: P.args, **kwargs: P.kwargs) -> T:
         try:
-            call(channel, *args, **kwargs).send(None)
+            async_method(channel, *args, **kwargs).send(None)
         except StopIteration as done:
             value: T = done.value
             return value
         raise AssertionError(
-            f"{call.__name__}() failed because of a bug in Leveret's blocking client; please "
-            "report this"
+            f"{async_method.__name__}() failed because of a bug in Leveret's blocking client; "
+            "please report this"
         )
 
     blocking.__module__ = __name__
-    blocking.__doc__ = _MAIN.sub(_body, call.__doc__ or "")
+    blocking.__doc__ = _ASYNC_EXAMPLE_PATTERN.sub(_blocking_example, async_method.__doc__ or "")
     return blocking
 
 
-def _body(main: re.Match[str]) -> str:
-    lines = re.sub(r"\b(async|await) ", "", main[1]).replace("...     ", "... ")
+def _blocking_example(match: re.Match[str]) -> str:
+    lines = re.sub(r"\b(async|await) ", "", match[1]).replace("...     ", "... ")
     return lines.replace("...", ">>>", 1)
 
 
-class Asking:
-    """The part of `Channel` that asks and waits for the answer.
+class ChannelRequests:
+    """A base class of `Channel`, with the methods that send a request and wait for the reply.
 
-    Every method that does so may raise `TimedOut`; what it asked for may happen yet.
+    Each of these methods may raise `TimedOut`. The request may still take effect afterwards.
     """
 
-    def __init__(self, connection: Traffic, core: ChannelCore) -> None:
+    def __init__(self, connection: ConnectionIO, core: ChannelCore) -> None:
         self._connection = connection
         self._core = core
 
-    def _call(self, begin: Callable[[], Call]) -> object:
+    def _call_blocking(self, start_call: Callable[[], MethodCall]) -> object:
         connection = self._connection
         with connection._lock:
-            call = begin()
+            call = start_call()
             connection._flush()
         try:
             return connection._wait(call)
         except BaseException:
             with connection._lock:
-                self._core.give_up(call)
+                self._core.abandon_call(call)
             raise
 
-    # As in the trio face, for the calls that are written for both; these never suspend.
+    # The methods reused from the trio channel await these two coroutines. Here they block the
+    # thread, and never suspend.
 
-    async def _done(self, begin: Callable[[], Call]) -> object:
-        return self._call(begin)
+    async def _run_call(self, start_call: Callable[[], MethodCall]) -> object:
+        return self._call_blocking(start_call)
 
-    async def _ask(self, method: Method, answer: type[M]) -> M:
-        value = self._call(partial(self._core.ask, method, answer))
-        assert isinstance(value, answer)
+    async def _request(self, method: Method, reply_type: type[M]) -> M:
+        value = self._call_blocking(partial(self._core.call, method, reply_type))
+        assert isinstance(value, reply_type)
         return value
 
-    set_prefetch = _blocking(trio_face.Asking.set_prefetch)
-    commit = _blocking(trio_face.Asking.commit)
-    rollback = _blocking(trio_face.Asking.rollback)
+    set_prefetch = _make_blocking(trio_declarations.ChannelRequests.set_prefetch)
+    commit = _make_blocking(trio_declarations.ChannelRequests.commit)
+    rollback = _make_blocking(trio_declarations.ChannelRequests.rollback)
 
 
-class Declarations(Asking):
-    """The part of `Channel` that declares; a robust connection declares all of it again."""
+class ChannelDeclarations(ChannelRequests):
+    """The methods of `Channel` that declare, bind and delete queues and exchanges.
 
-    declare_queue = _blocking(trio_face.Declarations.declare_queue)
-    declare_exchange = _blocking(trio_face.Declarations.declare_exchange)
-    bind_queue = _blocking(trio_face.Declarations.bind_queue)
-    unbind_queue = _blocking(trio_face.Declarations.unbind_queue)
-    bind_exchange = _blocking(trio_face.Declarations.bind_exchange)
-    unbind_exchange = _blocking(trio_face.Declarations.unbind_exchange)
-    delete_queue = _blocking(trio_face.Declarations.delete_queue)
-    delete_exchange = _blocking(trio_face.Declarations.delete_exchange)
-    purge_queue = _blocking(trio_face.Declarations.purge_queue)
-    declare_super_stream = _blocking(trio_face.Declarations.declare_super_stream)
-    delete_super_stream = _blocking(trio_face.Declarations.delete_super_stream)
+    A robust connection repeats the declarations after it reconnects.
+    """
+
+    declare_queue = _make_blocking(trio_declarations.ChannelDeclarations.declare_queue)
+    declare_exchange = _make_blocking(trio_declarations.ChannelDeclarations.declare_exchange)
+    bind_queue = _make_blocking(trio_declarations.ChannelDeclarations.bind_queue)
+    unbind_queue = _make_blocking(trio_declarations.ChannelDeclarations.unbind_queue)
+    bind_exchange = _make_blocking(trio_declarations.ChannelDeclarations.bind_exchange)
+    unbind_exchange = _make_blocking(trio_declarations.ChannelDeclarations.unbind_exchange)
+    delete_queue = _make_blocking(trio_declarations.ChannelDeclarations.delete_queue)
+    delete_exchange = _make_blocking(trio_declarations.ChannelDeclarations.delete_exchange)
+    purge_queue = _make_blocking(trio_declarations.ChannelDeclarations.purge_queue)
+    declare_super_stream = _make_blocking(
+        trio_declarations.ChannelDeclarations.declare_super_stream
+    )
+    delete_super_stream = _make_blocking(trio_declarations.ChannelDeclarations.delete_super_stream)

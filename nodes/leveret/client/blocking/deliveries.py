@@ -1,4 +1,4 @@
-"""The messages of a queue, one after the other, for `for`."""
+"""An iterator over a consumer's messages, for `for` loops."""
 
 from __future__ import annotations
 
@@ -8,16 +8,16 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Final, Self
 
-from leveret.client.callbacks import USE_DEF, check_finished, check_sync
+from leveret.client.base_connection import CLOSE_TIMEOUT_S
+from leveret.client.callbacks import USE_DEF_ADVICE, check_handler_result, check_sync
 from leveret.client.core.consumer import ConsumerCore
-from leveret.client.errors import ClientError, again
-from leveret.client.face import CLOSE_WITHIN_S
+from leveret.client.errors import ClientError, copy_error
 
-from .declarations import Asking
+from .declarations import ChannelRequests
 from .message import Message
 
-_FLUSH_AT: Final = 32
-"""Acknowledgements that are told at once, though there are more messages to take."""
+_ACK_FLUSH_THRESHOLD: Final = 32
+"""Flush once this many acknowledgements are pending, even if more messages are buffered."""
 
 
 class Deliveries:
@@ -36,14 +36,14 @@ class Deliveries:
         b'one' True
     """
 
-    def __init__(self, channel: Asking, core: ConsumerCore, timeout_s: float) -> None:
+    def __init__(self, channel: ChannelRequests, core: ConsumerCore, timeout_s: float) -> None:
         self._channel = channel
         self._core = core
         self._timeout_s = timeout_s
         self._connection = channel._connection
         self._waiters: list[threading.Lock] = []
-        self._is_entered = False
-        self._is_handed_over = False
+        self._is_in_with_block = False
+        self._has_callback = False
 
     @property
     def buffered(self) -> int:
@@ -56,7 +56,7 @@ class Deliveries:
         return self._core.error
 
     def __enter__(self) -> Self:
-        self._is_entered = True
+        self._is_in_with_block = True
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -74,27 +74,30 @@ class Deliveries:
             ...     print(list(deliveries))
             []
         """
-        _cancel(self._channel, self._core)
+        _cancel_consumer(self._channel, self._core)
 
     def __del__(self) -> None:
-        if self._core.is_over or self._is_handed_over:
+        if self._core.is_finished or self._has_callback:
             return
-        # The garbage collector may call this at any point, even in a thread that is changing the
-        # core at this moment: so another thread cancels, and waits for the lock if it has to.
-        canceller = threading.Thread(target=_cancel, args=(self._channel, self._core), daemon=True)
-        with suppress(RuntimeError):  # the program ends, and so do its connections
+        # The garbage collector may call this at any point, even while this thread is changing the
+        # connection's state. So a new thread cancels the consumer, and can safely wait for the
+        # lock.
+        canceller = threading.Thread(
+            target=_cancel_consumer, args=(self._channel, self._core), daemon=True
+        )
+        with suppress(RuntimeError):  # at interpreter exit, the connections close anyway
             canceller.start()
-            if not self._connection._is_locked_here():
-                canceller.join(CLOSE_WITHIN_S)
+            if not self._connection._holds_lock():
+                canceller.join(CLOSE_TIMEOUT_S)
 
     def __iter__(self) -> Iterator[Message]:
         return self
 
     def __next__(self) -> Message:
-        """The next message; waits for it.
+        """Wait for the next message, and return it.
 
-        An exception that ends the wait, such as KeyboardInterrupt, cancels the consumer, unless it
-        is in a `with`.
+        An exception that ends the wait, such as KeyboardInterrupt, cancels the consumer, except
+        inside a `with` block.
         """
         ready = self._core.ready
         deadline: float | None = None
@@ -105,27 +108,30 @@ class Deliveries:
                 except IndexError:
                     pass
                 else:
-                    if len(self._channel._core.settlements.life.acks) >= _FLUSH_AT:
+                    if (
+                        len(self._channel._core.settlements.epoch.unsent_acks)
+                        >= _ACK_FLUSH_THRESHOLD
+                    ):
                         with self._connection._lock:
                             self._connection._flush()
                     return message  # type: ignore[return-value]  # the core makes this kind
                 if deadline is None:
                     deadline = time.monotonic() + self._timeout_s
-                self._wait(deadline)
+                self._wait_for_message(deadline)
         except (StopIteration, ClientError):
             raise
         except BaseException:
             # The traceback refers to this object, so `__del__` would come too late.
-            if not self._is_entered:
+            if not self._is_in_with_block:
                 self.cancel()
             raise
 
-    def _wait(self, deadline: float) -> None:
-        """Wait until there is something to look at.
+    def _wait_for_message(self, deadline: float) -> None:
+        """Wait until a message has arrived, or the consumer has ended.
 
         Raises:
-            StopIteration: nothing more comes, or nothing came in time.
-            ClientError: why nothing more comes.
+            StopIteration: the consumer was cancelled, or the deadline has passed.
+            ClientError: the consumer failed.
         """
         ready = self._core.ready
         woken = threading.Lock()
@@ -134,12 +140,12 @@ class Deliveries:
             self._connection._flush()
             if ready:
                 return
-            if self._core.is_over:
+            if self._core.is_finished:
                 if self._core.error is None:
                     raise StopIteration
-                raise again(self._core.error)
+                raise copy_error(self._core.error)
             self._waiters.append(woken)
-            self._core.notify = self._wake
+            self._core.notify = self._wake_waiters
         left_s = deadline - time.monotonic()
         if left_s == float("inf"):
             woken.acquire()
@@ -150,7 +156,7 @@ class Deliveries:
                 if woken in self._waiters:
                     self._waiters.remove(woken)
                 if not self._waiters:
-                    self._core.notify = None  # it refers to this object
+                    self._core.notify = None  # The callback would keep this object alive.
                 raise StopIteration
 
     def hand_to(self, take: Callable[[Message], object], ended: Callable[[], None]) -> None:
@@ -173,36 +179,36 @@ class Deliveries:
         check_sync(ended, "ended")
         core = self._core
 
-        def look() -> None:
+        def drain() -> None:
             try:
                 while core.ready:
                     result = take(core.ready.popleft())  # type: ignore[arg-type]  # it's this kind
                     if result is not None:
-                        check_finished(result, USE_DEF)
+                        check_handler_result(result, USE_DEF_ADVICE)
             finally:
-                if core.is_over:
+                if core.is_finished:
                     ended()
                 else:
-                    core.notify = look
+                    core.notify = drain
 
-        self._is_handed_over = True
+        self._has_callback = True
 
         with self._connection._lock:
-            look()
+            drain()
 
-    def _wake(self) -> None:
+    def _wake_waiters(self) -> None:
         waiters, self._waiters = self._waiters, []
         for woken in waiters:
             woken.release()
 
 
-def _cancel(channel: Asking, consumer: ConsumerCore) -> None:
-    """End a consumer, and wait for the broker's answer."""
+def _cancel_consumer(channel: ChannelRequests, consumer: ConsumerCore) -> None:
+    """Cancel a consumer, and wait for the broker's reply."""
     connection = channel._connection
     with connection._lock:
-        if consumer.is_over:
+        if consumer.is_finished:
             return
         call = channel._core.consumers.cancel(consumer)
         connection._flush()
     with suppress(ClientError):
-        connection._wait(call, CLOSE_WITHIN_S)
+        connection._wait(call, CLOSE_TIMEOUT_S)

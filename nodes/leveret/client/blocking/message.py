@@ -1,4 +1,4 @@
-"""The messages of the blocking face."""
+"""The blocking client's `Message` class."""
 
 from __future__ import annotations
 

@@ -9,13 +9,13 @@ from typing import Self
 
 from leveret.amqp import Properties
 from leveret.amqp.fields import Value
-from leveret.client.outgoing import ProducerFace, ProducerStatistics
+from leveret.client.base_publisher import BaseProducer, ProducerStatistics
 
 from .connection import Connection
 from .publisher import Publisher
 
 
-class Producer(ProducerFace[Connection, Publisher]):
+class Producer(BaseProducer[Connection, Publisher]):
     """Publishes values to one exchange or queue; any number of threads may use it together.
 
     Examples:
@@ -28,17 +28,19 @@ class Producer(ProducerFace[Connection, Publisher]):
         100
     """
 
-    _WITH = "with"
+    _WITH_KEYWORD = "with"
 
     def __enter__(self) -> Self:
-        self._pacing = threading.Lock()
-        self._sending = threading.Lock()
-        """A publisher is for one thread at a time: who waits for its window has it."""
+        self._rate_lock = threading.Lock()
+        self._send_lock = threading.Lock()
+        """Guards the publisher, which isn't thread-safe.
+
+        A sender holds this lock even while it waits for room in the confirm window."""
         self._channel = self._connection.channel()
-        self._open = self._channel.publisher(
+        self._open_publisher = self._channel.publisher(
             self._routing_key,
             exchange=self._exchange,
-            properties=self._form.plain,
+            properties=self._message_format.default_properties,
             mandatory=self._mandatory,
             window=self._window,
         )
@@ -66,7 +68,7 @@ class Producer(ProducerFace[Connection, Publisher]):
 
         Raises:
             TypeError: the serializer can't encode the value. It may also raise `ValueError`.
-            ClientError: an earlier message failed, or the wait timed out. This one wasn't sent.
+            ClientError: an earlier message failed, or the wait timed out. This message wasn't sent.
 
         Examples:
             >>> with connect(url) as connection:
@@ -79,19 +81,19 @@ class Producer(ProducerFace[Connection, Publisher]):
             NO_ROUTE
         """
         publisher = self._publisher
-        body = self._form.encode(value)
-        if self._pace.is_limited:
+        body = self._message_format.encode(value)
+        if self._rate_limiter.is_limited:
             now = time.monotonic()
-            with self._pacing:
-                turn = self._pace.turn(now)
-            time.sleep(max(turn - now, 0))
-        properties = properties or self._form.properties(headers)
-        with self._sending:
+            with self._rate_lock:
+                send_at = self._rate_limiter.reserve(now)
+            time.sleep(max(send_at - now, 0))
+        properties = properties or self._message_format.properties(headers)
+        with self._send_lock:
             self._sent += 1
             publisher.send(body, routing_key, properties=properties)
 
     def send_all(self, values: Iterable[object]) -> int:
-        """Publish all values, wait for their confirms, and return their number.
+        """Publish all values, wait for their confirms, and return how many were sent.
 
         Raises:
             ClientError: a message failed.
@@ -114,7 +116,7 @@ class Producer(ProducerFace[Connection, Publisher]):
         """Wait until everything that was sent is confirmed.
 
         Raises:
-            ClientError: a message failed. TimedOut: some are not confirmed in time.
+            ClientError: a message failed. TimedOut: some messages weren't confirmed in time.
 
         Examples:
             >>> with connect(url) as connection:
@@ -126,7 +128,7 @@ class Producer(ProducerFace[Connection, Publisher]):
             0
         """
         publisher = self._publisher
-        with self._sending:
+        with self._send_lock:
             publisher.flush()
 
     def statistics(self) -> ProducerStatistics:

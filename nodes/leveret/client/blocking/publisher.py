@@ -1,4 +1,4 @@
-"""Publishing in a window: many messages under way, each one's confirm awaited."""
+"""`Publisher` for threads, which keeps a window of unconfirmed messages in flight."""
 
 from __future__ import annotations
 
@@ -7,17 +7,17 @@ from typing import Self
 
 from leveret.amqp import Properties
 from leveret.client import tracing
-from leveret.client.core.content import Body, octets_of, template_of
+from leveret.client.base_publisher import BasePublisher
+from leveret.client.core.content import Body, body_bytes, header_template
 from leveret.client.core.outcome import Outcome
 from leveret.client.core.window import PendingPublish
 from leveret.client.errors import TimedOut
-from leveret.client.outgoing import PublisherFace
 
-from .declarations import Asking
+from .declarations import ChannelRequests
 
 
-class Publisher(PublisherFace[Asking]):
-    """Publishes many messages quickly; see `Channel.publisher`. For one thread at a time.
+class Publisher(BasePublisher[ChannelRequests]):
+    """Publishes many messages quickly; see `Channel.publisher`. It isn't thread-safe.
 
     Examples:
         >>> with connect(url) as connection, connection.channel() as channel:
@@ -31,9 +31,9 @@ class Publisher(PublisherFace[Asking]):
 
     def _set_up(self) -> None:
         self._connection = self._channel._connection
-        self._woken = threading.Semaphore(0)
-        self._wakes_at = -1
-        self._done = self._settled
+        self._confirm_semaphore = threading.Semaphore(0)
+        self._wake_at_in_flight = -1
+        self._confirm_callback = self._on_confirm
 
     def __enter__(self) -> Self:
         return self
@@ -51,11 +51,11 @@ class Publisher(PublisherFace[Asking]):
     ) -> None:
         """Publish a message as soon as there is room in the window.
 
-        Messages leave together: when the window is full or at `flush`, and at the latest after
-        some milliseconds.
+        Messages are written in batches: when the window is full, on `flush`, or after a few
+        milliseconds.
 
         Raises:
-            ClientError: an earlier message failed, see `failed`; this one was not sent.
+            ClientError: an earlier message failed (see `failed`), so this message wasn't sent.
 
         Examples:
             >>> with connect(url) as connection, connection.channel() as channel:
@@ -64,27 +64,27 @@ class Publisher(PublisherFace[Asking]):
             ...         publisher.send(b"one")
             ...         publisher.send(b"two", properties=Properties(content_type="text/plain"))
         """
-        if len(self.failed) > self._told:
-            self._raise()
+        if len(self.failed) > self._reported_failure_count:
+            self._raise_new_failures()
         connection = self._connection
         if connection._core.blocked is not None:
             connection._wait_unblocked()
         if self.in_flight >= self._window:
-            self._wait_until(self._window - 1)
-        octets = body if type(body) is bytes else octets_of(body)
+            self._wait_for_confirms(self._window - 1)
+        data = body if type(body) is bytes else body_bytes(body)
         if tracing.tracer is not None:
-            properties = self._traced(routing_key, properties)
-        template = self._template if properties is None else template_of(properties)
+            properties = self._trace_publish(routing_key, properties)
+        template = self._header_template if properties is None else header_template(properties)
         with connection._lock:
             pending = self._channel._core.publish(
                 self._exchange,
                 self._routing_key if routing_key is None else routing_key,
-                template.encode(len(octets)),
-                octets,
+                template.encode(len(data)),
+                data,
                 mandatory=self._mandatory,
             )
             self.in_flight += 1
-            pending.notify = self._done
+            pending.notify = self._confirm_callback
 
     def flush(self) -> None:
         """Wait until every message is confirmed.
@@ -102,31 +102,34 @@ class Publisher(PublisherFace[Asking]):
             ...         print(publisher.in_flight)
             0
         """
-        self._wait_until(0)
-        if len(self.failed) > self._told:
-            self._raise()
+        self._wait_for_confirms(0)
+        if len(self.failed) > self._reported_failure_count:
+            self._raise_new_failures()
 
-    def _wait_until(self, in_flight: int) -> None:
-        """Write what there is, and wait until no more than `in_flight` messages are under way."""
+    def _wait_for_confirms(self, in_flight: int) -> None:
+        """Flush the output, and wait until at most `in_flight` messages are unconfirmed."""
         with self._connection._lock:
             self._connection._flush()
             if self.in_flight <= in_flight:
                 return
-            self._wakes_at = in_flight
-            # An earlier wait that gave up may have been woken too late.
-            self._woken = threading.Semaphore(0)
+            self._wake_at_in_flight = in_flight
+            # Use a new semaphore, because the old one may have been released after its wait had
+            # timed out.
+            self._confirm_semaphore = threading.Semaphore(0)
         limit_s = self._connection.timeout_s
-        if not self._woken.acquire(timeout=None if limit_s == float("inf") else limit_s):
+        if not self._confirm_semaphore.acquire(
+            timeout=None if limit_s == float("inf") else limit_s
+        ):
             raise TimedOut(f"{self.in_flight} messages were not confirmed within {limit_s:g} s")
 
-    def _settled(self, pending: Outcome[None]) -> None:
-        """The core's word, under the lock, that a message is confirmed, or failed."""
+    def _on_confirm(self, pending: Outcome[None]) -> None:
+        """Handle the confirm or failure of one message. Called under the lock."""
         self.in_flight -= 1
         if pending.error is None:
             self.confirmed += 1
         else:
-            publish: PendingPublish = pending  # type: ignore[assignment]  # we gave it to no other
+            publish: PendingPublish = pending  # type: ignore[assignment]  # only publishes use this callback
             self.failed.append((publish.body, pending.error))
-        if self.in_flight == self._wakes_at:
-            self._wakes_at = -1
-            self._woken.release()
+        if self.in_flight == self._wake_at_in_flight:
+            self._wake_at_in_flight = -1
+            self._confirm_semaphore.release()

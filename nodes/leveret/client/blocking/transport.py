@@ -1,4 +1,4 @@
-"""A connected socket that never blocks, plain or TLS, and something that wakes its poller."""
+"""A non-blocking plain or TLS socket, with a poller that other threads can wake."""
 
 from __future__ import annotations
 
@@ -11,43 +11,43 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from leveret.client.address import Address
 
-CHUNK: Final = 64 * 1024
-_AGAIN: Final = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
+RECEIVE_BYTES: Final = 64 * 1024
+_WOULD_BLOCK_ERRORS: Final = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
 
-class Transport:
-    """Octets in and out, as many as fit. `send` and `receive` are not for two threads at once."""
+class SocketTransport:
+    """A non-blocking socket with a send buffer. `send` and `receive` aren't thread-safe."""
 
-    def __init__(self, connected: socket.socket) -> None:
-        connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        connected.setblocking(False)
-        self._socket = connected
-        self.is_tls = isinstance(connected, ssl.SSLSocket)
+    def __init__(self, connected_socket: socket.socket) -> None:
+        connected_socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        connected_socket.setblocking(False)
+        self._socket = connected_socket
+        self.is_tls = isinstance(connected_socket, ssl.SSLSocket)
         self._unsent = b""
-        self._wake_read, self._wake_write = socket.socketpair()
-        self._wake_read.setblocking(False)
-        self._wake_write.setblocking(False)
+        self._wakeup_reader, self._wakeup_writer = socket.socketpair()
+        self._wakeup_reader.setblocking(False)
+        self._wakeup_writer.setblocking(False)
         self._selector = selectors.DefaultSelector()
-        self._selector.register(connected, selectors.EVENT_READ)
-        self._selector.register(self._wake_read, selectors.EVENT_READ)
+        self._selector.register(connected_socket, selectors.EVENT_READ)
+        self._selector.register(self._wakeup_reader, selectors.EVENT_READ)
 
     @property
-    def unsent(self) -> int:
-        """Octets that wait for room in the socket."""
+    def unsent_bytes(self) -> int:
+        """The number of buffered bytes that the socket hasn't accepted yet."""
         return len(self._unsent)
 
     def send(self, data: bytes) -> None:
-        """Send `data` behind what waits already; what does not fit now waits.
+        """Send the buffered bytes and then `data`. Buffer whatever the socket doesn't accept.
 
         Raises:
-            OSError: the other side is gone.
+            OSError: the peer has disconnected.
         """
         data = self._unsent + data if self._unsent else data
         sent = 0
         try:
             while sent < len(data):
                 sent += self._socket.send(data[sent:] if sent else data)
-        except _AGAIN:
+        except _WOULD_BLOCK_ERRORS:
             pass
         had_unsent, self._unsent = bool(self._unsent), data[sent:]
         if bool(self._unsent) != had_unsent:
@@ -56,54 +56,54 @@ class Transport:
             self.wake()
 
     def receive(self) -> bytes | None:
-        """Some octets, none at the end, None if there are none now.
+        """Return the available bytes, b"" at EOF, or None if nothing has arrived.
 
         Raises:
-            OSError: the other side is gone.
+            OSError: the peer has disconnected.
         """
         try:
-            data = self._socket.recv(CHUNK)
+            data = self._socket.recv(RECEIVE_BYTES)
             if self.is_tls:
                 while data and self._socket.pending():  # type: ignore[attr-defined]
-                    data += self._socket.recv(CHUNK)
-        except _AGAIN:
+                    data += self._socket.recv(RECEIVE_BYTES)
+        except _WOULD_BLOCK_ERRORS:
             return None
         return data
 
     def wait(self, timeout_s: float) -> None:
-        """Wait until there may be something to receive or send, or `wake`, or the time is over."""
+        """Wait until the socket is ready, `wake` is called, or the timeout has passed."""
         for key, _ in self._selector.select(timeout_s):
-            if key.fileobj is self._wake_read:
+            if key.fileobj is self._wakeup_reader:
                 with suppress(BlockingIOError):
-                    self._wake_read.recv(4096)
+                    self._wakeup_reader.recv(4096)
 
     def wake(self) -> None:
-        """Have `wait` return, from any thread."""
+        """Make `wait` return. Any thread may call this."""
         with suppress(BlockingIOError, OSError):
-            self._wake_write.send(b"\0")
+            self._wakeup_writer.send(b"\0")
 
     def close(self) -> None:
-        """Close it at once. In a forked child this leaves the parent's connection alone."""
+        """Close the sockets. In a forked child, this doesn't affect the parent's connection."""
         self._selector.close()
-        for one in (self._socket, self._wake_read, self._wake_write):
+        for one in (self._socket, self._wakeup_reader, self._wakeup_writer):
             one.close()
 
 
 def dial(
     address: Address, context: ssl.SSLContext | None, hostname: str | None, timeout_s: float
-) -> Transport:
-    """Connect to `address`, with TLS if there is a context.
+) -> SocketTransport:
+    """Connect to `address`, using TLS if `context` is given.
 
     Raises:
-        OSError: nobody listens there, it does not answer, or it is not to be trusted.
+        OSError: the connection failed or timed out, or the certificate isn't trusted.
     """
     connected = socket.create_connection(address, timeout_s)
     try:
         if context is not None:
             connected = context.wrap_socket(
-                connected, server_hostname=address.certified_as(hostname)
+                connected, server_hostname=address.tls_server_name(hostname)
             )
-        return Transport(connected)
+        return SocketTransport(connected)
     except BaseException:
         connected.close()
         raise

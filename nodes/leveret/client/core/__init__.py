@@ -1,18 +1,19 @@
-"""The client without I/O: what the trio face and the blocking face have in common.
+"""The client's protocol logic without I/O, shared by the trio and the blocking client.
 
-It owns the conversation with the broker over all the transports that a connection goes through:
-channels and what they ask, the window of unconfirmed publishes, consumers, acknowledgements to be
-collapsed, and the topology to declare again. It knows no socket, no clock and no chance; whoever
-has those moves the octets:
+The core keeps all state that survives a reconnect: channels and their pending calls, unconfirmed
+publishes, consumers, batched acknowledgements, and the topology to redeclare. It uses no sockets,
+clock or random numbers. Its caller moves the bytes:
 
-    core.attach(login)                # a transport is there
-    core.receive(octets)              # what it gave; outcomes are done, consumers filled
-    core.wire.take_output()           # what it is to take; `wake` is called when there is some
-    core.lost(error)                  # it is gone; in robust mode `attach` may follow
+- `core.start_handshake(login)` starts the handshake on a new transport.
+- `core.receive(data)` processes input, which completes pending operations and buffers deliveries.
+- `core.wire.take_output()` returns the bytes to send. `wake` is called when there is new output.
+- `core.on_connection_lost(error)` reports that the transport is gone. In robust mode,
+  `start_handshake` may follow.
 
-Verbs (`channel.publish`, `channel.ask` …) are plain calls that return an `Outcome`, something that
-is done sooner or later; only the faces know how to wait for one.
+Operations such as `channel.publish` return an `Outcome`, which completes later. The trio and the
+blocking client each have their own way to wait for it.
 
-Each part uses those before it: `outcome`, `asked`, `wire`, `transaction`, `settlements`, `message`,
-`consumer`, `requests`, `window`, `topology`, `channel`, `restoring`, `login`, `connection`.
+Each module in this list imports only earlier ones: `outcome`, `pending_calls`, `wire`,
+`transaction`, `settlements`, `message`, `consumer`, `requests`, `window`, `topology`, `channel`,
+`recovery`, `login`, `connection`.
 """

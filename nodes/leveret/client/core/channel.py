@@ -1,10 +1,9 @@
-"""A channel over all the transports of its connection: what it asks, publishes and consumes.
+"""A channel's state, which survives reconnects: its calls, publishes and consumers.
 
-Three things are kept so that they can be taken up again on another transport: calls that were not
-answered, publishes that were not confirmed, consumers. Each incarnation begins with `begin`, which
-writes everything in one go: the broker takes the methods of a channel in order, so nothing has to
-wait for the answer to anything. When the broker closes the channel, the one call, consumer or
-publish that was to blame fails, and in robust mode the channel begins again without it.
+After a reconnect, the channel resumes its unanswered calls, unconfirmed publishes and consumers.
+`open` sends them all without waiting for replies, because the broker handles a channel's methods in
+order. If the broker closes the channel, only the call, consumer or publish that caused the error
+fails. In robust mode, the channel then reopens without it.
 """
 
 from __future__ import annotations
@@ -25,39 +24,41 @@ from leveret.client.errors import (
     ConnectionLost,
     MessageTooLarge,
     ReplyLost,
-    again,
     channel_error,
+    copy_error,
 )
 
-from .asked import Asked, Call, Replies
-from .consumer import ConsumerCore, Consumers
+from .consumer import ChannelConsumers, ConsumerCore
 from .message import BaseMessage
 from .outcome import Outcome
-from .requests import Requests
+from .pending_calls import MethodCall, PendingCalls, ReplyTypes
+from .requests import PendingRequests
 from .settlements import Settlements
 from .topology import Topology
 from .transaction import Transaction
-from .window import DeclaringPublish, PendingPublish, Window
+from .window import ConfirmWindow, DeclaringPublish, PendingPublish
 from .wire import Wire
 
 log = logging.getLogger("leveret.client")
 
-CONTROL: Final = 1
-"""The number of the connection's own channel, see `restoring`: what it declares is known."""
+CONTROL_CHANNEL: Final = 1
+"""The channel number that the client reserves for redeclaring its topology after a reconnect."""
 
-_BLAMELESS_MAX: Final = 8
-"""Closings for which nothing can be blamed that end a channel for good, in a row: without an
-answer or a confirm between them. What is to blame for one is told and not asked again; but what
-cannot be found (a publish without confirms, a limit of the broker) may come again for ever."""
+_UNEXPLAINED_CLOSES_MAX: Final = 8
+"""Maximum number of times in a row that a channel is reopened after a close of unknown cause.
+
+If the client knows which call made the broker close the channel, that call fails and isn't
+repeated. An unknown cause, such as a publish without confirms or a broker limit, might recur
+forever. Any reply or confirm resets the count."""
 
 
 class ChannelCore:
-    """One channel. `number` stays the same over all incarnations.
+    """The I/O-free state of one channel. Its `number` stays the same when it is reopened.
 
-    confirms: publishes are numbered and confirmed; transactional: they count from the commit on.
-    publisher: who publishes here, for brokers that store each numbered message once, and the
-        sequence number of the first publish.
-    ended: called when the channel is closed for good.
+    confirms: use publisher confirms.
+    transactional: publishes take effect on commit.
+    publisher: the publisher's name and first sequence number, for brokers that deduplicate.
+    on_closed: called when the channel is closed for good.
     """
 
     def __init__(
@@ -70,89 +71,98 @@ class ChannelCore:
         confirms: bool,
         transactional: bool,
         publisher: tuple[str, int],
-        ended: Callable[[ChannelCore], None],
+        on_closed: Callable[[ChannelCore], None],
     ) -> None:
         self.topology = topology
         self.number = number
         self.confirms = confirms
         self.publisher, first = publisher
         self.error: ClientError | None = None
-        """Why the channel is closed for good."""
+        """The error that closed the channel for good, if any."""
         self.opened: Outcome[None] = Outcome()
         self.is_open = False
-        """The broker has opened it on the present transport."""
-        self.transaction = Transaction(is_used=transactional)
+        """Whether the broker has opened the channel since the last reconnect."""
+        self.transaction = Transaction(is_enabled=transactional)
         self.settlements = Settlements(wire, number, self.transaction)
-        self.consumers = Consumers(self.settlements, self._ask)
-        self.requests = Requests()
-        self.replies: ConsumerCore | None = None
-        self.window = Window(wire, number, first=first)
-        self.published = 0
+        self.consumers = ChannelConsumers(self.settlements, self._send_call)
+        self.requests = PendingRequests()
+        self.reply_consumer: ConsumerCore | None = None
+        self.confirm_window = ConfirmWindow(wire, number, first_sequence=first)
+        self.published_count = 0
         self._wire = wire
         self._message_type = message_type
-        self._ended = ended
-        self._asked = Asked()
-        self._waiting: deque[Call] = deque()
-        """What is to be asked when the channel is live."""
-        self._held: deque[Call] = deque()
-        """What is to be asked once the messages of a cancelled consumer are back in their queue."""
-        self._closing: Call | None = None
-        self._unclaimed: dict[str, deque[BaseMessage]] = {}
-        """By queue: messages without acknowledgement that came after their `get` had given up."""
-        self._blameless = 0
-        self._tags = 0
+        self._on_closed = on_closed
+        self._pending_calls = PendingCalls()
+        self._calls_awaiting_open: deque[MethodCall] = deque()
+        """Calls to send when the channel is opened."""
+        self._calls_awaiting_cancel: deque[MethodCall] = deque()
+        """Calls to send once a cancelled consumer's messages have been requeued."""
+        self._close_call: MethodCall | None = None
+        self._unclaimed_messages: dict[str, deque[BaseMessage]] = {}
+        """Messages that an abandoned `get(no_ack=True)` fetched, by queue. The next `get` returns
+        them."""
+        self._unexplained_close_count = 0
+        self._consumer_tag_count = 0
 
-    # Incarnations
+    # Opening and closing
 
-    def begin(self) -> None:
-        """Open the channel on the present transport, and take up what it was doing."""
-        removes_duplicates = self._wire.removes_duplicates
-        self.window.renumber(keeps_numbers=removes_duplicates)
-        self.settlements.begin()
+    def open(self) -> None:
+        """Open the channel at the broker, and resend its pending calls, publishes and consumers."""
+        removes_duplicates = self._wire.broker_deduplicates
+        self.confirm_window.renumber(keep_sequence_numbers=removes_duplicates)
+        self.settlements.start_epoch()
         token = ""
         if self.confirms and removes_duplicates:
-            token = f"publisher={self.publisher} after={self.window.offset}"
+            token = f"publisher={self.publisher} after={self.confirm_window.sequence_offset}"
         opening = spec.ChannelOpen(out_of_band=token)
-        self._ask(Call(opening, spec.ChannelOpenOk, is_own=True, done=self._open_ok))
-        if self.transaction.is_used:
-            self._ask(Call(spec.TxSelect(), spec.TxSelectOk, is_own=True))
+        self._send_call(
+            MethodCall(opening, spec.ChannelOpenOk, is_internal=True, on_done=self._on_open_ok)
+        )
+        if self.transaction.is_enabled:
+            self._send_call(MethodCall(spec.TxSelect(), spec.TxSelectOk, is_internal=True))
         elif self.confirms:
-            self._ask(Call(spec.ConfirmSelect(), spec.ConfirmSelectOk, is_own=True))
-        self.consumers.begin()
-        self.window.write_all()
-        waiting, self._waiting = self._waiting, deque()
+            self._send_call(
+                MethodCall(spec.ConfirmSelect(), spec.ConfirmSelectOk, is_internal=True)
+            )
+        self.consumers.restart_all()
+        self.confirm_window.resend_all()
+        waiting, self._calls_awaiting_open = self._calls_awaiting_open, deque()
         for call in waiting:
-            self._ask(call)
+            self._send_call(call)
 
-    def _open_ok(self, call: Call) -> None:
+    def _on_open_ok(self, call: MethodCall) -> None:
         if call.error is None:
             self.is_open = True
             self.opened.succeed(None)
 
-    def lose(self, error: ClientError) -> None:
-        """The transport has gone."""
+    def on_connection_lost(self, error: ClientError) -> None:
+        """Handle a lost connection or channel: keep the repeatable calls, and fail the others."""
         self.is_open = False
-        was_live = self.settlements.is_live
-        self.settlements.end()
-        self.consumers.drop()
-        self.transaction.lose()
-        calls = [*self._asked.clear(), *self._held, *self.transaction.take_calls()]
-        self._held.clear()
+        was_live = self.settlements.is_channel_open
+        self.settlements.end_epoch()
+        self.consumers.discard_buffered()
+        self.transaction.on_connection_lost()
+        calls = [
+            *self._pending_calls.pop_all(),
+            *self._calls_awaiting_cancel,
+            *self.transaction.pop_deferred_calls(),
+        ]
+        self._calls_awaiting_cancel.clear()
         if not was_live:
             return
         if self._wire.resent_header is not None:
-            self.window.mark_all(self._wire.resent_header)
+            self.confirm_window.add_header_to_all(self._wire.resent_header)
         for call in reversed(calls):
-            if call.is_own:
-                continue  # `begin` asks it anew
+            if call.is_internal:
+                continue  # `open` sends it again
             if call.is_repeatable and not call.is_done:
-                self._waiting.appendleft(call)
+                self._calls_awaiting_open.appendleft(call)
             else:
-                call.fail(self._lost(call, error))
+                call.fail(self._lost_call_error(call, error))
         text = f"{error}\nThe connection broke between the request and its reply."
         self.requests.fail_all(ReplyLost(text))
 
-    def _lost(self, call: Call, error: ClientError) -> ConnectionLost:
+    def _lost_call_error(self, call: MethodCall, error: ClientError) -> ConnectionLost:
         if isinstance(call.method, spec.TxCommit):
             self.transaction.is_lost = False
             return ConnectionLost(
@@ -163,24 +173,29 @@ class ChannelCore:
             f"{error}\nThe connection broke before {call.method.NAME} was completed."
         )
 
-    def end(self, error: ClientError) -> None:
-        """Close for good: all that waits fails with `error`."""
+    def close_with_error(self, error: ClientError) -> None:
+        """Close the channel permanently, and fail all its pending operations with `error`."""
         if self.error is not None:
             return
         self.error = error
         self.is_open = False
-        self.settlements.end()
-        self._ended(self)
+        self.settlements.end_epoch()
+        self._on_closed(self)
         self.opened.fail(error)
-        calls = [*self._asked.clear(), *self._held, *self.transaction.take_calls(), *self._waiting]
-        self._held.clear()
-        self._waiting.clear()
+        calls = [
+            *self._pending_calls.pop_all(),
+            *self._calls_awaiting_cancel,
+            *self.transaction.pop_deferred_calls(),
+            *self._calls_awaiting_open,
+        ]
+        self._calls_awaiting_cancel.clear()
+        self._calls_awaiting_open.clear()
         for call in calls:
-            call.fail(again(error))
-        self.window.fail_all(error)
+            call.fail(copy_error(error))
+        self.confirm_window.fail_all(error)
         self.requests.fail_all(error)
-        self.consumers.end(error)
-        for queue, messages in self._unclaimed.items():
+        self.consumers.finish_all(error)
+        for queue, messages in self._unclaimed_messages.items():
             log.warning(
                 "%d message(s) from the queue %r were lost: they arrived after get(no_ack=True) "
                 "had given up, and the channel closed before the next get",
@@ -188,47 +203,50 @@ class ChannelCore:
                 queue,
             )
 
-    # Asking
+    # Calls
 
-    def ask(self, method: Method, replies: Replies, *, is_repeatable: bool = True) -> Call:
-        """Ask the broker for something; the outcome is its answer.
+    def call(
+        self, method: Method, reply_types: ReplyTypes, *, is_repeatable: bool = True
+    ) -> MethodCall:
+        """Send a method to the broker, and return a call that completes with the reply.
 
         Raises:
             ClientError: the channel is closed.
         """
-        self.check()
-        call = Call(method, replies, is_repeatable=is_repeatable)
-        if self.settlements.is_live:
-            self._ask(call)
+        self.check_open()
+        call = MethodCall(method, reply_types, is_repeatable=is_repeatable)
+        if self.settlements.is_channel_open:
+            self._send_call(call)
         else:
-            self._waiting.append(call)
+            self._calls_awaiting_open.append(call)
         return call
 
-    def get(self, queue: str, *, no_ack: bool) -> Call:
-        """Ask for one message; the outcome is None if the queue is empty."""
+    def get(self, queue: str, *, no_ack: bool) -> MethodCall:
+        """Send basic.get. The call's result is None if the queue is empty."""
         method = spec.BasicGet(queue=queue, no_ack=no_ack)
         replies = spec.BasicGetOk, spec.BasicGetEmpty
-        if not (no_ack and queue in self._unclaimed and self.error is None):
-            return self.ask(method, replies)
-        call = Call(method, replies)
-        call.succeed(self._unclaimed[queue].popleft())
-        if not self._unclaimed[queue]:
-            del self._unclaimed[queue]
+        if not (no_ack and queue in self._unclaimed_messages and self.error is None):
+            return self.call(method, replies)
+        call = MethodCall(method, replies)
+        call.succeed(self._unclaimed_messages[queue].popleft())
+        if not self._unclaimed_messages[queue]:
+            del self._unclaimed_messages[queue]
         return call
 
-    def give_up(self, call: Call) -> None:
-        """Stop waiting for a call. It isn't sent later, and a message that it fetches is kept.
+    def abandon_call(self, call: MethodCall) -> None:
+        """Stop waiting for a call, and make sure that it isn't sent after a reconnect.
 
-        Sent after a reconnect, an old purge or delete would destroy newer messages.
+        Otherwise an old purge or delete could destroy newer messages. If the call is a `get`, its
+        message isn't lost.
         """
         call.is_abandoned = call.is_repeatable
         if isinstance(call.method, spec.BasicGet):
-            call.done = self._keep_message
+            call.on_done = self._save_abandoned_message
             if call.is_done:
-                self._keep_message(call)
+                self._save_abandoned_message(call)
 
-    def _keep_message(self, get: Call) -> None:
-        """Requeue what came for an abandoned `get`. With no_ack, keep it for the next `get`."""
+    def _save_abandoned_message(self, get: MethodCall) -> None:
+        """Requeue the message of an abandoned `get`. With no_ack, keep it for the next `get`."""
         assert isinstance(get.method, spec.BasicGet)
         message = None if get.error else get.result()
         if not isinstance(message, BaseMessage):
@@ -236,68 +254,75 @@ class ChannelCore:
         if not get.method.no_ack:
             message._settle(refuse=True)
         else:
-            self._unclaimed.setdefault(get.method.queue, deque()).append(message)
+            self._unclaimed_messages.setdefault(get.method.queue, deque()).append(message)
 
-    def check(self) -> None:
-        """Raises ClientError if the channel is closed."""
+    def check_open(self) -> None:
+        """Raise ClientError if the channel is closed."""
         if self.error is not None:
-            raise again(self.error)
+            raise copy_error(self.error)
 
-    def set_qos(self, count: int) -> Call:
-        """Limit what all consumers together may hold unacknowledged."""
+    def set_qos(self, count: int) -> MethodCall:
+        """Set the prefetch limit that all consumers of the channel share."""
         self.consumers.qos = spec.BasicQos(prefetch_count=count, is_global=True)
-        return self.ask(self.consumers.qos, spec.BasicQosOk)
+        return self.call(self.consumers.qos, spec.BasicQosOk)
 
     def close(self) -> Outcome[object]:
-        """Close the channel in order; who gives the broker up calls `abandon` then."""
-        if self._closing is not None:
-            return self._closing
+        """Send channel.close. If the broker doesn't reply, the caller must call `close_locally`."""
+        if self._close_call is not None:
+            return self._close_call
         self.is_open = False
-        call = self._closing = Call(CLOSE, spec.ChannelCloseOk, is_repeatable=False)
-        if not self.settlements.is_live:
-            self.abandon()
+        call = self._close_call = MethodCall(
+            CHANNEL_CLOSE, spec.ChannelCloseOk, is_repeatable=False
+        )
+        if not self.settlements.is_channel_open:
+            self.close_locally()
             call.succeed(None)
             return call
         self.settlements.flush()
-        call.done = lambda _: self.abandon()
-        self._ask(call)
+        call.on_done = lambda _: self.close_locally()
+        self._send_call(call)
         return call
 
-    def abandon(self) -> None:
-        """Close the channel for good, as the program wants it."""
-        self.end(ChannelClosed("the channel was closed by the program: open another one"))
+    def close_locally(self) -> None:
+        """Mark the channel as closed by the program, without contacting the broker."""
+        self.close_with_error(
+            ChannelClosed("the channel was closed by the program: open another one")
+        )
 
-    def _ask(self, call: Call) -> None:
+    def _send_call(self, call: MethodCall) -> None:
         if call.is_abandoned:
             return
-        if self.transaction.committing is not None:
-            self.transaction.calls.append(call)
+        if self.transaction.pending_commit is not None:
+            self.transaction.deferred_calls.append(call)
             return
-        if self._is_held(call.method):
-            self._held.append(call)
+        if self._must_wait_for_cancel(call.method):
+            self._calls_awaiting_cancel.append(call)
             return
-        call.written = self.topology.on_wire(call.method)
-        self._asked.add(call)
-        if self.settlements.life.acks:
+        call.sent_method = self.topology.with_current_name(call.method)
+        self._pending_calls.add(call)
+        if self.settlements.epoch.unsent_acks:
             self.settlements.flush()
-        self._wire.write(self.number, call.written)
+        self._wire.write(self.number, call.sent_method)
         if isinstance(call.method, spec.TxCommit | spec.TxRollback):
-            self.transaction.committing = call
+            self.transaction.pending_commit = call
 
-    def _is_held(self, method: Method) -> bool:
-        """Whether a method has to wait for messages that return to their queue.
+    def _must_wait_for_cancel(self, method: Method) -> bool:
+        """Return whether a method must wait until a cancelled consumer's messages are requeued.
 
-        Their consumer was cancelled, and the client returns them when the broker has answered.
-        Whoever consumes or gets before that is given later messages first.
+        The client requeues them when the broker confirms the cancel. A consume or get before that
+        would receive later messages first.
         """
         if isinstance(method, spec.ChannelClose):
             return False
         if isinstance(method, spec.TxRollback):
-            # If it waited, it would also undo what is published meanwhile.
-            return any(isinstance(call.method, spec.TxCommit) for call in self._held)
+            # A delayed rollback would also undo the messages that are published during the delay.
+            return any(
+                isinstance(call.method, spec.TxCommit) for call in self._calls_awaiting_cancel
+            )
         if isinstance(method, spec.BasicCancel):
-            return bool(self._held)  # its consume may be among them
-        return self._asked.is_cancelling
+            # The matching basic.consume may be among the waiting calls.
+            return bool(self._calls_awaiting_cancel)
+        return self._pending_calls.is_cancelling
 
     # Publishing
 
@@ -311,101 +336,106 @@ class ChannelCore:
         mandatory: bool,
         declare: spec.QueueDeclare | None = None,
     ) -> PendingPublish:
-        """Publish; without confirms the outcome is done at once.
+        """Publish a message. Without confirms, the outcome is complete at once.
 
-        declare: goes before the message, and has no answer but the message's confirm.
+        declare: a queue declaration to send first. It gets no reply of its own; the message's
+            confirm shows that it succeeded.
 
         Raises:
-            MessageTooLarge: the broker would not take it.
-            Misuse: the exchange or the routing key fits no frame.
+            MessageTooLarge: the body exceeds the broker's limit.
+            Misuse: the exchange or the routing key can't be encoded.
             ClientError: the channel is closed.
         """
         if self.error is not None:
-            raise again(self.error)
-        if len(body) > self._wire.body_max:
+            raise copy_error(self.error)
+        if len(body) > self._wire.body_size_max:
             raise MessageTooLarge(
                 f"the message has {len(body)} bytes, but the broker accepts at most "
-                f"{self._wire.body_max}. Split the message, or store its body elsewhere and send "
-                "a reference"
+                f"{self._wire.body_size_max}. Split the message, or store its body elsewhere and "
+                "send a reference"
             )
         kind = PendingPublish if declare is None else DeclaringPublish
         pending = kind(exchange, routing_key, header, body, mandatory)
-        self.window.check(pending)
+        self.confirm_window.check_encodable(pending)
         if declare is not None:
             assert isinstance(pending, DeclaringPublish)
-            pending.declare = declare
-            if self.settlements.is_live:
+            pending.declaration = declare
+            if self.settlements.is_channel_open:
                 self._wire.write(self.number, declare)
-        self.published += 1
+        self.published_count += 1
         if self.confirms:
-            self.window.add(pending)
-            if not self.settlements.life.is_over:  # is_live, without a call a message
-                self.window.write(pending)
+            self.confirm_window.add(pending)
+            # This is `is_channel_open`, inlined because it runs for every message.
+            if not self.settlements.epoch.has_ended:
+                self.confirm_window.write(pending)
         else:
-            self.transaction.has_begun = self.transaction.is_used
-            self.window.write(pending)
+            self.transaction.has_uncommitted_work = self.transaction.is_enabled
+            self.confirm_window.write(pending)
             pending.is_done = True
         return pending
 
-    def frames_of(self, exchange: str, routing_key: str, header: bytes, body: bytes) -> bytes:
-        """The frames of a publish without a confirm, for a face that writes them itself."""
-        method = _publish_method(exchange, routing_key)
+    def encode_publish(self, exchange: str, routing_key: str, header: bytes, body: bytes) -> bytes:
+        """Encode the frames of a publish without confirm, for a caller that sends them itself."""
+        method = _encode_publish_method(exchange, routing_key)
         return encode_content(self.number, method, header, body, self._wire.payload_max + 8)
 
     # Transactions
 
-    def commit(self) -> Call:
-        """End the transaction.
+    def commit(self) -> MethodCall:
+        """Commit the transaction.
 
         Raises:
             Misuse: the channel is not transactional.
-            TransactionLost: the broker has rolled it back.
+            TransactionLost: the broker has rolled the transaction back.
         """
-        self.transaction.check_end()
-        return self.ask(spec.TxCommit(), spec.TxCommitOk, is_repeatable=False)
+        self.transaction.check_can_commit()
+        return self.call(spec.TxCommit(), spec.TxCommitOk, is_repeatable=False)
 
-    def rollback(self) -> Call:
-        """Undo the transaction, unless the broker has; raises Misuse as `commit`."""
-        if self.transaction.take_loss():
-            done = Call(spec.TxRollback(), spec.TxRollbackOk)
+    def rollback(self) -> MethodCall:
+        """Roll back the transaction, unless the broker already has.
+
+        Raise Misuse if the channel isn't transactional.
+        """
+        if self.transaction.pop_lost_flag():
+            done = MethodCall(spec.TxRollback(), spec.TxRollbackOk)
             done.succeed(None)
             return done
-        self.transaction.check_end()
-        return self.ask(spec.TxRollback(), spec.TxRollbackOk, is_repeatable=False)
+        self.transaction.check_can_commit()
+        return self.call(spec.TxRollback(), spec.TxRollbackOk, is_repeatable=False)
 
-    def _transaction_ended(self) -> None:
-        """A commit or rollback is answered: say what belongs to the next transaction."""
+    def _on_transaction_end(self) -> None:
+        """Send the acknowledgements and calls that were deferred during a commit or rollback."""
         transaction = self.transaction
-        transaction.has_begun = False
-        settled = transaction.settlements.copy()
-        calls = transaction.take_calls()
+        transaction.has_uncommitted_work = False
+        settled = transaction.deferred_settlements.copy()
+        calls = transaction.pop_deferred_calls()
         for settle in settled:
             settle()
         for call in calls:
-            self._ask(call)
-        if self.settlements.life.acks:
-            self.settlements.touch()
+            self._send_call(call)
+        if self.settlements.epoch.unsent_acks:
+            self.settlements.schedule_flush()
 
     # Requests
 
-    def begin_request(
+    def start_request(
         self, properties: Properties | None
     ) -> tuple[Properties, Outcome[BaseMessage]]:
-        """The properties for a request, and the outcome that will be its reply.
+        """Return the properties for a request, and the outcome that will hold its reply.
 
-        `listen` comes before it, and `requests.end` behind it, whatever happens.
+        Call `consume_replies` first, and always call `requests.discard` afterwards.
         """
-        reply_to = self.topology.resolve(self.requests.reply_to)
-        return self.requests.begin(self.publisher, reply_to, properties)
+        reply_to = self.topology.current_queue_name(self.requests.reply_to)
+        return self.requests.add(self.publisher, reply_to, properties)
 
-    def listen(self, reply_to: str) -> None:
-        """Begin to consume replies, unless somebody has begun meanwhile."""
-        if self.replies is None:
+    def consume_replies(self, reply_to: str) -> None:
+        """Start the consumer for replies, unless it has already been started."""
+        if self.reply_consumer is None:
             self.requests.reply_to = reply_to
-            self.replies = self.consume(
+            self.reply_consumer = self.consume(
                 reply_to, no_ack=True, exclusive=False, prefetch=0, arguments={}
             )
-            self.replies.take = self.requests.take
+            self.reply_consumer.on_message = self.requests.on_reply
 
     # Consuming
 
@@ -419,15 +449,15 @@ class ChannelCore:
         arguments: Table,
         tag: str = "",
     ) -> ConsumerCore:
-        """Begin to consume; see `started` of what is returned.
+        """Create a consumer. Its `started` outcome completes when the broker accepts it.
 
         Raises:
             ClientError: the channel is closed.
         """
-        self.check()
-        self._tags += 1
+        self.check_open()
+        self._consumer_tag_count += 1
         consumer = ConsumerCore(
-            tag or f"ctag{self.number}.{self._tags}",
+            tag or f"ctag{self.number}.{self._consumer_tag_count}",
             queue,
             no_ack=no_ack,
             exclusive=exclusive,
@@ -437,56 +467,59 @@ class ChannelCore:
         self.consumers.add(consumer)
         return consumer
 
-    # Ends that are particular
+    # Connection errors and forks
 
-    def suspect(self, cause: tuple[int, int], text: str) -> tuple[int, Call] | None:
-        """What the broker may have closed the whole connection for, see `Asked.suspect`."""
-        return self._asked.suspect(cause, text)
+    def find_failed_call(self, cause: tuple[int, int], text: str) -> tuple[int, MethodCall] | None:
+        """Find the pending call that most likely caused a connection error.
 
-    def blame(self, call: Call, error: ClientError) -> None:
-        """Fail what the connection was closed for, so that it is not asked again."""
-        self._asked.remove(call)
+        Return it with a score that says how well it matches the error, or return None.
+        """
+        return self._pending_calls.find_failed_call(cause, text)
+
+    def fail_call(self, call: MethodCall, error: ClientError) -> None:
+        """Fail the call that caused a connection error, so that it isn't repeated."""
+        self._pending_calls.remove(call)
         call.fail(error)
         if isinstance(call.method, spec.TxSelect | spec.ConfirmSelect | spec.ChannelOpen):
-            self.end(error)
+            self.close_with_error(error)
 
-    def forked(self, error: ClientError, publisher: str) -> None:
-        """Keep nothing of what was under way in the parent process."""
+    def reset_after_fork(self, error: ClientError, publisher: str) -> None:
+        """Fail all work that was in progress in the parent process."""
         self.publisher = publisher
-        calls, self._waiting = self._waiting, deque()
+        calls, self._calls_awaiting_open = self._calls_awaiting_open, deque()
         for call in calls:
-            call.fail(again(error))
-        self.window.fail_all(error)
-        self.consumers.end(error)
-        self.replies = None
+            call.fail(copy_error(error))
+        self.confirm_window.fail_all(error)
+        self.consumers.finish_all(error)
+        self.reply_consumer = None
         self.transaction.is_lost = False
 
-    # What the broker says
+    # Methods from the broker
 
     def receive(self, event: Ack | ContentReceived | Method) -> None:
-        """Take what is neither a delivery nor an end, see `closed` and `cancelled`."""
+        """Handle an event other than a delivery, a channel.close or a basic.cancel."""
         if isinstance(event, Ack):
-            self._blameless = 0
-            self.window.confirm(event.delivery_tag, multiple=event.multiple, refused=False)
+            self._unexplained_close_count = 0
+            self.confirm_window.confirm(event.delivery_tag, multiple=event.multiple, refused=False)
         elif isinstance(event, ContentReceived):
-            self._content(event)
+            self._on_content(event)
         elif isinstance(event, spec.BasicNack):
-            self.window.confirm(event.delivery_tag, multiple=event.multiple, refused=True)
+            self.confirm_window.confirm(event.delivery_tag, multiple=event.multiple, refused=True)
         elif isinstance(event, spec.ChannelCloseOk):
-            closing = self._asked.closed()
+            closing = self._pending_calls.pop_close()
             if closing is not None:
                 closing.succeed(None)
         elif isinstance(event, spec.ChannelFlow):
             self._wire.write(self.number, spec.ChannelFlowOk(active=event.active))
         else:
-            self._answered(event, event)
+            self._on_reply(event, event)
 
-    def _content(self, event: ContentReceived) -> None:
+    def _on_content(self, event: ContentReceived) -> None:
         method = event.method
         if isinstance(method, spec.BasicReturn):
-            self.window.note_return(method, event.header, event.body)
+            self.confirm_window.on_basic_return(method, event.header, event.body)
         elif isinstance(method, spec.BasicGetOk):
-            asked = self._asked.next
+            pending_call = self._pending_calls.oldest
             message = self._message_type(
                 event.channel,
                 b"",
@@ -498,73 +531,82 @@ class ChannelCore:
             )
             message.remaining = method.message_count
             message._settlements, message._properties = self.settlements, None
-            message._life = self.settlements.life
-            if asked and isinstance(asked.method, spec.BasicGet) and asked.method.no_ack:
-                self.settlements.life.skip(message.delivery_tag)
-                message._life = None
-            self._answered(method, message)
+            message._epoch = self.settlements.epoch
+            if (
+                pending_call
+                and isinstance(pending_call.method, spec.BasicGet)
+                and pending_call.method.no_ack
+            ):
+                self.settlements.epoch.mark_settled(message.delivery_tag)
+                message._epoch = None
+            self._on_reply(method, message)
 
-    def _answered(self, method: Method, value: object) -> None:
-        """Give the call that `method` answers its answer."""
-        call = self._asked.answered(method)
+    def _on_reply(self, method: Method, value: object) -> None:
+        """Complete the call that `method` replies to, with `value`."""
+        call = self._pending_calls.pop_for_reply(method)
         if call is None:
-            self._wire.broken(f"the broker sent an unexpected {method.NAME}")
+            self._wire.fail_on_protocol_error(f"the broker sent an unexpected {method.NAME}")
             return
-        if not call.is_own:
-            self._blameless = 0
+        if not call.is_internal:
+            self._unexplained_close_count = 0
         if isinstance(method, spec.BasicGetEmpty):
             value = None
-        elif self._wire.is_robust and self.number != CONTROL:
-            self.topology.note(call.method, method)
+        elif self._wire.is_robust and self.number != CONTROL_CHANNEL:
+            self.topology.record(call.method, method)
         if isinstance(call.method, spec.TxCommit | spec.TxRollback):
-            self._transaction_ended()
+            self._on_transaction_end()
         call.succeed(value)
-        if self._held and not self._asked.is_cancelling:
-            held, self._held = self._held, deque()
+        if self._calls_awaiting_cancel and not self._pending_calls.is_cancelling:
+            held, self._calls_awaiting_cancel = self._calls_awaiting_cancel, deque()
             for call in held:
-                self._ask(call)
+                self._send_call(call)
 
-    def cancelled(self, method: spec.BasicCancel) -> ConsumerCore | None:
-        """The broker ended a consumer, which is returned: its queue is gone, or has moved."""
+    def on_basic_cancel(self, method: spec.BasicCancel) -> ConsumerCore | None:
+        """Handle the broker's basic.cancel, and return the affected consumer, if any."""
         if not method.nowait:
             self._wire.write(self.number, spec.BasicCancelOk(consumer_tag=method.consumer_tag))
-        return self.consumers.present.get(method.consumer_tag.encode())
+        return self.consumers.active.get(method.consumer_tag.encode())
 
-    def closed(self, close: spec.ChannelClose) -> None:
-        """The broker closed the channel for an error; unless it is the end, it may begin again."""
+    def on_channel_close(self, close: spec.ChannelClose) -> None:
+        """Handle the broker's channel.close, and fail the operation that caused it.
+
+        In robust mode, the channel can be reopened afterwards.
+        """
         self._wire.write(self.number, spec.ChannelCloseOk())
         error = channel_error(close.reply_code, close.reply_text)
         cause = close.class_id, close.method_id
-        if self._asked.next is not None and isinstance(self._asked.next.method, spec.ChannelClose):
-            self.end(error)
+        if self._pending_calls.oldest is not None and isinstance(
+            self._pending_calls.oldest.method, spec.ChannelClose
+        ):
+            self.close_with_error(error)
             return
-        guilty: Sequence[Outcome[object] | PendingPublish] = []
-        suspect = self._asked.suspect(cause, error.reply_text)
-        if cause == _DECLARE and not (suspect and suspect[0]):
+        culprits: Sequence[Outcome[object] | PendingPublish] = []
+        suspect = self._pending_calls.find_failed_call(cause, error.reply_text)
+        if cause == _QUEUE_DECLARE_IDS and not (suspect and suspect[0]):
             # The broker confirms earlier messages before it closes the channel.
-            guilty = self.window.first_declaring()
-        if suspect is not None and not guilty:
-            self._asked.remove(suspect[1])
-            guilty = [suspect[1]]
-        elif cause == _PUBLISH:
-            guilty = self.window.guilty(error)
-        if not guilty:
-            self._blameless += 1
+            culprits = self.confirm_window.first_declaring_publish()
+        if suspect is not None and not culprits:
+            self._pending_calls.remove(suspect[1])
+            culprits = [suspect[1]]
+        elif cause == _PUBLISH_IDS:
+            culprits = self.confirm_window.find_close_causes(error)
+        if not culprits:
+            self._unexplained_close_count += 1
         if isinstance(error, MessageTooLarge):
-            self._wire.body_max = error.size_max or self._wire.body_max
-        # First it is lost, so that who is told of the failure and asks again has to wait.
-        self.lose(error)
-        for outcome in guilty:
-            outcome.fail(again(error))
-        if not self._wire.is_robust or self._blameless > _BLAMELESS_MAX:
-            self.end(error)
+            self._wire.body_size_max = error.size_max or self._wire.body_size_max
+        # Mark the channel as lost first, so that a caller that retries at once has to wait.
+        self.on_connection_lost(error)
+        for outcome in culprits:
+            outcome.fail(copy_error(error))
+        if not self._wire.is_robust or self._unexplained_close_count > _UNEXPLAINED_CLOSES_MAX:
+            self.close_with_error(error)
 
 
 @lru_cache(maxsize=256)
-def _publish_method(exchange: str, routing_key: str) -> bytes:
+def _encode_publish_method(exchange: str, routing_key: str) -> bytes:
     return spec.BasicPublish(exchange=exchange, routing_key=routing_key).encode()
 
 
-_PUBLISH: Final = (spec.BasicPublish.CLASS_ID, spec.BasicPublish.METHOD_ID)
-_DECLARE: Final = (spec.QueueDeclare.CLASS_ID, spec.QueueDeclare.METHOD_ID)
-CLOSE: Final = spec.ChannelClose(reply_code=200, reply_text="", class_id=0, method_id=0)
+_PUBLISH_IDS: Final = (spec.BasicPublish.CLASS_ID, spec.BasicPublish.METHOD_ID)
+_QUEUE_DECLARE_IDS: Final = (spec.QueueDeclare.CLASS_ID, spec.QueueDeclare.METHOD_ID)
+CHANNEL_CLOSE: Final = spec.ChannelClose(reply_code=200, reply_text="", class_id=0, method_id=0)

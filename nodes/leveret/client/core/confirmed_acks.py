@@ -1,4 +1,4 @@
-"""Acknowledgements that the broker answers; see `Channel.ack_confirmed`."""
+"""Consumer acknowledgements that the broker confirms, for `Channel.ack_confirmed`."""
 
 from __future__ import annotations
 
@@ -8,40 +8,48 @@ from typing import TYPE_CHECKING, Final
 from leveret.amqp import spec
 
 if TYPE_CHECKING:
-    from .asked import Call
     from .channel import ChannelCore
     from .message import BaseMessage
+    from .pending_calls import MethodCall
 
 ACK_QUEUE: Final = "amq.leveret.ack"
-TAGS_MAX: Final = 255
+TAGS_PER_REQUEST_MAX: Final = 255
 
 
-def send(channel: ChannelCore, messages: Sequence[BaseMessage], *, is_supported: bool) -> Call:
-    """Acknowledge up to `TAGS_MAX` open deliveries of the channel's present life."""
+def send_acks(
+    channel: ChannelCore, messages: Sequence[BaseMessage], *, is_supported: bool
+) -> MethodCall:
+    """Acknowledge `messages`, and return a call that completes when the broker confirms.
+
+    Pass at most `TAGS_PER_REQUEST_MAX` unsettled messages, all delivered since the channel last
+    opened.
+    """
     if not is_supported:
         for message in messages:
             message._ack()
-        # This changes nothing, but its answer shows that the broker has read the acknowledgements.
-        return channel.ask(spec.ChannelFlow(active=True), spec.ChannelFlowOk, is_repeatable=False)
-    life, tags = channel.settlements.life, [message.delivery_tag for message in messages]
+        # channel.flow has no effect, but its reply shows that the broker has read the
+        # acknowledgements.
+        return channel.call(spec.ChannelFlow(active=True), spec.ChannelFlowOk, is_repeatable=False)
+    epoch, tags = channel.settlements.epoch, [message.delivery_tag for message in messages]
     method = spec.QueueDeclare(
         queue=ACK_QUEUE, passive=True, arguments={"x-delivery-tags": list(tags)}
     )
-    call = channel.ask(method, spec.QueueDeclareOk, is_repeatable=False)
+    call = channel.call(method, spec.QueueDeclareOk, is_repeatable=False)
     for message in messages:
-        message._life = None
+        message._epoch = None
 
-    def answered(_: Call) -> None:
-        # Not earlier: the request may be held back, and a `multiple` ack must not overtake it.
+    def on_reply(_: MethodCall) -> None:
+        # Mark the tags as settled only now. The request may have been deferred, and an ack with
+        # `multiple` must not overtake it.
         for tag in tags:
-            life.skip(tag)
+            epoch.mark_settled(tag)
 
-    call.done = answered
+    call.on_done = on_reply
     return call
 
 
-def outcomes(answer: object, count: int) -> list[bool]:
-    """Return for each of `count` messages whether this acknowledgement has removed it."""
-    if isinstance(answer, spec.QueueDeclareOk):
-        return [digit == "1" for digit in answer.queue]
+def parse_reply(reply: object, count: int) -> list[bool]:
+    """Return, for each of `count` messages, whether the acknowledgement took effect."""
+    if isinstance(reply, spec.QueueDeclareOk):
+        return [digit == "1" for digit in reply.queue]
     return [True] * count

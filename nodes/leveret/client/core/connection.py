@@ -1,10 +1,10 @@
-"""A connection over all its transports: handshake, restoring, and who gets what comes.
+"""A connection's state across reconnects: handshake, recovery and event dispatch.
 
 The states, over the life of a connection in robust mode:
 
     DOWN → SHAKING → RESTORING → READY → DOWN → …           until CLOSING → CLOSED
 
-Channels begin when it is READY. In RESTORING what was declared before is declared again.
+SHAKING is the handshake. RESTORING redeclares the topology. Channels open in READY.
 """
 
 from __future__ import annotations
@@ -35,26 +35,26 @@ from leveret.client.errors import (
     ConnectionLost,
     Misuse,
     VirtualHostRefused,
-    again,
     connection_error,
+    copy_error,
 )
 
-from .asked import Call
-from .channel import CLOSE, CONTROL, ChannelCore
+from .channel import CHANNEL_CLOSE, CONTROL_CHANNEL, ChannelCore
 from .login import Login
 from .message import BaseMessage
 from .outcome import Outcome
-from .restoring import Restoring
+from .pending_calls import MethodCall
+from .recovery import TopologyRecovery
 from .topology import Topology
 from .wire import Wire
 
 log = logging.getLogger("leveret.client")
 
-_NUMBERS_MAX: Final = 65_535
+_CHANNEL_NUMBER_MAX: Final = 65_535
 
 
 class State(Enum):
-    """Where a connection stands, see the module's first lines."""
+    """The state of a connection."""
 
     DOWN = auto()
     SHAKING = auto()
@@ -65,7 +65,7 @@ class State(Enum):
 
 
 class ConnectionCore:
-    """One connection, without I/O. `wake` is called when there is something to be written."""
+    """The I/O-free state of one connection. `wake` is called when there is output to write."""
 
     def __init__(
         self,
@@ -75,214 +75,224 @@ class ConnectionCore:
         publisher: str,
         wake: Callable[[], None],
     ) -> None:
-        self.publisher = publisher
-        """What the ids of this connection's publishers begin with; nobody else has it."""
+        self.publisher_id_prefix = publisher
+        """The unique prefix of this connection's publisher IDs."""
         self.wire = Wire(is_robust=is_robust, wake=wake)
         self.state = State.DOWN
         self.error: ClientError | None = None
-        """Why it is closed for good."""
+        """The error that closed the connection for good, if any."""
         self.topology = Topology()
         self.channels: dict[int, ChannelCore] = {}
         self.heartbeat_s = 0
         self.server_properties: dict[str, Value] = {}
         self.blocked: str | None = None
-        """Why the broker takes no publishes now."""
-        self.unblocked: list[Outcome[None]] = []
+        """The reason why the broker is blocking publishers, or None."""
+        self.unblock_waiters: list[Outcome[None]] = []
         self.ready: Outcome[None] = Outcome()
-        """Done when the connection is usable, or never will be."""
+        """An outcome that succeeds when the connection becomes usable, and fails if it closes
+        first."""
         self.interrupted: Outcome[None] = Outcome()
-        """Done at the next loss of a usable transport that is to be replaced."""
-        self.ended: list[Outcome[None]] = []
-        """Who wants to know when it is closed for good."""
+        """An outcome that completes the next time that the connection breaks and starts to
+        reconnect."""
+        self.close_waiters: list[Outcome[None]] = []
+        """Outcomes to complete when the connection is closed for good."""
         self.was_ready = False
-        """The present, or last, transport came as far as being usable."""
-        self.delivered = 0
+        """Whether the latest connection attempt reached the state READY."""
+        self.delivered_count = 0
         self.recoveries = 0
-        """How often the conversation was taken up on another transport."""
-        self._may_be_full = False
-        """A consumer was, when something came for it."""
+        """The number of times that an established connection was lost."""
+        self._buffer_may_be_full = False
+        """Whether some consumer's buffer may be full. While this is False, `is_buffer_full` needs
+        no scan."""
         self._message_type = message_type
         self._login: Login | None = None
-        self._secrets: list[Call] = []
-        self._restoring: Restoring | None = None
-        self._publishers = 0
+        self._secret_updates: list[MethodCall] = []
+        self._recovery: TopologyRecovery | None = None
+        self._publisher_count = 0
 
     @property
-    def is_running(self) -> bool:
-        """Whether channels can talk."""
+    def is_ready(self) -> bool:
+        """Whether the connection is ready for channels to use."""
         return self.state is State.READY
 
     @property
     def is_closed(self) -> bool:
-        """Whether it is closed for good."""
+        """Whether the connection is permanently closed."""
         return self.state is State.CLOSED
 
     @property
-    def is_full(self) -> bool:
-        """Whether consumers without acknowledgements have so much that reading should wait."""
-        if self._may_be_full:
-            self._may_be_full = any(
+    def is_buffer_full(self) -> bool:
+        """Whether a no_ack consumer has buffered so many messages that reading should pause."""
+        if self._buffer_may_be_full:
+            self._buffer_may_be_full = any(
                 consumer.is_full
                 for channel in self.channels.values()
-                for consumer in channel.consumers.present.values()
+                for consumer in channel.consumers.active.values()
             )
-        return self._may_be_full
+        return self._buffer_may_be_full
 
     @property
     def is_cut_off(self) -> bool:
-        """Whether the broker has said that it is away from the rest of its cluster."""
+        """Whether the broker has reported that it is cut off from the rest of its cluster."""
         return is_cut_off(self.blocked)
 
     @property
     def has_direct_reply_to(self) -> bool:
-        """Whether the broker brings replies past all queues."""
+        """Whether the broker supports direct reply-to."""
         capabilities = self.server_properties.get("capabilities")
         return isinstance(capabilities, dict) and capabilities.get("direct_reply_to") is True
 
     # The transport
 
-    def attach(self, login: Login) -> None:
-        """A transport is there: begin the handshake on it."""
+    def start_handshake(self, login: Login) -> None:
+        """Start the AMQP handshake on a newly connected socket."""
         assert self.state is State.DOWN
         self._login = login
         self.was_ready = False
         self.state = State.SHAKING
-        self.wire.attach(self._message_type)
+        self.wire.start_protocol(self._message_type)
 
     def receive(self, data: bytes) -> None:
-        """Take what the transport gave. See `wire.failure` afterwards."""
+        """Process bytes from the transport. The caller must check `wire.failure` afterwards."""
         if (
             self.state is State.SHAKING
             and self.wire.protocol.state is ConnectionState.GREETED
-            and data[:1] not in {b"", _METHOD}
+            and data[:1] not in {b"", _METHOD_FRAME_TYPE}
         ):
-            known = (what for begin, what in _STRANGERS if data.startswith(begin))
-            stranger = next(known, f"it answers {data[:20]!r}")
-            self.wire.failure = ConnectionLost(
-                f"the other side does not speak AMQP 0-9-1: {stranger}"
-            )
+            hints = (what for begin, what in _OTHER_PROTOCOL_HINTS if data.startswith(begin))
+            hint = next(hints, f"it answers {data[:20]!r}")
+            self.wire.failure = ConnectionLost(f"the other side does not speak AMQP 0-9-1: {hint}")
             return
         for event in self.wire.protocol.receive_data(data):
             if isinstance(event, Delivery):
                 channel = self.channels.get(event.channel)
                 if channel is None:
                     continue
-                consumer = channel.consumers.present.get(event.consumer_tag)
+                consumer = channel.consumers.active.get(event.consumer_tag)
                 if consumer is None:
-                    channel.consumers.return_stray(event)
+                    channel.consumers.requeue_late_delivery(event)
                     continue
-                message: BaseMessage = event  # type: ignore[assignment]  # as we ask the parser
+                message: BaseMessage = event  # type: ignore[assignment]  # the parser creates this type
                 settlements = message._settlements = channel.settlements
                 message._properties = None
-                self.delivered += 1
+                self.delivered_count += 1
                 if consumer.no_ack:
-                    message._life = None
-                    settlements.life.skip(event.delivery_tag)
-                    self._may_be_full = self._may_be_full or consumer.is_full
+                    message._epoch = None
+                    settlements.epoch.mark_settled(event.delivery_tag)
+                    self._buffer_may_be_full = self._buffer_may_be_full or consumer.is_full
                 else:
-                    message._life = settlements.life
-                consumer.take(message)
+                    message._epoch = settlements.epoch
+                consumer.on_message(message)
                 if consumer.notify is not None:
-                    consumer.tell()
+                    consumer.wake_waiter()
             else:
-                self._event(event)
+                self._on_event(event)
 
-    def closed_silently(self) -> str:
-        """Why the broker may have closed the transport without a word."""
+    def describe_silent_close(self) -> str:
+        """Return the likely reason why the broker closed the socket without connection.close."""
         if self.state is not State.SHAKING:
             return "the broker closed the connection without giving a reason"
         assert self._login is not None
-        suspicion = self._login.suspicion(self.wire.protocol.state)
+        suspicion = self._login.guess_close_reason(self.wire.protocol.state)
         return f"the broker closed the connection during the handshake: {suspicion}"
 
-    def too_slow(self, within_s: float) -> ConnectionLost:
-        """What to give the transport up for when the handshake is not done in time."""
-        text = f"the broker did not complete the handshake within {within_s:g} s"
+    def handshake_timeout_error(self, timeout_s: float) -> ConnectionLost:
+        """Return the error for a handshake that didn't finish within `timeout_s`."""
+        text = f"the broker did not complete the handshake within {timeout_s:g} s"
         if self.wire.protocol.state is ConnectionState.GREETED:
             text += ": this port may not speak AMQP (15672 is for browsers, 5672 for AMQP)"
         return ConnectionLost(text)
 
-    def beat(self) -> None:
-        """Have a heartbeat written."""
-        if self.state in _TALKING:
-            self.wire.put(HEARTBEAT)
+    def send_heartbeat(self) -> None:
+        """Queue a heartbeat frame, if the connection is open."""
+        if self.state in _OPEN_STATES:
+            self.wire.write_frames(HEARTBEAT)
 
-    def lost(self, error: ClientError) -> None:
-        """The transport has gone, for `error`, unless there is a better reason."""
+    def on_connection_lost(self, error: ClientError) -> None:
+        """Handle a broken connection.
+
+        If `wire.failure` is already set, it is used instead of `error`.
+        """
         error = self.wire.failure or error
         self.wire.failure = error
-        self.wire.detach()
-        was = self.state
-        if was is State.CLOSED:
+        self.wire.discard_output()
+        previous_state = self.state
+        if previous_state is State.CLOSED:
             return
         self.state = State.DOWN
-        self._restoring = None
-        for secret in self._secrets:
+        self._recovery = None
+        for secret in self._secret_updates:
             secret.fail(
                 ConnectionLost(f"{error}\nThe connection broke while the secret was being updated.")
             )
-        self._secrets.clear()
-        if was is State.CLOSING or not self.wire.is_robust or is_final(error):
-            self.end(closed_by_program() if was is State.CLOSING else error)
+        self._secret_updates.clear()
+        if (
+            previous_state is State.CLOSING
+            or not self.wire.is_robust
+            or is_permanent_refusal(error)
+        ):
+            self.close_with_error(
+                closed_by_program_error() if previous_state is State.CLOSING else error
+            )
             return
-        if was is State.READY:
+        if previous_state is State.READY:
             self.ready = Outcome()
             self.recoveries += 1
         for channel in list(self.channels.values()):
-            channel.lose(error)
+            channel.on_connection_lost(error)
         self._unblock()
-        if was is State.READY:
+        if previous_state is State.READY:
             interrupted, self.interrupted = self.interrupted, Outcome()
             interrupted.succeed(None)
 
-    def end(self, error: ClientError) -> None:
-        """Close for good: all that waits fails with `error`."""
+    def close_with_error(self, error: ClientError) -> None:
+        """Close the connection permanently, and fail all pending operations with `error`."""
         if self.state is State.CLOSED:
             return
         self.state = State.CLOSED
         self.error = error
         for channel in list(self.channels.values()):
-            channel.end(error)
+            channel.close_with_error(error)
         self.ready.fail(error)
         if self.ready.error is None:
             self.ready = Outcome()
             self.ready.fail(error)
         self._unblock()
-        ended, self.ended = self.ended, []
+        ended, self.close_waiters = self.close_waiters, []
         for outcome in ended:
             outcome.succeed(None)
 
-    # Verbs
+    # Operations
 
-    def check(self) -> None:
-        """Raises ClientError if the connection is closed."""
+    def check_open(self) -> None:
+        """Raise ClientError if the connection is closed or closing."""
         if self.error is not None:
-            raise again(self.error)
+            raise copy_error(self.error)
         if self.state is State.CLOSING:
-            raise closed_by_program()
+            raise closed_by_program_error()
 
     def open_channel(
         self, *, confirms: bool, transactional: bool, publisher: tuple[str, int] | None = None
     ) -> ChannelCore:
-        """Open a channel; see `opened` of what is returned.
+        """Create a channel. Its `opened` outcome completes when the broker has opened it.
 
-        publisher: a name of the program's own for who publishes, and the first number.
+        publisher: a publisher name chosen by the program, and its first sequence number.
 
         Raises:
             ClientError: the connection is closed, or has no channel left.
         """
-        self.check()
+        self.check_open()
         protocol = self.wire.protocol
-        most = protocol.channel_max or _NUMBERS_MAX
-        unused = (n for n in range(2, most + 1) if n not in self.channels)
+        highest_number = protocol.channel_max or _CHANNEL_NUMBER_MAX
+        unused = (n for n in range(2, highest_number + 1) if n not in self.channels)
         number = next((n for n in unused if not protocol.has_channel(n)), None)
         if number is None:
-            channels_max = most - 1
+            channels_max = highest_number - 1
             raise Misuse(
                 f"this connection has reached its limit of {channels_max} channels. Close some, "
                 "open another connection, or raise channel_max at the broker"
             )
-        self._publishers += 1
+        self._publisher_count += 1
         channel = self.channels[number] = ChannelCore(
             self.wire,
             self.topology,
@@ -290,235 +300,236 @@ class ConnectionCore:
             message_type=self._message_type,
             confirms=confirms,
             transactional=transactional,
-            publisher=publisher or (f"{self.publisher}.{self._publishers}", 1),
-            ended=self._forget,
+            publisher=publisher or (f"{self.publisher_id_prefix}.{self._publisher_count}", 1),
+            on_closed=self._remove_channel,
         )
-        if self.is_running:
-            channel.begin()
+        if self.is_ready:
+            channel.open()
         return channel
 
-    def _forget(self, channel: ChannelCore) -> None:
-        """A channel is closed for good. Its number is free once the broker has answered."""
+    def _remove_channel(self, channel: ChannelCore) -> None:
+        """Remove a closed channel. Its number can be reused once the broker has replied."""
         if self.channels.get(channel.number) is channel:
             del self.channels[channel.number]
 
-    def update_secret(self, secret: str, reason: str) -> Call:
-        """Tell the broker a new password or token before the old one expires."""
-        self.check()
+    def update_secret(self, secret: str, reason: str) -> MethodCall:
+        """Send the broker a new password or token before the old one expires."""
+        self.check_open()
         method = spec.ConnectionUpdateSecret(new_secret=secret.encode(), reason=reason)
-        call = Call(method, spec.ConnectionUpdateSecretOk)
-        if self.is_running:
-            self._secrets.append(call)
+        call = MethodCall(method, spec.ConnectionUpdateSecretOk)
+        if self.is_ready:
+            self._secret_updates.append(call)
             self.wire.write(0, method)
         else:
-            call.succeed(None)  # the next login says it
+            call.succeed(None)  # the next login uses the new secret
         return call
 
     def close(self) -> None:
-        """Say goodbye; the state is CLOSED when the broker has answered."""
-        if self.state in _TALKING:
+        """Send connection.close. The state becomes CLOSED when the broker replies."""
+        if self.state in _OPEN_STATES:
             for channel in self.channels.values():
                 channel.settlements.flush()
             self.state = State.CLOSING
             goodbye = spec.ConnectionClose(reply_code=200, reply_text="", class_id=0, method_id=0)
             self.wire.write(0, goodbye)
         else:
-            self.end(closed_by_program())
+            self.close_with_error(closed_by_program_error())
 
-    def forked(self, publisher: str) -> None:
-        """Begin anew in a forked process: what was under way belongs to the parent."""
-        self.publisher = publisher
+    def reset_after_fork(self, publisher: str) -> None:
+        """Reset the connection in a forked child. Work in progress stays with the parent."""
+        self.publisher_id_prefix = publisher
         error = ConnectionLost(
             "the process was forked: only the parent process continues this operation"
         )
-        self.lost(error)
+        self.on_connection_lost(error)
         self.topology.forget_exclusive()
         for channel in self.channels.values():
-            channel.forked(error, f"{publisher}.{channel.number}")
+            channel.reset_after_fork(error, f"{publisher}.{channel.number}")
 
-    # What the broker says
+    # Methods from the broker
 
-    def _event(self, event: Event) -> None:
+    def _on_event(self, event: Event) -> None:
         if isinstance(event, ConnectionFailed):
-            self.wire.put(event.reply)
+            self.wire.write_frames(event.reply)
             self.wire.failure = ConnectionLost(
                 f"the broker sent something that AMQP does not allow: {event.error}"
             )
             return
         channel = self.channels.get(event.channel)
         if isinstance(event, ChannelFailed):
-            self.wire.put(event.reply)
+            self.wire.write_frames(event.reply)
             if channel is not None:
-                channel.end(
+                channel.close_with_error(
                     ChannelClosed(
                         f"the broker sent something that AMQP does not allow: {event.error}"
                     )
                 )
             return
-        if event.channel == CONTROL and self._restoring is not None:
-            channel = self._restoring.channel
+        if event.channel == CONTROL_CHANNEL and self._recovery is not None:
+            channel = self._recovery.channel
         if isinstance(event, MethodReceived):
             if event.channel == 0:
-                self._connection_method(event.method)
+                self._on_connection_method(event.method)
             elif channel is not None:
-                self._channel_method(channel, event.method)
+                self._on_channel_method(channel, event.method)
             else:
                 self._finish_closing(event.channel, event.method)
         elif channel is not None and isinstance(event, Ack | ContentReceived):
             channel.receive(event)
 
-    def _finish_closing(self, number: int, method: Method) -> None:
-        """Complete the close of a channel for which the program has stopped waiting."""
+    def _finish_closing(self, channel_number: int, method: Method) -> None:
+        """Finish closing a channel whose close the program no longer waits for."""
         if isinstance(method, spec.ChannelClose):
-            self.wire.write(number, spec.ChannelCloseOk())
+            self.wire.write(channel_number, spec.ChannelCloseOk())
         elif isinstance(method, spec.TxCommitOk | spec.TxRollbackOk):
-            self.wire.write(number, CLOSE)  # it couldn't be sent before this answer
+            # The close couldn't be sent before this reply.
+            self.wire.write(channel_number, CHANNEL_CLOSE)
 
-    def _channel_method(self, channel: ChannelCore, method: Method) -> None:
+    def _on_channel_method(self, channel: ChannelCore, method: Method) -> None:
         match method:
             case spec.ChannelClose():
-                channel.closed(method)
-                if channel.error is None and self.state in _TALKING:
-                    channel.begin()
+                channel.on_channel_close(method)
+                if channel.error is None and self.state in _OPEN_STATES:
+                    channel.open()
             case spec.BasicCancel():
-                consumer = channel.cancelled(method)
+                consumer = channel.on_basic_cancel(method)
                 if consumer is None:
                     return
-                if self._restoring is None:
-                    channel.consumers.lose(consumer)
+                if self._recovery is None:
+                    channel.consumers.fail_cancelled(consumer)
                 else:
-                    self._restoring.revive(channel, consumer)
+                    self._recovery.recover_consumer(channel, consumer)
             case _:
                 channel.receive(method)
 
-    def _connection_method(self, method: Method) -> None:
+    def _on_connection_method(self, method: Method) -> None:
         login = self._login
         assert login is not None
         match method:
             case spec.ConnectionStart():
-                self._started(method, login)
+                self._on_start(method, login)
             case spec.ConnectionTune():
-                answer = login.tune_ok(method)
+                answer = login.build_tune_ok(method)
                 self.heartbeat_s = answer.heartbeat
-                self._say(answer)
+                self._send_handshake_reply(answer)
                 self.wire.payload_max = max((answer.frame_max or 1 << 30) - 8, 1)
-                self._say(spec.ConnectionOpen(virtual_host=login.vhost))
+                self._send_handshake_reply(spec.ConnectionOpen(virtual_host=login.vhost))
             case spec.ConnectionOpenOk():
-                self._restore()
+                self._start_recovery()
             case spec.ConnectionSecure():
                 self.wire.failure = AuthenticationRefused(
                     "the broker wants more than a user name and password, and this client does "
                     "not support that"
                 )
             case spec.ConnectionClose():
-                self._closed(method, login)
+                self._on_connection_close(method, login)
             case spec.ConnectionCloseOk():
-                self.end(closed_by_program())
+                self.close_with_error(closed_by_program_error())
             case spec.ConnectionBlocked():
                 self.blocked = method.reason or "no reason given"
-                told = {"reason": self.blocked}
+                fields = {"reason": self.blocked}
                 log.warning(
                     "the broker has blocked publishing on this connection: %s",
                     self.blocked,
-                    extra=told,
+                    extra=fields,
                 )
             case spec.ConnectionUnblocked():
                 self._unblock()
-            case spec.ConnectionUpdateSecretOk() if self._secrets:
-                self._secrets.pop(0).succeed(None)
+            case spec.ConnectionUpdateSecretOk() if self._secret_updates:
+                self._secret_updates.pop(0).succeed(None)
             case _:
-                self.wire.broken(f"the broker sent an unexpected {method.NAME}")
+                self.wire.fail_on_protocol_error(f"the broker sent an unexpected {method.NAME}")
 
-    def _started(self, start: spec.ConnectionStart, login: Login) -> None:
+    def _on_start(self, start: spec.ConnectionStart, login: Login) -> None:
         self.server_properties = dict(start.server_properties)
         capabilities = start.server_properties.get("capabilities")
         known = capabilities if isinstance(capabilities, dict) else {}
         removes_duplicates = known.get("publisher_deduplication") is True
-        self.wire.removes_duplicates = self.wire.is_robust and removes_duplicates
+        self.wire.broker_deduplicates = self.wire.is_robust and removes_duplicates
         try:
-            answer = login.start_ok(start)
+            answer = login.build_start_ok(start)
         except AuthenticationRefused as error:
             self.wire.failure = error
         else:
-            self._say(answer)
+            self._send_handshake_reply(answer)
 
-    def _say(self, method: Method) -> None:
-        """Answer in the handshake, and go on with what has been waiting for that."""
+    def _send_handshake_reply(self, method: Method) -> None:
+        """Send a handshake method, then resume parsing any buffered input."""
         self.wire.write(0, method)
         self.receive(b"")
 
-    def _closed(self, close: spec.ConnectionClose, login: Login) -> None:
-        """The broker closes the connection."""
+    def _on_connection_close(self, close: spec.ConnectionClose, login: Login) -> None:
+        """Handle the broker's connection.close, and fail the call that caused it."""
         self.wire.write(0, spec.ConnectionCloseOk())
         code, text = close.reply_code, close.reply_text
         is_refusal = self.state is State.SHAKING
-        error = login.refusal(code, text) if is_refusal else connection_error(code, text)
+        error = login.refusal_error(code, text) if is_refusal else connection_error(code, text)
         self.wire.failure = error
         cause = close.class_id, close.method_id
         channels = list(self.channels.values())
-        if self._restoring is not None:
-            channels.append(self._restoring.channel)
-        suspects = [(channel, channel.suspect(cause, text)) for channel in channels]
-        found = [(*suspect, channel) for channel, suspect in suspects if suspect is not None]
-        if found:
-            _, call, channel = max(found, key=lambda one: one[0])
-            # The others are taken up again, so this is not the connection's end.
+        if self._recovery is not None:
+            channels.append(self._recovery.channel)
+        suspects = [(channel, channel.find_failed_call(cause, text)) for channel in channels]
+        candidates = [(*suspect, channel) for channel, suspect in suspects if suspect is not None]
+        if candidates:
+            _, call, channel = max(candidates, key=lambda one: one[0])
+            # Only that call fails. The others are resumed after a reconnect.
             self.wire.failure = ConnectionLost(str(error), reply_code=code, reply_text=text)
-            channel.blame(call, error)
+            channel.fail_call(call, error)
 
     def _unblock(self) -> None:
         self.blocked = None
-        waiting, self.unblocked = self.unblocked, []
+        waiting, self.unblock_waiters = self.unblock_waiters, []
         for outcome in waiting:
             outcome.succeed(None)
 
-    # Restoring
+    # Recovery
 
-    def _restore(self) -> None:
-        """Declare everything again on a channel of our own, then have the channels begin."""
+    def _start_recovery(self) -> None:
+        """Redeclare the topology on the control channel, and then open the other channels."""
         self.state = State.RESTORING
         if not self.wire.is_robust:
-            self._restored()
+            self._on_recovered()
             return
         control = ChannelCore(
             self.wire,
             self.topology,
-            CONTROL,
+            CONTROL_CHANNEL,
             message_type=self._message_type,
             confirms=False,
             transactional=False,
             publisher=("", 1),
-            ended=self._forget,
+            on_closed=self._remove_channel,
         )
-        self._restoring = Restoring(self.wire, control, self._restored)
-        control.begin()
-        self._restoring.begin()
+        self._recovery = TopologyRecovery(self.wire, control, self._on_recovered)
+        control.open()
+        self._recovery.start()
 
-    def _restored(self) -> None:
+    def _on_recovered(self) -> None:
         self.state = State.READY
         self.was_ready = True
         for channel in list(self.channels.values()):
             if channel.error is None:
-                channel.begin()
+                channel.open()
         self.ready.succeed(None)
 
 
-_TALKING: Final = frozenset((State.RESTORING, State.READY))
-"""States in which a channel can begin."""
-_METHOD: Final = b"\x01"
-"""What every frame with a method begins with, so what a broker does."""
-_STRANGERS: Final = (
+_OPEN_STATES: Final = frozenset((State.RESTORING, State.READY))
+"""The states in which the handshake is complete, and the connection isn't closing."""
+_METHOD_FRAME_TYPE: Final = b"\x01"
+"""The first byte of a method frame, and therefore of an AMQP broker's first reply."""
+_OTHER_PROTOCOL_HINTS: Final = (
     (b"\x15\x03", "the port requires TLS: write amqps://"),
     (b"HTTP/", "this is an HTTP port; the AMQP port is usually 5672"),
 )
-"""What others than AMQP brokers answer to our first words."""
+"""Pairs of (start of a non-AMQP server's reply, hint for the user)."""
 
 
-def is_final(error: ClientError) -> bool:
-    """Whether another transport would meet the same refusal."""
+def is_permanent_refusal(error: ClientError) -> bool:
+    """Return whether the broker refused the login or virtual host, so that retrying is useless."""
     return isinstance(error, AuthenticationRefused | VirtualHostRefused)
 
 
-def closed_by_program() -> ConnectionClosed:
-    """What is said to whoever uses a connection that the program has closed."""
+def closed_by_program_error() -> ConnectionClosed:
+    """Return the error for using a connection that the program has closed."""
     return ConnectionClosed("the connection was closed by the program: open another one")

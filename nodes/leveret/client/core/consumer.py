@@ -1,4 +1,4 @@
-"""Consumers over all incarnations of their channel: what they asked for, and what has come."""
+"""The consumers of a channel and their buffered messages, across reconnects."""
 
 from __future__ import annotations
 
@@ -9,30 +9,32 @@ from typing import Final
 
 from leveret.amqp import Delivery, spec
 from leveret.amqp.fields import Table, Value
-from leveret.client.errors import ClientError, ConsumerCancelled, is_passing
+from leveret.client.errors import ClientError, ConsumerCancelled, is_transient
 
-from .asked import Call
-from .message import OFFSET, BaseMessage
+from .message import STREAM_OFFSET, BaseMessage
 from .outcome import Outcome
-from .settlements import Life, Settlements
+from .pending_calls import MethodCall
+from .settlements import DeliveryEpoch, Settlements
 
-PREFETCH: Final = 100
-"""Messages that a consumer is given ahead of its acknowledgements, by default."""
-UNACKED_AHEAD_MAX: Final = 2_000
-"""Messages without acknowledgement that may wait for the program before nothing more is read."""
+DEFAULT_PREFETCH: Final = 100
+"""The default maximum number of unacknowledged messages per consumer."""
+NO_ACK_BUFFER_MAX: Final = 2_000
+"""Reading pauses while a no_ack consumer has more buffered messages than this."""
 
-_COMES_BACK: Final = "x-leveret-comes-back"
-"""Tells Leveret that an exclusive consumer had the queue: it need not know at once whether it has
-it again, and the channel does not wait for that. RabbitMQ passes over it."""
-_FORMER_MAX: Final = 32
+_RESUMING_ARGUMENT: Final = "x-leveret-comes-back"
+"""A consumer argument that marks an exclusive consumer as resuming after a reconnect.
+
+With it, Leveret doesn't block the channel until the consumer has regained exclusive access to
+the queue. RabbitMQ ignores the argument."""
+_RECENTLY_CANCELLED_MAX: Final = 32
 
 
 class ConsumerCore:
-    """One basic.consume. `ready` holds the messages that the program has not taken yet.
+    """The state of one consumer. `ready` holds the messages that the program hasn't taken yet.
 
-    One that reads a stream goes on, after a loss of its transport, behind what the program took.
+    After a reconnect, a stream consumer resumes after the last message that the program took.
 
-    notify: called when there is something to look at: a message, or the end.
+    notify: called once when a message arrives, or when the consumer ends.
     """
 
     def __init__(
@@ -46,7 +48,7 @@ class ConsumerCore:
         arguments: Table,
     ) -> None:
         self.tag = tag
-        self.key = tag.encode()
+        self.encoded_tag = tag.encode()
         self.queue = queue
         self.no_ack = no_ack
         self.exclusive = exclusive
@@ -54,126 +56,131 @@ class ConsumerCore:
         self.arguments = arguments
         self.started: Outcome[None] = Outcome()
         self.error: ClientError | None = None
-        """Why nothing more comes."""
-        self.is_over = False
+        """The error that ended the consumer, if any."""
+        self.is_finished = False
         self.ready: deque[BaseMessage] = deque()
-        self.take: Callable[[BaseMessage], None] = self.ready.append
-        """Where the deliveries go."""
+        self.on_message: Callable[[BaseMessage], None] = self.ready.append
+        """The callback for each delivery. By default, it appends to `ready`."""
         if self.reads_stream:
-            self.take = self._take_of_stream
+            self.on_message = self._buffer_stream_message
         self._next_offset: int | None = None
-        """Behind the last message that came of a stream."""
+        """The offset after the last message received from a stream."""
         self.notify: Callable[[], None] | None = None
-        self.cancelling: Call | None = None
-        """Its cancel, once that has been asked for."""
+        self.cancel_call: MethodCall | None = None
+        """The basic.cancel call, or None if the consumer hasn't been cancelled."""
 
     @property
-    def has_begun(self) -> bool:
-        """Whether the broker has ever taken it."""
+    def has_started(self) -> bool:
+        """Whether the broker has ever accepted the consumer."""
         return self.started.is_done and self.started.error is None
 
     @property
     def wire_arguments(self) -> Table:
-        """What to ask for it with."""
-        if self.exclusive and self.has_begun:
-            return {**self.arguments, _COMES_BACK: True}
+        """The arguments to send with basic.consume."""
+        if self.exclusive and self.has_started:
+            return {**self.arguments, _RESUMING_ARGUMENT: True}
         return self.arguments
 
     @property
     def reads_stream(self) -> bool:
-        """Whether its queue is a stream, which takes nothing back."""
-        return OFFSET in self.arguments
+        """Whether the queue is a stream, in which messages can't be requeued."""
+        return STREAM_OFFSET in self.arguments
 
-    def _take_of_stream(self, message: BaseMessage) -> None:
+    def _buffer_stream_message(self, message: BaseMessage) -> None:
         offset = message.offset
         self._next_offset = None if offset is None else offset + 1
         self.ready.append(message)
 
     @property
     def is_full(self) -> bool:
-        """Whether more has come than the program should be given ahead."""
-        return self.no_ack and len(self.ready) > UNACKED_AHEAD_MAX
+        """Whether this is a no_ack consumer with too many buffered messages."""
+        return self.no_ack and len(self.ready) > NO_ACK_BUFFER_MAX
 
-    def tell(self) -> None:
-        """Wake whoever waits for a message."""
+    def wake_waiter(self) -> None:
+        """Call and clear the `notify` callback, if there is one."""
         notify = self.notify
         if notify is not None:
             self.notify = None
             notify()
 
-    def end(self, error: ClientError | None) -> None:
-        """Nothing more comes; what is `ready` may still be taken."""
-        if not self.is_over:
-            self.is_over = True
+    def finish(self, error: ClientError | None) -> None:
+        """Mark the consumer as ended. The messages in `ready` can still be taken."""
+        if not self.is_finished:
+            self.is_finished = True
             self.error = error
             if error is not None:
                 self.started.fail(error)
-            self.tell()
+            self.wake_waiter()
 
-    def drop(self) -> None:
-        """Forget what the program has not taken: the transport has gone, it comes again."""
+    def discard_buffered(self) -> None:
+        """Drop the buffered messages, which the broker will redeliver.
+
+        A stream consumer will resume at the first dropped message.
+        """
         if self.reads_stream:
             offset = self.ready[0].offset if self.ready else self._next_offset
             if offset is not None:
-                self.arguments = {**self.arguments, OFFSET: offset}
+                self.arguments = {**self.arguments, STREAM_OFFSET: offset}
         self.ready.clear()
 
 
-class Consumers:
-    """The consumers of one channel, over all its lives; `ask` asks the broker in its order.
+class ChannelConsumers:
+    """The consumers of one channel. `send_call` sends an AMQP method on that channel.
 
-    present: those that have not ended, by the octets of their tags.
+    active: the consumers that haven't ended, by their encoded tags.
     """
 
-    def __init__(self, settlements: Settlements, ask: Callable[[Call], None]) -> None:
-        self.present: dict[bytes, ConsumerCore] = {}
+    def __init__(self, settlements: Settlements, send_call: Callable[[MethodCall], None]) -> None:
+        self.active: dict[bytes, ConsumerCore] = {}
         self.qos: spec.BasicQos | None = None
-        """The limit of all together."""
-        self._former: dict[bytes, ConsumerCore] = {}
-        """Those that were cancelled lately: something may still come for them."""
-        self._deferred: list[ConsumerCore] = []
-        """Those whose tag is taken until the broker has answered another consumer's cancel."""
+        """The channel-wide prefetch limit, if one is set."""
+        self._recently_cancelled: dict[bytes, ConsumerCore] = {}
+        """Recently cancelled consumers, for which deliveries may still arrive."""
+        self._waiting_for_tag: list[ConsumerCore] = []
+        """New consumers that reuse the tag of a consumer whose cancel the broker hasn't confirmed
+        yet."""
         self._settlements = settlements
-        self._ask = ask
+        self._send_call = send_call
 
     def add(self, consumer: ConsumerCore) -> None:
-        """Begin to consume, now or when the channel is opened."""
-        previous = self.present.get(consumer.key)
-        if previous is not None and previous.cancelling is not None:
-            self._deferred.append(consumer)
+        """Start a consumer, now or when the channel is opened."""
+        previous = self.active.get(consumer.encoded_tag)
+        if previous is not None and previous.cancel_call is not None:
+            self._waiting_for_tag.append(consumer)
             return
-        self.present[consumer.key] = consumer
-        if self._settlements.is_live:
-            self._begin(consumer)
+        self.active[consumer.encoded_tag] = consumer
+        if self._settlements.is_channel_open:
+            self._send_consume(consumer)
 
-    def begin(self) -> None:
-        """The channel is opened anew: consume again."""
-        self._former.clear()
+    def restart_all(self) -> None:
+        """Restore the prefetch limit and all consumers, after the channel was reopened."""
+        self._recently_cancelled.clear()
         if self.qos is not None:
-            self._ask(Call(self.qos, spec.BasicQosOk, is_own=True))
-        for consumer in self.present.values():
-            self._begin(consumer)
+            self._send_call(MethodCall(self.qos, spec.BasicQosOk, is_internal=True))
+        for consumer in self.active.values():
+            self._send_consume(consumer)
 
-    def drop(self) -> None:
-        """The transport has gone."""
-        for consumer in self.present.values():
-            consumer.drop()
+    def discard_buffered(self) -> None:
+        """Drop the buffered messages of all consumers."""
+        for consumer in self.active.values():
+            consumer.discard_buffered()
 
-    def end(self, error: ClientError) -> None:
-        """Nothing more comes to any of them."""
-        self.drop()
-        for consumer in self.present.values():
-            consumer.end(error)
-        self.present.clear()
+    def finish_all(self, error: ClientError) -> None:
+        """End all consumers with `error`."""
+        self.discard_buffered()
+        for consumer in self.active.values():
+            consumer.finish(error)
+        self.active.clear()
 
-    def _begin(self, consumer: ConsumerCore) -> None:
+    def _send_consume(self, consumer: ConsumerCore) -> None:
         if not consumer.no_ack:
-            # It holds for the consumers that come after it, so for this one.
+            # basic.qos applies to the consumers that are started after it.
             qos = spec.BasicQos(prefetch_count=consumer.prefetch)
-            self._ask(Call(qos, spec.BasicQosOk, is_own=True))
+            self._send_call(MethodCall(qos, spec.BasicQosOk, is_internal=True))
             if self.qos is not None and self.qos.prefetch_count:
-                # The one above has lifted the limit of all together.
-                self._ask(Call(self.qos, spec.BasicQosOk, is_own=True))
+                # The per-consumer basic.qos has reset the channel-wide limit, so set that limit
+                # again.
+                self._send_call(MethodCall(self.qos, spec.BasicQosOk, is_internal=True))
         method = spec.BasicConsume(
             queue=consumer.queue,
             consumer_tag=consumer.tag,
@@ -182,84 +189,89 @@ class Consumers:
             arguments=consumer.wire_arguments,
         )
 
-        def done(call: Call) -> None:
+        def on_done(call: MethodCall) -> None:
             if call.error is None:
                 consumer.started.succeed(None)
             elif isinstance(call.error, ClientError):
-                is_wanted = self.present.pop(consumer.key, None) is consumer
-                if is_wanted and consumer.has_begun and is_passing(call.error):
-                    # `begin` asks again, for this one last: the broker may let us wait for it.
-                    self.present[consumer.key] = consumer
+                is_wanted = self.active.pop(consumer.encoded_tag, None) is consumer
+                if is_wanted and consumer.has_started and is_transient(call.error):
+                    # `restart_all` will retry this consumer. Put it last, because the broker may
+                    # make it wait.
+                    self.active[consumer.encoded_tag] = consumer
                 else:
-                    consumer.end(call.error)
+                    consumer.finish(call.error)
 
-        self._ask(Call(method, spec.BasicConsumeOk, is_own=True, done=done))
+        self._send_call(MethodCall(method, spec.BasicConsumeOk, is_internal=True, on_done=on_done))
 
     def cancel(self, consumer: ConsumerCore) -> Outcome[object]:
-        """End a consumer; what it holds and nobody took returns to the queue."""
-        if consumer.cancelling is not None:
-            return consumer.cancelling
-        call = consumer.cancelling = Call(
+        """Cancel a consumer, and requeue its buffered messages."""
+        if consumer.cancel_call is not None:
+            return consumer.cancel_call
+        call = consumer.cancel_call = MethodCall(
             spec.BasicCancel(consumer_tag=consumer.tag), spec.BasicCancelOk, is_repeatable=False
         )
-        if not self._settlements.is_live or self.present.get(consumer.key) is not consumer:
+        if (
+            not self._settlements.is_channel_open
+            or self.active.get(consumer.encoded_tag) is not consumer
+        ):
             self._remove(consumer)
-            consumer.drop()
-            consumer.end(None)
+            consumer.discard_buffered()
+            consumer.finish(None)
             call.succeed(None)
             return call
 
-        def done(_: Call) -> None:
+        def on_done(_: MethodCall) -> None:
             self._remove(consumer)
-            self._former[consumer.key] = consumer
-            if len(self._former) > _FORMER_MAX:
-                del self._former[next(iter(self._former))]
-            if self._settlements.is_live and not consumer.no_ack:
-                self._return_messages(consumer)
-            consumer.drop()
-            consumer.end(None)
-            deferred, self._deferred = self._deferred, []
+            self._recently_cancelled[consumer.encoded_tag] = consumer
+            if len(self._recently_cancelled) > _RECENTLY_CANCELLED_MAX:
+                del self._recently_cancelled[next(iter(self._recently_cancelled))]
+            if self._settlements.is_channel_open and not consumer.no_ack:
+                self._requeue_buffered(consumer)
+            consumer.discard_buffered()
+            consumer.finish(None)
+            deferred, self._waiting_for_tag = self._waiting_for_tag, []
             for waiting in deferred:
-                if not waiting.is_over:
+                if not waiting.is_finished:
                     self.add(waiting)
 
-        call.done = done
-        self._ask(call)
+        call.on_done = on_done
+        self._send_call(call)
         return call
 
     def _remove(self, consumer: ConsumerCore) -> None:
-        if self.present.get(consumer.key) is consumer:  # a later one may have its tag by now
-            del self.present[consumer.key]
+        # A newer consumer may have taken over the tag.
+        if self.active.get(consumer.encoded_tag) is consumer:
+            del self.active[consumer.encoded_tag]
 
-    def _return_messages(self, consumer: ConsumerCore) -> None:
-        """Give what the program has not taken back to its queue, at its old place."""
+    def _requeue_buffered(self, consumer: ConsumerCore) -> None:
+        """Requeue a consumer's buffered messages, at their original positions."""
         for message in consumer.ready:
             if not message.is_settled and not message.is_stale:
                 message._settle(refuse=not consumer.reads_stream)
 
-    def return_stray(self, delivery: Delivery) -> None:
-        """Give back what RabbitMQ still sends to a consumer after it has answered its cancel."""
-        former = self._former.get(delivery.consumer_tag)
-        if former is not None and not former.no_ack and self._settlements.is_live:
+    def requeue_late_delivery(self, delivery: Delivery) -> None:
+        """Requeue a message that RabbitMQ delivered after its consumer was cancelled."""
+        former = self._recently_cancelled.get(delivery.consumer_tag)
+        if former is not None and not former.no_ack and self._settlements.is_channel_open:
             refuse = not former.reads_stream
             tag = delivery.delivery_tag
             self._settlements.settle(tag, multiple=False, refuse=refuse, requeue=True)
 
-    def lose(self, consumer: ConsumerCore, reason: str = "") -> None:
-        """Tell the program that a consumer is over."""
+    def fail_cancelled(self, consumer: ConsumerCore, reason: str = "") -> None:
+        """End a consumer with `ConsumerCancelled`."""
         self._remove(consumer)
-        consumer.end(
+        consumer.finish(
             ConsumerCancelled(
                 f"the broker ended the consumer of queue {consumer.queue!r}, which was deleted or "
                 f"is not available. Declare the queue and consume again.{reason}"
             )
         )
 
-    def resume(self, consumer: ConsumerCore, life: Life) -> None:
-        """Consume again in the same incarnation `life`, if it still is."""
-        is_same = self._settlements.life is life and not life.is_over
-        if is_same and consumer.key in self.present:
-            self._begin(consumer)
+    def resume(self, consumer: ConsumerCore, epoch: DeliveryEpoch) -> None:
+        """Restart a consumer, unless the channel was closed or reopened after `epoch` began."""
+        is_same = self._settlements.epoch is epoch and not epoch.has_ended
+        if is_same and consumer.encoded_tag in self.active:
+            self._send_consume(consumer)
 
 
 def consume_arguments(
@@ -267,10 +279,10 @@ def consume_arguments(
     priority: int | None,
     offset: str | int | datetime | None,
 ) -> Table:
-    """The arguments of a basic.consume: those that have names of their own here, and the others."""
+    """Return the arguments for basic.consume, including the priority and the offset."""
     table = dict(arguments or {})
     if priority is not None:
         table["x-priority"] = priority
     if offset is not None:
-        table[OFFSET] = offset
+        table[STREAM_OFFSET] = offset
     return table

@@ -1,7 +1,7 @@
-"""What a program publishes, as octets: bodies, and headers that are encoded once.
+"""Converts message bodies to bytes, and caches encoded content headers.
 
-Headers of messages with the same properties differ only in the size of the body; the rest is one
-block of octets.
+The headers of messages with the same properties differ only in the body size, so the properties are
+encoded only once.
 """
 
 from __future__ import annotations
@@ -14,18 +14,18 @@ from leveret.amqp import Properties
 from leveret.amqp.definitions import PROPERTIES
 
 Body = bytes | bytearray | memoryview
-"""The bodies that a program may give."""
-_HEAD: Final = 60 << 16
-_pack_head: Final = Struct(">IQ").pack
-_MEMO_MAX: Final = 256
-_values_of = attrgetter(*(name for name, _ in PROPERTIES))
+"""The types that a message body may have."""
+_CLASS_AND_WEIGHT: Final = 60 << 16
+_pack_header_prefix: Final = Struct(">IQ").pack
+_TEMPLATE_CACHE_MAX: Final = 256
+_property_values = attrgetter(*(name for name, _ in PROPERTIES))
 
 
-def octets_of(body: Body) -> bytes:
-    """The octets of a body.
+def body_bytes(body: Body) -> bytes:
+    """Return a body as bytes.
 
     Raises:
-        TypeError: it is text, or no body at all.
+        TypeError: the body is a string, or isn't bytes-like.
     """
     if type(body) is bytes:
         return body
@@ -34,7 +34,9 @@ def octets_of(body: Body) -> bytes:
             "a body must be bytes: encode the text, or use a Producer with a serializer"
         )
     try:
-        return bytes(memoryview(body))  # not of a number or a list: bytes(3) are three zeros
+        # Use memoryview because it rejects numbers and lists, whereas bytes(3) returns three zero
+        # bytes.
+        return bytes(memoryview(body))
     except TypeError:
         raise TypeError(
             f"a body must be bytes, not {type(body).__name__}: encode the value yourself, or use "
@@ -42,55 +44,58 @@ def octets_of(body: Body) -> bytes:
         ) from None
 
 
-class Template:
-    """The header of messages with the same properties."""
+class HeaderTemplate:
+    """An encoded content header that is reused for messages with the same properties."""
 
-    __slots__ = ("_rest",)
+    __slots__ = ("_encoded_properties",)
 
     def __init__(self, properties: Properties) -> None:
-        """Raises TypeError or ValueError if a property does not fit its wire type."""
-        self._rest = properties.encode(0)[12:]
+        """Encode `properties`.
+
+        Raise TypeError or ValueError if a value doesn't fit its AMQP type.
+        """
+        self._encoded_properties = properties.encode(0)[12:]
 
     def encode(self, body_size: int) -> bytes:
-        """The header payload for a body of `body_size` octets."""
-        return _pack_head(_HEAD, body_size) + self._rest
+        """Return the header payload for a body of `body_size` bytes."""
+        return _pack_header_prefix(_CLASS_AND_WEIGHT, body_size) + self._encoded_properties
 
 
-PERSISTENT: Final = Template(Properties(delivery_mode=2))
-"""For messages without properties of their own: they are to survive the broker's restart."""
+PERSISTENT_TEMPLATE: Final = HeaderTemplate(Properties(delivery_mode=2))
+"""The header template for messages published without properties, which marks them as persistent."""
 
-_by_values: dict[tuple[object, ...], Template] = {}
+_template_cache: dict[tuple[object, ...], HeaderTemplate] = {}
 
 
-def template_of(properties: Properties | None) -> Template:
-    """The template for `properties`, found again by their values unless there are headers.
+def header_template(properties: Properties | None) -> HeaderTemplate:
+    """Return the header template for `properties`, from a cache unless they have headers.
 
     Raises:
         TypeError, ValueError: a property does not fit its wire type.
     """
     if properties is None:
-        return PERSISTENT
+        return PERSISTENT_TEMPLATE
     if not isinstance(properties, Properties):
         raise TypeError(
             "the argument 'properties' must be an instance of the class Properties, not of "
             f"{type(properties).__name__}"
         )
     if properties.headers is not None:
-        return _made_of(properties)
-    values = _values_of(properties)
-    template = _by_values.get(values)
+        return _build_template(properties)
+    values = _property_values(properties)
+    template = _template_cache.get(values)
     if template is None:
-        template = _made_of(properties)
-        if len(_by_values) >= _MEMO_MAX:
-            _by_values.clear()
-        _by_values[values] = template
+        template = _build_template(properties)
+        if len(_template_cache) >= _TEMPLATE_CACHE_MAX:
+            _template_cache.clear()
+        _template_cache[values] = template
     return template
 
 
-def _made_of(properties: Properties) -> Template:
-    """The template; an error names the property that does not fit."""
+def _build_template(properties: Properties) -> HeaderTemplate:
+    """Build a template. If that fails, raise an error that names the invalid property."""
     try:
-        return Template(properties)
+        return HeaderTemplate(properties)
     except (TypeError, ValueError, AttributeError):
         for name, _ in PROPERTIES:
             value = getattr(properties, name)

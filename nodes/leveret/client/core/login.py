@@ -1,4 +1,4 @@
-"""The client's part of the handshake: what it answers to start, tune and secure.
+"""The client's side of the handshake: its replies to connection.start and tune.
 
 Spec: AMQP 0-9-1, 2.2.4 and 1.4.2; the mechanisms are PLAIN (RFC 4616), EXTERNAL (RFC 4422) and
 AMQPLAIN, RabbitMQ's own: a field table without its length.
@@ -33,10 +33,10 @@ MECHANISMS: Final = ("PLAIN", "AMQPLAIN", "EXTERNAL")
 
 @dataclass(frozen=True, repr=False)
 class Login:
-    """Who wants to log in, where, and with which limits; 0 leaves a limit to the broker.
+    """The credentials, virtual host and limits for a login. A limit of 0 is left to the broker.
 
-    mechanisms: of these the first that the broker offers is taken; EXTERNAL is by the TLS
-        certificate. identity: whom EXTERNAL asks to be, by default whom the certificate names.
+    mechanisms: the SASL mechanisms, in order of preference. EXTERNAL uses the TLS certificate.
+    identity: the identity to request with EXTERNAL, by default the certificate's subject.
     """
 
     user: str
@@ -47,14 +47,14 @@ class Login:
     heartbeat_s: int = 60
     frame_max: int = 131_072
     channel_max: int = 0
-    name: str = ""
-    software: str = "leveret.client"
+    connection_name: str = ""
+    product: str = "leveret.client"
 
-    def start_ok(self, start: spec.ConnectionStart) -> spec.ConnectionStartOk:
-        """The answer to the broker's greeting.
+    def build_start_ok(self, start: spec.ConnectionStart) -> spec.ConnectionStartOk:
+        """Return the reply to connection.start.
 
         Raises:
-            AuthenticationRefused: it offers no mechanism that we have.
+            AuthenticationRefused: the broker offers none of our mechanisms.
         """
         offered = start.mechanisms.decode("utf-8", "replace").split()
         mechanism = next((one for one in self.mechanisms if one in offered), None)
@@ -69,39 +69,39 @@ class Login:
                     else "choose one with auth_mechanism=… in the URL, or enable it there"
                 )
             )
-        response = self._response(mechanism)
+        response = self._sasl_response(mechanism)
         properties: Table = {
-            "product": self.software,
+            "product": self.product,
             "platform": "Python",
             "capabilities": CAPABILITIES,
         }
-        if self.name:
-            properties["connection_name"] = self.name
+        if self.connection_name:
+            properties["connection_name"] = self.connection_name
         return spec.ConnectionStartOk(
             client_properties=properties, mechanism=mechanism, response=response
         )
 
-    def _response(self, mechanism: str) -> bytes:
+    def _sasl_response(self, mechanism: str) -> bytes:
         if mechanism == "EXTERNAL":
             return self.identity.encode()
         if mechanism == "AMQPLAIN":
             return encode_table({"LOGIN": self.user, "PASSWORD": self.password})[4:]
         return f"\0{self.user}\0{self.password}".encode("utf-8", "surrogateescape")
 
-    def refusal(self, reply_code: int, reply_text: str) -> BrokerError:
-        """The error for a connection.close in the handshake."""
+    def refusal_error(self, reply_code: int, reply_text: str) -> BrokerError:
+        """Return the exception for a connection.close during the handshake."""
         kind: type[BrokerError] = ConnectionClosed
-        words = f"{reply_code} {reply_text}"
+        text = f"{reply_code} {reply_text}"
         if reply_code == 403:
             kind = AuthenticationRefused
-            words += f"\n{self._remedy}"
+            text += f"\n{self._login_advice}"
         elif reply_code in {402, 530}:
             kind = VirtualHostRefused
-            words += f"\nCheck the virtual host {self.vhost!r} and the user's permissions."
-        return kind(words, reply_code=reply_code, reply_text=reply_text)
+            text += f"\nCheck the virtual host {self.vhost!r} and the user's permissions."
+        return kind(text, reply_code=reply_code, reply_text=reply_text)
 
-    def suspicion(self, state: ConnectionState) -> str:
-        """What a broker may dislike that hangs up in this state without a word."""
+    def guess_close_reason(self, state: ConnectionState) -> str:
+        """Return the likely reason why a broker closed the socket in this handshake state."""
         if state in {ConnectionState.NEW, ConnectionState.GREETED}:
             return "the port may require TLS (amqps://), or may not speak AMQP 0-9-1"
         if state is ConnectionState.SECURING:
@@ -109,8 +109,8 @@ class Login:
         return f"perhaps it refused the virtual host {self.vhost!r}"
 
     @property
-    def _remedy(self) -> str:
-        """What to do if the broker refuses user or certificate."""
+    def _login_advice(self) -> str:
+        """The advice to show after the broker has refused the credentials or the certificate."""
         if self.mechanisms == ("EXTERNAL",):
             return "Check that the user in the certificate (certfile=…) exists at the broker."
         text = f"Check user name {self.user!r} and its password."
@@ -118,15 +118,15 @@ class Login:
             text += " The user 'guest' can log in only from the broker's machine; use another user."
         return text
 
-    def tune_ok(self, tune: spec.ConnectionTune) -> spec.ConnectionTuneOk:
-        """The limits that both sides accept."""
+    def build_tune_ok(self, tune: spec.ConnectionTune) -> spec.ConnectionTuneOk:
+        """Return the reply to connection.tune, with limits that both sides accept."""
         return spec.ConnectionTuneOk(
-            channel_max=_smaller(self.channel_max, tune.channel_max),
-            frame_max=_smaller(self.frame_max, tune.frame_max),
-            heartbeat=_smaller(self.heartbeat_s, tune.heartbeat) if self.heartbeat_s else 0,
+            channel_max=_lower_limit(self.channel_max, tune.channel_max),
+            frame_max=_lower_limit(self.frame_max, tune.frame_max),
+            heartbeat=_lower_limit(self.heartbeat_s, tune.heartbeat) if self.heartbeat_s else 0,
         )
 
 
-def _smaller(one: int, other: int) -> int:
-    """The smaller of two limits, of which 0 means none."""
-    return min(one, other) if one and other else one or other
+def _lower_limit(first: int, second: int) -> int:
+    """Return the lower of two limits, where 0 means unlimited."""
+    return min(first, second) if first and second else first or second

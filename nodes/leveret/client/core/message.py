@@ -1,4 +1,4 @@
-"""A delivered message: one object, made by the parser itself, which knows what settles it."""
+"""The base class of delivered messages. The parser creates them directly, to save a copy."""
 
 from __future__ import annotations
 
@@ -8,31 +8,35 @@ from leveret.amqp import Delivery, Properties
 from leveret.amqp.fields import Table
 from leveret.client.errors import AlreadySettled
 
-from .settlements import Life, Settlements
+from .settlements import DeliveryEpoch, Settlements
 
-OFFSET: Final = "x-stream-offset"
-"""Where a consumer of a stream begins, and where a delivery was in it."""
+STREAM_OFFSET: Final = "x-stream-offset"
+"""The consumer argument that says where to start in a stream.
+
+Each delivery has its own offset in a header of the same name."""
 
 
 class BaseMessage(Delivery):
-    """What a message of either face has: body, properties, where it came from.
+    """A delivered message, with its body, properties and origin.
 
-    `body` are the octets; `delivery_tag` numbers the deliveries of a channel; `redelivered` says
-    that it may have been delivered before.
+    `body` has the bytes. `delivery_tag` numbers the deliveries of a channel. `redelivered` is true
+    if the message may have been delivered before.
     """
 
-    __slots__ = ("_life", "_properties", "_settlements", "remaining")
+    __slots__ = ("_epoch", "_properties", "_settlements", "remaining")
 
     _properties: Properties | None
     _settlements: Settlements
-    _life: Life | None
-    """The one in which it came; None when there is nothing left to settle."""
+    _epoch: DeliveryEpoch | None
+    """The delivery epoch (one opening of the channel) in which the message arrived.
+
+    It is None once the message is settled."""
     remaining: int
-    """How many messages are left in the queue; only `get` sets it."""
+    """The number of messages left in the queue. Only `get` sets this attribute."""
 
     @property
     def properties(self) -> Properties:
-        """The 14 properties, decoded when first read."""
+        """The message's AMQP properties, decoded on first access."""
         if self._properties is None:
             self._properties = Properties.read(self.header)
         return self._properties
@@ -44,51 +48,57 @@ class BaseMessage(Delivery):
 
     @property
     def offset(self) -> int | None:
-        """Where the message is in its stream; None if it came from another kind of queue."""
-        offset = self.headers.get(OFFSET)
+        """The message's offset in its stream, or None if the queue isn't a stream."""
+        offset = self.headers.get(STREAM_OFFSET)
         return int(offset) if isinstance(offset, int) else None
 
     @property
     def is_settled(self) -> bool:
-        """Whether there is nothing left to acknowledge."""
-        return self._life is None
+        """Whether the message was acknowledged or rejected, or was delivered with `no_ack`."""
+        return self._epoch is None
 
     @property
     def is_stale(self) -> bool:
-        """Whether the channel's transport has gone, so that the broker delivers it again."""
-        return self._life is not None and self._life.is_over
+        """Whether the message's channel was lost, so that the broker delivers it again."""
+        return self._epoch is not None and self._epoch.has_ended
 
     def _ack(self) -> bool:
-        """Queue an acknowledgement; False if the delivery is stale."""
-        life = self._life
-        if life is None:
-            raise self._settled()
-        self._life = None
-        if life.is_over:
-            self._settlements.stale += 1
+        """Add an acknowledgement to the next batch.
+
+        Return False if the message's channel was lost.
+        """
+        epoch = self._epoch
+        if epoch is None:
+            raise self._already_settled_error()
+        self._epoch = None
+        if epoch.has_ended:
+            self._settlements.stale_count += 1
             return False
-        if not life.acks:
-            self._settlements.touch()
-        life.acks.append(self.delivery_tag)
+        if not epoch.unsent_acks:
+            self._settlements.schedule_flush()
+        epoch.unsent_acks.append(self.delivery_tag)
         return True
 
     def _settle(
         self, *, multiple: bool = False, refuse: bool = False, requeue: bool = True
     ) -> bool:
-        """Write an acknowledgement or refusal at once; False if the delivery is stale."""
-        life = self._life
-        if life is None:
-            raise self._settled()
-        self._life = None
-        if life.is_over:
-            self._settlements.stale += 1
+        """Acknowledge or reject without batching.
+
+        Return False if the message's channel was lost.
+        """
+        epoch = self._epoch
+        if epoch is None:
+            raise self._already_settled_error()
+        self._epoch = None
+        if epoch.has_ended:
+            self._settlements.stale_count += 1
             return False
         self._settlements.settle(
             self.delivery_tag, multiple=multiple, refuse=refuse, requeue=requeue
         )
         return True
 
-    def _settled(self) -> AlreadySettled:
+    def _already_settled_error(self) -> AlreadySettled:
         return AlreadySettled(
             "this message needs no acknowledgement: it was already acknowledged or rejected, or "
             "it was delivered with no_ack"

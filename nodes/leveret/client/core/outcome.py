@@ -1,4 +1,4 @@
-"""Something that is awaited: a slot for a value or an error, and whom to tell."""
+"""A minimal future: a slot for a value or an error, with one callback."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ T = TypeVar("T")
 
 
 class Outcome(Generic[T]):
-    """Done once, by `succeed` or `fail`; what comes later is ignored.
+    """A result that is set once, by `succeed` or `fail`. Later calls are ignored.
 
-    notify: called with this outcome when it is done, once; a face sets it to wake whoever waits.
+    notify: called once with this outcome when it is done. Waiters set it to be woken.
     """
 
     __slots__ = ("_value", "error", "is_done", "notify")
@@ -23,22 +23,22 @@ class Outcome(Generic[T]):
         self._value: T | None = None
 
     def succeed(self, value: T) -> None:
-        """End it with a value."""
+        """Complete the outcome with a value."""
         if not self.is_done:
             self._value = value
             self._finish()
 
     def fail(self, error: Exception) -> None:
-        """End it with an error."""
+        """Complete the outcome with an error."""
         if not self.is_done:
             self.error = error
             self._finish()
 
     def result(self) -> T:
-        """The value of an outcome that is done.
+        """Return the value of a completed outcome.
 
         Raises:
-            Exception: the error it was failed with.
+            Exception: the error that was passed to `fail`.
         """
         assert self.is_done
         if self.error is not None:

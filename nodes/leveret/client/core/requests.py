@@ -1,65 +1,67 @@
-"""Requests of one channel that wait for their replies, by correlation id."""
+"""Tracks a channel's RPC requests, and matches replies to them by correlation ID."""
 
 from __future__ import annotations
 
 from typing import Final
 
 from leveret.amqp import Properties
-from leveret.client.errors import ClientError, Misuse, again
+from leveret.client.errors import ClientError, Misuse, copy_error
 
 from .message import BaseMessage
 from .outcome import Outcome
 
 REPLY_QUEUE: Final = "amq.rabbitmq.reply-to"
-"""What is consumed from for direct reply-to."""
+"""The pseudo-queue to consume for direct reply-to."""
 
 
-class Requests:
-    """See the module. `reply_to` is where replies come, once somebody listens for them."""
+class PendingRequests:
+    """Matches replies to a channel's RPC requests. `reply_to` is the queue for the replies."""
 
     def __init__(self) -> None:
         self.reply_to = ""
-        self._waiting: dict[str, Outcome[BaseMessage]] = {}
-        self._number = 0
+        self._replies_by_correlation_id: dict[str, Outcome[BaseMessage]] = {}
+        self._request_count = 0
 
-    def begin(
+    def add(
         self, publisher: str, reply_to: str, properties: Properties | None
     ) -> tuple[Properties, Outcome[BaseMessage]]:
-        """The properties for a request, and the outcome that will be its reply; see `end`."""
-        self._number += 1
-        asked = Properties() if properties is None else properties.copy()
-        asked.correlation_id = f"{publisher}.{self._number}"
-        asked.reply_to = reply_to
+        """Register a request. Return its properties, and the outcome that will hold its reply."""
+        self._request_count += 1
+        request_properties = Properties() if properties is None else properties.copy()
+        request_properties.correlation_id = f"{publisher}.{self._request_count}"
+        request_properties.reply_to = reply_to
         reply: Outcome[BaseMessage] = Outcome()
-        self._waiting[asked.correlation_id] = reply
-        return asked, reply
+        self._replies_by_correlation_id[request_properties.correlation_id] = reply
+        return request_properties, reply
 
-    def end(self, asked: Properties) -> None:
-        """Nobody waits for the reply any more."""
-        self._waiting.pop(asked.correlation_id or "", None)
+    def discard(self, request_properties: Properties) -> None:
+        """Stop waiting for a request's reply."""
+        self._replies_by_correlation_id.pop(request_properties.correlation_id or "", None)
 
-    def take(self, message: BaseMessage) -> None:
-        """Give a reply to the request that waits for it; one that nobody waits for is dropped."""
-        reply = self._waiting.pop(message.properties.correlation_id or "", None)
+    def on_reply(self, message: BaseMessage) -> None:
+        """Complete the request that `message` replies to. Unexpected replies are dropped."""
+        reply = self._replies_by_correlation_id.pop(message.properties.correlation_id or "", None)
         if reply is not None:
             reply.succeed(message)
 
     def fail_all(self, error: ClientError) -> None:
-        """No reply will come any more."""
-        waiting, self._waiting = self._waiting, {}
+        """Fail all pending requests with `error`."""
+        waiting, self._replies_by_correlation_id = self._replies_by_correlation_id, {}
         for reply in waiting.values():
-            reply.fail(again(error))
+            reply.fail(copy_error(error))
 
 
-def answer_to(request: BaseMessage, properties: Properties | None) -> tuple[str, Properties]:
-    """Where the reply to a request goes, and its properties.
+def reply_destination(
+    request: BaseMessage, properties: Properties | None
+) -> tuple[str, Properties]:
+    """Return the routing key and the properties for the reply to `request`.
 
     Raises:
-        Misuse: the request does not say.
+        Misuse: the request has no `reply_to`.
     """
-    to = request.properties.reply_to
-    if not to:
+    reply_to = request.properties.reply_to
+    if not reply_to:
         raise Misuse("cannot reply to this message, because it has no reply_to property")
-    answer = Properties() if properties is None else properties.copy()
-    answer.correlation_id = request.properties.correlation_id
-    return to, answer
+    reply_properties = Properties() if properties is None else properties.copy()
+    reply_properties.correlation_id = request.properties.correlation_id
+    return reply_to, reply_properties

@@ -1,9 +1,9 @@
-"""What a channel has to tell of its deliveries: a life each time it is opened, and all of them.
+"""Batches and sends a channel's acknowledgements and rejections.
 
-Delivery tags count from 1 in each life, so a message can be settled only within its own.
-Acknowledgements are gathered and leave as few frames: a run that begins at the lowest open tag is
-one `basic.ack` with `multiple`; one that does not is a frame a message, since `multiple` would
-speak for open ones too.
+Delivery tags restart at 1 each time the channel is opened. Each such period is an epoch, and a
+message can be settled only in the epoch in which it arrived. Consecutive acks from the lowest
+unsettled tag become one `basic.ack` with `multiple`. Other acks get a frame each, because
+`multiple` would cover unsettled deliveries too.
 """
 
 from __future__ import annotations
@@ -17,141 +17,157 @@ from leveret.amqp import Method, spec
 from .transaction import Transaction
 from .wire import Wire
 
-_ACK: Final = Struct(">BHIIQBB").pack
+_pack_ack: Final = Struct(">BHIIQBB").pack
 _ACK_SIZE: Final = 13
 _ACK_ID: Final = 60 << 16 | 80
-_END: Final = 0xCE
+_FRAME_END: Final = 0xCE
 
 
-class Life:
-    """The settled and unsettled deliveries of channel `number`, from its opening to its end."""
+class DeliveryEpoch:
+    """Tracks which delivery tags are settled, from one opening of a channel until it closes."""
 
-    __slots__ = ("_collapses", "_early", "_low", "_number", "acks", "is_over", "settled")
+    __slots__ = (
+        "_channel_number",
+        "_lowest_unsettled",
+        "_merges_acks",
+        "_settled_out_of_order",
+        "has_ended",
+        "settled_count",
+        "unsent_acks",
+    )
 
-    def __init__(self, number: int, *, collapses: bool = True) -> None:
-        """Without `collapses` each has its frame: a transaction may undo some of them."""
-        self._collapses = collapses
-        self.is_over = False
-        self.acks: list[int] = []
-        """Tags that are acknowledged and not told yet, in the order of the calls."""
-        self.settled = 0
-        """How many deliveries were settled."""
-        self._number = number
-        self._low = 1
-        """The lowest tag that is not settled."""
-        self._early: set[int] = set()
-        """Tags above `_low` that are settled and told."""
+    def __init__(self, channel_number: int, *, merges_acks: bool = True) -> None:
+        """Start an epoch for channel `channel_number`.
 
-    def is_past(self, tag: int) -> bool:
-        """Whether a frame with `multiple` has settled this delivery already."""
-        return tag < self._low or tag in self._early
+        merges_acks: whether one frame may acknowledge several messages. Transactional channels turn
+            this off, because a rollback may undo some acks.
+        """
+        self._merges_acks = merges_acks
+        self.has_ended = False
+        self.unsent_acks: list[int] = []
+        """The delivery tags that the program has acknowledged, but whose acks aren't sent yet."""
+        self.settled_count = 0
+        self._channel_number = channel_number
+        self._lowest_unsettled = 1
+        self._settled_out_of_order: set[int] = set()
+        """The tags above `_lowest_unsettled` whose settlement has been sent."""
 
-    def skip(self, tag: int) -> None:
-        """Count a delivery as settled that needs no word: it came with no_ack, or was rejected."""
-        self.settled += 1
-        if not self._collapses:
+    def is_settled(self, tag: int) -> bool:
+        """Return whether the delivery is already settled, for example by an ack with `multiple`."""
+        return tag < self._lowest_unsettled or tag in self._settled_out_of_order
+
+    def mark_settled(self, tag: int) -> None:
+        """Mark a delivery as settled without an ack, because it was no_ack or rejected."""
+        self.settled_count += 1
+        if not self._merges_acks:
             return
-        if tag == self._low:
-            self._low += 1
-            self._advance()
+        if tag == self._lowest_unsettled:
+            self._lowest_unsettled += 1
+            self._advance_lowest_unsettled()
         else:
-            self._early.add(tag)
+            self._settled_out_of_order.add(tag)
 
-    def skip_through(self, tag: int) -> None:
-        """Count all deliveries up to `tag` as settled, by a frame that says `multiple`."""
-        if tag >= self._low:
-            self._low = tag + 1
-            self._early = {early for early in self._early if early > tag}
-            self._advance()
+    def mark_settled_through(self, tag: int) -> None:
+        """Mark all deliveries up to `tag` as settled, after a frame with `multiple`."""
+        if tag >= self._lowest_unsettled:
+            self._lowest_unsettled = tag + 1
+            self._settled_out_of_order = {
+                ahead for ahead in self._settled_out_of_order if ahead > tag
+            }
+            self._advance_lowest_unsettled()
 
     def write_acks(self, out: list[bytes]) -> None:
-        """Append the frames for the gathered acknowledgements to `out`."""
-        acks = self.acks
+        """Append the frames for the unsent acknowledgements to `out`."""
+        acks = self.unsent_acks
         if not acks:
             return
-        self.acks = []
-        self.settled += len(acks)
+        self.unsent_acks = []
+        self.settled_count += len(acks)
         acks.sort()
-        number, low = self._number, self._low
-        if not self._collapses:
-            out += [_ACK(1, number, _ACK_SIZE, _ACK_ID, tag, 0, _END) for tag in acks]
+        number, low = self._channel_number, self._lowest_unsettled
+        if not self._merges_acks:
+            out += [_pack_ack(1, number, _ACK_SIZE, _ACK_ID, tag, 0, _FRAME_END) for tag in acks]
             return
-        early = self._early
-        last = told = 0
+        ahead = self._settled_out_of_order
+        last = merged = 0
         for position, tag in enumerate(acks):
-            while early and low in early:
-                early.discard(low)
+            while ahead and low in ahead:
+                ahead.discard(low)
                 low += 1
             if tag < low:
                 continue
             if tag != low:
                 rest = acks[position:]
-                out += [_ACK(1, number, _ACK_SIZE, _ACK_ID, one, 0, _END) for one in rest]
-                early.update(rest)
+                out += [
+                    _pack_ack(1, number, _ACK_SIZE, _ACK_ID, one, 0, _FRAME_END) for one in rest
+                ]
+                ahead.update(rest)
                 break
             last = tag
-            told += 1
+            merged += 1
             low += 1
-        if told:
-            # In front of the single ones it would be the same; the order says nothing.
-            out.append(_ACK(1, number, _ACK_SIZE, _ACK_ID, last, told > 1, _END))
-        self._low = low
-        self._advance()
+        if merged:
+            # The order relative to the single acks doesn't matter.
+            out.append(_pack_ack(1, number, _ACK_SIZE, _ACK_ID, last, merged > 1, _FRAME_END))
+        self._lowest_unsettled = low
+        self._advance_lowest_unsettled()
 
-    def _advance(self) -> None:
-        early = self._early
-        while early and self._low in early:
-            early.discard(self._low)
-            self._low += 1
+    def _advance_lowest_unsettled(self) -> None:
+        ahead = self._settled_out_of_order
+        while ahead and self._lowest_unsettled in ahead:
+            ahead.discard(self._lowest_unsettled)
+            self._lowest_unsettled += 1
 
 
 class Settlements:
-    """The settling of a channel's deliveries, over all its lives; `life` is the present one."""
+    """Sends a channel's acks and rejections, and drops those for deliveries before a reconnect."""
 
-    def __init__(self, wire: Wire, number: int, transaction: Transaction) -> None:
+    def __init__(self, wire: Wire, channel_number: int, transaction: Transaction) -> None:
         self.wire = wire
-        self.life = Life(number)
-        self.life.is_over = True  # until the channel is opened
-        self.stale = 0
-        """Acknowledgements of messages whose transport had gone."""
-        self._number = number
+        self.epoch = DeliveryEpoch(channel_number)
+        self.epoch.has_ended = True  # until the channel is opened
+        self.stale_count = 0
+        """The number of acks and rejections that were dropped because the channel had been lost."""
+        self._channel_number = channel_number
         self._transaction = transaction
 
     @property
-    def is_live(self) -> bool:
-        """Whether there is a transport, and the channel is open on it."""
-        return not self.life.is_over
+    def is_channel_open(self) -> bool:
+        """Whether the channel is open or opening on the current connection."""
+        return not self.epoch.has_ended
 
-    def begin(self) -> None:
-        """The channel is opened anew."""
-        self.life = Life(self._number, collapses=not self._transaction.is_used)
+    def start_epoch(self) -> None:
+        """Start a new epoch, because the channel is being opened."""
+        self.epoch = DeliveryEpoch(
+            self._channel_number, merges_acks=not self._transaction.is_enabled
+        )
 
-    def end(self) -> None:
-        """The channel, or its transport, has gone: what was not told is not told any more."""
-        self.life.is_over = True
-        self.life.acks.clear()
+    def end_epoch(self) -> None:
+        """End the epoch, and drop its unsent acks, because the channel is closed or lost."""
+        self.epoch.has_ended = True
+        self.epoch.unsent_acks.clear()
 
-    def touch(self) -> None:
-        """Note that there are acknowledgements to be told."""
-        self._transaction.has_begun = self._transaction.is_used
-        self.wire.flush_later(self._number, self.flush)
+    def schedule_flush(self) -> None:
+        """Arrange for the unsent acks to be included in the connection's next write."""
+        self._transaction.has_uncommitted_work = self._transaction.is_enabled
+        self.wire.flush_later(self._channel_number, self.flush)
 
     def flush(self) -> None:
-        """Write the acknowledgements that were gathered."""
-        if self._transaction.committing is None:
-            self.life.write_acks(self.wire.out)
+        """Write the unsent acks, unless a commit or rollback is in progress."""
+        if self._transaction.pending_commit is None:
+            self.epoch.write_acks(self.wire.output)
 
     def settle(self, tag: int, *, multiple: bool, refuse: bool, requeue: bool) -> None:
-        """Settle a delivery by a frame of its own, behind what was acknowledged before it."""
+        """Settle a delivery with its own frame, after flushing the earlier acks."""
         transaction = self._transaction
-        if transaction.committing is not None:
-            transaction.settlements.append(
+        if transaction.pending_commit is not None:
+            transaction.deferred_settlements.append(
                 partial(self.settle, tag, multiple=multiple, refuse=refuse, requeue=requeue)
             )
             return
         self.flush()
-        transaction.has_begun = transaction.is_used
-        if self.life.is_past(tag):
+        transaction.has_uncommitted_work = transaction.is_enabled
+        if self.epoch.is_settled(tag):
             return
         method: Method
         if not refuse:
@@ -160,8 +176,8 @@ class Settlements:
             method = spec.BasicNack(delivery_tag=tag, multiple=True, requeue=requeue)
         else:
             method = spec.BasicReject(delivery_tag=tag, requeue=requeue)
-        self.wire.write(self._number, method)
+        self.wire.write(self._channel_number, method)
         if multiple:
-            self.life.skip_through(tag)
+            self.epoch.mark_settled_through(tag)
         else:
-            self.life.skip(tag)
+            self.epoch.mark_settled(tag)

@@ -1,8 +1,8 @@
-"""What was declared through a connection, to be declared again on the next transport.
+"""Records a connection's declarations, so that they can be repeated after a reconnect.
 
-Exchanges and queues first, then bindings; an entry leaves when it is deleted through the same
-connection. A queue that the broker named gets a new name each time; `resolve` maps the name that
-the program knows to the one of today.
+Exchanges and queues are redeclared first, then bindings. An entry is removed when the same
+connection deletes it. A server-named queue gets a new name each time, and `current_queue_name` maps
+its original name to the current one.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import TypeAlias
 
 from leveret.amqp import Method, spec
 
-_Key: TypeAlias = "tuple[str, ...]"
+_BindingKey: TypeAlias = "tuple[str, ...]"
 
 
 class Topology:
@@ -22,44 +22,44 @@ class Topology:
     def __init__(self) -> None:
         self._exchanges: dict[str, spec.ExchangeDeclare] = {}
         self._queues: dict[str, spec.QueueDeclare] = {}
-        self._bindings: dict[_Key, spec.QueueBind | spec.ExchangeBind] = {}
-        self._names: dict[str, str] = {}
+        self._bindings: dict[_BindingKey, spec.QueueBind | spec.ExchangeBind] = {}
+        self._current_names: dict[str, str] = {}
 
     def __len__(self) -> int:
         return len(self._exchanges) + len(self._queues) + len(self._bindings)
 
-    def resolve(self, queue: str) -> str:
-        """The present name of a queue that the program knows as `queue`."""
-        return self._names.get(queue, queue)
+    def current_queue_name(self, queue: str) -> str:
+        """Return the current name of the queue that was first declared as `queue`."""
+        return self._current_names.get(queue, queue)
 
-    def known(self, queue: str) -> spec.QueueDeclare | None:
-        """How `queue`, under the name that the program knows, was declared here."""
+    def queue_declaration(self, queue: str) -> spec.QueueDeclare | None:
+        """Return this connection's declaration of `queue`, or None."""
         return self._queues.get(queue)
 
-    def note(self, asked: Method, answer: Method) -> None:
-        """Remember, or forget, what the broker has answered to `asked`."""
-        match asked:
+    def record(self, method: Method, reply: Method) -> None:
+        """Update the topology after the broker has answered `method`."""
+        match method:
             case spec.ExchangeDeclare(passive=False):
-                self._exchanges[asked.exchange] = asked
-            case spec.QueueDeclare(passive=False) if isinstance(answer, spec.QueueDeclareOk):
-                self._queues[answer.queue] = asked
+                self._exchanges[method.exchange] = method
+            case spec.QueueDeclare(passive=False) if isinstance(reply, spec.QueueDeclareOk):
+                self._queues[reply.queue] = method
             case spec.QueueBind() | spec.ExchangeBind():
-                self._bindings[_key(asked)] = asked
+                self._bindings[_binding_key(method)] = method
             case spec.QueueUnbind() | spec.ExchangeUnbind():
-                self._bindings.pop(_key(asked), None)
+                self._bindings.pop(_binding_key(method), None)
             case spec.QueueDelete():
-                self.forget_queue(asked.queue)
+                self.forget_queue(method.queue)
             case spec.ExchangeDelete():
-                self._forget_exchange(asked.exchange)
+                self._forget_exchange(method.exchange)
             case _:
                 pass
 
     def forget_queue(self, queue: str) -> None:
         """Forget a queue and its bindings."""
-        # It may be deleted under the name of today, too.
-        name = next((old for old, new in self._names.items() if new == queue), queue)
+        # The caller may pass either the original or the current name.
+        name = next((old for old, new in self._current_names.items() if new == queue), queue)
         self._queues.pop(name, None)
-        self._names.pop(name, None)
+        self._current_names.pop(name, None)
         self._drop_bindings("queue", name)
 
     def _forget_exchange(self, exchange: str) -> None:
@@ -72,49 +72,49 @@ class Topology:
         for key in [key for key in self._bindings if key[:2] == (kind, name)]:
             del self._bindings[key]
 
-    def forget(self, declared: Method) -> None:
-        """Forget what could not be declared again."""
-        match declared:
+    def forget(self, declaration: Method) -> None:
+        """Forget an exchange, queue or binding that couldn't be redeclared."""
+        match declaration:
             case spec.ExchangeDeclare():
-                self._forget_exchange(declared.exchange)
+                self._forget_exchange(declaration.exchange)
             case spec.QueueDeclare():
-                for name in [n for n, method in self._queues.items() if method is declared]:
+                for name in [n for n, method in self._queues.items() if method is declaration]:
                     self.forget_queue(name)
             case spec.QueueBind() | spec.ExchangeBind():
-                self._bindings.pop(_key(declared), None)
+                self._bindings.pop(_binding_key(declaration), None)
             case _:
                 pass
 
     def forget_exclusive(self) -> None:
-        """Forget the queues that belong to one connection, which is not ours any more."""
+        """Forget the exclusive queues, which belong to the parent process after a fork."""
         for name in [name for name, method in self._queues.items() if method.exclusive]:
             self.forget_queue(name)
 
-    def entities(self) -> Iterator[tuple[str, Method]]:
-        """The declares to send first, each with the name that the program knows."""
+    def declarations(self) -> Iterator[tuple[str, Method]]:
+        """Yield the exchange and queue declarations, each with its original name."""
         yield from list(self._exchanges.items())
         yield from list(self._queues.items())
 
-    def renamed(self, queue: str, name: str) -> None:
-        """Note that `queue`, which the broker named, is called `name` now."""
-        if queue != name:
-            self._names[queue] = name
+    def record_rename(self, queue: str, new_name: str) -> None:
+        """Record that the server-named `queue` is now called `new_name`."""
+        if queue != new_name:
+            self._current_names[queue] = new_name
 
     def bindings(self) -> Iterator[Method]:
-        """The binds to send when the declares are answered."""
+        """Yield the bindings, to be sent after the declarations."""
         yield from list(self._bindings.values())
 
-    def on_wire(self, method: Method) -> Method:
-        """`method` with the present name of the queue that it speaks of."""
-        if self._names:
+    def with_current_name(self, method: Method) -> Method:
+        """Return `method` with its queue's original name replaced by the current one."""
+        if self._current_names:
             queue = getattr(method, "queue", None)
-            if queue in self._names and not isinstance(method, spec.QueueDeclare):
+            if queue in self._current_names and not isinstance(method, spec.QueueDeclare):
                 method = copy.copy(method)
-                method.queue = self._names[queue]  # type: ignore[attr-defined]
+                method.queue = self._current_names[queue]  # type: ignore[attr-defined]
         return method
 
     def queue_with_bindings(self, queue: str) -> list[Method]:
-        """What declares one queue again, under the name that the program knows."""
+        """Return the methods that redeclare one queue and its bindings."""
         declare = self._queues.get(queue)
         if declare is None:
             return []
@@ -122,10 +122,10 @@ class Topology:
         return [declare, *binds]
 
 
-def _key(
+def _binding_key(
     method: spec.QueueBind | spec.ExchangeBind | spec.QueueUnbind | spec.ExchangeUnbind,
-) -> _Key:
-    """What makes two bindings the same one."""
+) -> _BindingKey:
+    """Return a key that identifies the binding that `method` creates or removes."""
     if isinstance(method, spec.QueueBind | spec.QueueUnbind):
         ends = ("queue", method.queue, method.exchange)
     else:

@@ -1,7 +1,7 @@
-"""What is between two commits of a channel.
+"""The state of a channel's transaction.
 
-RabbitMQ breaks the connection for whatever comes on a channel before it has answered a commit: what
-is asked or settled meanwhile waits here.
+RabbitMQ closes the connection if a channel sends anything before its commit is answered. So calls
+and acknowledgements are deferred until the reply arrives.
 """
 
 from __future__ import annotations
@@ -13,55 +13,62 @@ from leveret.client.errors import Misuse, TransactionLost
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from .asked import Call
+    from .pending_calls import MethodCall
 
 
 class Transaction:
-    """The present transaction of a channel; without `is_used` the channel has none."""
+    """A channel's current transaction. It is unused unless `is_enabled` is true."""
 
-    def __init__(self, *, is_used: bool) -> None:
-        self.is_used = is_used
-        self.has_begun = False
-        """Something was published or acknowledged since the last commit."""
+    def __init__(self, *, is_enabled: bool) -> None:
+        self.is_enabled = is_enabled
+        self.has_uncommitted_work = False
+        """Whether anything was published or acknowledged since the last commit."""
         self.is_lost = False
-        """The broker has rolled it back, and the program does not know."""
-        self.committing: Call | None = None
-        """The commit or rollback that is under way."""
-        self.calls: list[Call] = []
-        self.settlements: list[Callable[[], None]] = []
-        """Both wait for the answer to the commit."""
+        """Whether the broker has rolled the transaction back, and the program hasn't been told
+        yet."""
+        self.pending_commit: MethodCall | None = None
+        """The commit or rollback call that is waiting for its reply, if any."""
+        self.deferred_calls: list[MethodCall] = []
+        self.deferred_settlements: list[Callable[[], None]] = []
+        """The acks and rejections to send once the commit or rollback has been answered."""
 
-    def take_loss(self) -> bool:
-        """Whether the broker has rolled it back: told once."""
+    def pop_lost_flag(self) -> bool:
+        """Return whether the broker has rolled the transaction back, and clear that flag."""
         was_lost, self.is_lost = self.is_lost, False
         return was_lost
 
-    def check(self) -> None:
-        """Raises TransactionLost, once, if the broker has rolled it back."""
-        if self.take_loss():
+    def check_not_lost(self) -> None:
+        """Raise TransactionLost if the broker has rolled back.
+
+        Each rollback is reported only once.
+        """
+        if self.pop_lost_flag():
             raise TransactionLost(
                 "the connection broke during the transaction, so the broker rolled it back: "
                 "repeat the whole transaction"
             )
 
-    def check_end(self) -> None:
-        """Raises Misuse if the channel has no transactions, TransactionLost as `check`."""
-        if not self.is_used:
+    def check_can_commit(self) -> None:
+        """Raise Misuse if the channel isn't transactional.
+
+        Raise TransactionLost if the broker has rolled the transaction back.
+        """
+        if not self.is_enabled:
             raise Misuse(
                 "this channel is not transactional: create it with "
                 "connection.channel(transactional=True)"
             )
-        self.check()
+        self.check_not_lost()
 
-    def lose(self) -> None:
-        """The transport has gone: the broker rolls back."""
-        if self.has_begun:
-            self.has_begun = False
+    def on_connection_lost(self) -> None:
+        """Mark a started transaction as lost, because the broker rolls it back."""
+        if self.has_uncommitted_work:
+            self.has_uncommitted_work = False
             self.is_lost = True
 
-    def take_calls(self) -> list[Call]:
-        """Forget the commit and what waits for it; the calls among that."""
-        self.committing = None
-        self.settlements.clear()
-        calls, self.calls = self.calls, []
+    def pop_deferred_calls(self) -> list[MethodCall]:
+        """Clear the pending commit and all deferred work, and return the deferred calls."""
+        self.pending_commit = None
+        self.deferred_settlements.clear()
+        calls, self.deferred_calls = self.deferred_calls, []
         return calls

@@ -1,10 +1,9 @@
-"""The publishes of a channel that are not confirmed yet, over all its incarnations.
+"""A channel's unconfirmed publishes, which are resent after a reconnect.
 
-Messages are numbered from 1, in the order of their publishes, for the life of the channel: these
-are the sequence numbers by which a broker recognises what is sent again. Within an incarnation
-the broker counts delivery tags from 1; sequence number = tag + offset. The window is a deque in
-which nothing is missing, so that a tag is an index: what is done with out of turn keeps its place
-until all before it is done.
+Each message gets a sequence number, counting from 1 for the channel's whole life, by which the
+broker recognizes resent messages. The broker's delivery tags restart at 1 each time the channel
+opens: sequence number = tag + offset. The window is a deque without gaps, so a tag maps to an
+index. A message that is confirmed out of order stays until all earlier ones are done.
 """
 
 from __future__ import annotations
@@ -25,26 +24,28 @@ from leveret.client.errors import (
     Misuse,
     PublishRefused,
     Unroutable,
-    again,
+    copy_error,
 )
 
 from .outcome import Outcome
 from .wire import Wire
 
-_HEADER_HEAD: Final = Struct(">BHI").pack
-_BODY_HEAD: Final = Struct(">BBHI").pack
-_END: Final = b"\xce"
-_PREFIXES_MAX: Final = 512
-_FRAMING_OCTETS: Final = 64
-_EXCHANGE: Final = re.compile(r"exchange '([^']*)'")
-_QUOTED: Final = re.compile(r"'([^']*)'")
-_EMPTY: Final = Properties().encode(0)
-PLACEHOLDER_KEY: Final = "amq.leveret.nothing"
-"""Routing key of a publish that only takes a number; no queue can be called so."""
+_pack_header_frame_start: Final = Struct(">BHI").pack
+_pack_body_frame_start: Final = Struct(">BBHI").pack
+_FRAME_END: Final = b"\xce"
+_PREFIX_CACHE_MAX: Final = 512
+_FRAMING_BYTES: Final = 64
+_EXCHANGE_PATTERN: Final = re.compile(r"exchange '([^']*)'")
+_QUOTED_PATTERN: Final = re.compile(r"'([^']*)'")
+_EMPTY_HEADER: Final = Properties().encode(0)
+PLACEHOLDER_ROUTING_KEY: Final = "amq.leveret.nothing"
+"""The routing key of the empty message that replaces an abandoned or finished publish on resend.
+
+The placeholder keeps later sequence numbers unchanged. No queue has this name."""
 
 
 class PendingPublish(Outcome[None]):
-    """A message between its publish and the broker's confirm."""
+    """A published message that is waiting for the broker's confirm."""
 
     __slots__ = (
         "body",
@@ -52,7 +53,7 @@ class PendingPublish(Outcome[None]):
         "header",
         "is_abandoned",
         "is_mandatory",
-        "returned",
+        "return_error",
         "routing_key",
     )
 
@@ -64,7 +65,7 @@ class PendingPublish(Outcome[None]):
         body: bytes,
         is_mandatory: bool,  # noqa: FBT001 - positional for speed: built once a message
     ) -> None:
-        # The base's fields without its constructor: a call a message.
+        # Set the base class's fields directly, to save a call per message.
         self.is_done = False
         self.error = None
         self.notify = None
@@ -75,214 +76,243 @@ class PendingPublish(Outcome[None]):
         self.body = body
         self.is_mandatory = is_mandatory
         self.is_abandoned = False
-        """Nobody waits for it any more: it is not sent again."""
-        self.returned: Unroutable | None = None
+        """Whether the caller has stopped waiting, so that the message isn't resent."""
+        self.return_error: Unroutable | None = None
 
     @property
-    def target(self) -> str:
-        """Where it was to go, in words."""
+    def destination_text(self) -> str:
+        """The message's destination, for error messages."""
         if not self.exchange:
             return f"queue {self.routing_key!r}"
         return f"exchange {self.exchange!r} with routing key {self.routing_key!r}"
 
 
 class DeclaringPublish(PendingPublish):
-    """A message that is written after a declaration of its queue, also when it is sent again."""
+    """A publish that is preceded by a declaration of its queue, each time it is sent."""
 
-    __slots__ = ("declare",)
-    declare: spec.QueueDeclare
+    __slots__ = ("declaration",)
+    declaration: spec.QueueDeclare
 
 
-class Window:
-    """What one channel has published, and writes."""
+class ConfirmWindow:
+    """Writes a channel's publishes, and tracks them until they are confirmed."""
 
-    def __init__(self, wire: Wire, number: int, *, first: int = 1) -> None:
-        self.confirmed = 0
+    def __init__(self, wire: Wire, channel_number: int, *, first_sequence: int = 1) -> None:
+        self.confirmed_count = 0
         self._wire = wire
-        self._number = number
-        self._pending: deque[PendingPublish] = deque()
-        self._first = first
-        """The sequence number of the first of `_pending`."""
-        self._offset = 0
-        self._prefixes: dict[tuple[str, str, bool, int], bytes] = {}
+        self._channel_number = channel_number
+        self._unconfirmed: deque[PendingPublish] = deque()
+        self._first_sequence = first_sequence
+        """The sequence number of the oldest message in the window."""
+        self._sequence_offset = 0
+        self._frame_prefix_cache: dict[tuple[str, str, bool, int], bytes] = {}
 
     def __len__(self) -> int:
-        return len(self._pending)
+        return len(self._unconfirmed)
 
     @property
-    def offset(self) -> int:
-        """The sequence number before the first message of this incarnation."""
-        return self._offset
+    def sequence_offset(self) -> int:
+        """The number to add to a confirm's delivery tag to get the message's sequence number."""
+        return self._sequence_offset
 
-    def add(self, pending: PendingPublish) -> None:
-        """Number a message; it is to be written next, or by `write_all`."""
-        self._pending.append(pending)
+    def add(self, publish: PendingPublish) -> None:
+        """Give a message the next sequence number. `write` or `resend_all` sends it."""
+        self._unconfirmed.append(publish)
 
-    def check(self, pending: PendingPublish) -> None:
-        """Raise Misuse if a message cannot be written: in the window it would stop all others."""
-        key = (pending.exchange, pending.routing_key, pending.is_mandatory, len(pending.header))
+    def check_encodable(self, publish: PendingPublish) -> None:
+        """Raise Misuse if the exchange or routing key can't be encoded.
+
+        Call this before `add`, because a message that can't be sent would block the window.
+        """
+        key = (publish.exchange, publish.routing_key, publish.is_mandatory, len(publish.header))
         try:
-            if key not in self._prefixes:
-                self._prefix(*key)
+            if key not in self._frame_prefix_cache:
+                self._build_frame_prefix(*key)
         except (AttributeError, TypeError, ValueError) as error:
             raise Misuse(
-                f"cannot publish to the exchange {pending.exchange!r} with the routing key "
-                f"{pending.routing_key!r}. Both must be strings of at most 255 bytes"
+                f"cannot publish to the exchange {publish.exchange!r} with the routing key "
+                f"{publish.routing_key!r}. Both must be strings of at most 255 bytes"
             ) from error
 
-    def write(self, pending: PendingPublish) -> None:
+    def write(self, publish: PendingPublish) -> None:
         """Write the frames of a message."""
         wire = self._wire
-        header = pending.header
-        key = (pending.exchange, pending.routing_key, pending.is_mandatory, len(header))
-        prefix = self._prefixes.get(key) or self._prefix(*key)
-        body = pending.body
+        header = publish.header
+        key = (publish.exchange, publish.routing_key, publish.is_mandatory, len(header))
+        prefix = self._frame_prefix_cache.get(key) or self._build_frame_prefix(*key)
+        body = publish.body
         size = len(body)
         if 0 < size <= wire.payload_max:
-            wire.out += (prefix, header, _BODY_HEAD(0xCE, 3, self._number, size), body, _END)
+            wire.output += (
+                prefix,
+                header,
+                _pack_body_frame_start(0xCE, 3, self._channel_number, size),
+                body,
+                _FRAME_END,
+            )
         else:
-            pieces: list[bytes | memoryview] = [prefix, header, _END]
-            append_body(pieces, self._number, memoryview(body), wire.payload_max + 8)
-            wire.out.append(b"".join(pieces))
-        wire.wrote(size + _FRAMING_OCTETS)
+            pieces: list[bytes | memoryview] = [prefix, header, _FRAME_END]
+            append_body(pieces, self._channel_number, memoryview(body), wire.payload_max + 8)
+            wire.output.append(b"".join(pieces))
+        wire.count_output(size + _FRAMING_BYTES)
 
-    def _prefix(self, exchange: str, routing_key: str, mandatory: bool, size: int) -> bytes:  # noqa: FBT001
-        """The method frame of a publish, and the beginning of its header frame."""
+    def _build_frame_prefix(
+        self,
+        exchange: str,
+        routing_key: str,
+        mandatory: bool,  # noqa: FBT001
+        header_size: int,
+    ) -> bytes:
+        """Build and cache a publish's method frame, plus the start of its header frame."""
         method = spec.BasicPublish(exchange=exchange, routing_key=routing_key, mandatory=mandatory)
-        prefix = encode_method(self._number, method.encode()) + _HEADER_HEAD(2, self._number, size)
-        if len(self._prefixes) >= _PREFIXES_MAX:
-            self._prefixes.clear()
-        self._prefixes[(exchange, routing_key, mandatory, size)] = prefix
+        prefix = encode_method(self._channel_number, method.encode()) + _pack_header_frame_start(
+            2, self._channel_number, header_size
+        )
+        if len(self._frame_prefix_cache) >= _PREFIX_CACHE_MAX:
+            self._frame_prefix_cache.clear()
+        self._frame_prefix_cache[(exchange, routing_key, mandatory, header_size)] = prefix
         return prefix
 
-    # Incarnations
+    # Reopening the channel
 
-    def renumber(self, *, keeps_numbers: bool) -> None:
-        """Have tag 1 of the incarnation that begins stand for the first unconfirmed message.
+    def renumber(self, *, keep_sequence_numbers: bool) -> None:
+        """Map delivery tag 1 to the first unconfirmed message, for a reopened channel.
 
-        keeps_numbers: the broker compares them, so each message has to keep its own.
+        keep_sequence_numbers: the broker deduplicates, so each message must keep its sequence
+            number.
         """
-        pending = self._pending
-        if not keeps_numbers:
-            self._first += len(pending)
-            self._pending = pending = deque(
-                one for one in pending if not one.is_done and not one.is_abandoned
+        unconfirmed = self._unconfirmed
+        if not keep_sequence_numbers:
+            self._first_sequence += len(unconfirmed)
+            self._unconfirmed = unconfirmed = deque(
+                one for one in unconfirmed if not one.is_done and not one.is_abandoned
             )
-        self._offset = self._first - 1
-        for place, one in enumerate(pending):
-            one.returned = None
+        self._sequence_offset = self._first_sequence - 1
+        for index, one in enumerate(unconfirmed):
+            one.return_error = None
             if one.is_done or one.is_abandoned:
-                # Its number must be taken, or those behind it would get other ones.
-                pending[place] = PendingPublish("", PLACEHOLDER_KEY, _EMPTY, b"", False)
+                # Send a placeholder, so that later messages keep their numbers.
+                unconfirmed[index] = PendingPublish(
+                    "", PLACEHOLDER_ROUTING_KEY, _EMPTY_HEADER, b"", False
+                )
 
-    def mark_all(self, name: str) -> None:
-        """Set a header in all unconfirmed messages that don't have it and have room for it."""
+    def add_header_to_all(self, name: str) -> None:
+        """Set the header `name` to True in each unconfirmed message that lacks it and has room."""
         entry = encode_table({name: True})[4:]
         key, size_max = entry[:-2], self._wire.payload_max - len(entry)
-        for pending in self._pending:
-            if key not in pending.header and len(pending.header) <= size_max:
-                pending.header = with_table_entry(pending.header, entry)
+        for publish in self._unconfirmed:
+            if key not in publish.header and len(publish.header) <= size_max:
+                publish.header = with_table_entry(publish.header, entry)
 
-    def write_all(self) -> None:
-        """Write again all that is not confirmed, in order."""
-        for pending in self._pending:
-            if isinstance(pending, DeclaringPublish):
-                self._wire.write(self._number, pending.declare)
-            self.write(pending)
+    def resend_all(self) -> None:
+        """Resend all unconfirmed messages, in order."""
+        for publish in self._unconfirmed:
+            if isinstance(publish, DeclaringPublish):
+                self._wire.write(self._channel_number, publish.declaration)
+            self.write(publish)
 
-    def first_declaring(self) -> list[DeclaringPublish]:
-        """The first unconfirmed message that declares its queue, if there is one."""
-        waiting = (one for one in self._pending if not one.is_done)
+    def first_declaring_publish(self) -> list[DeclaringPublish]:
+        """Return the oldest unconfirmed `DeclaringPublish` in a list, or an empty list."""
+        waiting = (one for one in self._unconfirmed if not one.is_done)
         return [one for one in waiting if isinstance(one, DeclaringPublish)][:1]
 
     def fail_all(self, error: ClientError) -> None:
-        """Fail all that is not confirmed, and forget it."""
-        failed, self._pending = self._pending, deque()
-        self._first += len(failed)
-        for pending in failed:
-            pending.fail(again(error))
+        """Fail all unconfirmed messages with `error`, and drop them."""
+        failed, self._unconfirmed = self._unconfirmed, deque()
+        self._first_sequence += len(failed)
+        for publish in failed:
+            publish.fail(copy_error(error))
 
-    # What the broker says
+    # Methods from the broker
 
     def confirm(self, tag: int, *, multiple: bool, refused: bool) -> None:
-        """Take the broker's confirm for one message, or for all up to it (tag 0: all)."""
-        pending = self._pending
-        last = tag + self._offset - self._first if tag or not multiple else len(pending) - 1
-        if last >= len(pending) or last < 0:
+        """Handle a confirm for one message or, with `multiple`, for all messages up to `tag`.
+
+        With `multiple`, tag 0 means all messages.
+        """
+        unconfirmed = self._unconfirmed
+        last = (
+            tag + self._sequence_offset - self._first_sequence
+            if tag or not multiple
+            else len(unconfirmed) - 1
+        )
+        if last >= len(unconfirmed) or last < 0:
             return
         if multiple:
             for _ in range(last + 1):
-                self._first += 1
-                self._settle(pending.popleft(), refused=refused)
+                self._first_sequence += 1
+                self._settle(unconfirmed.popleft(), refused=refused)
             return
-        self._settle(pending[last], refused=refused)
-        while pending and pending[0].is_done:
-            pending.popleft()
-            self._first += 1
+        self._settle(unconfirmed[last], refused=refused)
+        while unconfirmed and unconfirmed[0].is_done:
+            unconfirmed.popleft()
+            self._first_sequence += 1
 
-    def _settle(self, pending: PendingPublish, *, refused: bool) -> None:
-        if pending.is_done:
+    def _settle(self, publish: PendingPublish, *, refused: bool) -> None:
+        if publish.is_done:
             return
         if refused:
-            pending.fail(
+            publish.fail(
                 PublishRefused(
-                    f"the broker refused the message for {pending.target} (basic.nack): a queue "
-                    "is full or not available. Publish the message again later."
+                    f"the broker refused the message for {publish.destination_text} (basic.nack): "
+                    "a queue is full or not available. Publish the message again later."
                 )
             )
-        elif pending.returned is not None:
-            pending.fail(pending.returned)
+        elif publish.return_error is not None:
+            publish.fail(publish.return_error)
         else:
-            self.confirmed += 1
-            pending.is_done = True
-            notify = pending.notify
+            self.confirmed_count += 1
+            publish.is_done = True
+            notify = publish.notify
             if notify is not None:
-                notify(pending)
+                notify(publish)
 
-    def note_return(self, method: spec.BasicReturn, header: bytes, body: bytes) -> None:
-        """Note that a message came back; its confirm follows.
+    def on_basic_return(self, method: spec.BasicReturn, header: bytes, body: bytes) -> None:
+        """Record that a message was returned. Its confirm follows.
 
-        The broker does not say which one: it is the first of those that look alike, which all
-        fare alike.
+        The broker doesn't identify the message, so pick the first one with the same content and
+        route. Identical messages are routed alike.
         """
-        for pending in self._pending:
+        for publish in self._unconfirmed:
             if (
-                pending.is_mandatory
-                and not pending.is_done
-                and pending.returned is None
-                and pending.body == body
-                and pending.routing_key == method.routing_key
-                and pending.exchange == method.exchange
+                publish.is_mandatory
+                and not publish.is_done
+                and publish.return_error is None
+                and publish.body == body
+                and publish.routing_key == method.routing_key
+                and publish.exchange == method.exchange
             ):
                 error = Unroutable(
-                    f"{method.reply_code} {method.reply_text}: the message for {pending.target} "
-                    "was returned, because it matches no queue. Declare the queue, or bind one to "
-                    "the exchange.",
+                    f"{method.reply_code} {method.reply_text}: the message for "
+                    f"{publish.destination_text} was returned, because it matches no queue. "
+                    "Declare the queue, or bind one to the exchange.",
                     reply_code=method.reply_code,
                     reply_text=method.reply_text,
                 )
                 error.exchange, error.routing_key = method.exchange, method.routing_key
                 error.body, error.properties = body, Properties.decode(header)
-                pending.returned = error
+                publish.return_error = error
                 return
 
-    def guilty(self, error: ChannelClosed) -> list[PendingPublish]:
-        """The messages for which the broker may have closed the channel."""
-        waiting = [pending for pending in self._pending if not pending.is_done]
-        guilty: list[PendingPublish] = []
+    def find_close_causes(self, error: ChannelClosed) -> list[PendingPublish]:
+        """Return the messages that may have caused the broker to close the channel."""
+        waiting = [publish for publish in self._unconfirmed if not publish.is_done]
+        culprits: list[PendingPublish] = []
         if isinstance(error, MessageTooLarge) and error.size_max:
-            guilty = [pending for pending in waiting if len(pending.body) > error.size_max]
+            culprits = [publish for publish in waiting if len(publish.body) > error.size_max]
         else:
-            found = _EXCHANGE.search(error.reply_text)
+            found = _EXCHANGE_PATTERN.search(error.reply_text)
             if found:
-                guilty = [pending for pending in waiting if pending.exchange == found[1]]
+                culprits = [publish for publish in waiting if publish.exchange == found[1]]
             else:
-                quoted = set(_QUOTED.findall(error.reply_text))
-                guilty = [pending for pending in waiting if _checked(pending) & quoted]
-        return guilty or waiting
+                quoted = set(_QUOTED_PATTERN.findall(error.reply_text))
+                culprits = [
+                    publish for publish in waiting if _validated_properties(publish) & quoted
+                ]
+        return culprits or waiting
 
 
-def _checked(pending: PendingPublish) -> set[str | None]:
-    """The properties of a message that a broker looks at, and quotes when it does not like them."""
-    properties = Properties.decode(pending.header)
+def _validated_properties(publish: PendingPublish) -> set[str | None]:
+    """Return the `user_id` and `expiration`, which a broker validates and quotes in its errors."""
+    properties = Properties.decode(publish.header)
     return {properties.user_id, properties.expiration}

@@ -1,6 +1,6 @@
-"""The way to the broker, whichever transport it is now: all channels of a connection write here.
+"""A connection's output buffer and protocol state, shared by all its channels.
 
-What is written gathers until the face takes it, and leaves in one piece.
+Output accumulates until the I/O layer takes it, and is then sent in one write.
 """
 
 from __future__ import annotations
@@ -14,94 +14,96 @@ from leveret.amqp.frames import encode_method
 from leveret.client.errors import ClientError, ConnectionLost
 
 MESSAGE_SIZE_MAX: Final = 512 * 1024 * 1024
-"""Octets of a body that we accept from a broker: the most that any version of RabbitMQ lets be."""
+"""The largest body that the client accepts, in bytes. No RabbitMQ version allows more."""
 
 
 class Wire:
-    """What is to be written, and what the broker takes. `wake` is called when there is something.
+    """The output buffer and the broker's limits. `wake` is called when there is output.
 
-    is_robust: another transport follows one that is lost.
-    out: what is to be written, gathered; out_bytes: its size, about.
+    is_robust: whether the client reconnects after losing the connection.
+    output: the buffered output.
+    output_bytes: the approximate size of `output`.
     """
 
     def __init__(self, *, is_robust: bool, wake: Callable[[], None]) -> None:
         self.is_robust = is_robust
         self.wake = wake
         self.lock: AbstractContextManager[object] = nullcontext()
-        """What a face with threads holds whenever it calls the core."""
+        """The lock that the blocking client holds whenever it calls the core."""
         self.protocol = ClientConnection()
         self.failure: ClientError | None = None
-        """Why the transport is of no use any more; None while it is."""
-        self.out: list[bytes] = []
-        self.out_bytes = 0
+        """The error that has made the transport unusable, if any."""
+        self.output: list[bytes] = []
+        self.output_bytes = 0
         self.payload_max = 0
-        """Octets of a body that one frame takes."""
-        self.body_max = MESSAGE_SIZE_MAX
-        """Octets of a body that the broker takes, as far as is known."""
-        self.removes_duplicates = False
-        """The broker stores a message once that is published again with its number."""
+        """The maximum number of body bytes in one frame."""
+        self.body_size_max = MESSAGE_SIZE_MAX
+        """The largest body that the broker is known to accept, in bytes."""
+        self.broker_deduplicates = False
+        """Whether the broker detects resent messages by their sequence numbers, and drops
+        duplicates."""
         self.resent_header: str | None = None
-        """The header that unconfirmed messages get when the transport is lost."""
-        self._unflushed: dict[int, Callable[[], None]] = {}
-        self._is_woken = False
+        """The name of the header to set in messages that are resent after a reconnect, or None."""
+        self._flush_callbacks: dict[int, Callable[[], None]] = {}
+        self._is_writer_woken = False
 
-    def attach(self, delivery_type: type[Delivery]) -> None:
-        """A transport is there: greet the broker on it; deliveries are to be of this type."""
+    def start_protocol(self, delivery_type: type[Delivery]) -> None:
+        """Start the protocol on a new transport. Deliveries will be of `delivery_type`."""
         self.failure = None
         self.protocol = ClientConnection(
             message_size_max=MESSAGE_SIZE_MAX, delivery_type=delivery_type
         )
-        self.put(self.protocol.begin())
+        self.write_frames(self.protocol.begin())
 
-    def detach(self) -> None:
-        """The transport has gone, and what was to be written on it."""
-        self.out = []
-        self.out_bytes = 0
-        self._unflushed.clear()
+    def discard_output(self) -> None:
+        """Discard the unsent output after the connection was lost."""
+        self.output = []
+        self.output_bytes = 0
+        self._flush_callbacks.clear()
 
-    def broken(self, reason: str) -> None:
-        """Give the transport up for something that the broker should not have sent."""
+    def fail_on_protocol_error(self, reason: str) -> None:
+        """Mark the transport as failed, because the broker sent something unexpected."""
         if self.failure is None:
             self.failure = ConnectionLost(f"{reason}, so the client closed the connection")
 
     def write(self, channel: int, method: Method) -> None:
-        """Have a method written."""
+        """Add a method to the output."""
         if channel and method.CLASS_ID != spec.ChannelOpen.CLASS_ID:
-            # The states have nothing to do with it, so it need not go through them.
-            self.put(encode_method(channel, method.encode()))
+            # This method can't change any protocol state, so skip the state machine.
+            self.write_frames(encode_method(channel, method.encode()))
         else:
-            self.put(self.protocol.send_method(channel, method))
+            self.write_frames(self.protocol.send_method(channel, method))
 
-    def put(self, octets: bytes) -> None:
-        """Have whole frames written."""
-        if octets:
-            self.out.append(octets)
-            self.wrote(len(octets))
+    def write_frames(self, data: bytes) -> None:
+        """Add complete frames to the output."""
+        if data:
+            self.output.append(data)
+            self.count_output(len(data))
 
-    def wrote(self, size: int) -> None:
-        """Note that about `size` octets were added to `out`."""
-        self.out_bytes += size
-        if not self._is_woken:
-            self._is_woken = True
+    def count_output(self, size: int) -> None:
+        """Record that about `size` bytes were added to `output`, and wake the writer."""
+        self.output_bytes += size
+        if not self._is_writer_woken:
+            self._is_writer_woken = True
             self.wake()
 
     def flush_later(self, channel: int, flush: Callable[[], None]) -> None:
-        """Have `flush` add what a channel gathers, before anything is taken."""
-        self._unflushed[channel] = flush
-        if not self._is_woken:
-            self._is_woken = True
+        """Register a channel's `flush`, to be called just before the next socket write."""
+        self._flush_callbacks[channel] = flush
+        if not self._is_writer_woken:
+            self._is_writer_woken = True
             self.wake()
 
     def take_output(self) -> bytes:
-        """What is to be written now, all in one piece; b"" if nothing."""
-        self._is_woken = False
-        if self._unflushed:
-            unflushed, self._unflushed = self._unflushed, {}
+        """Remove and return all buffered output, which may be empty."""
+        self._is_writer_woken = False
+        if self._flush_callbacks:
+            unflushed, self._flush_callbacks = self._flush_callbacks, {}
             for flush in unflushed.values():
                 flush()
-        out = self.out
+        out = self.output
         if not out:
             return b""
-        self.out = []
-        self.out_bytes = 0
+        self.output = []
+        self.output_bytes = 0
         return out[0] if len(out) == 1 else b"".join(out)

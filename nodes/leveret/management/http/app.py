@@ -1,4 +1,4 @@
-"""The ASGI application: finds the handler of a path, and answers every mistake in JSON."""
+"""The ASGI application, which routes requests and reports all errors as JSON."""
 
 from __future__ import annotations
 
@@ -20,36 +20,37 @@ from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from leveret.actors import paced
-from leveret.management.http.paging import answer_rows, chosen
+from leveret.management.http.paging import list_response, select_columns
 from leveret.management.http.routing import Route
-from leveret.management.operations.controls import Asker, ControlError, Controls
-from leveret.management.operations.http_call import Call, CallError, HttpReply, not_found
-from leveret.management.operations.operation import serve
-from leveret.management.operations.overview import History
-from leveret.management.operations.parts import NodeParts
-from leveret.management.operations.registry import OPERATIONS, find, operations_in
+from leveret.management.operations.context import NodeContext
+from leveret.management.operations.http_call import ApiCall, HttpError, HttpReply, not_found
+from leveret.management.operations.operation import register_operations
+from leveret.management.operations.overview import ClusterHistory
+from leveret.management.operations.registry import OPERATIONS, find_instances, operations_in
 from leveret.management.operations.rows import Rows
+from leveret.management.operations.table import OperationError, OperationTable, Principal
 
-from . import live, metrics, websockets
-from .responses import answer_json, error_response, takes_json, told
+from . import event_stream, metrics, websockets
+from .responses import accepts_json, error_response, json_response, to_http_error
 from .routing import routes_of
-from .sessions import SAFE_METHODS, Sessions, login
-from .task_watches import Watches
+from .sessions import SAFE_METHODS, Authenticator, login_endpoint
+from .task_watches import TaskWatches
 
 log = logging.getLogger(__name__)
 
-PAGE: Final = Path(__file__).parents[1] / "page"
-"""The files for browsers."""
+PAGE_FOLDER: Final = Path(__file__).parents[1] / "page"
+"""The folder with the management page's static files."""
 METHODS: Final = ("GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS")
 GZIP_LEVEL: Final = 1
-"""The least work: the node's clients wait for it."""
-SENT_BYTES: Final = 256 << 10
-"""A longer answer is compressed and sent in parts, between which other clients are served."""
-READ_WITHIN_S: Final = 2.0
-"""How long an answer waits for the rest of a body that it does not need."""
-ANYBODY: Final = Asker("", frozenset({"management"}))
-"""Who asks for what load balancers look at: without a name there are no permissions."""
-HEADERS: Final = (
+"""The fastest level, because compression blocks the node's event loop."""
+SEND_CHUNK_BYTES: Final = 256 << 10
+"""Responses larger than this are compressed and sent in chunks, so that other clients are served in
+between."""
+DRAIN_TIMEOUT_S: Final = 2.0
+"""How long to spend draining an unread request body before responding."""
+ANONYMOUS: Final = Principal("", frozenset({"management"}))
+"""The principal for public routes, such as health checks. It has no vhost permissions."""
+DEFAULT_HEADERS: Final = (
     (b"cache-control", b"no-cache"),
     (b"vary", b"accept, accept-encoding, origin"),
     (b"x-content-type-options", b"nosniff"),
@@ -60,90 +61,113 @@ HEADERS: Final = (
     ),
     (b"referrer-policy", b"no-referrer"),
 )
-"""Of every answer that does not say otherwise."""
+"""Headers added to every response that doesn't set them itself."""
 
 
 @cache
 def all_routes() -> tuple[Route, ...]:
-    """Return the routes of all operations, and the few plain ones in this package."""
+    """Return the routes of all operations, plus the routes that belong to no operation."""
     operations = OPERATIONS | operations_in(__package__)
-    plain = (one for _, one in find(Route, __package__))
+    plain = (one for _, one in find_instances(Route, __package__))
     return (*chain.from_iterable(map(routes_of, operations.values())), *dict.fromkeys(plain))
 
 
-def make_app(parts: NodeParts, controls: Controls, nursery: trio.Nursery) -> ASGIApp:
-    """Return the application of one node; what it goes on with between calls runs in `nursery`."""
-    # These operations import the task queue, so a node loads them only together with this package.
-    serve(controls, parts, operations_in(__package__).values())
-    logins, history = Sessions(parts), History(controls)
-    kept = {History: history, Watches: Watches(nursery)}
+def make_app(context: NodeContext, operations: OperationTable, nursery: trio.Nursery) -> ASGIApp:
+    """Return a node's ASGI application. Its background tasks run in `nursery`."""
+    # These operations import `leveret.tasks`, so a node loads them only when it starts the HTTP
+    # server.
+    register_operations(operations, context, operations_in(__package__).values())
+    logins, history = Authenticator(context), ClusterHistory(operations)
+    app_state = {ClusterHistory: history, TaskWatches: TaskWatches(nursery)}
     nursery.start_soon(history.run)
 
-    async def answer(request: Request, route: Route) -> object:
-        asker = ANYBODY if route.is_open else await logins.asker(request)
-        call = Call(request, asker=asker, controls=controls, parts=parts, kept=kept)
-        result = await route.answer(call)
+    async def handle(request: Request, route: Route) -> object:
+        principal = ANONYMOUS if route.is_public else await logins.authenticate(request)
+        call = ApiCall(
+            request,
+            principal=principal,
+            operations=operations,
+            context=context,
+            app_state=app_state,
+        )
+        result = await route.handle(call)
         if request.method not in SAFE_METHODS:
-            said = {"user": asker.user, "method": request.method, "path": request.scope["path"]}
-            log.info("a user made a change through the HTTP API", extra=said)
+            fields = {
+                "user": principal.user,
+                "method": request.method,
+                "path": request.scope["path"],
+            }
+            log.info("a user made a change through the HTTP API", extra=fields)
         return result
 
-    paths = list(_paths(all_routes(), answer))
-    paths.append(routing.Route("/api/{rest:path}", _nothing, methods=METHODS))
-    watched = _guarded(routing.Router(paths, redirect_slashes=False))
+    paths = list(_build_routes(all_routes(), handle))
+    paths.append(routing.Route("/api/{rest:path}", _raise_not_found, methods=METHODS))
+    watched = _with_error_handling(routing.Router(paths, redirect_slashes=False))
     by_websocket = []
-    if parts.mqtt is not None or parts.stomp is not None:
-        by_websocket.append(routing.WebSocketRoute(websockets.PATH, websockets.endpoint(parts)))
+    if context.mqtt is not None or context.stomp is not None:
+        by_websocket.append(
+            routing.WebSocketRoute(
+                websockets.WEBSOCKET_PATH, websockets.websocket_endpoint(context)
+            )
+        )
     router = routing.Router(
         [
-            routing.Route("/api/login", login(logins), methods=["GET", "POST", "DELETE"]),
-            routing.Route("/api/events", live.endpoint(watched, logins), methods=["GET"]),
+            routing.Route("/api/login", login_endpoint(logins), methods=["GET", "POST", "DELETE"]),
+            routing.Route(
+                "/api/events", event_stream.events_endpoint(watched, logins), methods=["GET"]
+            ),
             *paths,
             *by_websocket,
-            routing.Mount("/", StaticFiles(directory=PAGE, html=True)),
+            routing.Mount("/", StaticFiles(directory=PAGE_FOLDER, html=True)),
         ],
         redirect_slashes=False,
     )
-    # Before the rest, so that only what goes out is compressed, and not what `live` compares.
-    return GZipMiddleware(_guarded(router), compresslevel=GZIP_LEVEL)
+    # Compression is the outermost layer, so that the event stream can compare uncompressed
+    # responses.
+    return GZipMiddleware(_with_error_handling(router), compresslevel=GZIP_LEVEL)
 
 
-def make_metrics_app(parts: NodeParts, controls: Controls) -> ASGIApp:
-    """Return one that has nothing but metrics, for whoever reaches it."""
-    anybody = Asker("", frozenset({"monitoring"}))
+def make_metrics_app(context: NodeContext, operations: OperationTable) -> ASGIApp:
+    """Return an ASGI application that serves only metrics, without a login."""
+    anybody = Principal("", frozenset({"monitoring"}))
 
-    async def answer(request: Request, route: Route) -> object:
-        return await route.answer(Call(request, asker=anybody, controls=controls, parts=parts))
+    async def handle(request: Request, route: Route) -> object:
+        return await route.handle(
+            ApiCall(request, principal=anybody, operations=operations, context=context)
+        )
 
-    paths = _paths([one for one in all_routes() if one in vars(metrics).values()], answer)
-    return _guarded(routing.Router(list(paths), redirect_slashes=False))
+    paths = _build_routes([one for one in all_routes() if one in vars(metrics).values()], handle)
+    return _with_error_handling(routing.Router(list(paths), redirect_slashes=False))
 
 
-def _paths(
-    routes: Iterable[Route], answer: Callable[[Request, Route], Awaitable[object]]
+def _build_routes(
+    routes: Iterable[Route], handle: Callable[[Request, Route], Awaitable[object]]
 ) -> Iterator[routing.BaseRoute]:
-    """Yield what serves the paths; `/queues/detailed` before the virtual host `detailed`."""
+    """Yield a Starlette route for each path.
+
+    Paths with literal segments come before paths with parameters, so that they match first.
+    """
     by_path: dict[str, dict[str, Route]] = {}
     for route in routes:
-        for place in route.places:
-            method, path = place.split()
+        for endpoint in route.endpoints:
+            method, path = endpoint.split()
             by_path.setdefault(path, {})[method] = route
     for path in sorted(by_path, key=lambda path: [one[:1] == "{" for one in path.split("/")]):
-        yield routing.Route(path, _endpoint(by_path[path], answer), methods=METHODS)
+        yield routing.Route(path, _path_handler(by_path[path], handle), methods=METHODS)
 
 
-def _endpoint(
-    routes: dict[str, Route], answer: Callable[[Request, Route], Awaitable[object]]
+def _path_handler(
+    routes: dict[str, Route], handle: Callable[[Request, Route], Awaitable[object]]
 ) -> Callable[[Request], Awaitable[Response]]:
-    """Return what serves one path, with a route for each method."""
+    """Return the handler for one path, which dispatches on the HTTP method."""
     known = routes | ({"HEAD": routes["GET"]} if "GET" in routes else {})
     allow = {"allow": ", ".join(sorted({*known, "OPTIONS"}))}
 
     async def serve(request: Request) -> Response:
         if request.method == "OPTIONS":
             return Response(headers=allow)
-        if not takes_json(request.headers.get("accept", "")) and request.url.path[:5] == "/api/":
-            raise CallError(
+        if not accepts_json(request.headers.get("accept", "")) and request.url.path[:5] == "/api/":
+            raise HttpError(
                 406,
                 "not_acceptable",
                 "the API returns only application/json, but the request's Accept header does not "
@@ -151,7 +175,7 @@ def _endpoint(
             )
         route = known.get(request.method)
         if route is None:
-            raise CallError(
+            raise HttpError(
                 405,
                 "method_not_allowed",
                 f"this path accepts only the methods {allow['allow']}",
@@ -160,7 +184,7 @@ def _endpoint(
         request.scope["path_params"] = {
             name: unquote(value) for name, value in request.path_params.items()
         }
-        result = await answer(request, route)
+        result = await handle(request, route)
         if isinstance(result, Response):
             return result
         if isinstance(result, HttpReply):
@@ -168,63 +192,67 @@ def _endpoint(
             return (
                 Response(None, status, headers)
                 if body is None
-                else answer_json(body, status, headers)
+                else json_response(body, status, headers)
             )
         if isinstance(result, Rows):
-            return await answer_rows(request.query_params, result)
+            return await list_response(request.query_params, result)
         if isinstance(result, dict):
-            result = chosen(request.query_params, result)
-        return Response(status_code=204) if result is None else answer_json(result)
+            result = select_columns(request.query_params, result)
+        return Response(status_code=204) if result is None else json_response(result)
 
     return serve
 
 
-async def _nothing(_: Request) -> Response:
+async def _raise_not_found(_: Request) -> Response:
     raise not_found()
 
 
-def _guarded(app: ASGIApp) -> ASGIApp:
-    """Answer what `app` raises in JSON, and put the common headers on every answer.
+def _with_error_handling(app: ASGIApp) -> ASGIApp:
+    """Wrap `app` so that errors become JSON responses, and add the default headers.
 
-    Paths are split before they are decoded: `%2F` is the name of a virtual host.
+    Paths are split before they are decoded, because `%2F` is the name of a virtual host.
     """
 
     async def serve(scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":
             await app(scope, receive, send)
             return
-        has_begun = is_read = False
+        has_started = is_read = False
 
         reading = trio.CancelScope()
 
-        async def hear() -> Message:
+        async def receive_request() -> Message:
             nonlocal is_read
             message = await receive()
             is_read = not message.get("more_body", False)
             if is_read:
-                reading.cancel()  # files and events are sent while another task hears, too
+                # File and event stream responses call `receive` from a second task. If that task
+                # got the end of the body, stop waiting for it here.
+                reading.cancel()
             return message
 
-        async def begin(message: Message) -> None:
-            nonlocal has_begun
+        async def send_response(message: Message) -> None:
+            nonlocal has_started
             if message["type"] == "http.response.start":
-                has_begun = True
-                # Behind a body that nobody read the connection ends, and clients that ask for the
-                # log-in first would have to connect anew.
+                has_started = True
+                # Drain the body, or the connection would close. Clients that wait for a 401 before
+                # they log in would then have to reconnect.
                 if not is_read:
-                    reading.deadline = trio.current_time() + READ_WITHIN_S
+                    reading.deadline = trio.current_time() + DRAIN_TIMEOUT_S
                     with reading:
                         while not is_read:
-                            await hear()
-                said = {name for name, _ in message["headers"]}
+                            await receive_request()
+                present = {name for name, _ in message["headers"]}
                 message["headers"] = [
                     *message["headers"],
-                    *(header for header in HEADERS if header[0] not in said),
+                    *(header for header in DEFAULT_HEADERS if header[0] not in present),
                 ]
-            elif len(body := message.get("body", b"")) > SENT_BYTES:
-                async for start in paced(range(0, len(body), SENT_BYTES)):
-                    has_more = message.get("more_body", False) or start + SENT_BYTES < len(body)
-                    part = body[start : start + SENT_BYTES]
+            elif len(body := message.get("body", b"")) > SEND_CHUNK_BYTES:
+                async for start in paced(range(0, len(body), SEND_CHUNK_BYTES)):
+                    has_more = message.get("more_body", False) or start + SEND_CHUNK_BYTES < len(
+                        body
+                    )
+                    part = body[start : start + SEND_CHUNK_BYTES]
                     await send({**message, "body": part, "more_body": has_more})
                 return
             await send(message)
@@ -233,40 +261,42 @@ def _guarded(app: ASGIApp) -> ASGIApp:
         if path.startswith("/api/"):
             path = path.rstrip("/")  # as RabbitMQ does
         try:
-            await app({**scope, "path": path}, hear, begin)
+            await app({**scope, "path": path}, receive_request, send_response)
         except ClientDisconnect:
             return
         except Exception as error:
-            if has_begun:
+            if has_started:
                 log.exception(
                     "an error in Leveret interrupted an HTTP response; please report the stack "
                     "trace",
                     extra={"path": path},
                 )
                 return
-            await _answer_of(error, f"{scope['method']} {path}")(scope, hear, begin)
+            await _exception_to_response(error, f"{scope['method']} {path}")(
+                scope, receive_request, send_response
+            )
 
     return serve
 
 
-def _answer_of(error: Exception, what: str) -> Response:
-    """Return what a caller reads of an error; what is a bug goes to the log with its stack."""
+def _exception_to_response(error: Exception, request_line: str) -> Response:
+    """Convert an exception to a response. Unexpected exceptions are logged with a traceback."""
     match error:
-        case CallError():
+        case HttpError():
             return error_response(error)
-        case ControlError():
-            return error_response(told(error))
+        case OperationError():
+            return error_response(to_http_error(error))
         case HTTPException(status_code=404):
             return error_response(not_found())
         case HTTPException():
-            return error_response(CallError(error.status_code, "bad_request", error.detail))
+            return error_response(HttpError(error.status_code, "bad_request", error.detail))
     log.error(
         "an error in Leveret interrupted an HTTP request; please report the stack trace",
         exc_info=error,
-        extra={"call": what},
+        extra={"call": request_line},
     )
     reason = (
         "an error in Leveret interrupted the request. The node's log has the stack trace; please "
         "report it"
     )
-    return error_response(CallError(500, "internal_server_error", reason))
+    return error_response(HttpError(500, "internal_server_error", reason))

@@ -1,7 +1,7 @@
-"""Metrics in Prometheus' format, by the names that RabbitMQ's Grafana dashboards query.
+"""Prometheus metrics, under the names that RabbitMQ's Grafana dashboards query.
 
-Each node tells of itself: what its actors have counted, and what it leads. A scrape of `/metrics`
-costs the same with one queue and with ten thousand; the others have a row for each queue.
+Each node reports its own counters and the queues that it leads. Scraping `/metrics` costs the same
+for any number of queues; the other endpoints have a sample per queue.
 """
 
 from __future__ import annotations
@@ -17,48 +17,52 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.registry import Collector
 from starlette.responses import Response
 
-from leveret.broker.clients.counters import BODY_SIZES
-from leveret.management.operations.http_call import Call
-from leveret.management.operations.overview import NodeDescribed, describe_here
-from leveret.management.operations.queues.counts import QueueFill, count_queues_here
-from leveret.management.operations.repair import Scrub, scrub_status
-from leveret.management.operations.replies import GroupHere, Totals
-from leveret.management.operations.stats import DELIVERIES, less
-from leveret.management.operations.workflows.runs import listed_counts
+from leveret.broker.clients.counters import BODY_SIZE_BUCKETS
+from leveret.management.operations.http_call import ApiCall
+from leveret.management.operations.overview import NodeDetails, describe_local_node
+from leveret.management.operations.queues.counts import QueueCountsReport, count_local_queues
+from leveret.management.operations.repair import ScrubStatus, scrub_status
+from leveret.management.operations.replies import LocalGroupStatus, Totals
+from leveret.management.operations.stats import DELIVERY_STATS, net_count
+from leveret.management.operations.workflows.runs import run_counts_by_state
 
 from .routing import plain_route
 
 F = TypeVar("F", CounterMetricFamily, GaugeMetricFamily)
 T = TypeVar("T")
 Samples = Iterable[tuple[Iterable[str], float]]
-"""Numbers, each with the values of its labels."""
+"""Metric values, each with its label values."""
 
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
-PROTOCOL: Final = {"protocol": "amqp091"}
-"""The label of global counters."""
+PROTOCOL_LABEL: Final = {"protocol": "amqp091"}
+"""The `protocol` label that the `rabbitmq_global_*` metrics carry."""
 SIZE_LABELS: Final = (
-    *(f"{size:.1f}" if size < 1_000_000 else f"{size:.0e}" for size in BODY_SIZES),
+    *(f"{size:.1f}" if size < 1_000_000 else f"{size:.0e}" for size in BODY_SIZE_BUCKETS),
     "+Inf",
 )
-"""As Prometheus writes them, and with it the dashboards."""
-ENDPOINTS: Final = {
+"""The upper bounds of the message size histogram's buckets, formatted as Prometheus and the
+dashboards expect."""
+ENDPOINT_LABELS: Final = {
     "/metrics": "aggregated",
     "/metrics/per-object": "per-object",
     "/metrics/detailed": "detailed",
 }
-"""What dashboards choose by, where somebody scrapes several."""
-OF_QUEUE: Final = ("vhost", "queue")
-"""The labels of what is told of each queue."""
-DEATHS: Final = ("rejected", "expired", "maxlen", "delivery_limit")
-DEAD_LETTERS: Final = {"queue_type": "rabbit_quorum_queue", "dead_letter_strategy": "at_least_once"}
-"""Those of dead letters, as RabbitMQ writes them for queues that lose none."""
+"""The `rabbitmq_endpoint` label of each path, which dashboards use to tell scrapes apart."""
+QUEUE_LABELS: Final = ("vhost", "queue")
+"""The label names of per-queue metrics."""
+DEAD_LETTER_REASONS: Final = ("rejected", "expired", "maxlen", "delivery_limit")
+DEAD_LETTER_LABELS: Final = {
+    "queue_type": "rabbit_quorum_queue",
+    "dead_letter_strategy": "at_least_once",
+}
+"""The labels that RabbitMQ uses for at-least-once dead-lettering."""
 
 
-Numbers = dict[str, tuple[float, str]]
-"""Metrics by their names, each with what it says."""
+MetricValues = dict[str, tuple[float, str]]
+"""Each metric's value and help text, by name."""
 
 
-def _gauges(node: NodeDescribed) -> Numbers:
+def _node_gauges(node: NodeDetails) -> MetricValues:
     status, most = node.status, node.descriptors_max
     ready, unacked = status.messages_ready, status.messages_unacked
     has_memory_alarm, has_disk_alarm = (
@@ -111,7 +115,7 @@ def _gauges(node: NodeDescribed) -> Numbers:
     }
 
 
-def _counters(totals: Totals) -> Numbers:
+def _node_counters(totals: Totals) -> MetricValues:
     return {
         "rabbitmq_connections_opened": (totals.connections_opened, "Connections opened"),
         "rabbitmq_connections_closed": (totals.connections_closed, "Connections closed"),
@@ -125,8 +129,8 @@ def _counters(totals: Totals) -> Numbers:
     }
 
 
-def _message_counters(totals: Totals) -> Numbers:
-    """Return those that begin with `rabbitmq_global_messages`."""
+def _message_counters(totals: Totals) -> MetricValues:
+    """Return the counters whose names begin with `rabbitmq_global_messages`."""
     routed = totals.published - totals.dropped - totals.returned
     acked = totals.delivered - totals.delivered_no_ack - totals.got
     return {
@@ -168,21 +172,21 @@ def _message_counters(totals: Totals) -> Numbers:
     }
 
 
-_INDEXES: Final[Mapping[str, tuple[str, Callable[[GroupHere], float]]]] = {
+_RAFT_INDEX_METRICS: Final[Mapping[str, tuple[str, Callable[[LocalGroupStatus], float]]]] = {
     "commit_index": ("Last committed entry", lambda group: group.commit_index),
     "last_written_index": ("Last durable entry", lambda group: group.durable_index),
     "snapshot_index": ("Last entry in a snapshot", lambda group: group.snapshot_index),
 }
-RAFT: Final[Mapping[str, tuple[str, Callable[[GroupHere], float]]]] = {
+RAFT_METRICS: Final[Mapping[str, tuple[str, Callable[[LocalGroupStatus], float]]]] = {
     "rabbitmq_raft_term": ("Current Raft term", lambda group: group.term),
     "rabbitmq_raft_last_applied": ("Last applied entry", lambda group: group.applied_index),
     "rabbitmq_raft_log_last_applied_index": (
         "Last applied entry",
         lambda group: group.applied_index,
     ),
-    # RabbitMQ's dashboards of 4.0 have `log` in the names, later ones have not.
-    **{f"rabbitmq_raft_{name}": metric for name, metric in _INDEXES.items()},
-    **{f"rabbitmq_raft_log_{name}": metric for name, metric in _INDEXES.items()},
+    # RabbitMQ 4.0's dashboards have `log` in these names, but later ones don't.
+    **{f"rabbitmq_raft_{name}": metric for name, metric in _RAFT_INDEX_METRICS.items()},
+    **{f"rabbitmq_raft_log_{name}": metric for name, metric in _RAFT_INDEX_METRICS.items()},
     "leveret_raft_is_leader": (
         "1 if this node leads the group, otherwise 0",
         lambda group: group.role == "leader",
@@ -192,26 +196,28 @@ RAFT: Final[Mapping[str, tuple[str, Callable[[GroupHere], float]]]] = {
         lambda group: max((peer.lag for peer in group.peers.values()), default=0),
     ),
 }
-"""Of each group: `0` is the catalog, the others are the shards of durable queues."""
-QUEUE_FAMILIES: Final[Mapping[str, Mapping[str, tuple[str, Callable[[QueueFill], float]]]]] = {
+"""The metrics of each Raft group. Group 0 is the catalog, and the others are shards."""
+QUEUE_FAMILIES: Final[
+    Mapping[str, Mapping[str, tuple[str, Callable[[QueueCountsReport], float]]]]
+] = {
     "queue_coarse_metrics": {
-        "queue_messages": ("Messages", lambda fill: fill.ready + fill.unacknowledged),
-        "queue_messages_ready": ("Ready messages", lambda fill: fill.ready),
-        "queue_messages_unacked": ("Unacknowledged messages", lambda fill: fill.unacknowledged),
+        "queue_messages": ("Messages", lambda report: report.ready + report.unacknowledged),
+        "queue_messages_ready": ("Ready messages", lambda report: report.ready),
+        "queue_messages_unacked": ("Unacknowledged messages", lambda report: report.unacknowledged),
     },
     "queue_delivery_metrics": {
         "queue_messages_published": (
             "Messages that have arrived in the queue",
-            lambda fill: fill.arrived,
+            lambda report: report.arrived,
         )
     },
-    "queue_consumer_count": {"queue_consumers": ("Consumers", lambda fill: fill.consumers)},
+    "queue_consumer_count": {"queue_consumers": ("Consumers", lambda report: report.consumers)},
     "queue_metrics": {
-        "queue_messages_bytes": ("Bytes of messages", lambda fill: fill.message_bytes)
+        "queue_messages_bytes": ("Bytes of messages", lambda report: report.message_bytes)
     },
 }
-"""What `/metrics/detailed` can be asked for, of the queues that a node leads."""
-DELIVERIES_OF_QUEUES: Final = {
+"""The metric families of `/metrics/detailed`, which cover the queues that a node leads."""
+QUEUE_DELIVERY_METRICS: Final = {
     "queue_messages_delivered_ack": "deliver",
     "queue_messages_delivered": "deliver_no_ack",
     "queue_messages_redelivered": "redeliver",
@@ -220,66 +226,70 @@ DELIVERIES_OF_QUEUES: Final = {
     "queue_get": "get_no_ack",
     "queue_get_empty": "get_empty",
 }
-"""With `queue_delivery_metrics` also what the node's own clients had, and its names in the API."""
+"""Maps each metric for deliveries to this node's clients to the same counter's name in the HTTP
+API."""
 
 
 @plain_route("GET /metrics")
-async def scrape(call: Call) -> Response:
+async def scrape_metrics(call: ApiCall) -> Response:
     """Show the metrics of this node."""
-    node = await call.ask(describe_here)
-    return _answer(generate_latest(_Collected(_of_node(call, node))))
+    node = await call.invoke(describe_local_node)
+    return _metrics_response(generate_latest(_StaticCollector(_node_metrics(call, node))))
 
 
 @plain_route("GET /metrics/per-object")
-async def scrape_objects(call: Call) -> Response:
+async def scrape_per_object(call: ApiCall) -> Response:
     """Show the same, with a row for each queue that this node leads."""
-    node = await call.ask(describe_here)
-    others = [family for family in _of_node(call, node) if family.name not in _OF_QUEUES]
-    return await _answer_long(
-        call, [*others, *await _of_queues(call, "rabbitmq_", list(QUEUE_FAMILIES))]
+    node = await call.invoke(describe_local_node)
+    others = [
+        family for family in _node_metrics(call, node) if family.name not in _QUEUE_METRIC_NAMES
+    ]
+    return await _render_in_thread(
+        call, [*others, *await _queue_metrics(call, "rabbitmq_", list(QUEUE_FAMILIES))]
     )
 
 
 @plain_route("monitoring GET /metrics/detailed")
-async def scrape_detailed(call: Call) -> Response:
+async def scrape_detailed(call: ApiCall) -> Response:
     """Show only some families of metrics. Parameters: `family`, `vhost`."""
     wanted = call.request.query_params.getlist("family")
-    return await _answer_long(
-        call, [*_about(call), *await _of_queues(call, "rabbitmq_detailed_", wanted)]
+    return await _render_in_thread(
+        call, [*_info_metrics(call), *await _queue_metrics(call, "rabbitmq_detailed_", wanted)]
     )
 
 
-async def _answer_long(call: Call, families: Sequence[Metric]) -> Response:
-    """Write rows for many queues, half a second for 10,000, while the node's clients go on."""
-    return _answer(await call.parts.in_thread(partial(generate_latest, _Collected(families))))
+async def _render_in_thread(call: ApiCall, families: Sequence[Metric]) -> Response:
+    """Render the metrics in a thread, because rendering 10,000 queues takes half a second."""
+    return _metrics_response(
+        await call.context.in_thread(partial(generate_latest, _StaticCollector(families)))
+    )
 
 
-def _answer(octets: bytes) -> Response:
-    return Response(octets, media_type=CONTENT_TYPE)
+def _metrics_response(data: bytes) -> Response:
+    return Response(data, media_type=CONTENT_TYPE)
 
 
-class _Collected(Collector):
-    """What was collected before the library asks for it."""
+class _StaticCollector(Collector):
+    """A Prometheus collector that returns metrics collected beforehand."""
 
     def __init__(self, families: Iterable[Metric]) -> None:
         self._families = families
 
     def collect(self) -> Iterable[Metric]:
-        """Return it."""
         return self._families
 
 
-def _about(call: Call) -> Iterator[Metric]:
-    parts = call.parts
-    version = parts.config.amqp.server_version
+def _info_metrics(call: ApiCall) -> Iterator[Metric]:
+    context = call.context
+    version = context.config.amqp.server_version
     facts = {
         "rabbitmq_identity_info": (
             "Names of the node and its cluster",
             {
-                "rabbitmq_node": parts.identity.name,
-                "rabbitmq_cluster": parts.cluster_name,
-                "rabbitmq_cluster_permanent_id": parts.identity.cluster,
-                "rabbitmq_endpoint": ENDPOINTS.get(call.request.url.path, ""),
+                "rabbitmq_node": context.identity.name,
+                "rabbitmq_cluster": context.cluster_name,
+                "rabbitmq_cluster_permanent_id": context.identity.cluster,
+                "rabbitmq_endpoint": ENDPOINT_LABELS.get(call.request.url.path, ""),
             },
         ),
         "rabbitmq_build_info": (
@@ -292,109 +302,126 @@ def _about(call: Call) -> Iterator[Metric]:
             },
         ),
     }
-    for name, (about, labels) in facts.items():
-        yield _family(GaugeMetricFamily, name, about, [(labels.values(), 1)], labels)
+    for name, (description, labels) in facts.items():
+        yield _build_family(GaugeMetricFamily, name, description, [(labels.values(), 1)], labels)
 
 
-def _family(kind: type[F], name: str, about: str, rows: Samples, labels: Iterable[str] = ()) -> F:
-    """Return a metric with a value for each row, whose labels have these values."""
-    family = kind(name, about, labels=list(labels))
+def _build_family(
+    kind: type[F], name: str, description: str, rows: Samples, labels: Iterable[str] = ()
+) -> F:
+    """Return a metric family with one sample per row."""
+    family = kind(name, description, labels=list(labels))
     for values, value in rows:
         family.add_metric(list(values), value)
     return family
 
 
-def _of_damage(scrub: Scrub) -> Iterator[Metric]:
-    for name, value, about in (
+def _storage_metrics(scrub: ScrubStatus) -> Iterator[Metric]:
+    for name, value, description in (
         ("damaged_files", scrub.damaged_files, "Journal files in which damage was found"),
         ("repaired_records", scrub.repaired, "Log entries and snapshots that were repaired"),
         ("scrubs", scrub.passes, "Completed scrubs"),
     ):
-        yield _family(CounterMetricFamily, f"leveret_storage_{name}", about, [((), value)])
-    for name, value, about in (
+        yield _build_family(
+            CounterMetricFamily, f"leveret_storage_{name}", description, [((), value)]
+        )
+    for name, value, description in (
         ("damaged_records", scrub.damaged, "Log entries and snapshots that wait for their repair"),
         ("lost_records", scrub.lost, "Log entries with waiting messages that no node has whole"),
     ):
-        yield _family(GaugeMetricFamily, f"leveret_storage_{name}", about, [((), value)])
+        yield _build_family(
+            GaugeMetricFamily, f"leveret_storage_{name}", description, [((), value)]
+        )
 
 
-def _of_node(call: Call, node: NodeDescribed) -> Iterator[Metric]:
-    yield from _about(call)
-    yield _of_workflows(call)
-    totals, counters, protocol = node.status.totals, call.parts.counters, PROTOCOL.values()
-    for name, (value, about) in _gauges(node).items():
-        yield _family(GaugeMetricFamily, name, about, [((), value)])
-    for name, (value, about) in _counters(totals).items():
-        yield _family(CounterMetricFamily, name, about, [((), value)])
-    for name, (value, about) in _message_counters(totals).items():
-        place = f"rabbitmq_global_messages_{name}"
-        yield _family(CounterMetricFamily, place, about, [(protocol, value)], PROTOCOL)
-    # What is told to no other node.
-    about = "Steps that held up the event loop for over 100 ms"
-    yield _family(CounterMetricFamily, "leveret_event_loop_stalls", about, [((), counters.stalls)])
-    yield from _of_damage(scrub_status(call.parts))
-    for name, value, about in (
+def _node_metrics(call: ApiCall, node: NodeDetails) -> Iterator[Metric]:
+    yield from _info_metrics(call)
+    yield _workflow_metric(call)
+    totals, counters, protocol = node.status.totals, call.context.counters, PROTOCOL_LABEL.values()
+    for name, (value, description) in _node_gauges(node).items():
+        yield _build_family(GaugeMetricFamily, name, description, [((), value)])
+    for name, (value, description) in _node_counters(totals).items():
+        yield _build_family(CounterMetricFamily, name, description, [((), value)])
+    for name, (value, description) in _message_counters(totals).items():
+        metric_name = f"rabbitmq_global_messages_{name}"
+        yield _build_family(
+            CounterMetricFamily, metric_name, description, [(protocol, value)], PROTOCOL_LABEL
+        )
+    # These counters exist only locally; they aren't part of the node's status.
+    description = "Steps that held up the event loop for over 100 ms"
+    yield _build_family(
+        CounterMetricFamily, "leveret_event_loop_stalls", description, [((), counters.stalls)]
+    )
+    yield from _storage_metrics(scrub_status(call.context))
+    for name, value, description in (
         ("publishers", counters.publishers, "Channels that have published"),
         ("consumers", counters.consumers, "Consumers"),
     ):
-        place = f"rabbitmq_global_{name}"
-        yield _family(GaugeMetricFamily, place, about, [(protocol, value)], PROTOCOL)
+        metric_name = f"rabbitmq_global_{name}"
+        yield _build_family(
+            GaugeMetricFamily, metric_name, description, [(protocol, value)], PROTOCOL_LABEL
+        )
     sizes = HistogramMetricFamily(
         "rabbitmq_message_size_bytes",
         "Body sizes of messages from publishers",
-        labels=list(PROTOCOL),
+        labels=list(PROTOCOL_LABEL),
     )
     buckets = list(zip(SIZE_LABELS, accumulate(counters.body_sizes), strict=True))
     sizes.add_metric(list(protocol), buckets, counters.body_bytes)
     yield sizes
-    for reason in DEATHS:
-        place, about = (
+    for reason in DEAD_LETTER_REASONS:
+        metric_name, description = (
             f"rabbitmq_global_messages_dead_lettered_{reason}",
             "Dead letters that arrived",
         )
-        rows: Samples = [(DEAD_LETTERS.values(), node.deaths.get(reason, 0))]
-        yield _family(CounterMetricFamily, place, about, rows, DEAD_LETTERS)
-    for name, (about, of_group) in RAFT.items():
+        rows: Samples = [(DEAD_LETTER_LABELS.values(), node.deaths.get(reason, 0))]
+        yield _build_family(CounterMetricFamily, metric_name, description, rows, DEAD_LETTER_LABELS)
+    for name, (description, of_group) in RAFT_METRICS.items():
         rows = [([str(group.group)], float(of_group(group))) for group in node.status.groups]
-        yield _family(GaugeMetricFamily, name, about, rows, ["group"])
-    took_s = call.parts.rates.time_commits(call.parts.groups)
+        yield _build_family(GaugeMetricFamily, name, description, rows, ["group"])
+    took_s = call.context.rates.measure_commit_latencies(call.context.groups)
     for name in ("commit", "entry_commit"):
-        place, about = f"rabbitmq_raft_{name}_latency_seconds", "Recent time to commit a command"
+        metric_name, description = (
+            f"rabbitmq_raft_{name}_latency_seconds",
+            "Recent time to commit a command",
+        )
         rows = [([str(group)], seconds) for group, seconds in took_s.items()]
-        yield _family(GaugeMetricFamily, place, about, rows, ["group"])
-    for name, about in (
+        yield _build_family(GaugeMetricFamily, metric_name, description, rows, ["group"])
+    for name, description in (
         ("processed", "Messages that the processor has finished"),
         ("failed", "Messages that the processor could not process"),
     ):
-        running = call.parts.processors.running.items()
-        rows = [(where, getattr(processor.tally, name)) for where, processor in running]
-        place = f"leveret_processor_messages_{name}"
-        yield _family(CounterMetricFamily, place, about, rows, ["vhost", "processor"])
+        running = call.context.processors.running.items()
+        rows = [(where, getattr(processor.stats, name)) for where, processor in running]
+        metric_name = f"leveret_processor_messages_{name}"
+        yield _build_family(
+            CounterMetricFamily, metric_name, description, rows, ["vhost", "processor"]
+        )
 
 
-def _of_workflows(call: Call) -> Metric:
-    model = call.parts.catalog.model
+def _workflow_metric(call: ApiCall) -> Metric:
+    model = call.context.catalog.model
     rows = [
         ((vhost.name, workflow, state), count)
         for vhost in model.vhosts()
-        for workflow, state, count in listed_counts(model, vhost.name)
+        for workflow, state, count in run_counts_by_state(model, vhost.name)
     ]
-    about = (
+    description = (
         "Number of workflow runs in the cluster that are paused or have ended; expired runs "
         "don't count"
     )
     labels = ["vhost", "workflow", "state"]
-    return _family(GaugeMetricFamily, "leveret_workflow_runs", about, rows, labels)
+    return _build_family(GaugeMetricFamily, "leveret_workflow_runs", description, rows, labels)
 
 
-async def _of_queues(call: Call, prefix: str, families: Sequence[str]) -> list[Metric]:
+async def _queue_metrics(call: ApiCall, prefix: str, families: Sequence[str]) -> list[Metric]:
     wanted = [QUEUE_FAMILIES[name] for name in families if name in QUEUE_FAMILIES]
     if not wanted:
         return []
-    vhosts, model = call.request.query_params.getlist("vhost"), call.parts.catalog.model
+    vhosts, model = call.request.query_params.getlist("vhost"), call.context.catalog.model
 
-    def placed(by_uid: Mapping[int, T]) -> list[tuple[tuple[str, str], T]]:
-        """Return what is about the queues that are asked for, with their names."""
+    def with_labels(by_uid: Mapping[int, T]) -> list[tuple[tuple[str, str], T]]:
+        """Pair each value with its queue's labels, keeping only the requested virtual hosts."""
         queues = ((model.queue_by_uid(uid), one) for uid, one in by_uid.items())
         return [
             ((queue.vhost, queue.name), one)
@@ -402,25 +429,37 @@ async def _of_queues(call: Call, prefix: str, families: Sequence[str]) -> list[M
             if queue is not None and (not vhosts or queue.vhost in vhosts)
         ]
 
-    fills = placed({fill.uid: fill for fill in await call.ask(count_queues_here)})
+    reports = with_labels({report.uid: report for report in await call.invoke(count_local_queues)})
     found: list[Metric] = []
     for metrics in wanted:
-        for name, (about, value) in metrics.items():
-            rows: Samples = [(place, value(fill)) for place, fill in fills]
-            found.append(_family(GaugeMetricFamily, f"{prefix}{name}", about, rows, OF_QUEUE))
+        for name, (description, value) in metrics.items():
+            rows: Samples = [(label_values, value(report)) for label_values, report in reports]
+            found.append(
+                _build_family(GaugeMetricFamily, f"{prefix}{name}", description, rows, QUEUE_LABELS)
+            )
             await trio.lowlevel.checkpoint()
     if "queue_delivery_metrics" in families:
-        name, about = f"{prefix}queue_messages_published", "Messages that have arrived in the queue"
-        rows = [(place, fill.arrived) for place, fill in fills]
-        found.append(_family(CounterMetricFamily, name, about, rows, OF_QUEUE))
-        counts = placed(call.parts.counters.queues)
-        for name, told in DELIVERIES_OF_QUEUES.items():
-            about = f"The same as `{told}` in the HTTP API"
-            rows = [(place, less(of_queue, DELIVERIES[told])) for place, of_queue in counts]
-            found.append(_family(CounterMetricFamily, f"{prefix}{name}", about, rows, OF_QUEUE))
+        name, description = (
+            f"{prefix}queue_messages_published",
+            "Messages that have arrived in the queue",
+        )
+        rows = [(label_values, report.arrived) for label_values, report in reports]
+        found.append(_build_family(CounterMetricFamily, name, description, rows, QUEUE_LABELS))
+        counts = with_labels(call.context.counters.queues)
+        for name, api_name in QUEUE_DELIVERY_METRICS.items():
+            description = f"The same as `{api_name}` in the HTTP API"
+            rows = [
+                (label_values, net_count(of_queue, DELIVERY_STATS[api_name]))
+                for label_values, of_queue in counts
+            ]
+            found.append(
+                _build_family(
+                    CounterMetricFamily, f"{prefix}{name}", description, rows, QUEUE_LABELS
+                )
+            )
     return found
 
 
-_OF_QUEUES: Final = frozenset(
+_QUEUE_METRIC_NAMES: Final = frozenset(
     f"rabbitmq_{name}" for metrics in QUEUE_FAMILIES.values() for name in metrics
 )

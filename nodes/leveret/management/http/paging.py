@@ -1,4 +1,4 @@
-"""Lists: filtered by name, sorted, by the page and by the column, as RabbitMQ has it."""
+"""Filtering, sorting, paging and column selection for lists, as in RabbitMQ's HTTP API."""
 
 from __future__ import annotations
 
@@ -10,76 +10,78 @@ from starlette.responses import Response
 
 from leveret.actors import paced
 from leveret.broker.patterns import Pattern
-from leveret.management.operations.controls import encode
-from leveret.management.operations.http_call import CallError, bad_request
-from leveret.management.operations.rows import PAGE_SIZE, ROWS_AT_ONCE, Rows, Shown
+from leveret.management.operations.http_call import HttpError, bad_request
+from leveret.management.operations.rows import PAGE_SIZE, ROWS_PER_STEP, JsonObject, Rows
+from leveret.management.operations.table import encode_json
 
-from .responses import answer_json
+from .responses import json_response
 
 R = TypeVar("R")
 
 PAGE_SIZE_MAX: Final = 500
 COLUMNS_MAX: Final = 200
-"""Names in `columns`: each is looked up in each row."""
-DEPTH_MAX: Final = 8
+"""The maximum number of names in the `columns` query parameter. It is limited because each name is
+looked up in every row."""
+FIELD_DEPTH_MAX: Final = 8
 
 
-async def answer_rows(query: Mapping[str, str], listed: Rows[Any]) -> Response:
-    """Return a response with what a caller asked for of a list.
+async def list_response(query: Mapping[str, str], listing: Rows[Any]) -> Response:
+    """Return a response with the requested rows and columns of a list.
 
     Raises:
-        CallError: the page is none, or another part of the query cannot be used.
+        HttpError: the page doesn't exist, or the query is invalid.
     """
-    columns = _columns(query)
-    rows, total = await _named(query, listed), len(listed.rows)
+    columns = _parse_columns(query)
+    rows, total = await _filter_by_name(query, listing), len(listing.rows)
     is_reversed, field = query.get("sort_reverse") == "true", query.get("sort")
-    if field and not listed.is_sorted:
-        rows = [row async for part in _parts(listed, rows) for row in part]
-        path = _path(field)
-        rows.sort(key=lambda one: _order(_part(one, path)), reverse=is_reversed)
-        listed = Rows(rows, lambda row: row)
-    elif is_reversed and not listed.is_sorted:
+    if field and not listing.is_sorted:
+        rows = [row async for part in _render_in_chunks(listing, rows) for row in part]
+        path = _field_path(field)
+        rows.sort(key=lambda one: _sort_key(_nested_field(one, path)), reverse=is_reversed)
+        listing = Rows(rows, lambda row: row)
+    elif is_reversed and not listing.is_sorted:
         rows = rows[::-1]
     if "page" in query:
-        page = _page(query, rows, total=total)
-        items = await listed.shown(page["items"])
-        return answer_json(page | {"items": [_picked(row, columns) for row in items]})
+        page = _select_page(query, rows, total=total)
+        items = await listing.render(page["items"])
+        return json_response(page | {"items": [_pick_columns(row, columns) for row in items]})
     written = [
-        encode([_picked(row, columns) for row in part])[1:-1] async for part in _parts(listed, rows)
+        encode_json([_pick_columns(row, columns) for row in part])[1:-1]
+        async for part in _render_in_chunks(listing, rows)
     ]
     return Response(b"[" + b",".join(written) + b"]", media_type="application/json")
 
 
-async def _parts(listed: Rows[R], rows: Sequence[R]) -> AsyncIterator[list[Shown]]:
-    """Yield rows in their shape, at least one part; the node's clients have turns between."""
-    for start in range(0, len(rows) or 1, ROWS_AT_ONCE):
-        yield await listed.shown(rows[start : start + ROWS_AT_ONCE])
+async def _render_in_chunks(listing: Rows[R], rows: Sequence[R]) -> AsyncIterator[list[JsonObject]]:
+    """Yield rendered rows in chunks (at least one), letting other tasks run in between."""
+    for start in range(0, len(rows) or 1, ROWS_PER_STEP):
+        yield await listing.render(rows[start : start + ROWS_PER_STEP])
         await trio.lowlevel.checkpoint()
 
 
-def _page(query: Mapping[str, str], found: Sequence[object], *, total: int) -> Shown:
-    """Return the page of a list that a caller asked for, its items as they are.
+def _select_page(query: Mapping[str, str], rows: Sequence[object], *, total: int) -> JsonObject:
+    """Return the requested page of a list, with its items not yet rendered.
 
     Raises:
-        CallError: there is none.
+        HttpError: the page doesn't exist.
     """
-    page, size = _number(query, "page", 1), _number(query, "page_size", PAGE_SIZE)
+    page, size = _int_parameter(query, "page", 1), _int_parameter(query, "page_size", PAGE_SIZE)
     if page < 1 or not 1 <= size <= PAGE_SIZE_MAX:
-        raise CallError(
+        raise HttpError(
             400,
             "invalid_pagination_parameters",
             f"Invalid pagination parameters: page number {page}, page size {size}",
         )
-    pages = max(-(-len(found) // size), 1)
+    pages = max(-(-len(rows) // size), 1)
     if page > pages:
-        raise CallError(
+        raise HttpError(
             400,
             "page_out_of_range",
-            f"Page out of range, page: {page} page size: {size}, len: {len(found)}",
+            f"Page out of range, page: {page} page size: {size}, len: {len(rows)}",
         )
-    items = found[(page - 1) * size : page * size]
+    items = rows[(page - 1) * size : page * size]
     return {
-        "filtered_count": len(found),
+        "filtered_count": len(rows),
         "item_count": len(items),
         "items": items,
         "page": page,
@@ -89,28 +91,28 @@ def _page(query: Mapping[str, str], found: Sequence[object], *, total: int) -> S
     }
 
 
-async def _named(query: Mapping[str, str], listed: Rows[R]) -> Sequence[R]:
-    """Return the rows whose names are as the caller wants them.
+async def _filter_by_name(query: Mapping[str, str], listing: Rows[R]) -> Sequence[R]:
+    """Return the rows that match the query's name filter.
 
     Raises:
-        CallError: it wants them by what is no regular expression.
+        HttpError: the filter is not a valid regular expression.
     """
     wanted = query.get("name", "")
     if not wanted:
-        return listed.rows
+        return listing.rows
     if query.get("use_regex") != "true":
         lowered = wanted.lower()
-        return [row for row in listed.rows if lowered in listed.name_of(row).lower()]
+        return [row for row in listing.rows if lowered in listing.name_of(row).lower()]
     try:
         pattern = Pattern(f"(?i){wanted}")
     except ValueError as error:
         raise bad_request(
             f"the name filter {wanted!r} is not a regular expression: {error.args[0]}"
         ) from None
-    return [row async for row in paced(listed.rows) if pattern.is_in(listed.name_of(row))]
+    return [row async for row in paced(listing.rows) if pattern.matches(listing.name_of(row))]
 
 
-def _number(query: Mapping[str, str], name: str, default: int) -> int:
+def _int_parameter(query: Mapping[str, str], name: str, default: int) -> int:
     text = query.get(name, "").strip()
     try:
         return int(text) if text else default
@@ -118,21 +120,21 @@ def _number(query: Mapping[str, str], name: str, default: int) -> int:
         raise bad_request(f"{name} must be a number, not {text!r}") from None
 
 
-def _path(field: str) -> list[str]:
-    """Return the names in `field`, which has dots for a field of a field."""
-    return field.split(".", DEPTH_MAX)
+def _field_path(field: str) -> list[str]:
+    """Split a dotted field name into its components."""
+    return field.split(".", FIELD_DEPTH_MAX)
 
 
-def _part(shown: Shown, path: Sequence[str]) -> object:
+def _nested_field(row_json: JsonObject, path: Sequence[str]) -> object:
     """Return the field at `path`; None if there is none."""
-    found: object = shown
+    found: object = row_json
     for name in path:
         found = found.get(name) if isinstance(found, dict) else None
     return found
 
 
-def _order(value: object) -> tuple[int, Any]:
-    """Return by what to sort: numbers, texts and what is missing do not compare."""
+def _sort_key(value: object) -> tuple[int, Any]:
+    """Return a sort key that can compare numbers, strings and missing values."""
     match value:
         case None:
             return 0, 0
@@ -141,30 +143,30 @@ def _order(value: object) -> tuple[int, Any]:
     return 2, str(value)
 
 
-def chosen(query: Mapping[str, str], shown: Shown) -> Shown:
-    """Return of a single object the fields that a caller asked for."""
-    return _picked(shown, _columns(query))
+def select_columns(query: Mapping[str, str], row_json: JsonObject) -> JsonObject:
+    """Return the requested columns of a single object."""
+    return _pick_columns(row_json, _parse_columns(query))
 
 
-def _columns(query: Mapping[str, str]) -> list[str]:
+def _parse_columns(query: Mapping[str, str]) -> list[str]:
     text = query.get("columns", "")
     if text.count(",") + text.count(".") >= COLUMNS_MAX:
         raise bad_request(f"columns may contain at most {COLUMNS_MAX} names")
     return [column for column in text.split(",") if column]
 
 
-def _picked(shown: Shown, columns: Sequence[str]) -> Shown:
+def _pick_columns(row_json: JsonObject, columns: Sequence[str]) -> JsonObject:
     if not columns:
-        return shown
-    picked: Shown = {}
+        return row_json
+    picked: JsonObject = {}
     for column in columns:
         *parents, name = column.split(".")
-        source, place = shown, picked
+        source, target = row_json, picked
         for parent in parents:
             inner = source.get(parent)
             source = inner if isinstance(inner, dict) else {}
-            known = place.setdefault(parent, {})
-            place = known if isinstance(known, dict) else {}
-        if source.get(name) is not None:  # at null in a column rabbitmqadmin fails
-            place[name] = source[name]
+            known = target.setdefault(parent, {})
+            target = known if isinstance(known, dict) else {}
+        if source.get(name) is not None:  # rabbitmqadmin fails on a null column
+            target[name] = source[name]
     return picked

@@ -1,7 +1,7 @@
-"""The sockets on which a node's management listens; what serves there takes half a second to load.
+"""Binds the management ports early, because importing the HTTP server takes 0.5 s.
 
-So they are there before clients are served, and who calls early waits for the answer. A port that
-cannot be had is named, and the node serves its clients without it.
+The ports are thus open before clients are served, and early requests just wait. If a port can't be
+bound, the node logs a warning and runs without it.
 """
 
 from __future__ import annotations
@@ -15,45 +15,46 @@ from typing import Final, NamedTuple
 
 import trio
 
-from leveret.broker.connections.sockets import keep_alive
+from leveret.broker.connections.sockets import enable_keep_alive
 from leveret.node.configuration.sections import NodeConfig
 from leveret.transport.identity import Address
 
 log = logging.getLogger(__name__)
 
 BACKLOG: Final = 1024
-UNREAD_S: Final = 5.0
-"""How long a client may leave what it is sent unread. Hypercorn cannot be cancelled while it sends,
-so it would keep a node that ends: this is less than `node.stop_timeout_s`."""
+SEND_TIMEOUT_S: Final = 5.0
+"""How long a client may leave sent data unread before it is disconnected.
+
+Hypercorn can't be cancelled while sending, so this must be less than `node.stop_timeout_s`."""
 
 
-class Ports(NamedTuple):
-    """Sockets that listen: for HTTP, for HTTPS, and for metrics alone; and the URLs of the page."""
+class ManagementSockets(NamedTuple):
+    """The listening sockets for HTTP, HTTPS and the metrics-only port."""
 
     plain: Sequence[socket.socket]
-    secured: Sequence[socket.socket]
-    measured: Sequence[socket.socket]
+    tls: Sequence[socket.socket]
+    metrics: Sequence[socket.socket]
 
     @property
     def urls(self) -> list[str]:
-        """Where the page is."""
+        """The URLs of the management page."""
         return [
             f"{scheme}://{Address(*one.getsockname()[:2])}/"
-            for scheme, sockets in (("http", self.plain), ("https", self.secured))
+            for scheme, sockets in (("http", self.plain), ("https", self.tls))
             for one in sockets
         ]
 
 
-async def bind(config: NodeConfig, held: ExitStack) -> Ports:
-    """Listen as the settings say, until `held` is closed."""
-    # A session, and what is told of the cluster, is the same at each of a node's processes.
+async def bind_management_ports(config: NodeConfig, exit_stack: ExitStack) -> ManagementSockets:
+    """Bind the configured management ports; `exit_stack` closes them."""
+    # A node's processes can share the ports, because sessions and cluster data are the same in all.
     is_shared, management = config.node.processes > 1, config.management
 
     async def listen(setting: str, addresses: Sequence[Address]) -> list[socket.socket]:
         bound = [await _bind(setting, at, is_shared=is_shared) for at in addresses]
-        return [held.enter_context(one) for one in bound if one is not None]
+        return [exit_stack.enter_context(one) for one in bound if one is not None]
 
-    return Ports(
+    return ManagementSockets(
         await listen("management.listen", management.listen),
         await listen("management.tls_listen", management.tls_listen),
         await listen("management.metrics_listen", management.metrics_listen),
@@ -61,13 +62,13 @@ async def bind(config: NodeConfig, held: ExitStack) -> Ports:
 
 
 async def _bind(setting: str, address: Address, *, is_shared: bool) -> socket.socket | None:
-    """Return a socket that listens; None if it cannot be had, which is logged."""
+    """Return a listening socket, or log a warning and return None if binding fails."""
     try:
         infos = await trio.socket.getaddrinfo(
             *address, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
         )
-        family, _, _, _, place = infos[0]
-        return _listen(family, str(place[0]), int(place[1]), is_shared=is_shared)
+        family, _, _, _, socket_address = infos[0]
+        return _listen(family, str(socket_address[0]), int(socket_address[1]), is_shared=is_shared)
     except OSError as error:
         log.warning(
             "the management server cannot listen on its address; choose another one",
@@ -85,8 +86,8 @@ def _listen(family: int, host: str, port: int, *, is_shared: bool) -> socket.soc
         reuse_port=is_shared,
         dualstack_ipv6=takes_both,
     )
-    keep_alive(listening)  # what is accepted inherits it
-    if sys.platform == "linux":  # likewise
-        unread_ms = round(UNREAD_S * 1000)
+    enable_keep_alive(listening)  # accepted sockets inherit this
+    if sys.platform == "linux":  # Accepted sockets inherit this option, too.
+        unread_ms = round(SEND_TIMEOUT_S * 1000)
         listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, unread_ms)
     return listening

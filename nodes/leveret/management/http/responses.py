@@ -8,10 +8,10 @@ from typing import Final
 
 from starlette.responses import Response
 
-from leveret.management.operations.controls import ControlError, ErrorKind, encode
-from leveret.management.operations.http_call import CallError
+from leveret.management.operations.http_call import HttpError
+from leveret.management.operations.table import ErrorKind, OperationError, encode_json
 
-_STATUS: Final[dict[ErrorKind, tuple[int, str]]] = {
+_HTTP_ERROR_BY_KIND: Final[dict[ErrorKind, tuple[int, str]]] = {
     "malformed": (400, "bad_request"),
     "refused": (400, "bad_request"),
     "not_found": (404, "Object Not Found"),
@@ -22,15 +22,15 @@ _STATUS: Final[dict[ErrorKind, tuple[int, str]]] = {
 }
 
 
-def answer_json(
+def json_response(
     body: object, status: int = 200, headers: Mapping[str, str] | None = None
 ) -> Response:
-    """Return a response with JSON."""
-    return Response(encode(body), status, headers, media_type="application/json")
+    """Return a response with `body` encoded as JSON."""
+    return Response(encode_json(body), status, headers, media_type="application/json")
 
 
-def takes_json(accept: str) -> bool:
-    """Say whether a caller with this header reads JSON; an empty one says nothing."""
+def accepts_json(accept: str) -> bool:
+    """Return whether an Accept header allows JSON. An empty header allows everything."""
     for wanted in accept.split(","):
         kind, *options = (part.strip().lower() for part in wanted.split(";"))
         is_json = kind in {"application/json", "application/*", "*/*", "*"}
@@ -39,15 +39,15 @@ def takes_json(accept: str) -> bool:
     return not accept.strip()
 
 
-def told(error: ControlError) -> CallError:
-    """Return what a caller reads of an error of the node."""
-    status, name = _STATUS[error.kind]
-    return CallError(status, name, error.text, remedy=error.remedy)
+def to_http_error(error: OperationError) -> HttpError:
+    """Convert an operation's error to an HTTP error."""
+    status, name = _HTTP_ERROR_BY_KIND[error.kind]
+    return HttpError(status, name, error.text, remedy=error.remedy)
 
 
-def error_response(error: CallError) -> Response:
+def error_response(error: HttpError) -> Response:
     """Return the response that reports an error."""
     body = {"error": error.error, "reason": error.reason}
     if error.remedy:
         body["remedy"] = error.remedy
-    return answer_json(body, error.status, error.headers)
+    return json_response(body, error.status, error.headers)

@@ -11,168 +11,222 @@ from typing import Any, Final, cast, get_type_hints
 
 import msgspec
 
-from leveret.management.operations.changes import New, Outcome
+from leveret.management.operations.access_rules import Tag, check_tag
+from leveret.management.operations.catalog_access import ChangeOutcome, CreatedOutcome
 from leveret.management.operations.http_call import (
     BODY_BYTES_MAX,
-    EMPTY,
-    FIELDS_BYTES_MAX,
-    Call,
+    EMPTY_TABLE,
+    SMALL_BODY_BYTES_MAX,
+    ApiCall,
     HttpReply,
 )
-from leveret.management.operations.operation import Json, JsonObject, Operation, Variant
-from leveret.management.operations.replies import Listed
-from leveret.management.operations.rights import Tag, check_tag
-from leveret.management.operations.rows import Rows, one_of
+from leveret.management.operations.operation import (
+    JsonObjectText,
+    JsonText,
+    Operation,
+    OperationVariant,
+)
+from leveret.management.operations.replies import ClusterListing
+from leveret.management.operations.rows import Rows, find_row
 
 Handler = Callable[..., Awaitable[object]]
-"""Returns None or an `Outcome` for a bare status, an `HttpReply`, `Rows`, or any JSON value."""
+"""Returns None or an `ChangeOutcome` for a bare status, an `HttpReply`, `Rows`, or any JSON
+value."""
 
-IN_BRACES: Final = re.compile(r"{(\w+)}")
-NAMES: Final = {"apply_to": "apply-to", "if_empty": "if-empty", "if_unused": "if-unused"}
-"""What RabbitMQ calls arguments."""
-_AS_JSON: Final[dict[object, object]] = {JsonObject: dict[str, Any], Json: Any}
-"""Arguments that operations take as texts, with their types in a body."""
+PATH_PARAMETER: Final = re.compile(r"{(\w+)}")
+RABBITMQ_ARGUMENT_NAMES: Final = {
+    "apply_to": "apply-to",
+    "if_empty": "if-empty",
+    "if_unused": "if-unused",
+}
+"""Arguments whose names are spelled differently in RabbitMQ's API."""
+_JSON_BODY_TYPES: Final[dict[object, object]] = {JsonObjectText: dict[str, Any], JsonText: Any}
+"""Operations take some arguments as JSON text. This maps the annotations of such arguments to their
+types in an HTTP request body."""
 
 
 class Route:
-    """A function with the methods and paths that it serves, such as `GET /api/queues/{vhost}`.
+    """A handler and the endpoints that it serves, such as `GET /api/queues/{vhost}`.
 
-    It gets the call, and its other arguments from the path, or else from the body of POST and PUT
-    or the query of GET and DELETE.
+    The handler's first argument is the request. Its other arguments come from the path, or else
+    from the body (POST, PUT) or the query (GET, DELETE).
     """
 
     def __init__(
         self,
-        places: tuple[str, ...],
-        run: Handler,
-        about: str,
+        endpoints: tuple[str, ...],
+        handler: Handler,
+        description: str,
         *,
         operation: Operation[..., Any] | None = None,
-        fixed: Mapping[str, object] = EMPTY,
-        body_bytes_max: int = FIELDS_BYTES_MAX,
+        fixed_arguments: Mapping[str, object] = EMPTY_TABLE,
+        body_bytes_max: int = SMALL_BODY_BYTES_MAX,
     ) -> None:
-        """`about` is the text for the reference. See `Operation.route` for the other arguments."""
-        self.places = tuple(" ".join(place.split()[-2:]) for place in places)
-        tags = places[0].split()[:-2]
-        assert all(place.split()[:-2] == tags for place in places), "one function, one set of tags"
-        self.is_open = tags == ["anonymous"]
-        self._tags = [] if self.is_open else tags
-        self.operation = operation
-        self._fixed = fixed
-        self.run = run
-        self._takes_reply = "reply" in inspect.signature(run).parameters
-        self.body_bytes_max = body_bytes_max
-        self._about = about
-        self._has_body = self.places[0].startswith(("POST", "PUT"))
+        """Create a route. `description` is its text in the API reference.
 
-    async def answer(self, call: Call) -> object:
-        """Answer a call."""
-        self.check(call)
-        arguments = {name: call.path[name] for name in self.parameters.keys() & call.path.keys()}
-        if self._form.__struct_fields__:
-            told = (
-                await call.body(self._form, self.body_bytes_max)
+        fixed_arguments: constant arguments that are passed to the operation.
+        body_bytes_max: the maximum size of a request body.
+        """
+        self.endpoints = tuple(" ".join(endpoint.split()[-2:]) for endpoint in endpoints)
+        tags = endpoints[0].split()[:-2]
+        assert all(endpoint.split()[:-2] == tags for endpoint in endpoints), (
+            "one function, one set of tags"
+        )
+        self.is_public = tags == ["anonymous"]
+        self._tags = [] if self.is_public else tags
+        self.operation = operation
+        self._fixed_arguments = fixed_arguments
+        self.handler = handler
+        self._takes_reply = "reply" in inspect.signature(handler).parameters
+        self.body_bytes_max = body_bytes_max
+        self._description = description
+        self._has_body = self.endpoints[0].startswith(("POST", "PUT"))
+
+    async def handle(self, call: ApiCall) -> object:
+        """Parse the request's arguments, call the handler, and return its reply."""
+        self.check_access(call)
+        arguments = {
+            name: call.path_params[name]
+            for name in self.parameters.keys() & call.path_params.keys()
+        }
+        if self._arguments_type.__struct_fields__:
+            parsed = (
+                await call.parse_body(self._arguments_type, self.body_bytes_max)
                 if self._has_body
-                else call.asked(self._form)
+                else call.parse_query(self._arguments_type)
             )
-            arguments |= msgspec.structs.asdict(told)
+            arguments |= msgspec.structs.asdict(parsed)
         if self.operation is not None and self._takes_reply:
             own = {
-                name: one for name, one in call.path.items() if name in self.operation.parameters
+                name: one
+                for name, one in call.path_params.items()
+                if name in self.operation.parameters
             }
-            arguments["reply"] = await call.ask(self.operation, **own, **self._fixed)
-        reply = await self.run(call, **arguments)
-        if isinstance(reply, Outcome):
-            is_new = reply.outcome == "created" or isinstance(reply, New)
+            arguments["reply"] = await call.invoke(self.operation, **own, **self._fixed_arguments)
+        reply = await self.handler(call, **arguments)
+        if isinstance(reply, ChangeOutcome):
+            is_new = reply.outcome == "created" or isinstance(reply, CreatedOutcome)
             return HttpReply(201 if is_new else 204)
         return reply
 
-    def check(self, call: Call) -> None:
-        """Refuse a caller who lacks a tag, before the body is read."""
+    def check_access(self, call: ApiCall) -> None:
+        """Refuse a user who lacks a user tag that the route requires.
+
+        This check runs before the request body is read.
+        """
         for tag in self._tags:
-            check_tag(call.asker, cast("Tag", tag))
+            check_tag(call.principal, cast("Tag", tag))
 
     @property
-    def text(self) -> str:
-        """What it does, and what it takes."""
-        names = ", ".join(f"`{one.encode_name}`" for one in msgspec.structs.fields(self._form))
+    def reference_text(self) -> str:
+        """The route's description and arguments, for the API reference."""
+        names = ", ".join(
+            f"`{one.encode_name}`" for one in msgspec.structs.fields(self._arguments_type)
+        )
         kind = "Request fields" if self._has_body else "Parameters"
-        return f"{self._about} {kind}: {names}." if names else self._about
+        return f"{self._description} {kind}: {names}." if names else self._description
 
     @cached_property
     def parameters(self) -> Mapping[str, Parameter]:
-        """What the function takes besides the call, each with its type."""
-        _, *rest = inspect.signature(self.run).parameters.values()
-        hints = get_type_hints(self.run)
+        """The handler's parameters after the request, with resolved type hints."""
+        _, *rest = inspect.signature(self.handler).parameters.values()
+        hints = get_type_hints(self.handler)
         return {
             one.name: one.replace(annotation=hints[one.name]) for one in rest if one.name != "reply"
         }
 
     @cached_property
-    def _form(self) -> type[msgspec.Struct]:
-        """The form of the arguments that are in no path."""
-        in_path = IN_BRACES.findall(" ".join(self.places))
+    def _arguments_type(self) -> type[msgspec.Struct]:
+        """A struct type for the arguments that don't come from the path."""
+        in_path = PATH_PARAMETER.findall(" ".join(self.endpoints))
         fields: list[tuple[str, Any, Any]] = []
         for one in self.parameters.values():
             if one.name not in in_path:
                 default = msgspec.NODEFAULT if one.default is one.empty else one.default
                 fields.append((one.name, one.annotation, default))
-        return msgspec.defstruct("Arguments", fields, kw_only=True, rename=NAMES)
+        return msgspec.defstruct("Arguments", fields, kw_only=True, rename=RABBITMQ_ARGUMENT_NAMES)
 
 
-def plain_route(*places: str) -> Callable[[Handler], Route]:
-    """Serve routes that belong to no operation. The docstring goes into the reference."""
-    return lambda run: Route(places, run, inspect.getdoc(run) or "")
+def plain_route(*endpoints: str) -> Callable[[Handler], Route]:
+    """Return a decorator that makes a handler into a route that has no operation.
+
+    The handler's docstring appears in the API reference.
+    """
+    return lambda handler: Route(endpoints, handler, inspect.getdoc(handler) or "")
 
 
-class _Built(Route):
-    """Has an operation done, and answers by its outcome."""
+class _OperationRoute(Route):
+    """A route that runs an operation and returns its result."""
 
-    def __init__(self, operation: Operation[..., Any], variant: Variant, place: str) -> None:
-        about = variant.help.partition("\n\n")[0]
-        super().__init__((place,), self._do, about, operation=operation, fixed=variant.fixed)
-        if any(one.annotation is Json for one in operation.parameters.values()):
+    def __init__(
+        self, operation: Operation[..., Any], variant: OperationVariant, endpoint: str
+    ) -> None:
+        description = variant.help.partition("\n\n")[0]
+        super().__init__(
+            (endpoint,),
+            self._invoke,
+            description,
+            operation=operation,
+            fixed_arguments=variant.fixed_arguments,
+        )
+        if any(one.annotation is JsonText for one in operation.parameters.values()):
             self.body_bytes_max = BODY_BYTES_MAX  # such an argument becomes part of a message
         self._operation = operation
-        self._row = set(IN_BRACES.findall(place)) - operation.parameters.keys()
-        """By what one row of a list is chosen."""
+        self._row_selectors = set(PATH_PARAMETER.findall(endpoint)) - operation.parameters.keys()
+        """The path parameters that select a single row of a listing."""
 
-    def check(self, call: Call) -> None:
-        """Also refuse a caller who lacks the operation's tag."""
-        super().check(call)
-        if self._operation.right is not None:
-            self._operation.right.check_tag(call.asker)
+    def check_access(self, call: ApiCall) -> None:
+        """Refuse a user who lacks a user tag that the route or its operation requires."""
+        super().check_access(call)
+        if self._operation.access is not None:
+            self._operation.access.check_tag(call.principal)
 
-    async def _do(self, call: Call, **arguments: object) -> object:
+    async def _invoke(self, call: ApiCall, **arguments: object) -> object:
         for name, value in arguments.items():
-            if self._operation.parameters[name].annotation in _AS_JSON and value is not None:
+            if (
+                self._operation.parameters[name].annotation in _JSON_BODY_TYPES
+                and value is not None
+            ):
                 arguments[name] = msgspec.json.encode(value).decode()
-        reply = await call.ask(self._operation, **arguments, **self._fixed)
+        reply = await call.invoke(self._operation, **arguments, **self._fixed_arguments)
         if call.request.method == "DELETE":
             return None
-        rows = reply.rows if isinstance(reply, Listed) else reply
-        for name in self._row:
-            return msgspec.to_builtins(one_of(rows, call.path[name]))
+        rows = reply.rows if isinstance(reply, ClusterListing) else reply
+        for name in self._row_selectors:
+            return msgspec.to_builtins(find_row(rows, call.path_params[name]))
         return Rows(rows) if isinstance(rows, list) and not self._has_body else reply
 
     @cached_property
     def parameters(self) -> Mapping[str, Parameter]:
-        """See `Route`; what another place has in its path, or a variant fixed, is left out."""
-        variants, own = self._operation.variants, IN_BRACES.findall(self.places[0])
-        places = " ".join(place for variant in variants for place in variant.http)
-        known = {*IN_BRACES.findall(places), *(name for one in variants for name in one.fixed)}
+        """The operation's parameters that a request to this route can set.
+
+        This excludes fixed arguments, and parameters that appear only in another endpoint's path.
+        """
+        variants, own = self._operation.variants, PATH_PARAMETER.findall(self.endpoints[0])
+        endpoints = " ".join(endpoint for variant in variants for endpoint in variant.http)
+        known = {
+            *PATH_PARAMETER.findall(endpoints),
+            *(name for one in variants for name in one.fixed_arguments),
+        }
         return {
-            name: one.replace(annotation=_AS_JSON.get(one.annotation, one.annotation))
+            name: one.replace(annotation=_JSON_BODY_TYPES.get(one.annotation, one.annotation))
             for name, one in self._operation.parameters.items()
             if name in own or name not in known
         }
 
 
 def routes_of(operation: Operation[..., Any]) -> Iterator[Route]:
-    """Yield the routes that an operation describes."""
+    """Yield the HTTP routes for an operation."""
     for variant in operation.variants:
-        for place in variant.http:
-            yield _Built(operation, variant, place)
-    for run, places, fixed, own_max in operation.route_handlers:
-        about, size_max = inspect.getdoc(run) or "", own_max or FIELDS_BYTES_MAX
-        yield Route(places, run, about, operation=operation, fixed=fixed, body_bytes_max=size_max)
+        for endpoint in variant.http:
+            yield _OperationRoute(operation, variant, endpoint)
+    for handler, endpoints, fixed, own_max in operation.route_handlers:
+        description, size_max = inspect.getdoc(handler) or "", own_max or SMALL_BODY_BYTES_MAX
+        yield Route(
+            endpoints,
+            handler,
+            description,
+            operation=operation,
+            fixed_arguments=fixed,
+            body_bytes_max=size_max,
+        )

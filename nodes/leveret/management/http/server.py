@@ -1,4 +1,4 @@
-"""The HTTP server of a node: who comes to its ports, and what answers there."""
+"""The management HTTP server, which accepts connections and runs the ASGI applications."""
 
 from __future__ import annotations
 
@@ -10,54 +10,65 @@ from contextlib import ExitStack
 import trio
 from starlette.types import ASGIApp
 
-from leveret.broker.connections.accepting import accept_all
-from leveret.broker.connections.places import Places
-from leveret.management.operations.controls import Controls
-from leveret.management.operations.parts import NodeParts
+from leveret.broker.connections.accept_loop import accept_connections
+from leveret.broker.connections.connection_limiter import ConnectionLimiter
+from leveret.management.operations.context import NodeContext
+from leveret.management.operations.table import OperationTable
 
 from .app import make_app, make_metrics_app
-from .ports import Ports, bind
-from .visits import Visit
+from .connection import HttpConnection
+from .ports import ManagementSockets, bind_management_ports
 
 
 async def serve(
-    parts: NodeParts,
-    controls: Controls,
+    context: NodeContext,
+    operations: OperationTable,
     *,
     task_status: trio.TaskStatus[Sequence[str]] = trio.TASK_STATUS_IGNORED,
 ) -> None:
-    """Serve a node's management until cancelled; see `server.boot`."""
-    with ExitStack() as held:
-        ports = await bind(parts.config, held)
+    """Bind a node's management ports, and serve them until cancelled.
+
+    Once the ports are bound, the management page's URLs are reported through `task_status`.
+    """
+    with ExitStack() as exit_stack:
+        ports = await bind_management_ports(context.config, exit_stack)
         task_status.started(ports.urls)
-        await serve_ports(parts, controls, ports)
+        await serve_ports(context, operations, ports)
 
 
-async def serve_ports(parts: NodeParts, controls: Controls, ports: Ports) -> None:
-    """Serve a node's management where it listens already, until cancelled."""
-    places = parts.listener.places
+async def serve_ports(
+    context: NodeContext, operations: OperationTable, ports: ManagementSockets
+) -> None:
+    """Serve management ports that are already bound, until cancelled."""
+    limiter = context.listener.connection_limiter
     async with trio.open_nursery() as nursery:
         if ports.urls:
-            app = make_app(parts, controls, nursery)
+            app = make_app(context, operations, nursery)
             for one in ports.plain:
-                nursery.start_soon(_serve, app, one, places, None)
-            for one in ports.secured:
-                assert parts.certificates is not None, "made if a port is for TLS"
-                nursery.start_soon(_serve, app, one, places, parts.certificates.https_context)
-        for one in ports.measured:
-            nursery.start_soon(_serve, make_metrics_app(parts, controls), one, places, None)
+                nursery.start_soon(_accept_connections, app, one, limiter, None)
+            for one in ports.tls:
+                assert context.certificates is not None, "made if a port is for TLS"
+                nursery.start_soon(
+                    _accept_connections, app, one, limiter, context.certificates.https_context
+                )
+        for one in ports.metrics:
+            nursery.start_soon(
+                _accept_connections, make_metrics_app(context, operations), one, limiter, None
+            )
 
 
-async def _serve(
+async def _accept_connections(
     app: ASGIApp,
-    listening: socket.socket,
-    places: Places,
-    tls: Callable[[], ssl.SSLContext] | None,
+    listener: socket.socket,
+    limiter: ConnectionLimiter,
+    get_ssl_context: Callable[[], ssl.SSLContext] | None,
 ) -> None:
-    """Serve whoever comes to a socket, until cancelled."""
-    listening.setblocking(False)
+    """Accept and serve connections on a socket, until cancelled."""
+    listener.setblocking(False)
     async with trio.open_nursery() as nursery:
-        await accept_all(
-            trio.socket.from_stdlib_socket(listening),
-            lambda client, _, turn: nursery.start_soon(Visit(app, places, tls).run, client, turn),
+        await accept_connections(
+            trio.socket.from_stdlib_socket(listener),
+            lambda client, _, turn: nursery.start_soon(
+                HttpConnection(app, limiter, get_ssl_context).run, client, turn
+            ),
         )

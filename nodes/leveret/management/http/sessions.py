@@ -1,9 +1,10 @@
-"""Who calls: by name and password with each call, or once, by a cookie that browsers keep.
+"""Authenticates HTTP requests, by HTTP Basic credentials or by a session cookie.
 
-A session's cookie names its user and its end, sealed with a key of the cluster's, so that every
-node knows it and none has to remember it. It ends with its time, the password or the user, and by a
-log-out, which the catalog remembers for as long as the cookie would be good. A call that changes
-something must carry the session's token besides, which no other site can read.
+A cookie holds the user name and the expiry time, signed with a cluster-wide key, so every node can
+verify it without storing it. A session ends when it expires, when the password changes, when the
+user is deleted, or at logout. The catalog records a logout until the cookie expires.
+
+A request that changes something must also carry the session's CSRF token.
 """
 
 from __future__ import annotations
@@ -23,213 +24,214 @@ from starlette.requests import HTTPConnection, Request
 from starlette.responses import Response
 
 from leveret.broker.access import LoginRefused
-from leveret.broker.password_checks import Guesses
+from leveret.broker.password_checks import FailedLogins
 from leveret.catalog.commands import ClearParameter, SetParameter
-from leveret.catalog.model import Model, User
-from leveret.management.operations.changes import change_all
-from leveret.management.operations.controls import Asker, ControlError
-from leveret.management.operations.http_call import CallError, bad_request, read_body
-from leveret.management.operations.parts import NodeParts
-from leveret.management.operations.rights import check_tag
+from leveret.catalog.model import CatalogModel, User
+from leveret.management.operations.access_rules import check_tag
+from leveret.management.operations.catalog_access import change_catalog_batch
+from leveret.management.operations.context import NodeContext
+from leveret.management.operations.http_call import HttpError, bad_request, read_body
+from leveret.management.operations.table import OperationError, Principal
 from leveret.node.definitions.policies import ENDED_SESSION
 from leveret.transport.listener import is_loopback
 
-from .responses import answer_json
-from .visits import visit_of
+from .connection import http_connection_of
+from .responses import json_response
 
-COOKIE: Final = "leveret_session"
-TOKEN_HEADER: Final = "x-csrf-token"  # noqa: S105 - a header's name
-SESSION_S: Final = 12 * 3600
-CHALLENGE: Final = {"www-authenticate": 'Basic realm="RabbitMQ Management"'}
+SESSION_COOKIE: Final = "leveret_session"
+CSRF_TOKEN_HEADER: Final = "x-csrf-token"  # noqa: S105 - a header's name
+SESSION_LIFETIME_S: Final = 12 * 3600
+BASIC_AUTH_CHALLENGE: Final = {"www-authenticate": 'Basic realm="RabbitMQ Management"'}
 SAFE_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS"})
 
 LOGIN_BYTES_MAX: Final = 8 * 1024
-LOGIN_WITHIN_S: Final = 10.0
-"""How long a client may take to send a log-in."""
-GUESSES_MAX: Final = 10
-"""Wrong passwords for one user from one address, after which that address has to pause."""
-SPREAD_S: Final = 600
-"""Sessions end up to so much earlier, so that two that begin in the same second differ."""
+LOGIN_TIMEOUT_S: Final = 10.0
+"""How long a client may take to send the body of a login request."""
+FAILED_LOGINS_MAX: Final = 10
+"""After this many wrong passwords for one user from one address, that address must wait."""
+EXPIRY_JITTER_S: Final = 600
+"""A session's lifetime is shortened by a random time of up to this many seconds, so that two
+sessions created in the same second get different cookies."""
 
 
 class Session(NamedTuple):
-    """What a browser keeps."""
+    """A browser's session cookie and CSRF token."""
 
     cookie: str
     token: str
 
 
-class _Guesser:
-    """The attempts of one address to log in as one user that are under way."""
+class _PendingLogins:
+    """The login attempts in progress for one user from one address."""
 
     def __init__(self) -> None:
-        self.checks = 0
-        self.is_told = trio.Event()
+        self.count = 0
+        self.finished = trio.Event()
 
 
-class _Gate:
-    """Lets so many guesses through: attempts count from their beginning, as if they were wrong."""
+class _LoginLimiter:
+    """Limits password guesses. An attempt in progress counts as a failure until it succeeds."""
 
     def __init__(self) -> None:
-        self._guesses = Guesses()
-        self._guessers: dict[tuple[str, str], _Guesser] = {}
+        self._failures = FailedLogins()
+        self._pending: dict[tuple[str, str], _PendingLogins] = {}
 
     @asynccontextmanager
     async def attempt(self, address: str, name: str) -> AsyncIterator[None]:
-        """Check a password within; `LoginRefused` says that it is wrong.
+        """Wrap a password check, and count a `LoginRefused` from the block as a failure.
 
-        While ten are under way, further ones wait for what comes of them.
+        If the attempts in progress could reach the limit, further ones wait for their results.
 
         Raises:
-            CallError: there were too many wrong ones.
+            HttpError: there were too many failed logins.
         """
         key = address, name
         while True:
-            wrong, wait_s = self._guesses.look(address, name)
-            if wrong >= GUESSES_MAX:
-                raise CallError(
+            wrong, wait_s = self._failures.get(address, name)
+            if wrong >= FAILED_LOGINS_MAX:
+                raise HttpError(
                     429,
                     "too_many_requests",
                     f"a wrong password was entered {wrong} times: try again in {wait_s:.0f} s",
                     headers={"retry-after": f"{wait_s:.0f}"},
                 )
-            guesser = self._guessers.setdefault(key, _Guesser())
-            if wrong + guesser.checks < GUESSES_MAX:
+            attempts = self._pending.setdefault(key, _PendingLogins())
+            if wrong + attempts.count < FAILED_LOGINS_MAX:
                 break
-            await guesser.is_told.wait()
-        guesser.checks += 1
+            await attempts.finished.wait()
+        attempts.count += 1
         try:
             yield
         except LoginRefused:
-            self._guesses.add(address, name)
+            self._failures.add(address, name)
             raise
         finally:
-            guesser.checks -= 1
-            guesser.is_told.set()
-            guesser.is_told = trio.Event()
-            if not guesser.checks:
-                self._guessers.pop(key, None)
+            attempts.count -= 1
+            attempts.finished.set()
+            attempts.finished = trio.Event()
+            if not attempts.count:
+                self._pending.pop(key, None)
 
 
-class Sessions:
-    """Finds out who calls one node."""
+class Authenticator:
+    """Authenticates a node's HTTP requests, and creates and ends sessions."""
 
-    def __init__(self, parts: NodeParts) -> None:
-        self._parts = parts
-        secret = parts.endpoints.token or parts.random_bytes(32)
-        self._key = hmac.digest(secret, b"leveret management sessions", "sha256")
-        self._gate = _Gate()
+    def __init__(self, context: NodeContext) -> None:
+        self._context = context
+        secret = context.endpoints.token or context.random_bytes(32)
+        self._signing_key = hmac.digest(secret, b"leveret management sessions", "sha256")
+        self._limiter = _LoginLimiter()
 
-    async def asker(self, request: Request) -> Asker:
-        """Return who calls.
+    async def authenticate(self, request: Request) -> Principal:
+        """Return the user who sent a request.
 
         Raises:
-            CallError: nobody who may.
-            ControlError: a user without any tag for management.
+            HttpError: authentication failed.
+            OperationError: the user has no management tag.
         """
         check_origin(request)
         header = request.headers.get("authorization")
         if header is not None:
-            name, password = _credentials(header)
+            name, password = _parse_basic_auth(header)
             return await self.log_in(request, name, password)
-        user, session = self.session(request)
+        user, session = self.get_session(request)
         if request.method not in SAFE_METHODS and not hmac.compare_digest(
-            request.headers.get(TOKEN_HEADER, "").encode(), session.token.encode()
+            request.headers.get(CSRF_TOKEN_HEADER, "").encode(), session.token.encode()
         ):
             reason = (
                 "A request that changes something needs the session's token in the header "
-                f"{TOKEN_HEADER}"
+                f"{CSRF_TOKEN_HEADER}"
             )
-            raise CallError(403, "forbidden", reason)
+            raise HttpError(403, "forbidden", reason)
         return user
 
-    def session(self, request: Request) -> tuple[Asker, Session]:
-        """Return whose session a browser has.
+    def get_session(self, request: Request) -> tuple[Principal, Session]:
+        """Return the user and the session for a request's cookie.
 
         Raises:
-            CallError, ControlError: as `asker`.
+            HttpError, OperationError: as for `authenticate`.
         """
-        cookie = request.cookies.get(COOKIE)
+        cookie = request.cookies.get(SESSION_COOKIE)
         if cookie is None:
-            raise CallError(
+            raise HttpError(
                 401,
                 "not_authorized",
                 "Login needed",
-                headers=None if _is_script(request) else CHALLENGE,
+                headers=None if _is_from_page_script(request) else BASIC_AUTH_CHALLENGE,
             )
-        user = self._user_of(cookie)
+        user = self._user_for_cookie(cookie)
         if user is None:
-            raise CallError(401, "not_authorized", "The session has ended: log in again")
-        _welcome(request)
-        return _asker(user), Session(cookie, self._token_of(cookie))
+            raise HttpError(401, "not_authorized", "The session has ended: log in again")
+        _mark_authenticated(request)
+        return _to_principal(user), Session(cookie, self._csrf_token_for(cookie))
 
-    async def log_in(self, request: Request, name: str, password: bytes) -> Asker:
-        """Return the user of this name and password; a wrong one costs time.
+    async def log_in(self, request: Request, name: str, password: bytes) -> Principal:
+        """Check a name and password, and return the user. A failure is reported after a delay.
 
         Raises:
-            CallError, ControlError: as `asker`.
+            HttpError, OperationError: as for `authenticate`.
         """
         host = request.client.host if request.client is not None else ""
         began_s = trio.current_time()
         try:
-            async with self._gate.attempt(host, name):
-                user = await self._parts.access.authenticate(
-                    name, password, is_loopback=is_from_here(request), address=host
+            async with self._limiter.attempt(host, name):
+                user = await self._context.access.authenticate(
+                    name, password, is_loopback=is_local_request(request), address=host
                 )
-        except (LoginRefused, CallError) as error:
-            await trio.sleep_until(began_s + self._parts.config.limits.refused_login_delay_s)
-            if isinstance(error, CallError):
+        except (LoginRefused, HttpError) as error:
+            await trio.sleep_until(began_s + self._context.config.limits.refused_login_delay_s)
+            if isinstance(error, HttpError):
                 raise
             reason = str(error) if "localhost" in str(error) else "Login failed"
-            raise CallError(401, "not_authorized", reason) from None
-        _welcome(request)
-        return _asker(user)
+            raise HttpError(401, "not_authorized", reason) from None
+        _mark_authenticated(request)
+        return _to_principal(user)
 
-    def open(self, asker: Asker) -> Session:
+    def open_session(self, principal: Principal) -> Session:
         """Return a session for a user who has just logged in."""
-        user = self._parts.catalog.model.user(asker.user)
+        user = self._context.catalog.model.user(principal.user)
         assert user is not None, "it has logged in"
-        spread_s = int.from_bytes(self._parts.random_bytes(4)) % SPREAD_S
-        cookie = self._sealed(user, self._now_s() + SESSION_S - spread_s)
-        return Session(cookie, self._token_of(cookie))
+        spread_s = int.from_bytes(self._context.random_bytes(4)) % EXPIRY_JITTER_S
+        cookie = self._signed_cookie(user, self._now_s() + SESSION_LIFETIME_S - spread_s)
+        return Session(cookie, self._csrf_token_for(cookie))
 
-    async def close(self, request: Request) -> None:
+    async def close_session(self, request: Request) -> None:
         """End the session of a browser on all nodes, if it has one.
 
         Raises:
-            ControlError: the cluster could not agree on it.
+            OperationError: the logout couldn't be committed.
         """
-        cookie = request.cookies.get(COOKIE, "")
-        if self._user_of(cookie) is not None:
-            await _end_session(self._parts, cookie, until_s=int(cookie.split(".")[1]))
+        cookie = request.cookies.get(SESSION_COOKIE, "")
+        if self._user_for_cookie(cookie) is not None:
+            await _end_session(self._context, cookie, expires_at_s=int(cookie.split(".")[1]))
 
-    def _token_of(self, cookie: str) -> str:
-        return self._digest("token", cookie)
+    def _csrf_token_for(self, cookie: str) -> str:
+        return self._sign("token", cookie)
 
-    def _user_of(self, cookie: str) -> User | None:
-        """Return whose session it is; None if it has ended, or is none of ours."""
+    def _user_for_cookie(self, cookie: str) -> User | None:
+        """Return the cookie's user, or None if the cookie is invalid, expired or logged out."""
         name, _, rest = cookie.rpartition(".")[0].rpartition(".")
         try:
-            user = self._parts.catalog.model.user(bytes.fromhex(name).decode())
-            until_s = int(rest)
+            user = self._context.catalog.model.user(bytes.fromhex(name).decode())
+            expires_at_s = int(rest)
         except ValueError:
             return None
-        if user is None or until_s < self._now_s():
+        if user is None or expires_at_s < self._now_s():
             return None
-        if not hmac.compare_digest(cookie, self._sealed(user, until_s)):
+        if not hmac.compare_digest(cookie, self._signed_cookie(user, expires_at_s)):
             return None
-        return None if _has_ended(self._parts.catalog.model, cookie) else user
+        return None if _is_logged_out(self._context.catalog.model, cookie) else user
 
-    def _sealed(self, user: User, until_s: int) -> str:
+    def _signed_cookie(self, user: User, expires_at_s: int) -> str:
         name = user.name.encode().hex()
         password = "" if user.password is None else user.password.hash.hex()
-        return f"{name}.{until_s}.{self._digest('session', f'{name}.{until_s}.{password}')}"
+        return f"{name}.{expires_at_s}.{self._sign('session', f'{name}.{expires_at_s}.{password}')}"
 
-    def _digest(self, purpose: str, text: str) -> str:
-        return hmac.digest(self._key, f"{purpose}:{text}".encode(), "sha256").hex()
+    def _sign(self, purpose: str, text: str) -> str:
+        return hmac.digest(self._signing_key, f"{purpose}:{text}".encode(), "sha256").hex()
 
     def _now_s(self) -> int:
-        return self._parts.directory.now_ms() // 1000
+        return self._context.directory.now_ms() // 1000
 
 
 class _Credentials(msgspec.Struct):
@@ -237,33 +239,33 @@ class _Credentials(msgspec.Struct):
     password: str
 
 
-def login(sessions: Sessions) -> Callable[[Request], Awaitable[Response]]:
-    """Return what answers `/api/login`: POST begins a session, GET tells of it, DELETE ends it."""
+def login_endpoint(authenticator: Authenticator) -> Callable[[Request], Awaitable[Response]]:
+    """Return the handler for `/api/login`: POST starts a session, GET shows it, DELETE ends it."""
 
     async def serve(request: Request) -> Response:
         check_origin(request)
         match request.method:
             case "POST":
-                return await _log_in(sessions, request)
+                return await _handle_login(authenticator, request)
             case "DELETE":
-                await sessions.close(request)
-                answer = Response(status_code=204)
-                answer.delete_cookie(COOKIE, path="/", httponly=True, samesite="strict")
-                return answer
-        return _told(*sessions.session(request))
+                await authenticator.close_session(request)
+                response = Response(status_code=204)
+                response.delete_cookie(SESSION_COOKIE, path="/", httponly=True, samesite="strict")
+                return response
+        return _session_response(*authenticator.get_session(request))
 
     return serve
 
 
-async def _log_in(sessions: Sessions, request: Request) -> Response:
+async def _handle_login(authenticator: Authenticator, request: Request) -> Response:
     body = None
-    with trio.move_on_after(LOGIN_WITHIN_S):
+    with trio.move_on_after(LOGIN_TIMEOUT_S):
         body = await read_body(request, LOGIN_BYTES_MAX)
     if body is None:
-        raise CallError(
+        raise HttpError(
             408,
             "timeout",
-            f"the body of the login request did not arrive within {LOGIN_WITHIN_S:g} s",
+            f"the body of the login request did not arrive within {LOGIN_TIMEOUT_S:g} s",
         )
     try:
         given = msgspec.json.decode(body, type=_Credentials)
@@ -271,101 +273,102 @@ async def _log_in(sessions: Sessions, request: Request) -> Response:
         raise bad_request(
             f'the body of a login request must be {{"username": …, "password": …}}: {error}'
         ) from None
-    asker = await sessions.log_in(request, given.username, given.password.encode())
-    session = sessions.open(asker)
-    answer = _told(asker, session)
-    answer.set_cookie(
-        COOKIE,
+    principal = await authenticator.log_in(request, given.username, given.password.encode())
+    session = authenticator.open_session(principal)
+    response = _session_response(principal, session)
+    response.set_cookie(
+        SESSION_COOKIE,
         session.cookie,
-        max_age=SESSION_S,
+        max_age=SESSION_LIFETIME_S,
         path="/",
         secure=request.url.scheme == "https",
         httponly=True,
         samesite="strict",
     )
-    return answer
+    return response
 
 
-def _told(asker: Asker, session: Session) -> Response:
-    return answer_json(
-        {"name": asker.user, "tags": sorted(asker.tags), "csrf_token": session.token}
+def _session_response(principal: Principal, session: Session) -> Response:
+    return json_response(
+        {"name": principal.user, "tags": sorted(principal.tags), "csrf_token": session.token}
     )
 
 
-class _Ended(msgspec.Struct):
+class _LogoutRecord(msgspec.Struct):
     until_s: int
 
 
-def _has_ended(model: Model, cookie: str) -> bool:
-    """Return whether the session of a cookie was ended."""
-    name = _hidden(cookie)
+def _is_logged_out(model: CatalogModel, cookie: str) -> bool:
+    """Return whether the cookie's session was ended by a logout."""
+    name = _cookie_hash(cookie)
     return any(model.parameter(vhost.name, ENDED_SESSION, name) for vhost in model.vhosts())
 
 
-async def _end_session(parts: NodeParts, cookie: str, *, until_s: int) -> None:
-    """End a session on all nodes, and forget those whose cookies have expired.
+async def _end_session(context: NodeContext, cookie: str, *, expires_at_s: int) -> None:
+    """Record a logout on all nodes, and delete the records of expired cookies.
 
-    Each is a parameter in the catalog, which nodes of earlier releases keep without using it.
+    Each record is a catalog parameter, which earlier releases store but ignore.
 
-    until_s: when the cookie expires.
+    expires_at_s: when the cookie expires.
 
     Raises:
-        ControlError: no majority answered, or some node does not know parameters yet.
+        OperationError: no majority replied, or some node doesn't support parameters yet.
     """
-    model, now_s = parts.catalog.model, parts.directory.now_ms() // 1000
+    model, now_s = context.catalog.model, context.directory.now_ms() // 1000
     expired = [
         ClearParameter(one.vhost, one.component, one.name)
         for one in model.parameters()
         if one.component == ENDED_SESSION
-        and msgspec.json.decode(one.value, type=_Ended).until_s < now_s
+        and msgspec.json.decode(one.value, type=_LogoutRecord).until_s < now_s
     ]
-    vhost = next(iter(model.vhosts())).name  # a parameter needs one, and "/" may be deleted
-    value = msgspec.json.encode(_Ended(until_s))
-    ended = SetParameter(vhost, ENDED_SESSION, _hidden(cookie), value)
-    for reply in await change_all(parts, [*expired, ended]):
-        if isinstance(reply, ControlError):
+    vhost = next(iter(model.vhosts())).name  # a parameter needs a vhost, and "/" may not exist
+    value = msgspec.json.encode(_LogoutRecord(expires_at_s))
+    ended = SetParameter(vhost, ENDED_SESSION, _cookie_hash(cookie), value)
+    for reply in await change_catalog_batch(context, [*expired, ended]):
+        if isinstance(reply, OperationError):
             raise reply
 
 
-def _hidden(cookie: str) -> str:
-    """Return a name that opens nothing for whoever reads it."""
+def _cookie_hash(cookie: str) -> str:
+    """Hash a cookie, so that the stored record can't be used to log in."""
     return hashlib.sha256(cookie.encode()).hexdigest()
 
 
 def check_origin(request: Request) -> None:
-    """Refuse what a page of any site can have a browser send without being asked.
+    """Refuse cross-site requests that a browser would send without a CORS preflight.
 
-    It would carry the password that the browser remembers for HTTP Basic. Browsers ask first, and
-    get no leave, before anything but a POST without JSON. Tools name no origin.
+    Such a request would carry the browser's cached Basic credentials. The only dangerous kind is a
+    POST without JSON; for others, the preflight fails. Tools send no Origin header, so they aren't
+    affected.
 
     Raises:
-        CallError: it is such a call.
+        HttpError: the request may be cross-site.
     """
     kind = request.headers.get("content-type", "").partition(";")[0].strip().lower()
     if (
         request.method == "POST"
         and "origin" in request.headers
         and kind != "application/json"
-        and TOKEN_HEADER not in request.headers
+        and CSRF_TOKEN_HEADER not in request.headers
     ):
-        raise CallError(
+        raise HttpError(
             403, "forbidden", "The request needs the header content-type: application/json"
         )
 
 
-def is_from_here(connection: HTTPConnection) -> bool:
-    """Say whether who calls is on this machine, asked for it, and is no page of another site.
+def is_local_request(connection: HTTPConnection) -> bool:
+    """Return whether the client's address, Host and Origin all refer to this machine.
 
-    Such a page may have its own name lead here, or open a WebSocket, for which browsers need no
-    leave, and try passwords that everybody knows; and a proxy passes on what comes from anywhere.
+    The address alone isn't enough. A foreign page could try well-known passwords through DNS
+    rebinding or a WebSocket, and a local proxy forwards requests from anywhere.
     """
     if connection.client is None or not is_loopback(connection.client.host):
         return False
     asked_for = f"//{connection.headers.get('host') or 'localhost'}"
-    return _is_here(asked_for) and _is_here(connection.headers.get("origin", asked_for))
+    return _is_local_url(asked_for) and _is_local_url(connection.headers.get("origin", asked_for))
 
 
-def _is_here(url: str) -> bool:
+def _is_local_url(url: str) -> bool:
     try:
         named = urlsplit(url).hostname or ""
         return named in {"localhost", socket.gethostname()} or is_loopback(named)
@@ -373,30 +376,33 @@ def _is_here(url: str) -> bool:
         return False
 
 
-def _is_script(request: Request) -> bool:
-    """Say whether a page asks, which has a log-in of its own: a challenge opens the browser's."""
+def _is_from_page_script(request: Request) -> bool:
+    """Return whether a script in a web page sent the request.
+
+    Such a request must not get a Basic auth challenge, because the browser would open a login
+    dialog.
+    """
     mode = request.headers.get("sec-fetch-mode", "navigate")
-    return mode != "navigate" or TOKEN_HEADER in request.headers
+    return mode != "navigate" or CSRF_TOKEN_HEADER in request.headers
 
 
-def _welcome(request: Request) -> None:
-    """Tell the connection that a user calls on it."""
-    visit = visit_of(request)
-    if visit is not None:
-        visit.welcome()
+def _mark_authenticated(request: Request) -> None:
+    connection = http_connection_of(request)
+    if connection is not None:
+        connection.on_authenticated()
 
 
-def _asker(user: User) -> Asker:
-    asker = Asker(user.name, frozenset(user.tags))
-    check_tag(asker, "management")
-    return asker
+def _to_principal(user: User) -> Principal:
+    principal = Principal(user.name, frozenset(user.tags))
+    check_tag(principal, "management")
+    return principal
 
 
-def _credentials(header: str) -> tuple[str, bytes]:
-    """Return name and password of a header for HTTP Basic.
+def _parse_basic_auth(header: str) -> tuple[str, bytes]:
+    """Return the name and password in an HTTP Basic header.
 
     Raises:
-        CallError: it is another scheme, or malformed.
+        HttpError: the header is malformed, or uses another scheme.
     """
     scheme, _, encoded = header.partition(" ")
     try:
@@ -406,6 +412,6 @@ def _credentials(header: str) -> tuple[str, bytes]:
             return name.decode(), password
     except ValueError:
         pass
-    raise CallError(
+    raise HttpError(
         401, "not_authorized", "The 'Authorization' header must contain HTTP Basic credentials"
     )

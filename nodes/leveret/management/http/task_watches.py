@@ -1,8 +1,8 @@
-"""What workers and their tasks do, for as long as somebody looks: no longer is anything read.
+"""Tracks workers and their tasks, but only while someone has the Tasks page open.
 
-Workers tell monitors of themselves, and with `-E` of each task; how tasks ended stands in the
-stream of results, too. Celery's workers tell the same. Nothing is made for a look but a queue that
-goes with it, and what comes faster than it can be read is passed over.
+Workers publish events about themselves and, with `-E`, about each task; Celery's workers do the
+same. Task outcomes also come from the results stream. A watch creates only a temporary queue, and
+drops events that arrive faster than it can read them.
 """
 
 from __future__ import annotations
@@ -20,43 +20,59 @@ from typing import Any, Final, cast
 import trio
 
 from leveret.amqp import Properties
-from leveret.management.operations.controls import ControlError
 from leveret.management.operations.direct_channel import DirectChannel, direct_channel
-from leveret.management.operations.http_call import Call, CallError
+from leveret.management.operations.http_call import ApiCall, HttpError
 from leveret.management.operations.queues.listing import list_queues
-from leveret.management.operations.queues.messages import BODY_BYTES_MAX, MessageSeen, peek
+from leveret.management.operations.queues.messages import BODY_BYTES_MAX, MessageInfo, peek
+from leveret.management.operations.table import OperationError
 from leveret.tasks import states
-from leveret.tasks.control import REPLIES, REQUESTS
-from leveret.tasks.endpoint.postbox import STREAM
-from leveret.tasks.endpoint.replies import RAN_AS, RAN_FOR, RAN_ON, TOLD_AT, Meta
-from leveret.tasks.events import EXCHANGE, QUEUE, State, Worker, events_in, queue_name
-from leveret.tasks.ids import new_id
+from leveret.tasks.control import REPLY_EXCHANGE, REQUEST_EXCHANGE
+from leveret.tasks.endpoint.result_cache import (
+    RUNTIME_HEADER,
+    TASK_NAME_HEADER,
+    TIMESTAMP_HEADER,
+    WORKER_HEADER,
+    TaskMeta,
+)
+from leveret.tasks.endpoint.result_queue import RESULT_STREAM
+from leveret.tasks.events import (
+    EXCHANGE,
+    MONITOR_QUEUE_OPTIONS,
+    State,
+    Worker,
+    monitor_queue_name,
+    parse_events,
+)
+from leveret.tasks.protocol.ids import new_id
 
 log = logging.getLogger(__name__)
 
-TASKS_MAX: Final = 1000
-"""Tasks of which is known at a time; beyond it the oldest are forgotten."""
+TRACKED_TASKS_MAX: Final = 1000
+"""The maximum number of tasks that a `TaskWatch` remembers. Older tasks are dropped."""
 WATCHES_MAX: Final = 16
-"""For each user and virtual host one."""
-IDLE_S: Final = 30.0
-"""So long after the last look a watch ends."""
-AGAIN_S: Final = 2.0
-"""How often it is looked whether there are workers at all, and rest after a failure."""
-MESSAGES_MAX: Final = 50
-"""Messages with events that are read a second; the broker drops the oldest of further ones."""
+"""The maximum number of `TaskWatch` objects per node. Each combination of user and virtual host
+needs its own."""
+IDLE_TIMEOUT_S: Final = 30.0
+"""A `TaskWatch` stops when no HTTP request has used it for this long."""
+RETRY_DELAY_S: Final = 2.0
+"""The delay before checking for workers again, or retrying after a failure."""
+EVENT_MESSAGES_PER_S: Final = 50
+"""The maximum number of event messages to read per second. If more arrive, the broker drops the
+oldest."""
 EVENTS_BYTES_MAX: Final = 4 << 20
-"""Of one message, with events of up to a thousand tasks; a longer one is passed over."""
-RESULTS_MAX: Final = 300
-"""Results that one look reads; of more that came since the last one the oldest are passed over."""
-PEEK: Final = 100
-ASKED: Final = ("active", "reserved", "scheduled", "active_queues")
-ASK_WITHIN_S: Final = 0.5
-"""How long workers have to tell what they run when a watch begins."""
-TEXT_MAX: Final = 1000
-LONG_MAX: Final = 8000
-"""Of a traceback, whose end is kept, and of what a task told of its progress."""
+"""Larger event messages are skipped. One message holds events for up to 1,000 tasks."""
+RESULTS_PER_REQUEST_MAX: Final = 300
+"""The maximum number of task results to read per HTTP request. If more have arrived, the oldest are
+skipped."""
+PEEK_BATCH_SIZE: Final = 100
+INSPECT_COMMANDS: Final = ("active", "reserved", "scheduled", "active_queues")
+INSPECT_TIMEOUT_S: Final = 0.5
+"""The timeout for workers to report their current tasks when a `TaskWatch` starts."""
+TEXT_LENGTH_MAX: Final = 1000
+LONG_TEXT_LENGTH_MAX: Final = 8000
+"""The length limit for a traceback (whose end is kept) and for a task's progress data."""
 
-_KINDS: Final = {
+_EVENT_TYPES: Final = {
     states.PENDING: "sent",
     states.STARTED: "started",
     states.SUCCESS: "succeeded",
@@ -65,187 +81,194 @@ _KINDS: Final = {
     states.REVOKED: "revoked",
     states.REJECTED: "rejected",
 }
-"""The events that tell these states."""
+"""The event type for each task state."""
 
 
-_BEGINNING: Final = re.compile(
+_RESULT_PREFIX: Final = re.compile(
     r'\s*\{"task_id":\s*"([^"]+)",\s*"status":\s*"(\w+)"(?:,\s*"result":\s*)?'
 )
-"""Of a result, as Leveret's workers and Celery's write it."""
+"""Matches the start of a result, as Leveret's and Celery's workers write it."""
 
 
-class Watch:
-    """Follows the workers of one virtual host as one user."""
+class TaskWatch:
+    """Tracks the workers and tasks of one virtual host, on behalf of one user."""
 
     def __init__(self) -> None:
-        self.state = State(tasks_max=TASKS_MAX)
-        self.refusal: ControlError | None = None
-        """Why events cannot be read."""
-        self.results_refusal: ControlError | None = None
+        self.state = State(tasks_max=TRACKED_TASKS_MAX)
+        self.events_error: OperationError | None = None
+        """The error that prevents reading task events, or None if they can be read."""
+        self.results_error: OperationError | None = None
         self.queues: set[str] = set()
-        """Those that workers consume."""
+        """The queues that workers consume from."""
         self.is_ready = trio.Event()
-        self._until_s = 0.0
-        self._scope = trio.CancelScope()
-        self._results = -1
-        """How many ever came, at the last look."""
+        self._idle_deadline_s = 0.0
+        self._cancel_scope = trio.CancelScope()
+        self._results_seen = -1
+        """The results stream's total message count at the last read, or -1 before the first
+        read."""
 
-    def look(self) -> None:
-        """Go on for a while."""
-        self._until_s = self._scope.deadline = trio.current_time() + IDLE_S
+    def keep_alive(self) -> None:
+        """Restart the idle timeout."""
+        self._idle_deadline_s = self._cancel_scope.deadline = trio.current_time() + IDLE_TIMEOUT_S
 
-    async def run(self, call: Call, vhost: str) -> None:
-        """Follow events until nobody looks any more."""
-        while trio.current_time() < self._until_s:
-            if call.parts.catalog.model.exchange(vhost, EXCHANGE) is not None:
+    async def run(self, call: ApiCall, vhost: str) -> None:
+        """Consume events until the idle timeout expires."""
+        while trio.current_time() < self._idle_deadline_s:
+            if call.context.catalog.model.exchange(vhost, EXCHANGE) is not None:
                 try:
-                    user = call.asker.user
+                    user = call.principal.user
                     async with direct_channel(
-                        call.parts, vhost, user, within_s=math.inf
+                        call.context, vhost, user, within_s=math.inf
                     ) as channel:
-                        self._scope = trio.CancelScope(deadline=self._until_s)
-                        with self._scope:
-                            await self._follow(channel)
-                except ControlError as error:
-                    self.refusal = error
+                        self._cancel_scope = trio.CancelScope(deadline=self._idle_deadline_s)
+                        with self._cancel_scope:
+                            await self._consume_events(channel)
+                except OperationError as error:
+                    self.events_error = error
                 except Exception:
                     log.exception(
                         "the Tasks page could not be updated because of an error in Leveret; "
                         "please report the stack trace"
                     )
             self.is_ready.set()
-            await trio.sleep(AGAIN_S)
+            await trio.sleep(RETRY_DELAY_S)
 
-    async def _follow(self, channel: DirectChannel) -> None:
-        name = queue_name()
-        await channel.declare_queue(name, {"x-max-length": MESSAGES_MAX}, **QUEUE)
+    async def _consume_events(self, channel: DirectChannel) -> None:
+        name = monitor_queue_name()
+        await channel.declare_queue(
+            name, {"x-max-length": EVENT_MESSAGES_PER_S}, **MONITOR_QUEUE_OPTIONS
+        )
         await channel.bind(EXCHANGE, "queue", name, "#")
-        self.refusal = None
-        for verb, answers in (await _ask_workers(channel)).items():
-            for worker, answer in answers.items():
-                if isinstance(answer, list):
-                    running = {"active": len(answer)} if verb == "active" else {}
+        self.events_error = None
+        for command, replies in (await _inspect_workers(channel)).items():
+            for worker, reply in replies.items():
+                if isinstance(reply, list):
+                    running = {"active": len(reply)} if command == "active" else {}
                     self.state.event({"type": "worker-heartbeat", "hostname": worker, **running})
-                    for one in answer:
-                        self._take_answer(worker, verb, one)
+                    for one in reply:
+                        self._add_inspect_item(worker, command, one)
         self.is_ready.set()
         await channel.consume(name)
         for count in itertools.count(1):
             message = await channel.next_message()
             if message.body_size <= EVENTS_BYTES_MAX:
-                for event in events_in(message.body):
-                    self.state.event(_bounded(event))
-            if not count % MESSAGES_MAX:
+                for event in parse_events(message.body):
+                    self.state.event(_truncate_event(event))
+            if not count % EVENT_MESSAGES_PER_S:
                 await trio.sleep(1)
 
-    def _take_answer(self, worker: str, verb: str, one: Any) -> None:  # noqa: ANN401 - of any make
-        """Take one thing that a worker says it has: a queue, or as an event a task."""
-        if not isinstance(one, dict):
+    def _add_inspect_item(self, worker: str, command: str, item: Any) -> None:  # noqa: ANN401 - workers may send anything
+        """Record one item of a worker's inspect reply: a queue or a task."""
+        if not isinstance(item, dict):
             return
-        if verb == "active_queues":
-            self.queues.add(str(one.get("name")))
+        if command == "active_queues":
+            self.queues.add(str(item.get("name")))
             return
-        task = one.get("request", one)
+        task = item.get("request", item)
         if isinstance(task, dict) and task.get("id"):
             event = {
-                "type": "task-started" if verb == "active" else "task-received",
+                "type": "task-started" if command == "active" else "task-received",
                 "hostname": worker,
                 "uuid": task["id"],
                 "name": task.get("name") or task.get("type"),
-                "args": short(task.get("args")),
-                "kwargs": short(task.get("kwargs")),
-                "eta": one.get("eta"),
+                "args": short_repr(task.get("args")),
+                "kwargs": short_repr(task.get("kwargs")),
+                "eta": item.get("eta"),
                 "timestamp": task.get("time_start"),
             }
             self.state.event(event)
 
-    async def read_results(self, call: Call, vhost: str) -> None:
-        """Take what came into the stream of results since the last look."""
-        if call.parts.catalog.model.queue(vhost, STREAM) is None:
-            self.results_refusal = None
+    async def read_results(self, call: ApiCall, vhost: str) -> None:
+        """Read the results that have arrived in the results stream since the last call."""
+        if call.context.catalog.model.queue(vhost, RESULT_STREAM) is None:
+            self.results_error = None
             return
         try:
-            listed = await call.ask(list_queues, vhost=vhost, names=[STREAM])
+            listed = await call.invoke(list_queues, vhost=vhost, names=[RESULT_STREAM])
             [stream] = listed.rows
-            arrived, there = stream.arrived or 0, stream.messages or 0
-            since = RESULTS_MAX if self._results < 0 else arrived - self._results
-            offset = max(there - min(since, RESULTS_MAX), 0)
-            while offset < there:
-                peeked = await call.ask(
+            arrived, stored = stream.arrived or 0, stream.messages or 0
+            since = (
+                RESULTS_PER_REQUEST_MAX if self._results_seen < 0 else arrived - self._results_seen
+            )
+            offset = max(stored - min(since, RESULTS_PER_REQUEST_MAX), 0)
+            while offset < stored:
+                peeked = await call.invoke(
                     peek,
                     vhost=vhost,
-                    queue=STREAM,
+                    queue=RESULT_STREAM,
                     offset=offset,
-                    count=PEEK,
+                    count=PEEK_BATCH_SIZE,
                     body_bytes=BODY_BYTES_MAX,
                 )
                 if not peeked:
                     break
                 offset += len(peeked)
                 for message in peeked:
-                    self._take(message)
-            self._results = arrived  # only now: after a failure they are read once more
-            self.results_refusal = None
-        except ControlError as error:
-            self.results_refusal = error
+                    self._add_result(message)
+            # Update the count last, so that a failed read is repeated.
+            self._results_seen = arrived
+            self.results_error = None
+        except OperationError as error:
+            self.results_error = error
 
-    def _take(self, message: MessageSeen) -> None:
-        """Take a result as if its worker had told it as an event; pickles stay closed."""
+    def _add_result(self, message: MessageInfo) -> None:
+        """Record a result as if it were a task event. Pickled results aren't decoded."""
         if not message.payload:
-            return  # a mark of who reads the stream
+            # An empty message is a marker that a reader of the stream has published, not a result.
+            return
         try:
-            meta = Meta.from_wire(json.loads(message.payload))
+            meta = TaskMeta.from_wire(json.loads(message.payload))
         except (KeyError, TypeError, ValueError, RecursionError):
-            begun = _BEGINNING.match(message.payload)
+            begun = _RESULT_PREFIX.match(message.payload)
             if begun is None:
                 return
-            # It is cut, but what state it tells stands in front; mostly the traceback is long.
-            start = message.payload[begun.end() :][: TEXT_MAX - 1]
-            meta = Meta(begun[1], begun[2], result=f"{start}…")
+            # The result is truncated (usually by a long traceback), but its state comes first.
+            start = message.payload[begun.end() :][: TEXT_LENGTH_MAX - 1]
+            meta = TaskMeta(begun[1], begun[2], result=f"{start}…")
             with suppress(ValueError, RecursionError):
                 meta.result, _ = json.JSONDecoder().raw_decode(message.payload, begun.end())
         known = self.state.tasks.get(meta.task_id)
         if known is not None and (known.ready or meta.status == states.PENDING):
             return
-        event = dict(_event_of(meta, message.headers))
+        event = dict(_result_to_event(meta, message.headers))
         self.state.event(event, is_fresh=False)
         task = self.state.tasks[meta.task_id]
-        if task.worker is None and event["hostname"]:  # that worker has gone since
+        if task.worker is None and event["hostname"]:  # the worker has gone offline since
             task.worker = Worker(str(event["hostname"]), is_online=False)
 
 
-class Watches:
-    """The watches of a node, which run in `nursery`."""
+class TaskWatches:
+    """Creates and runs a node's `TaskWatch` objects, one per user and virtual host."""
 
     def __init__(self, nursery: trio.Nursery) -> None:
         self._nursery = nursery
-        self._watches: dict[tuple[str, str], Watch] = {}
+        self._watches: dict[tuple[str, str], TaskWatch] = {}
 
-    async def state(self, call: Call, vhost: str) -> Watch:
-        """Return what is known of the tasks of a virtual host, as the caller sees them.
+    async def get_watch(self, call: ApiCall, vhost: str) -> TaskWatch:
+        """Return the caller's up-to-date watch for a virtual host, starting it if necessary.
 
         Raises:
-            CallError: too many look already.
+            HttpError: the caller lacks permission, or there are too many watches.
         """
-        key = call.asker.user, vhost
+        key = call.principal.user, vhost
         watch = self._watches.get(key)
         if watch is None:
             if len(self._watches) >= WATCHES_MAX:
-                raise CallError(
+                raise HttpError(
                     503,
                     "unavailable",
                     f"too many Tasks pages are open (the limit is {WATCHES_MAX}). Close the pages "
                     "that you do not need, and try again later",
                 )
-            watch = self._watches[key] = Watch()
-            watch.look()
+            watch = self._watches[key] = TaskWatch()
+            watch.keep_alive()
             self._nursery.start_soon(self._run, key, watch, call)
-        watch.look()
+        watch.keep_alive()
         await watch.is_ready.wait()
         await watch.read_results(call, vhost)
         return watch
 
-    async def _run(self, key: tuple[str, str], watch: Watch, call: Call) -> None:
+    async def _run(self, key: tuple[str, str], watch: TaskWatch, call: ApiCall) -> None:
         try:
             await watch.run(call, key[1])
         finally:
@@ -253,96 +276,116 @@ class Watches:
             del self._watches[key]
 
 
-async def broadcast(
+async def broadcast_command(
     channel: DirectChannel,
     command: str,
     arguments: Mapping[str, object],
     *,
-    within_s: float,
+    timeout_s: float,
     ticket: str = "",
 ) -> None:
     """Send a remote control command to all workers.
 
-    ticket: with which they answer to `REPLIES`; without it they do not. Workers that want signed
-        messages pass it over: the broker has no key.
+    Workers that require signed messages ignore the command, because the broker has no signing key.
+
+    ticket: the routing key with which workers reply to the exchange `REPLY_EXCHANGE`. Without a
+        ticket, they don't reply.
     """
-    said: dict[str, object] = {"method": command, "arguments": arguments}
+    payload: dict[str, object] = {"method": command, "arguments": arguments}
     if ticket:
-        said |= {"ticket": ticket, "reply_to": {"exchange": REPLIES, "routing_key": ticket}}
+        payload |= {
+            "ticket": ticket,
+            "reply_to": {"exchange": REPLY_EXCHANGE, "routing_key": ticket},
+        }
     properties = Properties(
         content_type="application/json",
         content_encoding="utf-8",
-        headers={"clock": 1, "expires": datetime.now(UTC).timestamp() + within_s},
+        headers={"clock": 1, "expires": datetime.now(UTC).timestamp() + timeout_s},
     )
-    await channel.send(REQUESTS, "", properties, json.dumps(said).encode())
+    await channel.send(REQUEST_EXCHANGE, "", properties, json.dumps(payload).encode())
 
 
-async def _ask_workers(channel: DirectChannel) -> dict[str, dict[str, Any]]:
-    """Return what the workers answer in time to each of `ASKED`, by their names."""
-    tickets = {new_id(): verb for verb in ASKED}
-    await channel.declare_exchange(REQUESTS, "fanout")
-    await channel.declare_exchange(REPLIES, "direct")
-    name = f"{next(iter(tickets))}.{REPLIES}"
-    await channel.declare_queue(name, **QUEUE)
-    answers: dict[str, dict[str, Any]] = {verb: {} for verb in ASKED}
+async def _inspect_workers(channel: DirectChannel) -> dict[str, dict[str, Any]]:
+    """Send each of `INSPECT_COMMANDS` to all workers, and collect their replies.
+
+    Return the replies that arrive within the timeout, keyed by command and then by worker.
+    """
+    tickets = {new_id(): command for command in INSPECT_COMMANDS}
+    await channel.declare_exchange(REQUEST_EXCHANGE, "fanout")
+    await channel.declare_exchange(REPLY_EXCHANGE, "direct")
+    name = f"{next(iter(tickets))}.{REPLY_EXCHANGE}"
+    await channel.declare_queue(name, **MONITOR_QUEUE_OPTIONS)
+    replies: dict[str, dict[str, Any]] = {command: {} for command in INSPECT_COMMANDS}
     await channel.consume(name)
-    for ticket, verb in tickets.items():
-        await channel.bind(REPLIES, "queue", name, ticket)
-        await broadcast(channel, verb, {}, within_s=ASK_WITHIN_S, ticket=ticket)
-    with trio.move_on_after(ASK_WITHIN_S):
+    for ticket, command in tickets.items():
+        await channel.bind(REPLY_EXCHANGE, "queue", name, ticket)
+        await broadcast_command(channel, command, {}, timeout_s=INSPECT_TIMEOUT_S, ticket=ticket)
+    with trio.move_on_after(INSPECT_TIMEOUT_S):
         while True:
             message = await channel.next_message()
             asked = tickets.get(message.routing_key)
             try:
-                answer = json.loads(message.body)
+                reply = json.loads(message.body)
             except (ValueError, RecursionError):
-                continue  # that worker writes in another form
-            if asked is not None and isinstance(answer, dict):
-                answers[asked] |= answer
+                continue  # the worker uses another serializer
+            if asked is not None and isinstance(reply, dict):
+                replies[asked] |= reply
     await channel.cancel()
-    return answers
+    return replies
 
 
-def _event_of(meta: Meta, headers: Mapping[str, object]) -> Iterator[tuple[str, object]]:
-    """Yield the fields of the event. Its headers have no arguments, since these may be private."""
-    yield "type", f"task-{_KINDS.get(meta.status, 'progress')}"
+def _result_to_event(meta: TaskMeta, headers: Mapping[str, object]) -> Iterator[tuple[str, object]]:
+    """Yield the fields of a task event that is equivalent to a stored result.
+
+    The task's arguments are never in the headers, because they may be private.
+    """
+    yield "type", f"task-{_EVENT_TYPES.get(meta.status, 'progress')}"
     yield "uuid", meta.task_id
-    yield "hostname", meta.extended.get("worker") or headers.get(RAN_ON)
-    with suppress(TypeError, ValueError):  # it is none, or no time
-        yield "timestamp", datetime.fromisoformat(cast("str", headers.get(TOLD_AT))).timestamp()
+    yield "hostname", meta.extended.get("worker") or headers.get(WORKER_HEADER)
+    with suppress(TypeError, ValueError):  # missing, or not a timestamp
+        yield (
+            "timestamp",
+            datetime.fromisoformat(cast("str", headers.get(TIMESTAMP_HEADER))).timestamp(),
+        )
     yield "state", meta.status
     yield "traceback", meta.traceback
-    yield "name", meta.extended.get("name") or headers.get(RAN_AS)
-    yield "runtime", headers.get(RAN_FOR)
+    yield "name", meta.extended.get("name") or headers.get(TASK_NAME_HEADER)
+    yield "runtime", headers.get(RUNTIME_HEADER)
     yield "retries", meta.extended.get("retries")
     for name in ("args", "kwargs"):
         if name in meta.extended:
-            yield name, short(meta.extended[name])
+            yield name, short_repr(meta.extended[name])
     if meta.status == states.SUCCESS:
-        yield "result", short(meta.result)
+        yield "result", short_repr(meta.result)
     elif isinstance(meta.result, dict) and "exc_type" in meta.result:
-        said = meta.result.get("exc_message")
-        words = ", ".join(map(str, said)) if isinstance(said, list) else str(said)
+        exception_args = meta.result.get("exc_message")
+        words = (
+            ", ".join(map(str, exception_args))
+            if isinstance(exception_args, list)
+            else str(exception_args)
+        )
         yield "exception", f"{meta.result['exc_type']}: {words}"
     elif meta.status == states.FAILURE:
-        yield "exception", short(meta.result)
+        yield "exception", short_repr(meta.result)
     else:
         yield "meta", meta.result
 
 
-def _bounded(event: Mapping[str, Any]) -> dict[str, Any]:
-    """Return an event without what is too long to be kept of each of many tasks."""
+def _truncate_event(event: Mapping[str, Any]) -> dict[str, Any]:
+    """Truncate or drop an event's long values, to limit the memory used per task."""
     kept: dict[str, Any] = {}
     for name, value in event.items():
         if isinstance(value, str):
-            kept[name] = value[-LONG_MAX:] if name == "traceback" else value[:TEXT_MAX]
-        elif not isinstance(value, dict | list) or len(repr(value)) <= LONG_MAX:
+            kept[name] = (
+                value[-LONG_TEXT_LENGTH_MAX:] if name == "traceback" else value[:TEXT_LENGTH_MAX]
+            )
+        elif not isinstance(value, dict | list) or len(repr(value)) <= LONG_TEXT_LENGTH_MAX:
             kept[name] = value
     return kept
 
 
-def short(value: object) -> str | None:
-    """Return how a value is written in Python, as workers tell it; not all of a long one."""
+def short_repr(value: object) -> str | None:
+    """Return a value's truncated repr, as workers put it in events. Strings are only truncated."""
     if value is None or isinstance(value, str):
-        return value and value[:TEXT_MAX]
-    return repr(value)[:TEXT_MAX]
+        return value and value[:TEXT_LENGTH_MAX]
+    return repr(value)[:TEXT_LENGTH_MAX]

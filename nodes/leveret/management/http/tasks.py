@@ -1,4 +1,4 @@
-"""Tasks and their workers, of Leveret and of Celery: seen, called again and revoked; ours."""
+"""HTTP routes that show, call and revoke tasks, for both Leveret's and Celery's workers."""
 
 from __future__ import annotations
 
@@ -14,58 +14,74 @@ import msgspec
 from leveret.amqp import Properties
 from leveret.amqp.errors import AmqpError
 from leveret.broker.access import ResourceRefused
-from leveret.management.operations.changes import fresh_with
-from leveret.management.operations.controls import ControlError, current_asker
-from leveret.management.operations.direct_channel import NOT_FOUND, direct_channel, refusal_for
-from leveret.management.operations.http_call import BODY_BYTES_MAX, Call, bad_request, check_values
+from leveret.management.operations.access_rules import MANAGEMENT, VHOST_CONTENTS_ACCESS
+from leveret.management.operations.catalog_access import read_catalog_requiring
+from leveret.management.operations.context import NodeContext
+from leveret.management.operations.direct_channel import (
+    NOT_FOUND,
+    direct_channel,
+    publish_refused_error,
+)
+from leveret.management.operations.http_call import (
+    BODY_BYTES_MAX,
+    ApiCall,
+    bad_request,
+    check_json_size,
+)
 from leveret.management.operations.operation import operation
-from leveret.management.operations.parts import NodeParts
 from leveret.management.operations.publishing import publish, publish_as_caller
 from leveret.management.operations.queues.listing import list_queues
-from leveret.management.operations.rights import IN_VHOSTS, MANAGEMENT
-from leveret.management.operations.rows import Shown, fields
+from leveret.management.operations.rows import JsonObject, pick_fields
+from leveret.management.operations.table import OperationError, current_principal
 from leveret.tasks import states
-from leveret.tasks.calls.planning import PARTS
-from leveret.tasks.control import REVOKED, REVOKED_ARGUMENTS
-from leveret.tasks.endpoint.postbox import STREAM
-from leveret.tasks.endpoint.replies import Meta, stated
+from leveret.tasks.calls.planner import CHORD_QUEUE_PREFIX
+from leveret.tasks.control import REVOCATION_STREAM, REVOCATION_STREAM_ARGUMENTS
+from leveret.tasks.endpoint.result_cache import TaskMeta, state_message
+from leveret.tasks.endpoint.result_queue import RESULT_STREAM
 from leveret.tasks.events import EXCHANGE, Task, Worker
 from leveret.tasks.exceptions import TaskRevokedError
-from leveret.tasks.ids import new_id
-from leveret.tasks.message import Request, encode
-from leveret.tasks.running import told
+from leveret.tasks.execution.runner import exception_to_dict
+from leveret.tasks.protocol.ids import new_id
+from leveret.tasks.protocol.message import Request, encode
 
-from .task_watches import Watches, broadcast
+from .task_watches import TaskWatches, broadcast_command
 
-SHOWN_MAX: Final = 100
+TASKS_SHOWN_MAX: Final = 100
 CHORDS_MAX: Final = 20
-WITHIN_S: Final = 5.0
-"""How long what workers are told is good; later it is nothing to them."""
+COMMAND_EXPIRY_S: Final = 5.0
+"""Workers ignore a remote-control command that is older than this."""
 
 
 T = TypeVar("T")
 
 
-@operation(right=IN_VHOSTS)
-async def list_chords(parts: NodeParts, vhost: str) -> list[Shown]:
-    """Return the latest chords that wait for parts, the last one first.
+@operation(access=VHOST_CONTENTS_ACCESS)
+async def list_chords(parts: NodeContext, vhost: str) -> list[JsonObject]:
+    """Return the latest unfinished chords, newest first.
 
-    The queue of a chord has the parts that are done, and room for all but one.
+    A chord's queue holds the finished parts, and its length limit is one less than the number of
+    parts.
     """
-    model = await fresh_with(parts, vhost=vhost)
+    model = await read_catalog_requiring(parts, vhost=vhost)
     try:
-        parts.access.check(current_asker.get().user, vhost, "exchange", EXCHANGE, "read")
+        parts.access.check_resource(
+            current_principal.get().user, vhost, "exchange", EXCHANGE, "read"
+        )
     except ResourceRefused as error:
-        raise ControlError("forbidden", str(error)) from None
+        raise OperationError("forbidden", str(error)) from None
     queues = model.queues(vhost)
-    waiting = (queue for queue in queues if queue.name.startswith(PARTS))
+    waiting = (queue for queue in queues if queue.name.startswith(CHORD_QUEUE_PREFIX))
     names = [queue.name for queue in nlargest(CHORDS_MAX, waiting, key=attrgetter("uid"))]
     if not names:
         return []
     listed = await list_queues(parts, vhost=vhost, names=names)
     seen = {queue.name: queue for queue in listed.rows}
     return [
-        {"id": name.removeprefix(PARTS), "done": seen[name].messages, "parts": room + 1}
+        {
+            "id": name.removeprefix(CHORD_QUEUE_PREFIX),
+            "done": seen[name].messages,
+            "parts": room + 1,
+        }
         for name in names
         if name in seen and isinstance(room := seen[name].arguments.get("x-max-length"), int)
     ]
@@ -73,55 +89,55 @@ async def list_chords(parts: NodeParts, vhost: str) -> list[Shown]:
 
 @list_chords.route("GET /api/tasks/{vhost}")
 async def list_tasks(
-    call: Call, reply: list[Shown], vhost: str, state: str = "", text: str = ""
-) -> Shown:
+    call: ApiCall, reply: list[JsonObject], vhost: str, state: str = "", text: str = ""
+) -> JsonObject:
     """Show the task workers, the latest tasks, and the unfinished chords.
 
     Use `state` to filter the tasks. Use `text` to search their names, arguments and IDs.
     """
-    watch = await call.kept(Watches).state(call, vhost)
+    watch = await call.app_state(TaskWatches).get_watch(call, vhost)
     seen, text = watch.state, text.lower()
     found = []
     for _, task in seen.tasks_by_timestamp():
-        said = (task.uuid, task.name, task.args, task.kwargs, task.exception)
-        if state in {"", task.state} and any(text in str(one or "").lower() for one in said):
+        searchable = (task.uuid, task.name, task.args, task.kwargs, task.exception)
+        if state in {"", task.state} and any(text in str(one or "").lower() for one in searchable):
             found.append(task)
-    shown: Shown = {
-        "workers": [_worker(one) for one in sorted(seen.workers.values(), key=_hostname)],
+    result: JsonObject = {
+        "workers": [_worker_json(one) for one in sorted(seen.workers.values(), key=_hostname)],
         "queues": sorted(watch.queues),
         "states": dict(sorted(Counter(task.state for task in seen.tasks.values()).items())),
         "found": len(found),
-        "tasks": [_task(task) for task in found[:SHOWN_MAX]],
+        "tasks": [_task_json(task) for task in found[:TASKS_SHOWN_MAX]],
         "chords": reply,
     }
-    refusal = watch.refusal or watch.results_refusal
+    refusal = watch.events_error or watch.results_error
     if refusal is not None:
-        shown["refusal"] = str(refusal)
-    return shown
+        result["refusal"] = str(refusal)
+    return result
 
 
 @publish.route("POST /api/tasks/{vhost}", body_bytes_max=BODY_BYTES_MAX)
 async def call_task(
-    call: Call,
+    call: ApiCall,
     vhost: str,
     task: str,
     queue: str,
     args: list[Any] | str = "[]",
     kwargs: dict[str, Any] | str = "{}",
-) -> Shown:
+) -> JsonObject:
     """Call a task.
 
     You can also send `args` and `kwargs` as strings that contain JSON. This keeps a JavaScript
     client from rounding large numbers.
     """
-    keeps_results = call.parts.catalog.model.queue(vhost, STREAM) is not None
+    keeps_results = call.context.catalog.model.queue(vhost, RESULT_STREAM) is not None
     request = Request(
         task=task,
         id=new_id(),
-        args=await _read(args, list[Any]),
-        kwargs=await _read(kwargs, dict[str, Any]),
-        origin=f"{call.asker.user} by HTTP",
-        reply_to=STREAM if keeps_results else None,
+        args=await _decode_if_text(args, list[Any]),
+        kwargs=await _decode_if_text(kwargs, dict[str, Any]),
+        origin=f"{call.principal.user} by HTTP",
+        reply_to=RESULT_STREAM if keeps_results else None,
         ignore_result=not keeps_results,
     )
     properties, body = encode(request, now=datetime.now(UTC))
@@ -129,71 +145,71 @@ async def call_task(
     if outcome == "unroutable":
         raise bad_request(f"there is no queue {queue!r}")
     if outcome == "refused":
-        raise refusal_for("", queue)
+        raise publish_refused_error("", queue)
     return {"id": request.id}
 
 
-async def _read(given: T | str, kind: type[T]) -> T:
-    if not isinstance(given, str):
-        return given
-    await check_values(given.encode())
+async def _decode_if_text(value: T | str, kind: type[T]) -> T:
+    if not isinstance(value, str):
+        return value
+    await check_json_size(value.encode())
     try:
-        return msgspec.json.decode(given, type=kind)
+        return msgspec.json.decode(value, type=kind)
     except (msgspec.DecodeError, RecursionError) as error:
         raise bad_request(f"arguments: {error}") from None
 
 
-@operation(right=MANAGEMENT, http="POST /api/tasks/{vhost}/{id}/revoke")
-async def revoke_task(parts: NodeParts, vhost: str, id: str, *, terminate: bool = False) -> None:  # noqa: A002 - as in the path
+@operation(access=MANAGEMENT, http="POST /api/tasks/{vhost}/{id}/revoke")
+async def revoke_task(parts: NodeContext, vhost: str, id: str, *, terminate: bool = False) -> None:  # noqa: A002 - as in the path
     """Revoke a task. To stop a task that is already running, send `{"terminate": true}`."""
     async with direct_channel(parts, vhost) as channel:
-        # For workers that start later.
-        await channel.declare_queue(REVOKED, REVOKED_ARGUMENTS, durable=True)
-        await channel.send("", REVOKED, Properties(), id.encode())
-        if parts.catalog.model.queue(vhost, STREAM) is not None:
-            # Callers hear of it now, and not when the task is due.
-            meta = Meta(id, states.REVOKED, told(TaskRevokedError("revoked")))
-            result = stated(meta, STREAM, id, "json")
-            await channel.send("", STREAM, result.properties, result.body)
-        said = {"task_id": [id], "terminate": terminate, "signal": "SIGTERM"}
-        await broadcast(channel, "revoke", said, within_s=WITHIN_S)
+        # Record the revocation for workers that start later.
+        await channel.declare_queue(REVOCATION_STREAM, REVOCATION_STREAM_ARGUMENTS, durable=True)
+        await channel.send("", REVOCATION_STREAM, Properties(), id.encode())
+        if parts.catalog.model.queue(vhost, RESULT_STREAM) is not None:
+            # Store the result, so that callers learn of it now rather than when the task is due.
+            meta = TaskMeta(id, states.REVOKED, exception_to_dict(TaskRevokedError("revoked")))
+            result = state_message(meta, RESULT_STREAM, id, "json")
+            await channel.send("", RESULT_STREAM, result.properties, result.body)
+        arguments = {"task_id": [id], "terminate": terminate, "signal": "SIGTERM"}
+        await broadcast_command(channel, "revoke", arguments, timeout_s=COMMAND_EXPIRY_S)
 
 
-@operation(right=MANAGEMENT, http="POST /api/tasks/{vhost}/events")
-async def enable_task_events(parts: NodeParts, vhost: str) -> None:
+@operation(access=MANAGEMENT, http="POST /api/tasks/{vhost}/events")
+async def enable_task_events(parts: NodeContext, vhost: str) -> None:
     """Make the workers send events for each task, as if they were started with `-E`."""
     async with direct_channel(parts, vhost) as channel:
         try:
-            await broadcast(channel, "enable_events", {}, within_s=WITHIN_S)
+            await broadcast_command(channel, "enable_events", {}, timeout_s=COMMAND_EXPIRY_S)
         except AmqpError as error:
             if error.reply_code != NOT_FOUND:
                 raise
             text = "no worker has connected yet: start a worker first"
-            raise ControlError("refused", text) from None
+            raise OperationError("refused", text) from None
 
 
 def _hostname(worker: Worker) -> str:
     return str(worker.hostname)
 
 
-def _worker(one: Worker) -> Shown:
+def _worker_json(worker: Worker) -> JsonObject:
     return {
-        "name": one.hostname,
-        "is_alive": one.alive,
-        "active": one.active,
-        "processed": one.processed,
-        "software": f"{one.sw_ident or ''} {one.sw_ver or ''}".strip(),
+        "name": worker.hostname,
+        "is_alive": worker.alive,
+        "active": worker.active,
+        "processed": worker.processed,
+        "software": f"{worker.sw_ident or ''} {worker.sw_ver or ''}".strip(),
     }
 
 
-def _task(one: Task) -> Shown:
+def _task_json(task: Task) -> JsonObject:
     return {
-        "id": one.uuid,
-        "name": one.name,
-        "state": one.state,
-        "is_over": one.state in states.READY_STATES,
-        "at_ms": int(one.timestamp * 1000) if math.isfinite(one.timestamp) else 0,
-        "worker": one.worker and one.worker.hostname,
-        **fields(one, "args", "kwargs", "retries", "eta", "runtime", "result", "exception"),
-        **fields(one, "traceback", "progress"),
+        "id": task.uuid,
+        "name": task.name,
+        "state": task.state,
+        "is_over": task.state in states.READY_STATES,
+        "at_ms": int(task.timestamp * 1000) if math.isfinite(task.timestamp) else 0,
+        "worker": task.worker and task.worker.hostname,
+        **pick_fields(task, "args", "kwargs", "retries", "eta", "runtime", "result", "exception"),
+        **pick_fields(task, "traceback", "progress"),
     }

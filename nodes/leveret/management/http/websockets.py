@@ -1,4 +1,4 @@
-"""MQTT and STOMP over WebSocket, for browsers: the same conversations as at their own ports.
+"""MQTT and STOMP over WebSocket, handled by the same code as on their TCP ports.
 
 Spec: MQTT 5.0, 6.
 """
@@ -13,56 +13,56 @@ import trio
 from starlette.types import Message
 from starlette.websockets import WebSocket, WebSocketDisconnect, WebSocketState
 
-from leveret.management.operations.parts import NodeParts
-from leveret.protocols.stomp.codec import frames_in
+from leveret.management.operations.context import NodeContext
+from leveret.protocols.stomp.codec import split_frames
 
-from .sessions import is_from_here
-from .visits import visit_of
+from .connection import http_connection_of
+from .sessions import is_local_request
 
 log = logging.getLogger(__name__)
 
-PATH: Final = "/ws"
-"""As RabbitMQ has it."""
-MQTT: Final = ("mqtt", "mqttv3.1")
-STOMP: Final = ("v12.stomp", "v11.stomp", "v10.stomp")
-"""What clients ask for; those that ask for nothing are served, too."""
+WEBSOCKET_PATH: Final = "/ws"
+"""The URL path for WebSocket connections, which is the same as in RabbitMQ."""
+MQTT_SUBPROTOCOLS: Final = ("mqtt", "mqttv3.1")
+STOMP_SUBPROTOCOLS: Final = ("v12.stomp", "v11.stomp", "v10.stomp")
+"""The subprotocol names that clients offer. Clients that offer none are also served."""
 MQTT_CONNECT: Final = b"\x10"
-"""How the first packet begins."""
+"""The first byte of an MQTT CONNECT packet."""
 
 
-class Stream:
-    """A WebSocket as the broker's connections use a socket; its messages mean nothing."""
+class WebSocketStream:
+    """Adapts a WebSocket to the broker's byte stream interface, ignoring message boundaries."""
 
-    def __init__(self, websocket: WebSocket, first: Message | None) -> None:
-        """first: the message that has come already."""
+    def __init__(self, websocket: WebSocket, first_message: Message | None) -> None:
+        """Wrap `websocket`. `first_message` is a message that has already been received, if any."""
         self._websocket = websocket
-        self._first = first
+        self._first_message = first_message
         self._unread = memoryview(b"")
 
-    def _octets(self, message: Message) -> bytes | None:
-        """Return what a message of the client has; None: a text, which is none of MQTT's."""
+    def _payload(self, message: Message) -> bytes | None:
+        """Return a message's bytes, or None for a text message, which MQTT doesn't allow."""
         return message.get("bytes")
 
     def send_now(self, data: bytes) -> int:
-        """Send nothing: all goes by `send_all`."""
+        """Return 0, because a WebSocket can only send asynchronously, through `send_all`."""
         return 0
 
     async def send_all(self, data: bytes | memoryview) -> None:
         """Send all of `data`."""
         try:
             await self._websocket.send_bytes(bytes(data))
-        except (WebSocketDisconnect, RuntimeError) as error:  # it is closed
+        except (WebSocketDisconnect, RuntimeError) as error:  # the WebSocket is closed
             raise trio.BrokenResourceError from error
 
     async def receive(self, size_max: int) -> bytes:
-        """Return up to `size_max` bytes of what came; none at the end."""
+        """Return up to `size_max` received bytes, or empty bytes at the end of the stream."""
         while not self._unread:
-            message, self._first = self._first, None
+            message, self._first_message = self._first_message, None
             if message is None:
                 message = await self._websocket.receive()
             if message["type"] == "websocket.disconnect":
                 return b""
-            data = self._octets(message)
+            data = self._payload(message)
             if data is None:
                 return b""
             self._unread = memoryview(data)
@@ -71,17 +71,20 @@ class Stream:
         return bytes(part)
 
     async def close(self) -> None:
-        """Close it."""
+        """Close the WebSocket, if it is still open."""
         if self._websocket.application_state is WebSocketState.CONNECTED:
             await self._websocket.close()
 
 
-class StompStream(Stream):
-    """One on which texts are usual, and each frame is a message, as with RabbitMQ."""
+class StompWebSocketStream(WebSocketStream):
+    """A WebSocket stream for STOMP.
+
+    As in RabbitMQ, each STOMP frame is sent as one WebSocket message, as text if it is valid UTF-8.
+    """
 
     async def send_all(self, data: bytes | memoryview) -> None:
-        """Send all of `data`: whole frames."""
-        for frame in frames_in(bytes(data)):
+        """Send `data`, which must consist of complete frames."""
+        for frame in split_frames(bytes(data)):
             try:
                 text = frame.decode()
             except UnicodeDecodeError:
@@ -89,23 +92,23 @@ class StompStream(Stream):
                 continue
             try:
                 await self._websocket.send_text(text)
-            except (WebSocketDisconnect, RuntimeError) as error:  # it is closed
+            except (WebSocketDisconnect, RuntimeError) as error:  # the WebSocket is closed
                 raise trio.BrokenResourceError from error
 
-    def _octets(self, message: Message) -> bytes | None:
+    def _payload(self, message: Message) -> bytes | None:
         text = message.get("text")
-        return super()._octets(message) if text is None else text.encode()
+        return super()._payload(message) if text is None else text.encode()
 
 
-def endpoint(parts: NodeParts) -> Callable[[WebSocket], Awaitable[None]]:
-    """Return what serves the path: what clients ask for, as far as the node speaks it."""
+def websocket_endpoint(context: NodeContext) -> Callable[[WebSocket], Awaitable[None]]:
+    """Return the WebSocket handler, which serves MQTT or STOMP as the client requests."""
 
     async def serve(websocket: WebSocket) -> None:
-        scope, visit = websocket.scope, visit_of(websocket)
-        certificate = None if visit is None else visit.certificate
+        scope, http_connection = websocket.scope, http_connection_of(websocket)
+        certificate = None if http_connection is None else http_connection.certificate
         is_tls = scope["scheme"] == "wss"
-        if is_tls and certificate is None and parts.config.amqp.tls_verify == "required":
-            host, port = _place(scope.get("client"))
+        if is_tls and certificate is None and context.config.amqp.tls_verify == "required":
+            host, port = _host_and_port(scope.get("client"))
             reason = "the client showed no certificate, which amqp.tls_verify requires"
             log.warning(
                 "refused a client's WebSocket",
@@ -114,40 +117,44 @@ def endpoint(parts: NodeParts) -> Callable[[WebSocket], Awaitable[None]]:
             await websocket.close()
             return
         offered = websocket.scope.get("subprotocols", [])
-        chosen = next((name for name in (*MQTT, *STOMP) if name in offered), None)
+        chosen = next(
+            (name for name in (*MQTT_SUBPROTOCOLS, *STOMP_SUBPROTOCOLS) if name in offered), None
+        )
         first: Message | None = None
         if chosen is not None:
-            is_stomp = chosen in STOMP
-            if (parts.stomp if is_stomp else parts.mqtt) is None:
+            is_stomp = chosen in STOMP_SUBPROTOCOLS
+            if (context.stomp if is_stomp else context.mqtt) is None:
                 await websocket.close()
                 return
             await websocket.accept(subprotocol=chosen)
         else:
             await websocket.accept()
-            is_stomp = parts.mqtt is None
-            if parts.mqtt is not None and parts.stomp is not None:
-                # How its first message begins tells which one it speaks.
-                with trio.move_on_after(parts.config.amqp.handshake_timeout_s):
+            is_stomp = context.mqtt is None
+            if context.mqtt is not None and context.stomp is not None:
+                # Detect the protocol from the start of the first message.
+                with trio.move_on_after(context.config.amqp.handshake_timeout_s):
                     first = await websocket.receive()
                 if first is None:
                     await websocket.close()
                     return
                 is_stomp = not (first.get("bytes") or b"").startswith(MQTT_CONNECT)
-        dialect = parts.stomp if is_stomp else parts.mqtt
-        assert dialect is not None, "the path is there for one of them"
-        if visit is not None:
-            visit.hand_over()
-        stream = (StompStream if is_stomp else Stream)(websocket, first)
+        handler = context.stomp if is_stomp else context.mqtt
+        assert handler is not None, "the path is there for one of them"
+        if http_connection is not None:
+            http_connection.release_slot()
+        stream = (StompWebSocketStream if is_stomp else WebSocketStream)(websocket, first)
         try:
-            await parts.listener.serve_stream(
+            await context.listener.serve_stream(
                 stream,
-                _place(scope.get("client")),
-                _place(scope.get("server")),
-                dialect,
-                is_loopback=is_from_here(websocket),
+                _host_and_port(scope.get("client")),
+                _host_and_port(scope.get("server")),
+                handler,
+                is_loopback=is_local_request(websocket),
                 is_tls=is_tls,
                 certificate=certificate,
-                on_login=(lambda: None) if visit is None else visit.widen,
+                on_login=(lambda: None)
+                if http_connection is None
+                else http_connection.raise_message_limit,
             )
         finally:
             await stream.close()
@@ -155,6 +162,6 @@ def endpoint(parts: NodeParts) -> Callable[[WebSocket], Awaitable[None]]:
     return serve
 
 
-def _place(address: tuple[str, int | None] | None) -> tuple[str, int]:
+def _host_and_port(address: tuple[str, int | None] | None) -> tuple[str, int]:
     host, port = address or ("", 0)
     return host, port or 0

@@ -1,4 +1,4 @@
-"""Everything that an operator can do with a node, and that nodes ask of each other.
+"""The actions that operators, and other nodes, can request from a node.
 
 Each operation is one function, marked with `@operation`. Its permission, HTTP routes and
 `leveret ctl` command are described in the same module. To add one, put it into any module of this

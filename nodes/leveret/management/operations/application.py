@@ -1,6 +1,7 @@
-"""`stop_app` and `start_app`: what a node answers to them while it serves, and while it rests.
+"""The `stop_app` and `start_app` operations, for a running node and for a stopped one.
 
-Both answer with the state at once, and are asked again until it is the one that is wanted.
+Both return the current state immediately. The client repeats the request until the node reaches the
+desired state.
 """
 
 from __future__ import annotations
@@ -11,53 +12,53 @@ from typing import Literal
 
 import msgspec
 
-from .controls import ControlError, Controls, NoArguments
-from .parts import NodeParts
+from .context import NodeContext
+from .table import NoArguments, OperationError, OperationTable
 
 
 class ApplicationState(msgspec.Struct, frozen=True, kw_only=True):
-    """running: clients are served; stopped: nothing but the process is left of the node."""
+    """Whether the node serves clients ("running"), or only its process remains ("stopped")."""
 
     state: Literal["starting", "running", "stopping", "stopped"]
 
 
-def add_application_verbs(
-    controls: Controls, parts: NodeParts, stop_app: Callable[[], None]
+def add_app_operations(
+    operations: OperationTable, context: NodeContext, stop_app: Callable[[], None]
 ) -> None:
-    """Put the verbs of a node that serves, or is about to, into the table."""
-    controls.add("stop_app", NoArguments, partial(_stop, stop_app))
-    controls.add("start_app", NoArguments, partial(_look, parts))
+    """Register `stop_app` and `start_app` for a node that is starting or running."""
+    operations.add("stop_app", NoArguments, partial(_handle_stop_app, stop_app))
+    operations.add("start_app", NoArguments, partial(_current_state, context))
 
 
-def resting_controls(start_app: Callable[[], None]) -> Controls:
-    """Return what a node that rests can do."""
-    controls = Controls(otherwise=_not_running)
-    controls.add("stop_app", NoArguments, _is_stopped)
-    controls.add("start_app", NoArguments, partial(_start, start_app))
-    return controls
+def stopped_node_operations(start_app: Callable[[], None]) -> OperationTable:
+    """Return the operations that a node supports after `stop_app`."""
+    operations = OperationTable(unknown_operation_error=_not_running_error)
+    operations.add("stop_app", NoArguments, _stopped_state)
+    operations.add("start_app", NoArguments, partial(_handle_start_app, start_app))
+    return operations
 
 
-def _not_running() -> ControlError:
-    return ControlError(
+def _not_running_error() -> OperationError:
+    return OperationError(
         "unavailable",
         "this node was stopped with `leveret ctl stop_app`",
         remedy="start it with: leveret ctl start_app",
     )
 
 
-async def _stop(stop_app: Callable[[], None]) -> ApplicationState:
+async def _handle_stop_app(stop_app: Callable[[], None]) -> ApplicationState:
     stop_app()
     return ApplicationState(state="stopping")
 
 
-async def _look(parts: NodeParts) -> ApplicationState:
-    return ApplicationState(state="running" if parts.phase == "serving" else "starting")
+async def _current_state(context: NodeContext) -> ApplicationState:
+    return ApplicationState(state="running" if context.phase == "serving" else "starting")
 
 
-async def _is_stopped() -> ApplicationState:
+async def _stopped_state() -> ApplicationState:
     return ApplicationState(state="stopped")
 
 
-async def _start(start_app: Callable[[], None]) -> ApplicationState:
+async def _handle_start_app(start_app: Callable[[], None]) -> ApplicationState:
     start_app()
     return ApplicationState(state="starting")

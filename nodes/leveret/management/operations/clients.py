@@ -1,7 +1,7 @@
-"""Connections, channels and consumers: each node tells its own, and ends them.
+"""Operations that list and close client connections, channels and consumers.
 
-A connection is called by its node's name and its number there, `node-1.17`: unique until that
-node starts again.
+A connection's ID is its node's name and a number, such as `node-1.17`. The ID is unique until that
+node restarts.
 """
 
 from __future__ import annotations
@@ -14,39 +14,43 @@ import msgspec
 import trio
 
 from leveret.actors import ActorStopped
-from leveret.amqp.plain import plain_table
-from leveret.broker.connections.descriptions import ConnectionDescription, Describe, LinkDescription
+from leveret.amqp.json_tables import table_to_json
+from leveret.broker.connections.descriptions import (
+    ConnectionDescription,
+    DescribeConnection,
+    LinkDescription,
+)
 from leveret.transport import NodeId
 
-from .cluster.naming import find_member
-from .cluster_wide import ask_each
-from .controls import ControlError
-from .http_call import Call, CallError, not_found, unless_gone
-from .numbers import is_whole_number
-from .operation import Terminal, columns_argument, operation, vhost_option
-from .replies import Listed, Rates, Totals
-from .rights import OwnClients, Tag, check_tag
-from .rows import Rows, Shown, fields, shaped
-from .stats import MESSAGE_STATS, counted
+from .access_rules import ConnectionAccess, Tag, check_tag
+from .cluster.lookup import find_member
+from .cluster_wide import call_all_nodes
+from .http_call import ApiCall, HttpError, ignore_not_found, not_found
+from .number_validation import is_whole_number
+from .operation import CommandTarget, columns_argument, operation, vhost_option
+from .replies import ClusterListing, Rates, Totals
+from .rows import JsonObject, Rows, map_cooperatively, pick_fields
+from .stats import MESSAGE_STATS, stats_json
+from .table import OperationError
 
 SUBJECT: Final = "Queues, exchanges and clients"
 if TYPE_CHECKING:
-    from leveret.broker.connections.listener import Client
+    from leveret.broker.connections.listener import ConnectedClient
 
-    from .parts import NodeParts
-    from .rates import Flows
+    from .context import NodeContext
+    from .rates import RateTracker
 
-DESCRIBE_WITHIN_S: Final = 1.0
-"""A connection that has not told by then is shown without its channels: it waits for a client that
-does not read."""
-TELL_WITHIN_S: Final = 4.0
-END_WITHIN_S: Final = 4.0
-CLOSED_BY_USER: Final = "Closed via management plugin"
-"""RabbitMQ's words, for a call without the header `x-reason`."""
+DESCRIBE_TIMEOUT_S: Final = 1.0
+"""The timeout for a connection to describe its channels. If it expires, the client isn't reading,
+and the connection is listed without channels."""
+RPC_TIMEOUT_S: Final = 4.0
+CLOSE_TIMEOUT_S: Final = 4.0
+DEFAULT_CLOSE_REASON: Final = "Closed via management plugin"
+"""RabbitMQ's close reason for requests without an `x-reason` header."""
 
 
-class ConsumerSeen(msgspec.Struct, frozen=True, kw_only=True):
-    """A consumer; names and order of the fields are rabbitmqctl's columns."""
+class ConsumerInfo(msgspec.Struct, frozen=True, kw_only=True):
+    """A consumer. The names and order of the fields match rabbitmqctl's columns."""
 
     queue_name: str
     channel_pid: str
@@ -58,8 +62,8 @@ class ConsumerSeen(msgspec.Struct, frozen=True, kw_only=True):
     vhost: str
 
 
-class ChannelSeen(msgspec.Struct, frozen=True, kw_only=True):
-    """A channel; likewise."""
+class ChannelInfo(msgspec.Struct, frozen=True, kw_only=True):
+    """A channel. The names and order of the fields match rabbitmqctl's columns."""
 
     pid: str
     user: str
@@ -73,15 +77,15 @@ class ChannelSeen(msgspec.Struct, frozen=True, kw_only=True):
     prefetch_count: int
     global_prefetch_count: int
     counts: dict[str, int] = {}
-    """What it did, by the names of `Counts`; without those that are 0."""
+    """The channel's non-zero counters, by their field names in `ActivityCounts`."""
     rates: dict[str, float] = {}
 
 
-class ConnectionSeen(msgspec.Struct, frozen=True, kw_only=True):
-    """A connection; likewise.
+class ConnectionInfo(msgspec.Struct, frozen=True, kw_only=True):
+    """A connection. The names and order of the fields match rabbitmqctl's columns.
 
-    `state` is running, blocked (by an alarm), closing, or sending: to a client that does not read,
-    and then nobody knows of its channels.
+    `state` is running, blocked (by an alarm), closing or sending. "sending" means that the client
+    isn't reading, and then its channels are unknown.
     """
 
     pid: str
@@ -98,9 +102,9 @@ class ConnectionSeen(msgspec.Struct, frozen=True, kw_only=True):
     port: int
     ssl: bool
     timeout: int
-    """The heartbeat, in seconds; 0 without."""
+    """The heartbeat interval in seconds, or 0 if heartbeats are off."""
     connected_at: int = 0
-    """Milliseconds since 1970."""
+    """The time when the client connected, in milliseconds since 1970."""
     client_properties: dict[str, object] = {}
     auth_mechanism: str = ""
     channel_max: int = 0
@@ -108,58 +112,62 @@ class ConnectionSeen(msgspec.Struct, frozen=True, kw_only=True):
     recv_oct: int = 0
     send_oct: int = 0
     recv_rate: float = 0.0
-    """Octets a second, lately; likewise `send_rate`."""
+    """The recent rate of received bytes per second; `send_rate` is the same for sent bytes."""
     send_rate: float = 0.0
     protocol: str = "AMQP 0-9-1"
 
 
-class ClientSeen(msgspec.Struct, frozen=True, kw_only=True):
-    """A connection with what it has."""
+class ClientInfo(msgspec.Struct, frozen=True, kw_only=True):
+    """A connection with its channels, consumers and AMQP 1.0 links."""
 
-    connection: ConnectionSeen
-    channels: list[ChannelSeen]
-    consumers: list[ConsumerSeen]
+    connection: ConnectionInfo
+    channels: list[ChannelInfo]
+    consumers: list[ConsumerInfo]
     links: list[LinkDescription] = []
 
 
-class Closed(msgspec.Struct, frozen=True, kw_only=True):
-    """How many connections were told to end."""
+class ClosedCount(msgspec.Struct, frozen=True, kw_only=True):
+    """The number of connections that were asked to close."""
 
     connections: int
 
 
-@operation(right=OwnClients())
+@operation(access=ConnectionAccess())
 async def list_clients(
-    parts: NodeParts, vhost: str | None = None, queue: str | None = None
-) -> Listed[ClientSeen]:
+    context: NodeContext, vhost: str | None = None, queue: str | None = None
+) -> ClusterListing[ClientInfo]:
     """Return all connections, or with a queue those that consume from it."""
     only: dict[str, object] = {}
     if vhost is not None and queue is not None:
-        found = parts.catalog.model.queue(vhost, queue)
+        found = context.catalog.model.queue(vhost, queue)
         if found is None:
-            return Listed(rows=[], silent=[])
+            return ClusterListing(rows=[], silent=[])
         only = {"uid": found.uid}
 
-    async def as_before(node: NodeId) -> list[ClientSeen]:
-        told = await parts.admin.ask(node, list_clients_here, within_s=TELL_WITHIN_S)
+    async def fallback(node: NodeId) -> list[ClientInfo]:
+        replies = await context.rpc.call(node, list_local_clients, timeout_s=RPC_TIMEOUT_S)
         place = (vhost, queue)
-        return [one for one in told if any((c.vhost, c.queue_name) == place for c in one.consumers)]
+        return [
+            one for one in replies if any((c.vhost, c.queue_name) == place for c in one.consumers)
+        ]
 
-    told, silent = await ask_each(
-        parts,
-        list_clients_here,
-        within_s=TELL_WITHIN_S,
-        as_before=as_before,
+    replies, silent = await call_all_nodes(
+        context,
+        list_local_clients,
+        timeout_s=RPC_TIMEOUT_S,
+        fallback=fallback,
         **only,
     )
-    return Listed(
-        rows=[client for node in sorted(told) for client in told[node]],
+    return ClusterListing(
+        rows=[client for node in sorted(replies) for client in replies[node]],
         silent=silent,
     )
 
 
-@list_clients.command(columns_argument(ConnectionSeen))
-def list_connections(target: Terminal, reply: Listed[ClientSeen], columns: tuple[str, ...]) -> None:
+@list_clients.command(columns_argument(ConnectionInfo))
+def list_connections(
+    target: CommandTarget, reply: ClusterListing[ClientInfo], columns: tuple[str, ...]
+) -> None:
     """List the client connections of all nodes.
 
     Columns: pid user peer_host peer_port state channels name user_provided_name node vhost host
@@ -174,14 +182,16 @@ def list_connections(target: Terminal, reply: Listed[ClientSeen], columns: tuple
       leveret ctl list_connections pid user vhost user_provided_name
     """
     chosen = columns or ("pid", "user", "peer_host", "peer_port", "state", "channels")
-    if not columns and target.is_for_people:
+    if not columns and target.is_table_output:
         chosen = (*chosen, "protocol", "user_provided_name")
-    target.show([client.connection for client in reply.rows], chosen)
-    target.warn_of(reply.silent, "the list lacks some connections")
+    target.print_table([client.connection for client in reply.rows], chosen)
+    target.warn_unresponsive(reply.silent, "the list lacks some connections")
 
 
-@list_clients.command(columns_argument(ChannelSeen))
-def list_channels(target: Terminal, reply: Listed[ClientSeen], columns: tuple[str, ...]) -> None:
+@list_clients.command(columns_argument(ChannelInfo))
+def list_channels(
+    target: CommandTarget, reply: ClusterListing[ClientInfo], columns: tuple[str, ...]
+) -> None:
     """List the channels of all connections.
 
     Columns: pid user consumer_count messages_unacknowledged connection number vhost confirm
@@ -192,12 +202,14 @@ def list_channels(target: Terminal, reply: Listed[ClientSeen], columns: tuple[st
       leveret ctl list_channels pid confirm prefetch_count
     """
     rows = [channel for client in reply.rows for channel in client.channels]
-    target.show(rows, columns or ("pid", "user", "consumer_count", "messages_unacknowledged"))
-    target.warn_of(reply.silent, "the list lacks some channels")
+    target.print_table(
+        rows, columns or ("pid", "user", "consumer_count", "messages_unacknowledged")
+    )
+    target.warn_unresponsive(reply.silent, "the list lacks some channels")
 
 
-@list_clients.command(vhost_option(), columns_argument(ConsumerSeen))
-def list_consumers(target: Terminal, vhost: str, columns: tuple[str, ...]) -> None:
+@list_clients.command(vhost_option(), columns_argument(ConsumerInfo))
+def list_consumers(target: CommandTarget, vhost: str, columns: tuple[str, ...]) -> None:
     """List consumers.
 
     Columns: queue_name channel_pid consumer_tag ack_required prefetch_count priority exclusive
@@ -207,30 +219,30 @@ def list_consumers(target: Terminal, vhost: str, columns: tuple[str, ...]) -> No
       leveret ctl list_consumers
       leveret ctl list_consumers -p shop queue_name consumer_tag
     """
-    reply = target.do(list_clients)
+    reply = target.invoke(list_clients)
     consumers = [consumer for client in reply.rows for consumer in client.consumers]
     rows = [consumer for consumer in consumers if consumer.vhost == vhost]
     default = ("queue_name", "channel_pid", "consumer_tag", "ack_required", "prefetch_count")
-    target.show(rows, columns or default)
-    target.warn_of(reply.silent, "the list lacks some consumers")
+    target.print_table(rows, columns or default)
+    target.warn_unresponsive(reply.silent, "the list lacks some consumers")
 
 
 @operation(name="node list_clients")
-async def list_clients_here(parts: NodeParts, uid: int | None = None) -> list[ClientSeen]:
+async def list_local_clients(context: NodeContext, uid: int | None = None) -> list[ClientInfo]:
     """Return this node's clients, or those that consume from a queue."""
-    flows = parts.client_flows
-    clients = parts.listener.clients()
+    rate_tracker = context.client_rates
+    clients = context.listener.clients()
     numbers = {client.session.number for client in clients}
-    flows.forget(lambda key: key[0] in numbers)
+    rate_tracker.prune(lambda key: key[0] in numbers)
     if uid is not None:
-        consuming = {id(one.connection) for one in parts.directory.consumers(uid)}
+        consuming = {id(one.connection) for one in context.directory.consumers(uid)}
         clients = [client for client in clients if id(client.ref) in consuming]
     described: dict[int, ConnectionDescription] = {}
 
-    async def describe(client: Client) -> None:
+    async def describe(client: ConnectedClient) -> None:
         try:
             described[client.session.number] = await client.ref.ask(
-                Describe(), within_s=DESCRIBE_WITHIN_S
+                DescribeConnection(), within_s=DESCRIBE_TIMEOUT_S
             )
         except (ActorStopped, trio.TooSlowError):
             return
@@ -238,39 +250,44 @@ async def list_clients_here(parts: NodeParts, uid: int | None = None) -> list[Cl
     async with trio.open_nursery() as nursery:
         for client in clients:
             nursery.start_soon(describe, client)
-    return await shaped(
+    return await map_cooperatively(
         clients,
-        lambda client: _seen(parts, flows, client, described.get(client.session.number)),
+        lambda client: _client_info(
+            context, rate_tracker, client, described.get(client.session.number)
+        ),
     )
 
 
-def _seen(
-    parts: NodeParts, flows: Flows, client: Client, described: ConnectionDescription | None
-) -> ClientSeen:
-    session, node = client.session, parts.identity.name
+def _client_info(
+    context: NodeContext,
+    rate_tracker: RateTracker,
+    client: ConnectedClient,
+    description: ConnectionDescription | None,
+) -> ClientInfo:
+    session, node = client.session, context.identity.name
     pid = f"{node}.{session.number}"
     received, sent = client.flow.received_bytes, session.sent_bytes
-    receiving, sending = flows.look((session.number, 0), received, sent)
-    channels = described.channels if described is not None else []
-    return ClientSeen(
-        links=described.links if described is not None else [],
-        connection=ConnectionSeen(
+    receiving, sending = rate_tracker.sample((session.number, 0), received, sent)
+    channels = description.channels if description is not None else []
+    return ClientInfo(
+        links=description.links if description is not None else [],
+        connection=ConnectionInfo(
             pid=pid,
             user=session.user,
             peer_host=client.peer[0],
             peer_port=client.peer[1],
-            state=described.state if described is not None else "sending",
-            channels=len(channels) if described is not None else None,
+            state=description.state if description is not None else "sending",
+            channels=len(channels) if description is not None else None,
             name=session.name,
             user_provided_name=session.client_name,
             node=node,
             vhost=session.vhost,
-            host=client.here[0],
-            port=client.here[1],
+            host=client.local[0],
+            port=client.local[1],
             ssl=client.is_tls,
             timeout=session.heartbeat_s,
-            connected_at=session.since_ms,
-            client_properties=plain_table(session.client_properties),
+            connected_at=session.connected_at_ms,
+            client_properties=table_to_json(session.client_properties),
             auth_mechanism=session.mechanism,
             channel_max=session.channel_max,
             frame_max=session.frame_max,
@@ -281,7 +298,7 @@ def _seen(
             protocol=session.protocol,
         ),
         channels=[
-            ChannelSeen(
+            ChannelInfo(
                 pid=f"{pid}.{channel.number}",
                 user=session.user,
                 consumer_count=len(channel.consumers),
@@ -294,12 +311,14 @@ def _seen(
                 prefetch_count=channel.prefetch,
                 global_prefetch_count=channel.global_prefetch,
                 counts=channel.counts,
-                rates=_rates(flows, (session.number, channel.number), channel.counts),
+                rates=_channel_rates(
+                    rate_tracker, (session.number, channel.number), channel.counts
+                ),
             )
             for channel in channels
         ],
         consumers=[
-            ConsumerSeen(
+            ConsumerInfo(
                 queue_name=queue.name,
                 channel_pid=f"{pid}.{channel.number}",
                 consumer_tag=consumer.tag,
@@ -311,19 +330,21 @@ def _seen(
             )
             for channel in channels
             for consumer in channel.consumers
-            if (queue := parts.catalog.model.queue_by_uid(consumer.uid)) is not None
+            if (queue := context.catalog.model.queue_by_uid(consumer.uid)) is not None
         ],
     )
 
 
-def _rates(flows: Flows, channel: tuple[int, int], counts: dict[str, int]) -> dict[str, float]:
-    return {name: flows.look((*channel, name), count)[0] for name, count in counts.items()}
+def _channel_rates(
+    rate_tracker: RateTracker, channel: tuple[int, int], counts: dict[str, int]
+) -> dict[str, float]:
+    return {name: rate_tracker.sample((*channel, name), count)[0] for name, count in counts.items()}
 
 
-@operation(right=OwnClients(), said="connection {pid} is closing")
+@operation(access=ConnectionAccess(), success_message="connection {pid} is closing")
 async def close_connection(
-    parts: NodeParts, pid: str, reason: str, user: str | None = None
-) -> Closed:
+    context: NodeContext, pid: str, reason: str, user: str | None = None
+) -> ClosedCount:
     """Close the connection PID.
 
     list_connections shows the PID. The client gets the REASON, with the code 320
@@ -334,16 +355,16 @@ async def close_connection(
     """
     name, dot, number = pid.rpartition(".")
     if not dot or not is_whole_number(number):
-        raise ControlError(
+        raise OperationError(
             "refused",
             f"there is no connection {pid!r}; a connection ID looks like node-1.17",
             remedy="run `leveret ctl list_connections pid name`; the first column shows the IDs",
         )
     close = partial(
-        parts.admin.ask,
-        NodeId(find_member(parts, name).id),
-        close_connection_here,
-        within_s=END_WITHIN_S,
+        context.rpc.call,
+        NodeId(find_member(context, name).id),
+        close_local_connection,
+        timeout_s=CLOSE_TIMEOUT_S,
         number=int(number),
         reason=reason,
     )
@@ -351,32 +372,32 @@ async def close_connection(
         return await close()
     try:
         return await close(user=user)
-    except ControlError as error:
+    except OperationError as error:
         if error.kind != "malformed":
             raise
-    # A node of the first release does not look at whose it is.
+    # Nodes of the first release don't check the connection's user, so check it here.
     whose = pid, user
-    told = await list_clients(parts)
-    if all((one.connection.pid, one.connection.user) != whose for one in told.rows):
-        raise _no_connection(pid)
+    replies = await list_clients(context)
+    if all((one.connection.pid, one.connection.user) != whose for one in replies.rows):
+        raise _connection_not_found(pid)
     return await close()
 
 
 @operation(name="node close_connection")
-async def close_connection_here(
-    parts: NodeParts, number: int, reason: str, user: str | None = None
-) -> Closed:
+async def close_local_connection(
+    context: NodeContext, number: int, reason: str, user: str | None = None
+) -> ClosedCount:
     """End a connection of this node."""
-    for client in parts.listener.clients():
+    for client in context.listener.clients():
         session = client.session
         if session.number == number and user in {None, session.user}:
             client.close(reason)
-            return Closed(connections=1)
-    raise _no_connection(f"{parts.identity.name}.{number}")
+            return ClosedCount(connections=1)
+    raise _connection_not_found(f"{context.identity.name}.{number}")
 
 
-def _no_connection(pid: str) -> ControlError:
-    return ControlError(
+def _connection_not_found(pid: str) -> OperationError:
+    return OperationError(
         "not_found",
         f"no connection {pid}",
         remedy="run `leveret ctl list_connections pid name`; the first column shows the IDs",
@@ -385,8 +406,8 @@ def _no_connection(pid: str) -> ControlError:
 
 @operation()
 async def close_all_connections(
-    parts: NodeParts, reason: str, vhost: str | None = None
-) -> Listed[Closed]:
+    context: NodeContext, reason: str, vhost: str | None = None
+) -> ClusterListing[ClosedCount]:
     """Close all connections to a virtual host.
 
     The clients get the REASON. Most of them connect again.
@@ -395,40 +416,40 @@ async def close_all_connections(
       leveret ctl close_all_connections -p shop "closed for the night"
       leveret ctl close_all_connections --global "maintenance"
     """
-    told, silent = await ask_each(
-        parts,
-        close_all_connections_here,
-        within_s=END_WITHIN_S,
+    replies, silent = await call_all_nodes(
+        context,
+        close_all_local_connections,
+        timeout_s=CLOSE_TIMEOUT_S,
         reason=reason,
         vhost=vhost,
     )
-    return Listed(rows=[told[node] for node in sorted(told)], silent=silent)
+    return ClusterListing(rows=[replies[node] for node in sorted(replies)], silent=silent)
 
 
 @close_all_connections.command(
     vhost_option(),
     click.Option(["--global", "is_global"], is_flag=True, help="In all virtual hosts."),
 )
-def _close_all(target: Terminal, reason: str, vhost: str, *, is_global: bool) -> None:
-    listed = target.do(close_all_connections, reason=reason, vhost=None if is_global else vhost)
+def _close_all(target: CommandTarget, reason: str, vhost: str, *, is_global: bool) -> None:
+    listed = target.invoke(close_all_connections, reason=reason, vhost=None if is_global else vhost)
     count = sum(closed.connections for closed in listed.rows)
-    target.say(Closed(connections=count), f"{count} connections are closing")
-    target.warn_of(listed.silent, "some connections stay open")
+    target.print_result(ClosedCount(connections=count), f"{count} connections are closing")
+    target.warn_unresponsive(listed.silent, "some connections stay open")
 
 
 @operation(name="node close_all_connections")
-async def close_all_connections_here(
-    parts: NodeParts, reason: str, vhost: str | None = None
-) -> Closed:
+async def close_all_local_connections(
+    context: NodeContext, reason: str, vhost: str | None = None
+) -> ClosedCount:
     """End this node's connections."""
     chosen = [
         client
-        for client in parts.listener.clients()
+        for client in context.listener.clients()
         if vhost is None or client.session.vhost == vhost
     ]
     for client in chosen:
         client.close(reason)
-    return Closed(connections=len(chosen))
+    return ClosedCount(connections=len(chosen))
 
 
 @list_clients.route(
@@ -436,15 +457,15 @@ async def close_all_connections_here(
     "GET /api/vhosts/{vhost}/connections",
     "GET /api/connections/username/{user}",
 )
-async def show_connections(call: Call, vhost: str | None = None) -> object:
+async def show_connections(call: ApiCall, vhost: str | None = None) -> object:
     """List client connections, from all nodes of the cluster."""
-    _check_user(call, "monitoring")
-    rows = await _clients(call, vhost=vhost)
-    return Rows(rows, _connection, lambda one: one.connection.name)
+    _require_tag_for_other_user(call, "monitoring")
+    rows = await _list_clients(call, vhost=vhost)
+    return Rows(rows, _connection_json, lambda one: one.connection.name)
 
 
 @list_clients.route("GET /api/stream/connections", "GET /api/stream/connections/{vhost}")
-async def show_stream_connections(call: Call, vhost: str | None = None) -> object:
+async def show_stream_connections(call: ApiCall, vhost: str | None = None) -> object:
     """List the connections that use the stream protocol."""
     found = await show_connections(call, vhost)
     assert isinstance(found, Rows)
@@ -453,22 +474,22 @@ async def show_stream_connections(call: Call, vhost: str | None = None) -> objec
 
 
 @list_clients.route("GET /api/connections/{name}", "GET /api/stream/connections/{vhost}/{name}")
-async def show_connection(call: Call, name: str) -> Shown:
+async def show_connection(call: ApiCall, name: str) -> JsonObject:
     """Show a connection."""
-    return _connection(await _find(call, name))
+    return _connection_json(await _find_client(call, name))
 
 
 @list_clients.route("GET /api/connections/{name}/sessions")
-async def show_sessions(call: Call, name: str) -> object:
+async def show_sessions(call: ApiCall, name: str) -> object:
     """List the links of an AMQP 1.0 connection, grouped by session."""
     sessions: dict[int, dict[str, Any]] = {}
-    for link in (await _find(call, name)).links:
-        shown = msgspec.structs.asdict(link)
-        number, is_outgoing = shown.pop("channel_number"), shown.pop("is_outgoing")
-        shown["source_address" if is_outgoing else "target_address"] = shown.pop("address")
+    for link in (await _find_client(call, name)).links:
+        link_json = msgspec.structs.asdict(link)
+        number, is_outgoing = link_json.pop("channel_number"), link_json.pop("is_outgoing")
+        link_json["source_address" if is_outgoing else "target_address"] = link_json.pop("address")
         empty = {"channel_number": number, "incoming_links": [], "outgoing_links": []}
         session = sessions.setdefault(number, empty)
-        session["outgoing_links" if is_outgoing else "incoming_links"].append(shown)
+        session["outgoing_links" if is_outgoing else "incoming_links"].append(link_json)
     return list(sessions.values())
 
 
@@ -477,109 +498,112 @@ async def show_sessions(call: Call, name: str) -> object:
     "DELETE /api/connections/username/{user}",
     "DELETE /api/stream/connections/{vhost}/{name}",
 )
-async def close_connections(call: Call, name: str | None = None) -> None:
+async def close_connections(call: ApiCall, name: str | None = None) -> None:
     """Close the specified connections.
 
     To give the clients a reason, set the request header `x-reason`.
     """
-    _check_user(call, "administrator")
-    reason = call.request.headers.get("x-reason") or CLOSED_BY_USER
-    for client in [await _find(call, name)] if name else await _clients(call):
+    _require_tag_for_other_user(call, "administrator")
+    reason = call.request.headers.get("x-reason") or DEFAULT_CLOSE_REASON
+    for client in [await _find_client(call, name)] if name else await _list_clients(call):
         pid, user = client.connection.pid, client.connection.user
-        with unless_gone():
-            await call.ask(close_connection, pid=pid, reason=reason, user=user)
+        with ignore_not_found():
+            await call.invoke(close_connection, pid=pid, reason=reason, user=user)
 
 
 @list_clients.route(
     "GET /api/channels", "GET /api/vhosts/{vhost}/channels", "GET /api/connections/{name}/channels"
 )
-async def show_channels(call: Call, vhost: str | None = None, name: str | None = None) -> object:
+async def show_channels(call: ApiCall, vhost: str | None = None, name: str | None = None) -> object:
     """List the channels of client connections."""
-    clients = [await _find(call, name)] if name else await _clients(call, vhost=vhost)
+    clients = [await _find_client(call, name)] if name else await _list_clients(call, vhost=vhost)
     rows = [(client, channel) for client in clients for channel in client.channels]
-    return Rows(rows, _channel, _channel_name)
+    return Rows(rows, _channel_json, _channel_name)
 
 
 @list_clients.route("GET /api/channels/{name}")
-async def show_channel(call: Call, name: str) -> Shown:
+async def show_channel(call: ApiCall, name: str) -> JsonObject:
     """Show a channel with its consumers."""
-    for client in await _clients(call):
+    for client in await _list_clients(call):
         for channel in client.channels:
             if _channel_name((client, channel)) == name:
                 own = [one for one in client.consumers if one.channel_pid == channel.pid]
-                details = [_consumer((client, consumer)) for consumer in own]
-                return _channel((client, channel)) | {"consumer_details": details}
-    raise _not_seen(call)
+                details = [_consumer_json((client, consumer)) for consumer in own]
+                return _channel_json((client, channel)) | {"consumer_details": details}
+    raise _not_found_or_forbidden(call)
 
 
 @list_clients.route("GET /api/consumers", "GET /api/consumers/{vhost}")
-async def show_consumers(call: Call) -> object:
+async def show_consumers(call: ApiCall) -> object:
     """List consumers."""
-    clients = await _clients(call)
+    clients = await _list_clients(call)
     rows = [(client, consumer) for client in clients for consumer in client.consumers]
-    return Rows(rows, _consumer, lambda row: row[1].consumer_tag)
+    return Rows(rows, _consumer_json, lambda row: row[1].consumer_tag)
 
 
-async def consumers_of(call: Call, vhost: str, queue: str) -> list[Shown]:
+async def consumers_of(call: ApiCall, vhost: str, queue: str) -> list[JsonObject]:
     """Return the consumers of a queue that the caller may see."""
-    clients = await call.ask(list_clients, vhost=vhost, queue=queue)
+    clients = await call.invoke(list_clients, vhost=vhost, queue=queue)
     return [
-        _consumer((client, consumer))
+        _consumer_json((client, consumer))
         for client in clients.rows
         for consumer in client.consumers
         if (consumer.vhost, consumer.queue_name) == (vhost, queue)
     ]
 
 
-async def _clients(call: Call, *, vhost: str | None = None) -> list[ClientSeen]:
-    """Return the connections of the virtual host or the user in the path; of all without.
+async def _list_clients(call: ApiCall, *, vhost: str | None = None) -> list[ClientInfo]:
+    """Return the connections, filtered by the virtual host or user in the path.
 
-    vhost: it, if the caller has to have permissions there.
+    vhost: if given, the caller must have permissions in this virtual host.
 
     Raises:
-        CallError: there is no such virtual host.
+        HttpError: the virtual host doesn't exist.
     """
-    place, user = call.path.get("vhost"), call.path.get("user")
-    if place is not None and call.parts.catalog.model.vhost(place) is None:
+    path_vhost, user = call.path_params.get("vhost"), call.path_params.get("user")
+    if path_vhost is not None and call.context.catalog.model.vhost(path_vhost) is None:
         raise not_found()
     return [
         client
-        for client in (await call.ask(list_clients, vhost=vhost)).rows
-        if place in {None, client.connection.vhost} and user in {None, client.connection.user}
+        for client in (await call.invoke(list_clients, vhost=vhost)).rows
+        if path_vhost in {None, client.connection.vhost} and user in {None, client.connection.user}
     ]
 
 
-def _check_user(call: Call, tag: Tag) -> None:
-    """Refuse a path that names another user to who has not the tag."""
-    if call.path.get("user", call.asker.user) != call.asker.user:
-        check_tag(call.asker, tag)
+def _require_tag_for_other_user(call: ApiCall, tag: Tag) -> None:
+    """Require `tag` if the path names a user other than the caller."""
+    if call.path_params.get("user", call.principal.user) != call.principal.user:
+        check_tag(call.principal, tag)
 
 
-def _not_seen(call: Call) -> CallError:
-    """Return the error about what is not there, and refuse who could not see it anyway."""
-    check_tag(call.asker, "monitoring")
+def _not_found_or_forbidden(call: ApiCall) -> HttpError:
+    """Return a 404 error for a connection or channel that wasn't found.
+
+    If the user may not see other users' connections, raise a permission error instead.
+    """
+    check_tag(call.principal, "monitoring")
     return not_found()
 
 
-async def _find(call: Call, name: str) -> ClientSeen:
-    for client in await _clients(call):
+async def _find_client(call: ApiCall, name: str) -> ClientInfo:
+    for client in await _list_clients(call):
         known = client.connection.name
-        if name in {known, known.replace(" ", "+")}:  # so rabbit-hole writes a space
+        if name in {known, known.replace(" ", "+")}:  # rabbit-hole encodes a space as +
             return client
-    raise _not_seen(call)
+    raise _not_found_or_forbidden(call)
 
 
-def _connection(client: ClientSeen) -> Shown:
+def _connection_json(client: ClientInfo) -> JsonObject:
     one = client.connection
     return {
-        **fields(one, "name", "node", "vhost", "user"),
+        **pick_fields(one, "name", "node", "vhost", "user"),
         "user_who_performed_action": one.user,
-        **fields(one, "user_provided_name", "protocol"),
+        **pick_fields(one, "user_provided_name", "protocol"),
         "type": "network",
-        **fields(one, "state", "connected_at", "client_properties"),
-        **fields(one, "host", "port", "peer_host", "peer_port"),
+        **pick_fields(one, "state", "connected_at", "client_properties"),
+        **pick_fields(one, "host", "port", "peer_host", "peer_port"),
         "channels": one.channels or 0,
-        **fields(one, "channel_max", "frame_max", "timeout", "auth_mechanism", "ssl"),
+        **pick_fields(one, "channel_max", "frame_max", "timeout", "auth_mechanism", "ssl"),
         "recv_oct": one.recv_oct,
         "recv_oct_details": {"rate": one.recv_rate},
         "send_oct": one.send_oct,
@@ -587,12 +611,12 @@ def _connection(client: ClientSeen) -> Shown:
     }
 
 
-def _channel_name(row: tuple[ClientSeen, ChannelSeen]) -> str:
+def _channel_name(row: tuple[ClientInfo, ChannelInfo]) -> str:
     client, channel = row
     return f"{client.connection.name} ({channel.number})"
 
 
-def _channel(row: tuple[ClientSeen, ChannelSeen]) -> Shown:
+def _channel_json(row: tuple[ClientInfo, ChannelInfo]) -> JsonObject:
     client, channel = row
     stats = msgspec.convert(channel.counts, Totals), msgspec.convert(channel.rates, Rates)
     return {
@@ -603,15 +627,15 @@ def _channel(row: tuple[ClientSeen, ChannelSeen]) -> Shown:
         "user": channel.user,
         "user_who_performed_action": channel.user,
         "state": "running",
-        "connection_details": fields(client.connection, "name", "peer_host", "peer_port"),
-        **fields(channel, "consumer_count", "confirm", "transactional", "prefetch_count"),
-        **fields(channel, "global_prefetch_count", "messages_unacknowledged"),
+        "connection_details": pick_fields(client.connection, "name", "peer_host", "peer_port"),
+        **pick_fields(channel, "consumer_count", "confirm", "transactional", "prefetch_count"),
+        **pick_fields(channel, "global_prefetch_count", "messages_unacknowledged"),
         **dict.fromkeys(("messages_unconfirmed", "messages_uncommitted", "acks_uncommitted"), 0),
-        "message_stats": counted(MESSAGE_STATS, [stats]),
+        "message_stats": stats_json(MESSAGE_STATS, [stats]),
     }
 
 
-def _consumer(row: tuple[ClientSeen, ConsumerSeen]) -> Shown:
+def _consumer_json(row: tuple[ClientInfo, ConsumerInfo]) -> JsonObject:
     client, consumer = row
     connection = client.connection
     number = int(consumer.channel_pid.rpartition(".")[2])
@@ -619,7 +643,7 @@ def _consumer(row: tuple[ClientSeen, ConsumerSeen]) -> Shown:
         "consumer_tag": consumer.consumer_tag,
         "active": True,
         "activity_status": "up",
-        **fields(consumer, "ack_required", "prefetch_count", "exclusive"),
+        **pick_fields(consumer, "ack_required", "prefetch_count", "exclusive"),
         "arguments": {"x-priority": consumer.priority} if consumer.priority else {},
         "consumer_timeout": 0,
         "queue": {"name": consumer.queue_name, "vhost": consumer.vhost},
@@ -628,6 +652,6 @@ def _consumer(row: tuple[ClientSeen, ConsumerSeen]) -> Shown:
             "number": number,
             "node": connection.node,
             "connection_name": connection.name,
-            **fields(connection, "user", "peer_host", "peer_port"),
+            **pick_fields(connection, "user", "peer_host", "peer_port"),
         },
     }

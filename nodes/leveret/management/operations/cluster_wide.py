@@ -1,4 +1,4 @@
-"""Questions to all nodes at once: what each tells, and who did not."""
+"""Runs an operation on all nodes in parallel."""
 
 from __future__ import annotations
 
@@ -10,39 +10,43 @@ import trio
 
 from leveret.transport import NodeId
 
-from .admin import Question
-from .controls import ControlError
-from .parts import NodeParts
+from .cluster_rpc import RemoteOperation
+from .context import NodeContext
+from .table import OperationError
 
 T = TypeVar("T")
 
 
-async def ask_each(
-    parts: NodeParts,
-    question: Question[T],
+async def call_all_nodes(
+    context: NodeContext,
+    remote_operation: RemoteOperation[T],
     /,
     *,
-    within_s: float,
-    as_before: Callable[[NodeId], Awaitable[T]] | None = None,
+    timeout_s: float,
+    fallback: Callable[[NodeId], Awaitable[T]] | None = None,
     **arguments: object,
 ) -> tuple[dict[int, T], list[str]]:
-    """Ask all nodes of the cluster; return the answers, and the names of those without one.
+    """Run an operation on all nodes in parallel.
 
-    as_before: asks a node of the first release, which does not know the question.
+    Return the replies by node ID, and the names of the nodes that failed or didn't reply.
+
+    fallback: called instead for a node whose release is too old to support the request.
     """
-    told: dict[int, T] = {}
+    replies: dict[int, T] = {}
 
-    async def ask(node: NodeId) -> None:
-        with suppress(ControlError):
+    async def call_node(node: NodeId) -> None:
+        with suppress(OperationError):
             try:
-                told[node] = await parts.admin.ask(node, question, within_s=within_s, **arguments)
-            except ControlError as error:
-                if error.kind != "malformed" or as_before is None:
+                replies[node] = await context.rpc.call(
+                    node, remote_operation, timeout_s=timeout_s, **arguments
+                )
+            except OperationError as error:
+                if error.kind != "malformed" or fallback is None:
                     raise
-                told[node] = await as_before(node)
+                replies[node] = await fallback(node)
 
     async with trio.open_nursery() as nursery:
-        for node in (parts.admin.node, *parts.admin.others):
-            nursery.start_soon(ask, node)
-    members = sorted(parts.catalog.model.nodes(), key=lambda node: node.id)
-    return told, [node.name for node in members if node.id not in told]
+        for node in (context.rpc.node, *context.rpc.connected_peers):
+            nursery.start_soon(call_node, node)
+    members = sorted(context.catalog.model.nodes(), key=lambda node: node.id)
+    return replies, [node.name for node in members if node.id not in replies]

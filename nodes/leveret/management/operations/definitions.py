@@ -1,4 +1,4 @@
-"""`export_definitions` and `import_definitions`: the metadata as JSON."""
+"""Operations that export and import definitions (users, queues and so on) as JSON."""
 
 from __future__ import annotations
 
@@ -10,31 +10,36 @@ from typing import Any, Final
 
 import msgspec
 
-from leveret.node.definitions.contents import Definitions, DefinitionsError, Start, named
-from leveret.node.definitions.exporting import exported, exported_of
-from leveret.node.definitions.files import batches, decode_definitions
-from leveret.node.definitions.global_parameters import home_of
-from leveret.node.definitions.merging import is_there
+from leveret.node.definitions.export import export_catalog, export_vhost
+from leveret.node.definitions.files import decode_definitions, split_into_batches
+from leveret.node.definitions.global_parameters import storage_vhost
+from leveret.node.definitions.merge import already_exists
+from leveret.node.definitions.schema import (
+    Definitions,
+    DefinitionsError,
+    ImportContext,
+    truncate_list,
+)
 from leveret.node.version import version
 
-from .changes import change_all, fresh, no_vhost
-from .controls import ControlError
-from .http_call import VALUES_MAX, Call, bad_request, check_values, read_body
+from .access_rules import ADMINISTRATOR
+from .catalog_access import change_catalog_batch, read_catalog, vhost_not_found
+from .context import NodeContext
+from .http_call import JSON_VALUES_MAX, ApiCall, bad_request, check_json_size, read_body
 from .operation import operation
-from .parts import NodeParts
-from .rights import ADMINISTRATOR
-from .rows import Shown
+from .rows import JsonObject
+from .table import OperationError
 
 SUBJECT: Final = "Definitions and back-ups"
 VALUE_BYTES_MIN: Final = 5
-"""The average value in a file of definitions has a name, so it is longer than this."""
+"""A lower bound on the average size of a JSON value in a definitions file."""
 FORM_PARTS_MAX: Final = 16
-PART_HEAD_BYTES_MAX: Final = 2048
+PART_HEADER_BYTES_MAX: Final = 2048
 _EMPTY_LINE: Final = re.compile(rb"\n\r?\n")
 
 
-class Imported(msgspec.Struct, frozen=True, kw_only=True):
-    """How many definitions made something, changed it, or found it there; and what was refused."""
+class ImportResult(msgspec.Struct, frozen=True, kw_only=True):
+    """The counts of created, changed and unchanged definitions, and the errors for refused ones."""
 
     created: int
     changed: int
@@ -42,8 +47,8 @@ class Imported(msgspec.Struct, frozen=True, kw_only=True):
     refused: list[str]
 
 
-@operation(right=ADMINISTRATOR)
-async def export_definitions(parts: NodeParts, vhost: str | None = None) -> dict[str, object]:
+@operation(access=ADMINISTRATOR)
+async def export_definitions(context: NodeContext, vhost: str | None = None) -> dict[str, object]:
     """Save users, queues and all other definitions to FILE.
 
     The file is JSON in RabbitMQ's format. It contains the hashes of all passwords, so only you
@@ -55,25 +60,25 @@ async def export_definitions(parts: NodeParts, vhost: str | None = None) -> dict
       leveret ctl export_definitions - | jq .queues
       leveret ctl export_definitions --vhost shop shop.json
     """
-    model = await fresh(parts)
-    versions = {"rabbitmq_version": parts.config.amqp.server_version, "version": version()}
+    model = await read_catalog(context)
+    versions = {"rabbitmq_version": context.config.amqp.server_version, "version": version()}
     if vhost is None:
-        return await exported(model, **versions)
+        return await export_catalog(model, **versions)
     if model.vhost(vhost) is None:
-        raise no_vhost(vhost)
-    return await exported_of(model, vhost, **versions)
+        raise vhost_not_found(vhost)
+    return await export_vhost(model, vhost, **versions)
 
 
 @export_definitions.route(
     "GET /api/definitions", "GET /api/definitions/{vhost}", "GET /api/all-configuration"
 )
-async def show_definitions(_: Call, reply: Shown) -> Shown:
+async def show_definitions(_: ApiCall, reply: JsonObject) -> JsonObject:
     """Export users, queues and all other definitions, as a file that you can import."""
     return reply
 
 
-@operation(right=ADMINISTRATOR)
-async def import_definitions(parts: NodeParts, definitions: Definitions) -> Imported:
+@operation(access=ADMINISTRATOR)
+async def import_definitions(context: NodeContext, definitions: Definitions) -> ImportResult:
     """Load definitions from FILE.
 
     FILE is an export of Leveret or RabbitMQ. The import replaces users, permissions and
@@ -88,29 +93,29 @@ async def import_definitions(parts: NodeParts, definitions: Definitions) -> Impo
       leveret ctl import_definitions --vhost shop2 shop.json
     """
     read = definitions
-    me = parts.identity
-    home = home_of(parts.catalog.model)
-    start = Start(me.node, me.boot, parts.access.hash_password, home)
+    me = context.identity
+    home = storage_vhost(context.catalog.model)
+    start = ImportContext(me.node, me.boot, context.access.hash_password, home)
     try:
-        commands = await parts.in_thread(partial(read.commands, start))
+        commands = await context.in_thread(partial(read.commands, start))
     except DefinitionsError as error:
-        raise ControlError("refused", str(error)) from None
-    model = await fresh(parts)
+        raise OperationError("refused", str(error)) from None
+    model = await read_catalog(context)
     pairs = [
         (definition, command)
         for definition, command in zip(read, commands, strict=True)
-        if not is_there(model, command)
+        if not already_exists(model, command)
     ]
-    replies = await change_all(parts, [command for _, command in pairs])
-    outcomes = [reply.outcome for reply in replies if not isinstance(reply, ControlError)]
-    return Imported(
+    replies = await change_catalog_batch(context, [command for _, command in pairs])
+    outcomes = [reply.outcome for reply in replies if not isinstance(reply, OperationError)]
+    return ImportResult(
         created=outcomes.count("created"),
         changed=outcomes.count("changed"),
         exists=outcomes.count("exists") + len(commands) - len(pairs),
         refused=[
             f"{definition.title}: {reply}"
             for (definition, _), reply in zip(pairs, replies, strict=True)
-            if isinstance(reply, ControlError)
+            if isinstance(reply, OperationError)
         ],
     )
 
@@ -120,42 +125,45 @@ async def import_definitions(parts: NodeParts, definitions: Definitions) -> Impo
     "administrator POST /api/definitions/{vhost}",
     "administrator POST /api/all-configuration",
 )
-async def take_definitions(call: Call, vhost: str | None = None) -> None:
+async def upload_definitions(call: ApiCall, vhost: str | None = None) -> None:
     """Import definitions. The import deletes nothing.
 
     Send the file as the body, or in a form: `curl -F file=@definitions.json`.
     """
-    octets, kind = await read_body(call.request), call.request.headers.get("content-type", "")
+    data, kind = await read_body(call.request), call.request.headers.get("content-type", "")
     if kind.lower().startswith("multipart/form-data"):
-        octets = await call.parts.in_thread(partial(_uploaded, kind, octets))
-    await check_values(octets, max(VALUES_MAX, len(octets) // VALUE_BYTES_MIN))
+        data = await call.context.in_thread(partial(_extract_uploaded_file, kind, data))
+    await check_json_size(data, max(JSON_VALUES_MAX, len(data) // VALUE_BYTES_MIN))
     try:
-        definitions, _ = await call.parts.in_thread(
-            partial(decode_definitions, octets, "the body", vhost=vhost)
+        definitions, _ = await call.context.in_thread(
+            partial(decode_definitions, data, "the body", vhost=vhost)
         )
     except DefinitionsError as error:
         raise bad_request(str(error)) from None
     refused: list[str] = []
-    batch: Any  # the table of requests makes definitions of it
-    for batch in batches(definitions):
-        done = await call.ask(import_definitions, definitions=batch)
+    batch: Any  # the operation table converts it to `Definitions`
+    for batch in split_into_batches(definitions):
+        done = await call.invoke(import_definitions, definitions=batch)
         refused += done.refused
     if refused:
-        raise bad_request("; ".join(named(refused)))
+        raise bad_request("; ".join(truncate_list(refused)))
 
 
-def _uploaded(kind: str, octets: bytes) -> bytes:
-    """Return the file in what a form sends, as `curl -F file=@definitions.json` does.
+def _extract_uploaded_file(content_type: str, data: bytes) -> bytes:
+    """Return the file from a multipart form, as sent by `curl -F file=@definitions.json`.
 
     Raises:
-        CallError: there is none.
+        HttpError: the form contains no file.
     """
-    # Only headers go to `email`, which takes minutes for a form of many parts or lines.
+    # Only the headers are parsed with the `email` package, because it would take minutes to parse a
+    # form with many parts or lines.
     parse = BytesHeaderParser(policy=HTTP).parsebytes
-    boundary = parse(f"content-type: {kind[:PART_HEAD_BYTES_MAX]}".encode()).get_boundary("")
+    boundary = parse(f"content-type: {content_type[:PART_HEADER_BYTES_MAX]}".encode()).get_boundary(
+        ""
+    )
     delimiter = b"\n--" + boundary.encode(errors="replace")
-    for raw in (b"\n" + octets).split(delimiter, FORM_PARTS_MAX + 1)[1 : FORM_PARTS_MAX + 1]:
-        gap = _EMPTY_LINE.search(raw, 0, PART_HEAD_BYTES_MAX)
+    for raw in (b"\n" + data).split(delimiter, FORM_PARTS_MAX + 1)[1 : FORM_PARTS_MAX + 1]:
+        gap = _EMPTY_LINE.search(raw, 0, PART_HEADER_BYTES_MAX)
         if gap is None:
             continue
         part = parse(raw[: gap.end()].lstrip())

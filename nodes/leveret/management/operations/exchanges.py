@@ -16,30 +16,30 @@ import msgspec
 
 from leveret.broker.arguments import decode_arguments
 from leveret.catalog.model import Binding, DestinationKind, Queue
-from leveret.node.definitions.plain_tables import plain_arguments
+from leveret.node.definitions.json_tables import arguments_as_json
 
-from .changes import Outcome, fresh_with
-from .cluster_wide import ask_each
+from .access_rules import MANAGEMENT, VHOST_CONTENTS_ACCESS
+from .catalog_access import ChangeOutcome, read_catalog_requiring
+from .cluster_wide import call_all_nodes
+from .context import NodeContext
 from .direct_channel import direct_channel
-from .http_call import EMPTY, Call, HttpReply, not_found
-from .operation import Where, operation
-from .parts import NodeParts
-from .queues.counts import within
-from .queues.listing import TELL_WITHIN_S, full_name, policy_name, queue_in_path
-from .rights import IN_VHOSTS, MANAGEMENT
-from .rows import Rows, Shown, fields, one_of, shaped
+from .http_call import EMPTY_TABLE, ApiCall, HttpReply, not_found
+from .operation import VhostFilter, operation
+from .queues.counts import entities_in_vhosts
+from .queues.listing import RPC_TIMEOUT_S, full_name, get_queue_info, policy_name
+from .rows import JsonObject, Rows, find_row, map_cooperatively, pick_fields
 
 SUBJECT: Final = "Queues, exchanges and clients"
 DEFAULT_EXCHANGE: Final = "amq.default"
-"""What paths call the exchange whose name is empty."""
-BARE: Final = "~"
-"""The key of a binding with neither routing key nor arguments."""
-BETWEEN: Final = "/api/bindings/{vhost}/e/{source}/{kind}/{destination}"
+"""The name that paths use for the default exchange, whose real name is empty."""
+EMPTY_PROPERTIES_KEY: Final = "~"
+"""The `properties_key` of a binding that has no routing key and no arguments."""
+BINDINGS_PATH: Final = "/api/bindings/{vhost}/e/{source}/{kind}/{destination}"
 BindingFields = tuple[str, str, str, str, dict[str, Any]]
 """The source, the kind and name of the destination, the routing key, and the arguments."""
 
 
-class ExchangeSeen(msgspec.Struct, frozen=True, kw_only=True):
+class ExchangeInfo(msgspec.Struct, frozen=True, kw_only=True):
     """An exchange. The fields are named after rabbitmqctl's columns."""
 
     name: str
@@ -50,27 +50,27 @@ class ExchangeSeen(msgspec.Struct, frozen=True, kw_only=True):
     arguments: dict[str, object]
     policy: str | None
     vhost: str
-    flow: ExchangeFlow | None = None
-    """What all nodes counted together; None if nothing went through it, or it was not asked."""
+    flow: ExchangeTraffic | None = None
+    """The traffic summed over all nodes; None if there was none, or it wasn't requested."""
 
 
-class ExchangeFlow(msgspec.Struct, frozen=True, array_like=True):
-    """Messages that came to an exchange, their copies that went to queues, and those to none.
+class ExchangeTraffic(msgspec.Struct, frozen=True, array_like=True):
+    """The counts and rates of an exchange's incoming, routed and unroutable messages.
 
-    Since the nodes started; `coming`, `going` and `losing` are the same a second, lately.
+    The totals count from each node's start. The rates are recent values per second.
     """
 
     vhost: str
     name: str
-    came: int
-    went: int
-    lost: int
-    coming: float
-    going: float
-    losing: float
+    publish_in: int
+    publish_out: int
+    unroutable: int
+    publish_in_rate: float
+    publish_out_rate: float
+    unroutable_rate: float
 
 
-class BindingSeen(msgspec.Struct, frozen=True, kw_only=True):
+class BindingInfo(msgspec.Struct, frozen=True, kw_only=True):
     """A binding. The fields are named after rabbitmqctl's columns."""
 
     source_name: str
@@ -83,36 +83,38 @@ class BindingSeen(msgspec.Struct, frozen=True, kw_only=True):
 
 
 @operation(name="node count_exchanges")
-async def count_exchanges_here(parts: NodeParts, vhost: str | None = None) -> list[ExchangeFlow]:
-    """Return what went through the exchanges on this node."""
-    flows = parts.flows
-    hands = parts.directory.hands
-    flows.forget(hands.__contains__)
-    told = []
-    for place, hand in hands.items():
-        if hand.came and vhost in {None, place[0]}:
-            counts = hand.came, hand.went, hand.lost
-            told.append(ExchangeFlow(*place, *counts, *flows.look(place, *counts)))
-    return told
+async def count_local_exchanges(
+    context: NodeContext, vhost: str | None = None
+) -> list[ExchangeTraffic]:
+    """Return this node's traffic counts for each exchange."""
+    flows = context.exchange_rates
+    routing_states = context.directory.routing_states
+    flows.prune(routing_states.__contains__)
+    replies = []
+    for key, routing_state in routing_states.items():
+        if routing_state.publish_in and vhost in {None, key[0]}:
+            counts = routing_state.publish_in, routing_state.publish_out, routing_state.unroutable
+            replies.append(ExchangeTraffic(*key, *counts, *flows.sample(key, *counts)))
+    return replies
 
 
-def _together(flows: Iterable[ExchangeFlow]) -> dict[tuple[str, str], ExchangeFlow]:
-    """Return the sums of what the nodes counted, by exchange."""
-    sums: dict[tuple[str, str], ExchangeFlow] = {}
-    for flow in flows:
-        place, *counts = (flow.vhost, flow.name), *msgspec.structs.astuple(flow)[2:]
-        known = sums.get(place)
+def _sum_by_exchange(traffic: Iterable[ExchangeTraffic]) -> dict[tuple[str, str], ExchangeTraffic]:
+    """Add up the traffic that the nodes reported for each exchange."""
+    sums: dict[tuple[str, str], ExchangeTraffic] = {}
+    for flow in traffic:
+        key, *counts = (flow.vhost, flow.name), *msgspec.structs.astuple(flow)[2:]
+        known = sums.get(key)
         if known is not None:
             others = msgspec.structs.astuple(known)[2:]
             counts = [one + other for one, other in zip(counts, others, strict=True)]
-        sums[place] = ExchangeFlow(*place, *counts)
+        sums[key] = ExchangeTraffic(*key, *counts)
     return sums
 
 
-@operation(right=IN_VHOSTS, columns=("name", "type"), chooses=True)
+@operation(access=VHOST_CONTENTS_ACCESS, columns=("name", "type"), selectable_columns=True)
 async def list_exchanges(
-    parts: NodeParts, vhost: Where = None, *, counts: bool = False
-) -> list[ExchangeSeen]:
+    context: NodeContext, vhost: VhostFilter = None, *, counts: bool = False
+) -> list[ExchangeInfo]:
     """List exchanges.
 
     Columns: name type durable auto_delete internal arguments policy vhost
@@ -121,42 +123,44 @@ async def list_exchanges(
       leveret ctl list_exchanges
       leveret ctl list_exchanges -p shop name type arguments
     """
-    model = await fresh_with(parts, vhost=vhost)
-    flows: dict[tuple[str, str], ExchangeFlow] = {}
+    model = await read_catalog_requiring(context, vhost=vhost)
+    flows: dict[tuple[str, str], ExchangeTraffic] = {}
     if counts:
-        told, _ = await ask_each(parts, count_exchanges_here, within_s=TELL_WITHIN_S, vhost=vhost)
-        flows = _together(flow for of_node in told.values() for flow in of_node)
+        replies, _ = await call_all_nodes(
+            context, count_local_exchanges, timeout_s=RPC_TIMEOUT_S, vhost=vhost
+        )
+        flows = _sum_by_exchange(flow for of_node in replies.values() for flow in of_node)
     return [
-        ExchangeSeen(
+        ExchangeInfo(
             name=exchange.name,
             type=exchange.type,
             durable=exchange.durable,
             auto_delete=exchange.auto_delete,
             internal=exchange.internal,
-            arguments=plain_arguments(exchange.arguments),
-            policy=policy_name(parts.directory.policies.of_exchange(exchange)),
+            arguments=arguments_as_json(exchange.arguments),
+            policy=policy_name(context.directory.policies.for_exchange(exchange)),
             vhost=exchange.vhost,
             flow=flows.get(full_name(exchange)),
         )
-        for exchange in sorted(within(model, vhost, model.exchanges), key=full_name)
+        for exchange in sorted(entities_in_vhosts(model, vhost, model.exchanges), key=full_name)
     ]
 
 
 @list_exchanges.route("GET /api/exchanges", "GET /api/exchanges/{vhost}", counts=True)
-async def show_exchanges(_: Call, reply: list[ExchangeSeen]) -> object:
+async def show_exchanges(_: ApiCall, reply: list[ExchangeInfo]) -> object:
     """List exchanges."""
-    return Rows(reply, _exchange)
+    return Rows(reply, _exchange_json)
 
 
 @list_exchanges.route("GET /api/exchanges/{vhost}/{exchange}")
-async def show_exchange(call: Call, vhost: str, exchange: str) -> Shown:
+async def show_exchange(call: ApiCall, vhost: str, exchange: str) -> JsonObject:
     """Show an exchange."""
-    return _exchange(await find_exchange(call, vhost, exchange))
+    return _exchange_json(await find_exchange(call, vhost, exchange))
 
 
-@operation(right=IN_VHOSTS, http="PUT /api/exchanges/{vhost}/{exchange}")
+@operation(access=VHOST_CONTENTS_ACCESS, http="PUT /api/exchanges/{vhost}/{exchange}")
 async def declare_exchange(
-    parts: NodeParts,
+    parts: NodeContext,
     vhost: str,
     exchange: str,
     type: str = "direct",  # noqa: A002 - RabbitMQ's name
@@ -164,20 +168,20 @@ async def declare_exchange(
     durable: bool = False,
     auto_delete: bool = False,
     internal: bool = False,
-    arguments: dict[str, Any] = EMPTY,
-) -> Outcome:
+    arguments: dict[str, Any] = EMPTY_TABLE,
+) -> ChangeOutcome:
     """Declare an exchange."""
-    is_new = (await fresh_with(parts, vhost=vhost)).exchange(vhost, exchange) is None
+    is_new = (await read_catalog_requiring(parts, vhost=vhost)).exchange(vhost, exchange) is None
     async with direct_channel(parts, vhost) as channel:
         await channel.declare_exchange(
             exchange, type, arguments, durable=durable, auto_delete=auto_delete, internal=internal
         )
-    return Outcome(outcome="created" if is_new else "exists")
+    return ChangeOutcome(outcome="created" if is_new else "exists")
 
 
-@operation(right=MANAGEMENT)
+@operation(access=MANAGEMENT)
 async def delete_exchange(
-    parts: NodeParts, vhost: str, exchange: str, *, if_unused: bool = False
+    parts: NodeContext, vhost: str, exchange: str, *, if_unused: bool = False
 ) -> None:
     """Delete an exchange, if it exists."""
     async with direct_channel(parts, vhost) as channel:
@@ -185,46 +189,50 @@ async def delete_exchange(
 
 
 @delete_exchange.route("DELETE /api/exchanges/{vhost}/{exchange}")
-async def remove_exchange(call: Call, vhost: str, exchange: str) -> None:
+async def remove_exchange(call: ApiCall, vhost: str, exchange: str) -> None:
     """Delete an exchange. With `if-unused=true`, the call fails if the exchange has bindings."""
     await find_exchange(call, vhost, exchange)
     if_unused = call.query.get("if-unused") == "true"
-    await call.ask(delete_exchange, vhost=vhost, exchange=exchange, if_unused=if_unused)
+    await call.invoke(delete_exchange, vhost=vhost, exchange=exchange, if_unused=if_unused)
 
 
-async def find_exchange(call: Call, vhost: str, exchange: str) -> ExchangeSeen:
-    """Return the exchange of a path.
+async def find_exchange(call: ApiCall, vhost: str, exchange: str) -> ExchangeInfo:
+    """Return the exchange with the name given in a URL path.
 
     Raises:
-        CallError: there is none.
+        HttpError: the exchange doesn't exist.
     """
-    rows = await call.ask(list_exchanges, vhost=vhost, counts=True)
-    return one_of(rows, real_name(exchange))
+    rows = await call.invoke(list_exchanges, vhost=vhost, counts=True)
+    return find_row(rows, exchange_name_from_path(exchange))
 
 
-def real_name(exchange: str) -> str:
-    """Return what an exchange is called that paths may call `amq.default`."""
+def exchange_name_from_path(exchange: str) -> str:
+    """Convert `amq.default` in a path to the default exchange's empty name."""
     return "" if exchange == DEFAULT_EXCHANGE else exchange
 
 
-def _exchange(exchange: ExchangeSeen) -> Shown:
-    flow = exchange.flow or ExchangeFlow("", "", 0, 0, 0, 0.0, 0.0, 0.0)
+def _exchange_json(exchange: ExchangeInfo) -> JsonObject:
+    flow = exchange.flow or ExchangeTraffic("", "", 0, 0, 0, 0.0, 0.0, 0.0)
     return {
-        **fields(exchange, "name", "vhost", "type", "durable", "auto_delete", "internal"),
-        **fields(exchange, "arguments", "policy"),
+        **pick_fields(exchange, "name", "vhost", "type", "durable", "auto_delete", "internal"),
+        **pick_fields(exchange, "arguments", "policy"),
         "message_stats": {
-            "publish_in": flow.came,
-            "publish_in_details": {"rate": flow.coming},
-            "publish_out": flow.went,
-            "publish_out_details": {"rate": flow.going},
-            "drop_unroutable": flow.lost,
-            "drop_unroutable_details": {"rate": flow.losing},
+            "publish_in": flow.publish_in,
+            "publish_in_details": {"rate": flow.publish_in_rate},
+            "publish_out": flow.publish_out,
+            "publish_out_details": {"rate": flow.publish_out_rate},
+            "drop_unroutable": flow.unroutable,
+            "drop_unroutable_details": {"rate": flow.unroutable_rate},
         },
     }
 
 
-@operation(right=IN_VHOSTS, columns=BindingSeen.__struct_fields__[:-1], chooses=True)
-async def list_bindings(parts: NodeParts, vhost: Where = None) -> list[BindingSeen]:
+@operation(
+    access=VHOST_CONTENTS_ACCESS,
+    columns=BindingInfo.__struct_fields__[:-1],
+    selectable_columns=True,
+)
+async def list_bindings(context: NodeContext, vhost: VhostFilter = None) -> list[BindingInfo]:
     """List bindings, including those of the default exchange.
 
     Columns: source_name source_kind destination_name destination_kind routing_key arguments vhost
@@ -233,16 +241,18 @@ async def list_bindings(parts: NodeParts, vhost: Where = None) -> list[BindingSe
       leveret ctl list_bindings
       leveret ctl list_bindings -q source_name routing_key destination_name
     """
-    model = await fresh_with(parts, vhost=vhost)
-    queues = sorted(within(model, vhost, model.queues), key=full_name)
+    model = await read_catalog_requiring(context, vhost=vhost)
+    queues = sorted(entities_in_vhosts(model, vhost, model.queues), key=full_name)
     made = [one for one in model.bindings() if vhost in {None, one.vhost}]
     made.sort(key=lambda one: (one.source, one.destination, one.routing_key))
-    return await shaped(queues, _default_binding) + await shaped(made, _binding_seen)
+    return await map_cooperatively(queues, _default_binding) + await map_cooperatively(
+        made, _binding_info
+    )
 
 
-def _default_binding(queue: Queue) -> BindingSeen:
-    """Return one that nobody made: the default exchange has it by its nature."""
-    return BindingSeen(
+def _default_binding(queue: Queue) -> BindingInfo:
+    """Return a queue's implicit binding to the default exchange."""
+    return BindingInfo(
         source_name="",
         source_kind="exchange",
         destination_name=queue.name,
@@ -253,149 +263,157 @@ def _default_binding(queue: Queue) -> BindingSeen:
     )
 
 
-def _binding_seen(binding: Binding) -> BindingSeen:
-    return BindingSeen(
+def _binding_info(binding: Binding) -> BindingInfo:
+    return BindingInfo(
         source_name=binding.source,
         source_kind="exchange",
         destination_name=binding.destination,
         destination_kind=binding.kind,
         routing_key=binding.routing_key,
-        arguments=plain_arguments(binding.arguments),
+        arguments=arguments_as_json(binding.arguments),
         vhost=binding.vhost,
     )
 
 
 @list_bindings.route("GET /api/bindings", "GET /api/bindings/{vhost}")
-async def show_bindings(call: Call, vhost: str | None = None) -> object:
+async def show_bindings(call: ApiCall, vhost: str | None = None) -> object:
     """List bindings, including those of the default exchange."""
-    return await _bindings(call, vhost)
+    return await _matching_bindings(call, vhost)
 
 
 @list_bindings.route("GET /api/exchanges/{vhost}/{exchange}/bindings/source")
-async def show_bindings_from(call: Call, vhost: str, exchange: str) -> object:
+async def show_bindings_from(call: ApiCall, vhost: str, exchange: str) -> object:
     """List the bindings that lead from an exchange to queues and other exchanges."""
     name = (await find_exchange(call, vhost, exchange)).name
-    return await _bindings(call, vhost, source_name=name)
+    return await _matching_bindings(call, vhost, source_name=name)
 
 
 @list_bindings.route("GET /api/exchanges/{vhost}/{exchange}/bindings/destination")
-async def show_bindings_to_exchange(call: Call, vhost: str, exchange: str) -> object:
+async def show_bindings_to_exchange(call: ApiCall, vhost: str, exchange: str) -> object:
     """List the bindings that lead to an exchange."""
     name = (await find_exchange(call, vhost, exchange)).name
-    return await _bindings(call, vhost, destination_kind="exchange", destination_name=name)
+    return await _matching_bindings(call, vhost, destination_kind="exchange", destination_name=name)
 
 
 @list_bindings.route("GET /api/queues/{vhost}/{queue}/bindings")
-async def show_bindings_to_queue(call: Call, vhost: str, queue: str) -> object:
+async def show_bindings_to_queue(call: ApiCall, vhost: str, queue: str) -> object:
     """List the bindings of a queue."""
-    await queue_in_path(call, vhost, queue)
-    return await _bindings(call, vhost, destination_kind="queue", destination_name=queue)
+    await get_queue_info(call, vhost, queue)
+    return await _matching_bindings(call, vhost, destination_kind="queue", destination_name=queue)
 
 
-@list_bindings.route(f"GET {BETWEEN}")
-async def show_bindings_between(call: Call, vhost: str) -> object:
+@list_bindings.route(f"GET {BINDINGS_PATH}")
+async def show_bindings_between(call: ApiCall, vhost: str) -> object:
     """List the bindings that route messages from the exchange SOURCE to DESTINATION.
 
     KIND is `q` if DESTINATION is a queue, and `e` if it is an exchange.
     """
-    return await _bindings(call, vhost, **_ends(call))
+    return await _matching_bindings(call, vhost, **_binding_ends_from_path(call))
 
 
-@operation(right=MANAGEMENT)
-async def bind(parts: NodeParts, vhost: str, binding: BindingFields) -> None:
+@operation(access=MANAGEMENT)
+async def bind(parts: NodeContext, vhost: str, binding: BindingFields) -> None:
     """Bind a queue or an exchange to an exchange."""
     async with direct_channel(parts, vhost) as channel:
         await channel.bind(*binding)
 
 
-@bind.route(f"POST {BETWEEN}")
+@bind.route(f"POST {BINDINGS_PATH}")
 async def add_binding(
-    call: Call, vhost: str, routing_key: str = "", arguments: dict[str, Any] = EMPTY
+    call: ApiCall, vhost: str, routing_key: str = "", arguments: dict[str, Any] = EMPTY_TABLE
 ) -> HttpReply:
     """Add a binding."""
-    source, kind, destination = _ends(call).values()
-    await call.ask(bind, vhost=vhost, binding=(source, kind, destination, routing_key, arguments))
-    key = quote(_key(routing_key, arguments), safe="")
+    source, kind, destination = _binding_ends_from_path(call).values()
+    await call.invoke(
+        bind, vhost=vhost, binding=(source, kind, destination, routing_key, arguments)
+    )
+    key = quote(_properties_key(routing_key, arguments), safe="")
     return HttpReply(201, headers={"location": f"{quote(destination, safe='')}/{key}"})
 
 
-@list_bindings.route(f"GET {BETWEEN}/{{key}}")
-async def show_binding(call: Call, vhost: str, key: str) -> Shown:
+@list_bindings.route(f"GET {BINDINGS_PATH}/{{key}}")
+async def show_binding(call: ApiCall, vhost: str, key: str) -> JsonObject:
     """Show a binding. KEY is the binding's `properties_key`."""
-    return _binding(await _find_binding(call, vhost, key))
+    return _binding_json(await _find_binding(call, vhost, key))
 
 
-@operation(right=MANAGEMENT)
-async def unbind(parts: NodeParts, vhost: str, binding: BindingFields) -> None:
+@operation(access=MANAGEMENT)
+async def unbind(parts: NodeContext, vhost: str, binding: BindingFields) -> None:
     """Delete a binding, if it exists."""
     source, kind, destination, routing_key, arguments = binding
     declared: Mapping[str, Any] = arguments
     for one in parts.catalog.model.bindings_to(vhost, cast("DestinationKind", kind), destination):
         # Use the stored arguments, because JSON doesn't preserve the AMQP types of numbers.
         is_same = (one.source, one.routing_key) == (source, routing_key)
-        if is_same and plain_arguments(one.arguments) == arguments:
+        if is_same and arguments_as_json(one.arguments) == arguments:
             declared = decode_arguments(one.arguments)
     async with direct_channel(parts, vhost) as channel:
         await channel.bind(source, kind, destination, routing_key, declared, unbind=True)
 
 
-@unbind.route(f"DELETE {BETWEEN}/{{key}}")
-async def remove_binding(call: Call, vhost: str, key: str) -> None:
+@unbind.route(f"DELETE {BINDINGS_PATH}/{{key}}")
+async def remove_binding(call: ApiCall, vhost: str, key: str) -> None:
     """Delete a binding."""
     found = await _find_binding(call, vhost, key)
-    source, kind, destination = _ends(call).values()
-    await call.ask(
+    source, kind, destination = _binding_ends_from_path(call).values()
+    await call.invoke(
         unbind, vhost=vhost, binding=(source, kind, destination, found.routing_key, found.arguments)
     )
 
 
-async def _bindings(call: Call, vhost: str | None, **wanted: str) -> Rows[BindingSeen]:
-    """Return those with these fields."""
-    rows = await call.ask(list_bindings, vhost=vhost)
-    own = [one for one in rows if all(getattr(one, end) == wanted[end] for end in wanted)]
-    return Rows(own, _binding)
+async def _matching_bindings(
+    call: ApiCall, vhost: str | None, **field_values: str
+) -> Rows[BindingInfo]:
+    """Return the bindings whose fields have the given values."""
+    rows = await call.invoke(list_bindings, vhost=vhost)
+    own = [
+        one for one in rows if all(getattr(one, end) == field_values[end] for end in field_values)
+    ]
+    return Rows(own, _binding_json)
 
 
-async def _find_binding(call: Call, vhost: str, wanted: str) -> BindingSeen:
-    found = await _bindings(call, vhost, **_ends(call))
-    keys = {_key(one.routing_key, one.arguments): one for one in found.rows}
-    if wanted in keys:
-        return keys[wanted]
+async def _find_binding(call: ApiCall, vhost: str, properties_key: str) -> BindingInfo:
+    found = await _matching_bindings(call, vhost, **_binding_ends_from_path(call))
+    keys = {_properties_key(one.routing_key, one.arguments): one for one in found.rows}
+    if properties_key in keys:
+        return keys[properties_key]
     for key, one in keys.items():
-        if wanted in {unquote_plus(key), unquote(key)}:  # some tools don't encode it for the path
+        # Some tools don't URL-encode the key before they put it into the path.
+        if properties_key in {unquote_plus(key), unquote(key)}:
             return one
     raise not_found()
 
 
-def _ends(call: Call) -> dict[str, str]:
-    """Return the fields of the bindings that the path is about."""
-    kind = {"q": "queue", "e": "exchange"}.get(call.path["kind"])
+def _binding_ends_from_path(call: ApiCall) -> dict[str, str]:
+    """Return the binding's source and destination, as given in the URL path."""
+    kind = {"q": "queue", "e": "exchange"}.get(call.path_params["kind"])
     if kind is None:
         raise not_found()
     return {
-        "source_name": real_name(call.path["source"]),
+        "source_name": exchange_name_from_path(call.path_params["source"]),
         "destination_kind": kind,
-        "destination_name": call.path["destination"],
+        "destination_name": call.path_params["destination"],
     }
 
 
-def _key(routing_key: str, arguments: Mapping[str, object]) -> str:
-    """Return what a binding is called in paths, before it is encoded for them.
+def _properties_key(routing_key: str, arguments: Mapping[str, object]) -> str:
+    """Return a binding's `properties_key`, before it is URL-encoded for a path.
 
-    Tools make the keys of bindings without arguments themselves, as RabbitMQ does.
+    For bindings without arguments this must match RabbitMQ, because tools compute the key
+    themselves.
     """
     quoted = quote_plus(routing_key).replace("~", "%7E")
     if not arguments:
-        return quoted or BARE
+        return quoted or EMPTY_PROPERTIES_KEY
     try:
-        octets = msgspec.json.encode(arguments, order="deterministic")
-    except UnicodeEncodeError:  # octets of clients that are no text
-        octets = json.dumps(arguments, sort_keys=True).encode()
-    digest = hashlib.blake2b(octets, digest_size=8).hexdigest()
-    return f"{quoted}{BARE}{digest}"
+        data = msgspec.json.encode(arguments, order="deterministic")
+    except UnicodeEncodeError:  # client-supplied bytes that aren't UTF-8
+        data = json.dumps(arguments, sort_keys=True).encode()
+    digest = hashlib.blake2b(data, digest_size=8).hexdigest()
+    return f"{quoted}{EMPTY_PROPERTIES_KEY}{digest}"
 
 
-def _binding(binding: BindingSeen) -> Shown:
+def _binding_json(binding: BindingInfo) -> JsonObject:
     return {
         "source": binding.source_name,
         "vhost": binding.vhost,
@@ -403,5 +421,5 @@ def _binding(binding: BindingSeen) -> Shown:
         "destination_type": binding.destination_kind,
         "routing_key": binding.routing_key,
         "arguments": binding.arguments,
-        "properties_key": _key(binding.routing_key, binding.arguments),
+        "properties_key": _properties_key(binding.routing_key, binding.arguments),
     }

@@ -1,4 +1,4 @@
-"""Global parameters: `leveret.node.definitions.global_parameters` says what they are."""
+"""Operations that set, list and delete global parameters, including the cluster name."""
 
 from __future__ import annotations
 
@@ -9,108 +9,112 @@ import msgspec
 from leveret.catalog.commands import ClearParameter
 from leveret.node.definitions.global_parameters import (
     CLUSTER_NAME,
+    CLUSTER_SPECIFIC_NAMES,
     COMPONENT,
-    OF_THE_CLUSTER,
+    decode_parameter_value,
     global_parameters,
-    home_of,
-    set_command,
-    value_of,
+    make_set_parameter_command,
+    storage_vhost,
 )
 
-from .changes import Outcome, change, fresh
-from .controls import ControlError
-from .http_call import Call, bad_request
+from .access_rules import ADMINISTRATOR, MANAGEMENT, POLICYMAKER
+from .catalog_access import ChangeOutcome, change_catalog, read_catalog
+from .context import NodeContext
+from .http_call import ApiCall, bad_request
 from .operation import operation
-from .parts import NodeParts
-from .rights import ADMINISTRATOR, MANAGEMENT, POLICYMAKER
+from .table import OperationError
 
 SUBJECT: Final = "Nodes and cluster"
 
 
-class GlobalParameterSeen(msgspec.Struct, frozen=True, kw_only=True):
+class GlobalParameterInfo(msgspec.Struct, frozen=True, kw_only=True):
     """A global parameter."""
 
     name: str
     value: Any
 
 
-async def keep_elsewhere(parts: NodeParts, vhost: str) -> None:
-    """Move those that are kept in a virtual host to another one, since it is to be deleted."""
-    model = parts.catalog.model
-    home = home_of(model, but=vhost)
+async def move_global_parameters(context: NodeContext, vhost: str) -> None:
+    """Move global parameters out of a virtual host that is about to be deleted."""
+    model = context.catalog.model
+    home = storage_vhost(model, exclude=vhost)
     for name, parameter in global_parameters(model).items():
         if home and parameter.vhost == vhost:
-            await change(
-                parts,
+            await change_catalog(
+                context,
                 msgspec.structs.replace(
-                    set_command(model, name, None), vhost=home, value=parameter.value
+                    make_set_parameter_command(model, name, None), vhost=home, value=parameter.value
                 ),
             )
 
 
-@operation(right=POLICYMAKER)
+@operation(access=POLICYMAKER)
 async def set_global_parameter(
-    parts: NodeParts,
+    context: NodeContext,
     name: str,
     value: Any,  # noqa: ANN401 - any JSON
-) -> Outcome:
+) -> ChangeOutcome:
     """Set a global parameter."""
-    if name in OF_THE_CLUSTER:
-        raise ControlError(
+    if name in CLUSTER_SPECIFIC_NAMES:
+        raise OperationError(
             "refused",
             f"the cluster manages the parameter {name} itself, so you cannot change it with this "
             "command",
             remedy="to change the name of the cluster, use set_cluster_name or PUT /cluster-name",
         )
-    done = await change(parts, set_command(await fresh(parts), name, value))
-    return Outcome(outcome="created" if done.outcome == "created" else "changed")
+    done = await change_catalog(
+        context, make_set_parameter_command(await read_catalog(context), name, value)
+    )
+    return ChangeOutcome(outcome="created" if done.outcome == "created" else "changed")
 
 
 @set_global_parameter.route("PUT /api/global-parameters/{name}")
-async def put_global_parameter(call: Call, name: str) -> Outcome:
+async def put_global_parameter(call: ApiCall, name: str) -> ChangeOutcome:
     """Set a global parameter. Its value can be any JSON. Request fields: `value`."""
-    wanted = await call.json()
+    wanted = await call.read_json()
     if not isinstance(wanted, dict) or "value" not in wanted:
         raise bad_request("[{key_missing,value}]")
-    return await call.ask(set_global_parameter, name=name, value=wanted["value"])
+    return await call.invoke(set_global_parameter, name=name, value=wanted["value"])
 
 
 @operation(
-    right=ADMINISTRATOR,
+    access=ADMINISTRATOR,
     http="PUT /api/cluster-name",
-    said='the name of the cluster is now "{name}"',
+    success_message='the name of the cluster is now "{name}"',
 )
-async def set_cluster_name(parts: NodeParts, name: str) -> Outcome:
+async def set_cluster_name(context: NodeContext, name: str) -> ChangeOutcome:
     """Set the cluster name, as shown to clients and in the management API.
 
     The nodes still recognize each other by the setting node.cluster_name.
     """
-    await change(parts, set_command(await fresh(parts), CLUSTER_NAME, name))
-    return Outcome(outcome="changed")
+    await change_catalog(
+        context, make_set_parameter_command(await read_catalog(context), CLUSTER_NAME, name)
+    )
+    return ChangeOutcome(outcome="changed")
 
 
-@operation(right=MANAGEMENT, http="GET /api/cluster-name")
-async def get_cluster_name(parts: NodeParts) -> dict[str, str]:
+@operation(access=MANAGEMENT, http="GET /api/cluster-name")
+async def get_cluster_name(context: NodeContext) -> dict[str, str]:
     """Show the name of the cluster."""
-    return {"name": parts.cluster_name}
+    return {"name": context.cluster_name}
 
 
-@operation(right=POLICYMAKER, http="DELETE /api/global-parameters/{name}")
-async def clear_global_parameter(parts: NodeParts, name: str) -> Outcome:
+@operation(access=POLICYMAKER, http="DELETE /api/global-parameters/{name}")
+async def clear_global_parameter(context: NodeContext, name: str) -> ChangeOutcome:
     """Delete a global parameter."""
-    known = global_parameters(await fresh(parts)).get(name)
+    known = global_parameters(await read_catalog(context)).get(name)
     if known is None:
-        raise ControlError("not_found", f'global parameter "{name}" does not exist')
-    await change(parts, ClearParameter(known.vhost, COMPONENT, known.name))
-    return Outcome(outcome="deleted")
+        raise OperationError("not_found", f'global parameter "{name}" does not exist')
+    await change_catalog(context, ClearParameter(known.vhost, COMPONENT, known.name))
+    return ChangeOutcome(outcome="deleted")
 
 
 @operation(
-    right=POLICYMAKER, http=("GET /api/global-parameters", "GET /api/global-parameters/{name}")
+    access=POLICYMAKER, http=("GET /api/global-parameters", "GET /api/global-parameters/{name}")
 )
-async def list_global_parameters(parts: NodeParts) -> list[GlobalParameterSeen]:
+async def list_global_parameters(context: NodeContext) -> list[GlobalParameterInfo]:
     """List global parameters, including the name of the cluster."""
-    found = global_parameters(await fresh(parts))
-    own = {CLUSTER_NAME: parts.identity.cluster}
-    values = own | {name: value_of(parameter) for name, parameter in found.items()}
-    return [GlobalParameterSeen(name=name, value=values[name]) for name in sorted(values)]
+    found = global_parameters(await read_catalog(context))
+    own = {CLUSTER_NAME: context.identity.cluster}
+    values = own | {name: decode_parameter_value(parameter) for name, parameter in found.items()}
+    return [GlobalParameterInfo(name=name, value=values[name]) for name in sorted(values)]

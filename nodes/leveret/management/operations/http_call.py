@@ -1,4 +1,4 @@
-"""One call of the HTTP API: who calls, with what, and what is answered."""
+"""A request to the HTTP API: its user, its parsed input, and error responses."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ import msgspec
 
 from leveret.actors import Pacer, paced
 
-from .controls import Asker, ControlError, Controls
+from .context import NodeContext
 from .operation import Operation
-from .parts import NodeParts
+from .table import OperationError, OperationTable, Principal
 
 if TYPE_CHECKING:  # Starlette is slow to import, and `leveret ctl` loads this module
     from starlette.requests import Request
@@ -24,24 +24,27 @@ R = TypeVar("R")
 T = TypeVar("T")
 
 BODY_BYTES_MAX: Final = 20_000_000
-"""As in RabbitMQ; it is held in memory."""
-FIELDS_BYTES_MAX: Final = 1 << 20
-"""Of a body that is no message and no file: names, patterns and arguments are parsed further."""
-VALUES_MAX: Final = 50_000
-"""Values in a JSON body. Each takes up to 100 bytes of memory, and can be written in two."""
+"""The maximum size of a request body, the same as in RabbitMQ. The body is held in memory."""
+SMALL_BODY_BYTES_MAX: Final = 1 << 20
+"""The maximum size of a request body that isn't a message or a file. The limit is lower because
+such bodies need more parsing."""
+JSON_VALUES_MAX: Final = 50_000
+"""The maximum number of values in a JSON body. It is limited because a two-byte value can take 100
+bytes of memory once decoded."""
 DIGITS_PER_VALUE: Final = 24
-"""On average. That is enough for any float or 64-bit integer."""
-SCANNED_BYTES: Final = 256 << 10
+"""The average number of digits allowed per JSON value, which is enough for any float or 64-bit
+integer."""
+SCAN_CHUNK_BYTES: Final = 256 << 10
 
 
-EMPTY: Final[dict[str, Any]] = {}
-"""A table that a body leaves out."""
-TABLES: Final = frozenset({"arguments", "definition", "properties"})
-"""Parts of bodies that are tables."""
+EMPTY_TABLE: Final[dict[str, Any]] = {}
+"""The default value for a table field, such as `arguments`, that is missing from a request body."""
+TABLE_FIELDS: Final = frozenset({"arguments", "definition", "properties"})
+"""The fields of a request body whose values are AMQP tables (JSON objects)."""
 
 
-class CallError(Exception):
-    """Why a call is answered with an error: its status, RabbitMQ's name for it, and why."""
+class HttpError(Exception):
+    """An error response: its HTTP status, RabbitMQ's name for the error, and the reason."""
 
     def __init__(
         self,
@@ -60,103 +63,109 @@ class CallError(Exception):
         self.headers = headers
 
 
-def not_found(reason: str = "Not Found") -> CallError:
-    """Return the error about something that is not there."""
-    return CallError(404, "Object Not Found", reason)
+def not_found(reason: str = "Not Found") -> HttpError:
+    """Return a 404 error."""
+    return HttpError(404, "Object Not Found", reason)
 
 
-def bad_request(reason: object) -> CallError:
-    """Return the error about input that cannot be used."""
-    return CallError(400, "bad_request", reason)
+def bad_request(reason: object) -> HttpError:
+    """Return a 400 error."""
+    return HttpError(400, "bad_request", reason)
 
 
 class HttpReply(NamedTuple):
-    """A response with its own status. The body is sent as JSON, unless it is None."""
+    """A handler's response with an explicit HTTP status and headers.
+
+    The body is sent as JSON, unless it is None.
+    """
 
     status: int
     body: object = None
     headers: Mapping[str, str] | None = None
 
 
-class Call:
-    """A call by a user who is logged in.
+class ApiCall:
+    """An HTTP API request from a logged-in user.
 
-    path: the named parts of its address, decoded. query: what stands behind `?`.
+    path_params: the decoded path parameters.
+    query: the query parameters.
     """
 
     def __init__(
         self,
         request: Request,
         *,
-        asker: Asker,
-        controls: Controls,
-        parts: NodeParts,
-        kept: Mapping[type, Any] = MappingProxyType({}),
+        principal: Principal,
+        operations: OperationTable,
+        context: NodeContext,
+        app_state: Mapping[type, Any] = MappingProxyType({}),
     ) -> None:
         self.request = request
-        self.asker = asker
-        self.path: dict[str, Any] = dict(request.path_params)
-        vhost = self.path.get("vhost", "")
-        if "+" in vhost and parts.catalog.model.vhost(vhost) is None:
-            # rabbitmqadmin writes a space so, which is right behind `?` alone.
-            self.path["vhost"] = vhost.replace("+", " ")
+        self.principal = principal
+        self.path_params: dict[str, Any] = dict(request.path_params)
+        vhost = self.path_params.get("vhost", "")
+        if "+" in vhost and context.catalog.model.vhost(vhost) is None:
+            # rabbitmqadmin encodes a space as `+` in paths, although that is only valid in queries.
+            self.path_params["vhost"] = vhost.replace("+", " ")
         self.query: Mapping[str, str] = request.query_params
-        self.parts = parts
-        """For what is no secret, as the names of the node and of its cluster."""
-        self._controls = controls
-        self._kept = kept
+        self.context = context
+        """The node's components. Access through them bypasses permission checks, so use them only
+        for public facts such as the names of the node and the cluster."""
+        self._operations = operations
+        self._app_state = app_state
 
-    def kept(self, kind: type[T]) -> T:
-        """Return what the application keeps of this kind between calls."""
-        found: T = self._kept[kind]
+    def app_state(self, state_type: type[T]) -> T:
+        """Return the application's long-lived object of the given type."""
+        found: T = self._app_state[state_type]
         return found
 
-    async def ask(self, operation: Operation[P, R], *_: P.args, **arguments: P.kwargs) -> R:
-        """Have the node do something as the caller; return its answer.
+    async def invoke(self, operation: Operation[P, R], *_: P.args, **arguments: P.kwargs) -> R:
+        """Run an operation as this request's user, and return its reply.
 
         Raises:
-            ControlError: it is not done, for a reason that the caller is told.
+            OperationError: the operation failed or was refused.
         """
-        return cast("R", await self._controls.do(self.asker, operation.name, arguments))
+        return cast("R", await self._operations.invoke(self.principal, operation.name, arguments))
 
-    def asked(self, kind: type[T]) -> T:
-        """Return what stands behind `?` as this kind.
+    def parse_query(self, kind: type[T]) -> T:
+        """Convert the query parameters to the given type.
 
         Raises:
-            CallError: it is not that.
+            HttpError: the parameters don't match the type.
         """
         try:
             return msgspec.convert(dict(self.query), kind, strict=False)
         except msgspec.ValidationError as error:
             raise bad_request(str(error)) from None
 
-    async def json(self, size_max: int = FIELDS_BYTES_MAX) -> object:
-        """Return the body as it is; an empty one is `{}`.
+    async def read_json(self, size_max: int = SMALL_BODY_BYTES_MAX) -> object:
+        """Return the decoded JSON body; an empty body counts as `{}`.
 
         Raises:
-            CallError: it is too long, or is not JSON.
+            HttpError: the body is too long, or is not JSON.
         """
-        octets = (await read_body(self.request, size_max)).removeprefix(codecs.BOM_UTF8)
-        await check_values(octets)
+        data = (await read_body(self.request, size_max)).removeprefix(codecs.BOM_UTF8)
+        await check_json_size(data)
         try:
-            with await Pacer().admit(len(octets)):
-                return msgspec.json.decode(octets or b"{}")
+            with await Pacer().admit(len(data)):
+                return msgspec.json.decode(data or b"{}")
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
             raise bad_request("not_json") from None
 
-    async def body(self, kind: type[T], size_max: int = FIELDS_BYTES_MAX) -> T:
-        """Return the body, as JSON of this kind; an empty one is `{}`.
+    async def parse_body(self, kind: type[T], size_max: int = SMALL_BODY_BYTES_MAX) -> T:
+        """Convert the JSON body to the given type; an empty body counts as `{}`.
 
-        Numbers and truths may be quoted, as they are where people fill in forms.
+        Numbers and booleans may be quoted, as HTML forms send them.
 
         Raises:
-            CallError: it is too long, or is not that.
+            HttpError: the body is too long, or doesn't match the type.
         """
-        fields = await self.json(size_max)
+        fields = await self.read_json(size_max)
         if isinstance(fields, dict):
-            # In Erlang an empty table is an empty list, and some tools write it so.
+            # Some tools send an empty table as an empty list, because Erlang represents it that
+            # way.
             fields = {
-                name: {} if value == [] and name in TABLES else value
+                name: {} if value == [] and name in TABLE_FIELDS else value
                 for name, value in fields.items()
                 if value is not None
             }
@@ -167,11 +176,11 @@ class Call:
 
 
 @contextmanager
-def unless_gone() -> Iterator[None]:
-    """Pass over one of many that is not there (any more)."""
+def ignore_not_found() -> Iterator[None]:
+    """Suppress a `not_found` error, for loops over objects that may have been deleted."""
     try:
         yield
-    except ControlError as error:
+    except OperationError as error:
         if error.kind != "not_found":
             raise
 
@@ -180,29 +189,29 @@ async def read_body(request: Request, size_max: int = BODY_BYTES_MAX) -> bytes:
     """Return the whole body.
 
     Raises:
-        CallError: it is too long.
+        HttpError: the body is too long.
     """
-    octets = bytearray()
+    data = bytearray()
     async with aclosing(request.stream()) as chunks:
         async for chunk in chunks:
-            octets += chunk
-            if len(octets) > size_max:
+            data += chunk
+            if len(data) > size_max:
                 reason = f"the body of a request can have at most {size_max} bytes"
-                raise CallError(413, "payload_too_large", reason)
-    return bytes(octets)
+                raise HttpError(413, "payload_too_large", reason)
+    return bytes(data)
 
 
-async def check_values(text: bytes, values_max: int = VALUES_MAX) -> None:
-    """Count the values in JSON without decoding them.
+async def check_json_size(text: bytes, values_max: int = JSON_VALUES_MAX) -> None:
+    """Check that a JSON text is small enough to decode, without decoding it.
 
     Raises:
-        CallError: they are too many, or their numbers are too long.
+        HttpError: there are too many values, or the numbers have too many digits.
     """
     if len(text) <= values_max:
         return
     count, digits, is_in_string, rest = 0, 0, False, b""
-    async for start in paced(range(0, len(text), SCANNED_BYTES)):
-        part = (rest + text[start : start + SCANNED_BYTES]).replace(b"\\\\", b"")
+    async for start in paced(range(0, len(text), SCAN_CHUNK_BYTES)):
+        part = (rest + text[start : start + SCAN_CHUNK_BYTES]).replace(b"\\\\", b"")
         rest = b"\\" if part.endswith(b"\\") else b""
         pieces = part.replace(b'\\"', b"").split(b'"')
         outside = b"".join(pieces[is_in_string::2])
@@ -210,9 +219,9 @@ async def check_values(text: bytes, values_max: int = VALUES_MAX) -> None:
         count += sum(map(outside.count, b",[{"))
         if count > values_max:
             reason = f"the JSON in this request can have at most {values_max} values"
-            raise CallError(413, "payload_too_large", reason)
+            raise HttpError(413, "payload_too_large", reason)
         # The time to read or write a number grows with the square of its length.
         digits += len(outside) - len(outside.translate(None, b"0123456789"))
         if digits > (digits_max := DIGITS_PER_VALUE * values_max):
             reason = f"the numbers in this request can have at most {digits_max} digits in all"
-            raise CallError(413, "payload_too_large", reason)
+            raise HttpError(413, "payload_too_large", reason)

@@ -1,4 +1,4 @@
-"""How many connections, queues and channels virtual hosts and users may have."""
+"""Operations for the connection, queue and channel limits of virtual hosts and users."""
 
 from __future__ import annotations
 
@@ -13,38 +13,40 @@ from leveret.catalog.model import NO_LIMIT
 from leveret.node.definitions.limits import (
     USER_LIMITS,
     VHOST_LIMITS,
-    limit_of,
     limits_of_user,
     limits_of_vhost,
+    to_catalog_limit,
 )
 
-from .changes import Outcome, change, fresh_with
-from .controls import ControlError
-from .http_call import Call
-from .operation import Option, Terminal, VirtualHost, operation
-from .parts import NodeParts
-from .rights import ADMINISTRATOR, MANAGEMENT, OF_VHOSTS
+from .access_rules import ADMINISTRATOR, MANAGEMENT, VHOST_OVERVIEW_ACCESS
+from .catalog_access import ChangeOutcome, change_catalog, read_catalog_requiring
+from .context import NodeContext
+from .http_call import ApiCall
+from .operation import CommandTarget, Option, VhostArgument, operation
 from .rows import Rows
+from .table import OperationError
 
 SUBJECT: Final = "Virtual hosts and limits"
 
 
-class VirtualHostLimitsSeen(msgspec.Struct, frozen=True, kw_only=True):
+class VirtualHostLimitsInfo(msgspec.Struct, frozen=True, kw_only=True):
     """The limits that a virtual host has."""
 
     vhost: str
     limits: dict[str, int]
 
 
-class UserLimitsSeen(msgspec.Struct, frozen=True, kw_only=True):
+class UserLimitsInfo(msgspec.Struct, frozen=True, kw_only=True):
     """The limits that a user has."""
 
     user: str
     limits: dict[str, int]
 
 
-@operation(right=ADMINISTRATOR, said='virtual host "{vhost}" has these limits')
-async def set_vhost_limits(parts: NodeParts, vhost: VirtualHost, limits: dict[str, int]) -> Outcome:
+@operation(access=ADMINISTRATOR, success_message='virtual host "{vhost}" has these limits')
+async def set_vhost_limits(
+    context: NodeContext, vhost: VhostArgument, limits: dict[str, int]
+) -> ChangeOutcome:
     """Set the LIMITS of a virtual host.
 
     LIMITS is a JSON object with max-connections and max-queues, counted on all nodes. It
@@ -54,62 +56,64 @@ async def set_vhost_limits(parts: NodeParts, vhost: VirtualHost, limits: dict[st
     Examples:
       leveret ctl set_vhost_limits -p shop '{"max-connections": 100, "max-queues": 1000}'
     """
-    checked = _checked(limits, VHOST_LIMITS)
-    return await _change_vhost(parts, vhost, checked)
+    checked = _validate_limits(limits, VHOST_LIMITS)
+    return await _store_vhost_limits(context, vhost, checked)
 
 
 @set_vhost_limits.route("PUT /api/vhost-limits/{vhost}/{limit}")
-async def put_vhost_limit(call: Call, vhost: str, limit: str, value: int) -> None:
+async def put_vhost_limit(call: ApiCall, vhost: str, limit: str, value: int) -> None:
     """Set `max-connections` or `max-queues` of a virtual host."""
-    rows = await call.ask(list_vhost_limits, vhost=vhost)
+    rows = await call.invoke(list_vhost_limits, vhost=vhost)
     limits = {name: most for row in rows for name, most in row.limits.items()}
-    await call.ask(set_vhost_limits, vhost=vhost, limits=limits | {limit: value})
+    await call.invoke(set_vhost_limits, vhost=vhost, limits=limits | {limit: value})
 
 
 @set_vhost_limits.route("DELETE /api/vhost-limits/{vhost}/{limit}")
-async def delete_vhost_limit(call: Call, vhost: str, limit: str) -> None:
+async def delete_vhost_limit(call: ApiCall, vhost: str, limit: str) -> None:
     """Remove a limit of a virtual host."""
     await put_vhost_limit(call, vhost, limit, -1)
 
 
-@operation(right=ADMINISTRATOR, said='virtual host "{vhost}" has no limits')
-async def clear_vhost_limits(parts: NodeParts, vhost: VirtualHost) -> Outcome:
+@operation(access=ADMINISTRATOR, success_message='virtual host "{vhost}" has no limits')
+async def clear_vhost_limits(context: NodeContext, vhost: VhostArgument) -> ChangeOutcome:
     """Remove all limits of a virtual host.
 
     Examples:
       leveret ctl clear_vhost_limits -p shop
     """
-    return await _change_vhost(parts, vhost, {})
+    return await _store_vhost_limits(context, vhost, {})
 
 
-async def _change_vhost(parts: NodeParts, vhost: str, limits: Mapping[str, int]) -> Outcome:
-    done = await change(
-        parts,
+async def _store_vhost_limits(
+    context: NodeContext, vhost: str, limits: Mapping[str, int]
+) -> ChangeOutcome:
+    done = await change_catalog(
+        context,
         UpdateVirtualHost(
             vhost,
             connections_max=limits.get("max-connections", NO_LIMIT),
             queues_max=limits.get("max-queues", NO_LIMIT),
         ),
     )
-    return Outcome(outcome="exists" if done.outcome == "exists" else "changed")
+    return ChangeOutcome(outcome="exists" if done.outcome == "exists" else "changed")
 
 
-@operation(right=OF_VHOSTS)
+@operation(access=VHOST_OVERVIEW_ACCESS)
 async def list_vhost_limits(
-    parts: NodeParts,
+    context: NodeContext,
     vhost: Annotated[
         str | None, Option("Only this virtual host.", ("-p", "--vhost"), metavar="VHOST")
     ] = None,
-) -> list[VirtualHostLimitsSeen]:
+) -> list[VirtualHostLimitsInfo]:
     """List the limits of virtual hosts.
 
     Examples:
       leveret ctl list_vhost_limits
       leveret ctl list_vhost_limits -p shop
     """
-    model = await fresh_with(parts, vhost=vhost)
+    model = await read_catalog_requiring(context, vhost=vhost)
     seen = [
-        VirtualHostLimitsSeen(vhost=where.name, limits=limits_of_vhost(where))
+        VirtualHostLimitsInfo(vhost=where.name, limits=limits_of_vhost(where))
         for where in sorted(model.vhosts(), key=lambda where: where.name)
         if vhost in (None, where.name)
     ]
@@ -117,19 +121,19 @@ async def list_vhost_limits(
 
 
 @list_vhost_limits.route("GET /api/vhost-limits", "GET /api/vhost-limits/{vhost}")
-async def list_limits_of_vhosts(_: Call, reply: list[VirtualHostLimitsSeen]) -> object:
+async def list_limits_of_vhosts(_: ApiCall, reply: list[VirtualHostLimitsInfo]) -> object:
     """List the limits of virtual hosts."""
     return Rows(reply, lambda row: {"vhost": row.vhost, "value": row.limits})
 
 
 @list_vhost_limits.command()
-def _print_vhost_limits(target: Terminal, reply: list[VirtualHostLimitsSeen]) -> None:
+def _print_vhost_limits(target: CommandTarget, reply: list[VirtualHostLimitsInfo]) -> None:
     rows = [{"vhost": one.vhost, "limits": json.dumps(one.limits)} for one in reply]
-    target.show(rows, ("vhost", "limits"))
+    target.print_table(rows, ("vhost", "limits"))
 
 
-@operation(right=ADMINISTRATOR, said='user "{user}" has these limits')
-async def set_user_limits(parts: NodeParts, user: str, limits: dict[str, int]) -> Outcome:
+@operation(access=ADMINISTRATOR, success_message='user "{user}" has these limits')
+async def set_user_limits(context: NodeContext, user: str, limits: dict[str, int]) -> ChangeOutcome:
     """Set LIMITS for USER.
 
     LIMITS is a JSON object with max-connections or max-channels, counted on all nodes. Limits
@@ -138,23 +142,23 @@ async def set_user_limits(parts: NodeParts, user: str, limits: dict[str, int]) -
     Examples:
       leveret ctl set_user_limits till '{"max-connections": 2, "max-channels": 10}'
     """
-    return await _change_user(parts, user, _checked(limits, USER_LIMITS))
+    return await _store_user_limits(context, user, _validate_limits(limits, USER_LIMITS))
 
 
 @set_user_limits.route("PUT /api/user-limits/{user}/{limit}")
-async def put_user_limit(call: Call, user: str, limit: str, value: int) -> None:
+async def put_user_limit(call: ApiCall, user: str, limit: str, value: int) -> None:
     """Set `max-connections` or `max-channels` of a user."""
-    await call.ask(set_user_limits, user=user, limits={limit: value})
+    await call.invoke(set_user_limits, user=user, limits={limit: value})
 
 
 @operation(
-    right=ADMINISTRATOR,
+    access=ADMINISTRATOR,
     http="DELETE /api/user-limits/{user}/{limit}",
-    said='the limit of user "{user}" was removed',
+    success_message='the limit of user "{user}" was removed',
 )
 async def clear_user_limits(
-    parts: NodeParts, user: str, limit: Literal["max-connections", "max-channels", "all"]
-) -> Outcome:
+    context: NodeContext, user: str, limit: Literal["max-connections", "max-channels", "all"]
+) -> ChangeOutcome:
     """Remove one of a user's limits, or all of them.
 
     Examples:
@@ -162,12 +166,14 @@ async def clear_user_limits(
       leveret ctl clear_user_limits till all
     """
     names = USER_LIMITS if limit == "all" else (limit,)
-    return await _change_user(parts, user, dict.fromkeys(names, NO_LIMIT))
+    return await _store_user_limits(context, user, dict.fromkeys(names, NO_LIMIT))
 
 
-async def _change_user(parts: NodeParts, user: str, limits: Mapping[str, int]) -> Outcome:
-    done = await change(
-        parts,
+async def _store_user_limits(
+    context: NodeContext, user: str, limits: Mapping[str, int]
+) -> ChangeOutcome:
+    done = await change_catalog(
+        context,
         PutUser(
             user,
             None,
@@ -177,22 +183,23 @@ async def _change_user(parts: NodeParts, user: str, limits: Mapping[str, int]) -
             limits.get("max-channels"),
         ),
     )
-    return Outcome(outcome="exists" if done.outcome == "exists" else "changed")
+    return ChangeOutcome(outcome="exists" if done.outcome == "exists" else "changed")
 
 
-@operation(right=MANAGEMENT)
+@operation(access=MANAGEMENT)
 async def list_user_limits(
-    parts: NodeParts, user: Annotated[str | None, Option("Only this user.", metavar="USER")] = None
-) -> list[UserLimitsSeen]:
+    context: NodeContext,
+    user: Annotated[str | None, Option("Only this user.", metavar="USER")] = None,
+) -> list[UserLimitsInfo]:
     """List the limits of users.
 
     Examples:
       leveret ctl list_user_limits
       leveret ctl list_user_limits --user till
     """
-    model = await fresh_with(parts, user=user)
+    model = await read_catalog_requiring(context, user=user)
     seen = [
-        UserLimitsSeen(user=who.name, limits=limits_of_user(who))
+        UserLimitsInfo(user=who.name, limits=limits_of_user(who))
         for who in sorted(model.users(), key=lambda who: who.name)
         if user in (None, who.name)
     ]
@@ -200,28 +207,28 @@ async def list_user_limits(
 
 
 @list_user_limits.route("GET /api/user-limits", "GET /api/user-limits/{user}")
-async def list_limits_of_users(_: Call, reply: list[UserLimitsSeen]) -> object:
+async def list_limits_of_users(_: ApiCall, reply: list[UserLimitsInfo]) -> object:
     """List the limits of users."""
     return Rows(reply, lambda row: {"user": row.user, "value": row.limits})
 
 
 @list_user_limits.command()
-def _print_user_limits(target: Terminal, reply: list[UserLimitsSeen]) -> None:
+def _print_user_limits(target: CommandTarget, reply: list[UserLimitsInfo]) -> None:
     rows = [{"user": one.user, "limits": json.dumps(one.limits)} for one in reply]
-    target.show(rows, ("user", "limits"))
+    target.print_table(rows, ("user", "limits"))
 
 
-def _checked(limits: Mapping[str, int], known: Collection[str]) -> dict[str, int]:
+def _validate_limits(limits: Mapping[str, int], valid_names: Collection[str]) -> dict[str, int]:
     """Return the limits, with every number below zero as `NO_LIMIT`.
 
     Raises:
-        ControlError: there is no limit of such a name.
+        OperationError: a limit's name is unknown.
     """
     for name in limits:
-        if name not in known:
-            raise ControlError(
+        if name not in valid_names:
+            raise OperationError(
                 "refused",
                 f"unknown limit {name!r}",
-                remedy=f"the limits are: {', '.join(known)}",
+                remedy=f"the limits are: {', '.join(valid_names)}",
             )
-    return {name: limit_of(most) for name, most in limits.items()}
+    return {name: to_catalog_limit(most) for name, most in limits.items()}

@@ -1,8 +1,8 @@
-"""What an operator can do: one function, from which each door makes its own face.
+"""The `@operation` decorator, which describes an operation once for all interfaces.
 
-A function marked by `@operation` takes the node first. Its other parameters are the arguments of a
-request on the control socket, of a call by HTTP, and of a command of `leveret ctl`, whose help is
-the function's docstring.
+An operation's first parameter is the `NodeContext`. Its other parameters become the arguments of a
+control socket request, an HTTP request and a `leveret ctl` command. Its docstring is the command's
+help.
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ from typing import (
 import click
 import msgspec
 
-from .controls import Controls
-from .parts import NodeParts
-from .rights import Right
+from .access_rules import AccessRule
+from .context import NodeContext
+from .table import OperationTable
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -37,160 +37,168 @@ F = TypeVar("F", bound=Callable[..., Any])
 R_co = TypeVar("R_co", covariant=True)
 
 
-class Secret(NamedTuple):
-    """An argument that the command line asks for if it is not given."""
+class SecretArgument(NamedTuple):
+    """Marks an argument that the command line prompts for if it is omitted."""
 
     is_new: bool
-    """Whether it is typed twice."""
+    """Whether the secret is new, and so must be typed twice."""
 
 
-class Word(NamedTuple):
-    """An argument that the command line takes in its place, and that may be left out."""
+class OptionalArgument(NamedTuple):
+    """Marks an argument as an optional positional argument on the command line."""
 
 
 class Option(NamedTuple):
-    """How the command line takes an argument that is not a word in its place."""
+    """Marks an argument as a named option on the command line."""
 
     help: str
     names: tuple[str, ...] = ()
-    """Empty: `--` and the parameter's name."""
+    """The option's flags; by default, `--` followed by the parameter's name."""
     default: object = None
-    """None: the parameter's own."""
+    """The command line's default; None uses the parameter's default."""
     choices: tuple[str, ...] = ()
     metavar: str | None = None
-    within: tuple[int, int | None] | None = None
-    """The smallest and the largest number that the command line accepts."""
+    value_range: tuple[int, int | None] | None = None
+    """The minimum and maximum values that the command line accepts."""
 
 
 _VHOST: Final = Option("Virtual host.", ("-p", "--vhost"), default="/", metavar="VHOST")
-VirtualHost = Annotated[str, _VHOST]
-"""The virtual host in which something is done."""
-Where = Annotated[str | None, _VHOST]
-"""The virtual host whose things are listed; None: those of all."""
+VhostArgument = Annotated[str, _VHOST]
+"""The virtual host that an operation acts on."""
+VhostFilter = Annotated[str | None, _VHOST]
+"""The virtual host to list, or None for all virtual hosts."""
 
 
-JsonObject = Annotated[str, "in the HTTP API, a JSON object rather than a string"]
-"""A JSON object, as a text."""
-Json = Annotated[str | None, Word(), "in the HTTP API, a JSON value rather than a string"]
-"""Any JSON value as a text, which may be left out."""
+JsonObjectText = Annotated[str, "in the HTTP API, a JSON object rather than a string"]
+"""An argument that holds a JSON object as a string."""
+JsonText = Annotated[
+    str | None, OptionalArgument(), "in the HTTP API, a JSON value rather than a string"
+]
+"""An optional argument that holds any JSON value as a string."""
 
 
-Said = str | Callable[[Any, Mapping[str, Any]], str]
-"""What a command prints when it is done; a function gets the reply and the arguments."""
+SuccessMessage = str | Callable[[Any, Mapping[str, Any]], str]
+"""The text that a command prints on success, or a function of the reply and the arguments."""
 
 
-class Variant(NamedTuple):
-    """A command, and routes of the HTTP API, for an operation with some arguments fixed."""
+class OperationVariant(NamedTuple):
+    """A `leveret ctl` command and HTTP routes that run an operation with preset arguments."""
 
     name: str
-    said: Said
+    success_message: SuccessMessage
     help: str
     http: tuple[str, ...]
-    fixed: Mapping[str, object]
+    fixed_arguments: Mapping[str, object]
 
 
-class Terminal(Protocol):
-    """How a command reaches the node that the user chose, and prints its reply."""
+class CommandTarget(Protocol):
+    """The interface that a `leveret ctl` command uses to call its node and print the reply."""
 
     as_json: bool
 
     @property
-    def is_for_people(self) -> bool:
-        """Whether the user has asked for neither JSON nor quiet output."""
+    def is_table_output(self) -> bool:
+        """Whether the output is for a person, that is, neither JSON nor quiet."""
 
-    def do(self, operation: Operation[P, R], *_: P.args, **arguments: P.kwargs) -> R:
+    def invoke(self, operation: Operation[P, R], *_: P.args, **arguments: P.kwargs) -> R:
         """Run an operation on the node, and return its reply."""
 
-    def say(self, reply: object, text: str) -> None:
-        """Print what a change did."""
+    def print_result(self, reply: object, text: str) -> None:
+        """Print the result of a change."""
 
     def print_lines(self, reply: object, lines: Iterable[str]) -> None:
         """Print these lines, or the reply if the user has asked for JSON."""
 
-    def show(self, rows: Sequence[object], columns: Sequence[str]) -> None:
-        """Print these columns of a list."""
+    def print_table(self, rows: Sequence[object], columns: Sequence[str]) -> None:
+        """Print `rows` as a table with the given columns."""
 
     def warn(self, text: str) -> None:
         """Print a warning on the standard error."""
 
-    def warn_of(self, silent: Sequence[str], so: str) -> None:
+    def warn_unresponsive(self, nodes: Sequence[str], consequence: str) -> None:
         """Warn that these nodes didn't answer, if there are any."""
 
 
 class CommandHandler(NamedTuple):
-    """A function that implements a command of an operation. See `Operation.command`."""
+    """A function that implements a `leveret ctl` command, added by `Operation.command`."""
 
     run: Callable[..., None]
     parameters: tuple[click.Parameter, ...]
-    without: tuple[str, ...]
+    excluded_arguments: tuple[str, ...]
 
 
 class RouteHandler(NamedTuple):
-    """A function that serves HTTP routes of an operation. See `Operation.route`."""
+    """A function that serves HTTP routes of an operation, added by `Operation.route`."""
 
     run: Callable[..., Awaitable[object]]
     routes: tuple[str, ...]
-    fixed: Mapping[str, object]
+    fixed_arguments: Mapping[str, object]
     body_bytes_max: int | None
 
 
 class Operation(Generic[P, R_co]):
-    """A function with all that the doors need to know of it. Call it as the function itself.
+    """An operation's function, with the metadata that the management interfaces need.
 
-    name: what a request on the control socket and a command are called. right: what users need;
-    None: only the node's owner may ask. http: methods and paths whose calls need no code of their
-    own, such as `DELETE /api/users/{user}`. In braces are arguments, or the name by which one row
-    of the list is chosen; in front may be a tag that is needed besides `right`, or `anonymous`
-    for a route without a login.
-    said: what the command prints when it is done, with arguments and fields of the reply in
-    braces; or what makes that. columns: those that the command prints of a list, unless it is told
-    others, if `chooses`. If these are not enough, use the methods `route` and `command`.
+    Calling the object calls the function. If the attributes below aren't flexible enough, use the
+    methods `route` and `command`.
+
+    name: the name of the control socket request and of the command.
+    access: the rule that users must satisfy. If None, only the node's owner may run the operation.
+    http: the routes that need no handler of their own, such as `DELETE /api/users/{user}`. A name
+        in braces is an argument, or selects one row of a listing. A route may start with a user tag
+        that is required in addition to `access`, or with `anonymous` if it needs no login.
+    success_message: the text that the command prints on success, or a function that returns the
+        text. The text may contain arguments and reply fields in braces.
+    columns: the columns that the command prints by default, if the reply is a list.
+    selectable_columns: whether the user may choose other columns.
     """
 
     def __init__(
         self,
-        run: Callable[Concatenate[NodeParts, P], Awaitable[R_co]],
+        function: Callable[Concatenate[NodeContext, P], Awaitable[R_co]],
         *,
         name: str,
-        right: Right | None,
+        access: AccessRule | None,
         http: tuple[str, ...],
-        said: Said,
+        success_message: SuccessMessage,
         columns: tuple[str, ...],
-        chooses: bool,
+        selectable_columns: bool,
     ) -> None:
-        self.run = run
+        self.function = function
         self.name = name
-        self.right = right
-        self.said = said
+        self.access = access
+        self.success_message = success_message
         self.columns = columns
-        self.chooses = chooses
-        self.help = inspect.getdoc(run) or ""
-        self.variants = [Variant(name, said, self.help, http, {})]
+        self.selectable_columns = selectable_columns
+        self.help = inspect.getdoc(function) or ""
+        self.variants = [OperationVariant(name, success_message, self.help, http, {})]
         self.route_handlers: list[RouteHandler] = []
         self.command_handlers: list[CommandHandler] = []
 
-    def also(
+    def variant(
         self,
         name: str,
         *,
-        said: str = "",
+        success_message: str = "",
         text: str,
         http: str | tuple[str, ...] = (),
         **fixed: object,
     ) -> None:
-        """Give it one more command, which has some of the arguments `fixed`, and its own help."""
-        self.variants.append(Variant(name, said, inspect.cleandoc(text), _places(http), fixed))
+        """Add another command for this operation, with its own help and some fixed arguments."""
+        self.variants.append(
+            OperationVariant(name, success_message, inspect.cleandoc(text), _as_tuple(http), fixed)
+        )
 
     def route(
         self, *routes: str, body_bytes_max: int | None = None, **fixed: object
     ) -> Callable[[F], F]:
         """Add HTTP routes whose request or response differs from the operation's own format.
 
-        The routes are written as for `http`. The decorated function gets the `Call`, and the
+        The routes are written as for `http`. The decorated function gets the `ApiCall`, and the
         arguments that it names. Its docstring goes into the reference.
 
         If the function names `reply`, the operation has already run, with the arguments from the
-        path and those in `fixed`. Otherwise, the function runs the operation with `Call.ask`.
+        path and those in `fixed`. Otherwise, the function runs the operation with `ApiCall.invoke`.
         """
 
         def add(run: F) -> F:
@@ -208,8 +216,8 @@ class Operation(Generic[P, R_co]):
         the function's own name and docstring are used.
 
         The command takes the operation's arguments, except those in `without`, and `parameters`.
-        The function gets the `Terminal`, and the arguments that it names. If it names `reply`, the
-        operation has already run. Otherwise, the function runs the operation itself.
+        The function gets the `CommandTarget`, and the arguments that it names. If it names `reply`,
+        the operation has already run. Otherwise, the function runs the operation itself.
         """
 
         def add(run: F) -> F:
@@ -218,18 +226,18 @@ class Operation(Generic[P, R_co]):
 
         return add
 
-    async def __call__(self, node: NodeParts, /, *args: P.args, **kwargs: P.kwargs) -> R_co:
-        return await self.run(node, *args, **kwargs)
+    async def __call__(self, context: NodeContext, /, *args: P.args, **kwargs: P.kwargs) -> R_co:
+        return await self.function(context, *args, **kwargs)
 
     @cached_property
     def parameters(self) -> Mapping[str, inspect.Parameter]:
-        """What it takes besides the node, each with its type."""
-        _, *rest = inspect.signature(self.run).parameters.values()
-        return {one.name: one.replace(annotation=self._hints[one.name]) for one in rest}
+        """The function's parameters after the context, with resolved type hints."""
+        _, *rest = inspect.signature(self.function).parameters.values()
+        return {one.name: one.replace(annotation=self._type_hints[one.name]) for one in rest}
 
     @cached_property
-    def arguments(self) -> type[msgspec.Struct]:
-        """The form of its arguments in a request."""
+    def arguments_type(self) -> type[msgspec.Struct]:
+        """The struct type that a request's arguments are converted to."""
         fields = [
             (one.name, one.annotation)
             if one.default is one.empty
@@ -242,71 +250,80 @@ class Operation(Generic[P, R_co]):
 
     @property
     def reply(self) -> type[R_co]:
-        """The type of what it returns."""
-        kind: type[R_co] = self._hints["return"]
+        """The function's return type."""
+        kind: type[R_co] = self._type_hints["return"]
         return kind
 
     @cached_property
-    def _hints(self) -> dict[str, Any]:
-        return get_type_hints(self.run, localns={"NodeParts": object}, include_extras=True)
+    def _type_hints(self) -> dict[str, Any]:
+        return get_type_hints(self.function, localns={"NodeContext": object}, include_extras=True)
 
 
 def operation(
     *,
     name: str | None = None,
-    right: Right | None = None,
+    access: AccessRule | None = None,
     http: str | tuple[str, ...] = (),
-    said: Said = "",
+    success_message: SuccessMessage = "",
     columns: tuple[str, ...] = (),
-    chooses: bool = False,
-) -> Callable[[Callable[Concatenate[NodeParts, P], Awaitable[R_co]]], Operation[P, R_co]]:
-    """Make an operation of a function, called as it is unless `name` says otherwise."""
+    selectable_columns: bool = False,
+) -> Callable[[Callable[Concatenate[NodeContext, P], Awaitable[R_co]]], Operation[P, R_co]]:
+    """Turn a function into an `Operation`, named after the function unless `name` is given."""
 
-    def make(run: Callable[Concatenate[NodeParts, P], Awaitable[R_co]]) -> Operation[P, R_co]:
+    def make(run: Callable[Concatenate[NodeContext, P], Awaitable[R_co]]) -> Operation[P, R_co]:
         return Operation(
             run,
             name=name or run.__name__,
-            right=right,
-            http=_places(http),
-            said=said,
+            access=access,
+            http=_as_tuple(http),
+            success_message=success_message,
             columns=columns,
-            chooses=chooses,
+            selectable_columns=selectable_columns,
         )
 
     return make
 
 
-def _places(http: str | tuple[str, ...]) -> tuple[str, ...]:
+def _as_tuple(http: str | tuple[str, ...]) -> tuple[str, ...]:
     return (http,) if isinstance(http, str) else http
 
 
-def serve(controls: Controls, node: NodeParts, operations: Iterable[Operation[Any, Any]]) -> None:
-    """Put operations into the table of what can be asked of a node."""
+def register_operations(
+    table: OperationTable, context: NodeContext, operations: Iterable[Operation[Any, Any]]
+) -> None:
+    """Add operations to a node's operation table."""
     for one in operations:
-        run = partial(one.run, node)
-        if one.right is None:
-            controls.add(one.name, one.arguments, run)
+        run = partial(one.function, context)
+        if one.access is None:
+            table.add(one.name, one.arguments_type, run)
         else:
-            check, seen = partial(one.right.check, node), partial(one.right.seen, node)
-            controls.add(one.name, one.arguments, run, check=check, seen=seen)
+            check, seen = (
+                partial(one.access.check, context),
+                partial(one.access.filter_reply, context),
+            )
+            table.add(one.name, one.arguments_type, run, check_access=check, filter_reply=seen)
 
 
-def option_of(parameter: inspect.Parameter) -> Option | Secret | Word | None:
-    """Return how the command line takes an argument; None: as a word, if it needs one."""
+def cli_annotation(
+    parameter: inspect.Parameter,
+) -> Option | SecretArgument | OptionalArgument | None:
+    """Return a parameter's command-line marker, or None if it has none."""
     found = (
-        one for one in get_args(parameter.annotation)[1:] if isinstance(one, (Option, Secret, Word))
+        one
+        for one in get_args(parameter.annotation)[1:]
+        if isinstance(one, (Option, SecretArgument, OptionalArgument))
     )
     return next(found, None)
 
 
 def columns_argument(row: type[msgspec.Struct]) -> click.Argument:
-    """Return the argument that chooses the columns of a list, from the fields of `row`."""
+    """Return the click argument that lets users choose columns from the fields of `row`."""
     choice = click.Choice(row.__struct_fields__)
     return click.Argument(["columns"], type=choice, nargs=-1, metavar="[COLUMN]...")
 
 
 def vhost_option() -> click.Option:
-    """Return the option `-p`, for a command that applies it differently from its operation."""
+    """Return the `-p/--vhost` option, for a command that handles the virtual host itself."""
     return click.Option(
         _VHOST.names, default="/", show_default=True, metavar=_VHOST.metavar, help=_VHOST.help
     )

@@ -1,7 +1,7 @@
 """The cluster's nodes and totals, now and during the last 15 minutes.
 
 Each node records its own statistics, which are lost with it. So a node that serves the HTTP API
-regularly collects the statistics of all nodes, and keeps them in a `History`.
+regularly collects the statistics of all nodes, and keeps them in a `ClusterHistory`.
 """
 
 from __future__ import annotations
@@ -21,30 +21,31 @@ import trio
 
 from leveret.transport import NodeId
 
+from .access_rules import MONITORING, has_tag
 from .clients import list_clients
-from .cluster.node import addresses_of, status
-from .cluster_wide import ask_each
-from .controls import Asker, ControlError, Controls
+from .cluster.node import listener_addresses_of, status
+from .cluster_wide import call_all_nodes
+from .context import NodeContext
 from .exchanges import list_exchanges
-from .http_call import Call, not_found
+from .http_call import ApiCall, not_found
 from .operation import operation
-from .parts import NodeParts
-from .queue_pasts import Sample
-from .queues.listing import QUEUE_BYTES, list_queues
+from .queue_history import QueueSample
+from .queues.listing import MEMORY_PER_QUEUE_BYTES, list_queues
 from .queues.traffic import list_traffic
-from .rates import PAST_EVERY_MS, PAST_MAX, Past
-from .replies import GroupHere, NodeStatus
-from .rights import MONITORING, has_tag
-from .rows import Rows, Shown, one_of
-from .stats import AGES, DELIVERIES, MESSAGE_STATS, add_past, counted
+from .rates import HISTORY_INTERVAL_MS, HISTORY_SLOTS_MAX, NodeSample
+from .replies import LocalGroupStatus, NodeStatus
+from .rows import JsonObject, Rows, find_row
+from .stats import DELIVERY_STATS, HISTORY_PARAMETERS, MESSAGE_STATS, add_samples, stats_json
+from .table import OperationError, OperationTable, Principal
 
-TELL_WITHIN_S: Final = 1.5
-"""A node that has not told by then is shown as one that does not run."""
-PAST_S: Final = PAST_EVERY_MS * PAST_MAX // 1000
-LATE: Final = 2
-"""A time is asked for again so often: not all nodes tell of it at once."""
+RPC_TIMEOUT_S: Final = 1.5
+"""A node that doesn't reply within this time is shown as not running."""
+HISTORY_S: Final = HISTORY_INTERVAL_MS * HISTORY_SLOTS_MAX // 1000
+REFETCH_SLOTS: Final = 2
+"""The number of most recent time slots to fetch again on each poll, because some nodes report them
+late."""
 EXCHANGE_TYPES: Final = ("direct", "fanout", "headers", "topic")
-CHURN: Final = {
+CHURN_STATS: Final = {
     "channel_closed": ("channels_closed",),
     "channel_created": ("channels_opened",),
     "connection_closed": ("connections_closed",),
@@ -53,17 +54,20 @@ CHURN: Final = {
     "queue_declared": ("queues_declared",),
     "queue_deleted": ("queues_deleted",),
 }
-DISK: Final = {"io_sync_count": ("journal_syncs",), "msg_store_write_count": ("journal_records",)}
-CONNECTION_BYTES: Final = 21_000
-"""What one takes of memory with a channel: see the figures in the docs."""
-NOT_HERE: Final = (
+DISK_STATS: Final = {
+    "io_sync_count": ("journal_syncs",),
+    "msg_store_write_count": ("journal_records",),
+}
+MEMORY_PER_CONNECTION_BYTES: Final = 21_000
+"""The approximate memory use of a connection with one channel, in bytes."""
+RABBITMQ_ONLY_COUNTERS: Final = (
     *("io_seek_count", "io_seek_avg_time", "io_reopen_count", "io_read_avg_time"),
     *("io_write_avg_time", "io_sync_avg_time", "mnesia_ram_tx_count", "mnesia_disk_tx_count"),
     *("msg_store_read_count", "queue_index_read_count", "queue_index_write_count"),
     *("gc_bytes_reclaimed", "context_switches"),
 )
-"""Counters of what only RabbitMQ has, and some tools require; there, too, most are 0 now."""
-MEMORY: Final = (
+"""RabbitMQ counters that some tools require. Leveret always reports them as 0."""
+MEMORY_CATEGORIES: Final = (
     *("connection_readers", "connection_writers", "connection_channels", "connection_other"),
     *("queue_procs", "quorum_queue_procs", "stream_queue_procs", "plugins", "other_proc"),
     *("metrics", "mgmt_db", "mnesia", "other_ets", "binary", "msg_index", "code", "atom"),
@@ -73,73 +77,78 @@ MEMORY: Final = (
 )
 
 
-class NodeDescribed(msgspec.Struct, frozen=True, kw_only=True):
-    """A node's status, and what it has of its machine: nothing of a node of the first release."""
+class NodeDetails(msgspec.Struct, frozen=True, kw_only=True):
+    """A node's status and resource use. Nodes of the first release report only the status."""
 
     status: NodeStatus
     python: str = ""
     processors: int = 0
     descriptors: int = 0
-    """Open ones of its process; 0 where the system does not tell."""
+    """The process's open file descriptors, or 0 if unknown."""
     descriptors_max: int = 0
     tasks: int = 0
-    """Of its event loop."""
+    """The number of trio tasks."""
     queues_led: int = 0
     journal_bytes: int = 0
-    """The segments of its journal that are full."""
+    """The total size of the journal's sealed segments."""
     tasks_runnable: int = 0
     deaths: dict[str, int] = {}
-    """Messages that died in queues led there, by the reason."""
+    """The number of dead-lettered or dropped messages in the queues that this node leads, by
+    reason."""
     collections: int = 0
-    """Runs of Python's garbage collector."""
+    """The number of times that Python's garbage collector has run."""
     reads: int = 0
-    """Of its process since it started, with those of sockets; 0 where the system does not tell."""
+    """The number of read system calls since the process started, including those on sockets, or 0
+    if unknown."""
     writes: int = 0
     read_bytes: int = 0
-    """From disks; likewise `written_bytes`."""
+    """The number of bytes read from disk."""
     written_bytes: int = 0
 
 
-class PastSeen(NamedTuple):
-    """What all nodes that told did at one time, and how many these are."""
+class ClusterSample(NamedTuple):
+    """The statistics of all nodes for one time interval, summed.
 
-    nodes: int
-    past: Past
+    `node_count` is the number of nodes that are included in the sum.
+    """
+
+    node_count: int
+    total: NodeSample
 
 
 class Overview(msgspec.Struct, frozen=True, kw_only=True):
-    """The cluster as a whole; `silent` are the names of nodes that did not tell."""
+    """A summary of the cluster. `silent` names the nodes that didn't reply."""
 
     cluster: str
     asked: str
-    """The name of the node that answers."""
-    nodes: list[NodeDescribed]
+    """The name of the node that handled the request."""
+    nodes: list[NodeDetails]
     silent: list[str]
     vhosts: int
     exchanges: int
     queues: int
 
 
-@operation(right=MONITORING)
-async def overview(parts: NodeParts) -> Overview:
-    """Return what every node is and does, and how much there is in the cluster."""
+@operation(access=MONITORING)
+async def overview(context: NodeContext) -> Overview:
+    """Return the details of every node, and the cluster's object counts."""
 
-    async def as_before(node: NodeId) -> NodeDescribed:
-        told = await parts.admin.ask(node, status, within_s=TELL_WITHIN_S)
-        return NodeDescribed(status=told)
+    async def fallback(node: NodeId) -> NodeDetails:
+        reported = await context.rpc.call(node, status, timeout_s=RPC_TIMEOUT_S)
+        return NodeDetails(status=reported)
 
-    told, silent = await ask_each(
-        parts,
-        describe_here,
-        within_s=TELL_WITHIN_S,
-        as_before=as_before,
+    reported, silent = await call_all_nodes(
+        context,
+        describe_local_node,
+        timeout_s=RPC_TIMEOUT_S,
+        fallback=fallback,
     )
-    model = parts.catalog.model
+    model = context.catalog.model
     vhosts = [vhost.name for vhost in model.vhosts()]
     return Overview(
-        cluster=parts.identity.cluster,
-        asked=parts.identity.name,
-        nodes=[told[node] for node in sorted(told)],
+        cluster=context.identity.cluster,
+        asked=context.identity.name,
+        nodes=[reported[node] for node in sorted(reported)],
         silent=silent,
         vhosts=len(vhosts),
         exchanges=sum(len(model.exchanges(vhost)) for vhost in vhosts),
@@ -148,90 +157,94 @@ async def overview(parts: NodeParts) -> Overview:
 
 
 @operation(name="node history")
-async def history_here(parts: NodeParts, after: int = 0) -> list[Past]:
-    """Return what this node did lately."""
-    return [past for past in parts.rates.past if past.slot > after]
+async def get_local_history(context: NodeContext, after: int = 0) -> list[NodeSample]:
+    """Return this node's samples after the time slot `after`."""
+    return [sample for sample in context.rates.history if sample.slot > after]
 
 
-@operation(right=MONITORING)
-async def history(parts: NodeParts, after: int = 0) -> list[PastSeen]:
-    """Return what all nodes did lately."""
-    told, _silent = await ask_each(
-        parts,
-        history_here,
-        within_s=TELL_WITHIN_S,
+@operation(access=MONITORING)
+async def history(context: NodeContext, after: int = 0) -> list[ClusterSample]:
+    """Return the samples after the time slot `after`, summed over all nodes."""
+    reported, _silent = await call_all_nodes(
+        context,
+        get_local_history,
+        timeout_s=RPC_TIMEOUT_S,
         after=after,
     )
-    by_slot: dict[int, list[Past]] = {}
-    for node in told.values():
-        for past in node:
-            by_slot.setdefault(past.slot, []).append(past)
+    by_slot: dict[int, list[NodeSample]] = {}
+    for node in reported.values():
+        for sample in node:
+            by_slot.setdefault(sample.slot, []).append(sample)
     return [
-        PastSeen(len(pasts), Past(slot, *map(sum, list(zip(*pasts, strict=True))[1:])))
-        for slot, pasts in sorted(by_slot.items())
+        ClusterSample(
+            len(samples), NodeSample(slot, *map(sum, list(zip(*samples, strict=True))[1:]))
+        )
+        for slot, samples in sorted(by_slot.items())
     ]
 
 
-@operation(name="node describe", right=MONITORING)
-async def describe_here(parts: NodeParts) -> NodeDescribed:
-    """Return what this node is and does, and what it has of its machine."""
+@operation(name="node describe", access=MONITORING)
+async def describe_local_node(context: NodeContext) -> NodeDetails:
+    """Return this node's status and resource use."""
     tasks = trio.lowlevel.current_statistics()
-    model, groups = parts.catalog.model, parts.groups
-    led = [group.number for group in groups if group.number and group.is_leader]
-    return NodeDescribed(
-        status=await status(parts),
+    model, groups = context.catalog.model, context.groups
+    led = [group.group_id for group in groups if group.group_id and group.is_leader]
+    return NodeDetails(
+        status=await status(context),
         python=platform.python_version(),
         processors=os.cpu_count() or 1,
-        descriptors=_open_descriptors(),
+        descriptors=_count_open_descriptors(),
         descriptors_max=resource.getrlimit(resource.RLIMIT_NOFILE)[0],
         tasks=tasks.tasks_living,
         tasks_runnable=tasks.tasks_runnable,
-        deaths={str(why): count for why, count in parts.directory.deaths.items()},
-        queues_led=len(model.queues_at(parts.identity.node))
+        deaths={str(why): count for why, count in context.directory.dead_letter_counts.items()},
+        queues_led=len(model.local_queues(context.identity.node))
         + sum(len(model.queues_in_shard(group)) for group in led),
-        journal_bytes=sum(parts.journal.sealed.values()),
+        journal_bytes=sum(context.journal.sealed_segment_sizes.values()),
         collections=sum(generation["collections"] for generation in gc.get_stats()),
-        **_input_and_output(),
+        **_read_io_counters(),
     )
 
 
-def _input_and_output() -> dict[str, int]:
+def _read_io_counters() -> dict[str, int]:
     try:
         lines = Path("/proc/self/io").read_text().splitlines()
-    except OSError:  # another system, or not allowed in this container
+    except OSError:  # not Linux, or not allowed in this container
         return {}
-    told = dict(line.split(": ") for line in lines)
+    reported = dict(line.split(": ") for line in lines)
     names = {"reads": "syscr", "writes": "syscw", "read_bytes": "read_bytes"}
     names["written_bytes"] = "write_bytes"
-    return {name: int(told[of_system]) for name, of_system in names.items()}
+    return {name: int(reported[of_system]) for name, of_system in names.items()}
 
 
-def _open_descriptors() -> int:
+def _count_open_descriptors() -> int:
     try:
         return sum(1 for _ in Path("/proc/self/fd").iterdir())
-    except OSError:  # none is left to look with, or another system
+    except OSError:  # out of descriptors, or not Linux
         return 0
 
 
 @overview.route("GET /api/overview")
-async def show_overview(call: Call) -> Shown:
+async def show_overview(call: ApiCall) -> JsonObject:
     """Show the totals of your virtual hosts.
 
     If you have the tag `monitoring` or `administrator`, the totals cover the whole cluster.
     """
-    config = call.parts.config
-    shown: Shown = {
+    config = call.context.config
+    result: JsonObject = {
         "management_version": config.amqp.server_version,
         "rates_mode": "basic",
         "product_name": config.amqp.server_product,
         "product_version": config.amqp.server_version,
         "rabbitmq_version": config.amqp.server_version,
-        "cluster_name": call.parts.cluster_name,
-        "node": call.parts.identity.name,
+        "cluster_name": call.context.cluster_name,
+        "node": call.context.identity.name,
         "exchange_types": [
             {"name": name, "description": "", "enabled": True} for name in EXCHANGE_TYPES
         ],
-        "sample_retention_policies": {name: [PAST_S] for name in ("global", "basic", "detailed")},
+        "sample_retention_policies": {
+            name: [HISTORY_S] for name in ("global", "basic", "detailed")
+        },
         "disable_stats": False,
         "enable_queue_totals": False,
         "is_op_policy_updating_enabled": True,
@@ -240,101 +253,106 @@ async def show_overview(call: Call) -> Shown:
         "cluster_tags": {},
         "node_tags": {},
     }
-    if not has_tag(call.asker, "monitoring"):
-        return shown | await _own_totals(call)
-    seen = await call.ask(overview)
-    statuses = [node.status for node in seen.nodes]
+    if not has_tag(call.principal, "monitoring"):
+        return result | await _user_totals(call)
+    summary = await call.invoke(overview)
+    statuses = [node.status for node in summary.nodes]
     counters = [(status.totals, status.rates) for status in statuses]
-    here = next(node for node in seen.nodes if node.status.name == seen.asked)
-    return shown | {
+    here = next(node for node in summary.nodes if node.status.name == summary.asked)
+    return result | {
         "erlang_version": f"n/a (Python {here.python})",
         "erlang_full_version": f"n/a (Python {here.python})",
-        **await _with_past(
+        **await _stats_with_history(
             call,
-            counted(MESSAGE_STATS, counters),
+            stats_json(MESSAGE_STATS, counters),
             sum(status.messages_ready for status in statuses),
             sum(status.messages_unacked for status in statuses),
         ),
-        "churn_rates": counted(CHURN, counters),
+        "churn_rates": stats_json(CHURN_STATS, counters),
         "object_totals": {
             "channels": sum(status.channels for status in statuses),
             "connections": sum(status.connections for status in statuses),
             "consumers": sum(status.consumers for status in statuses),
-            "exchanges": seen.exchanges,
-            "queues": seen.queues,
+            "exchanges": summary.exchanges,
+            "queues": summary.queues,
         },
-        "listeners": [listener for node in seen.nodes for listener in listeners_of(node)],
-        "contexts": [context for node in seen.nodes for context in contexts_of(node)],
+        "listeners": [listener for node in summary.nodes for listener in listeners_of(node)],
+        "contexts": [context for node in summary.nodes for context in http_contexts_of(node)],
     }
 
 
-class History:
-    """The cluster's past on one node; `run` must do so."""
+class ClusterHistory:
+    """This node's copy of the cluster's statistics history, which `run` keeps up to date."""
 
-    def __init__(self, controls: Controls) -> None:
-        self._controls = controls
-        self._asker = Asker("", frozenset({"monitoring"}))
-        self._known: dict[int, PastSeen] = {}
+    def __init__(self, operations: OperationTable) -> None:
+        self._operations = operations
+        self._principal = Principal("", frozenset({"monitoring"}))
+        self._samples: dict[int, ClusterSample] = {}
 
     async def run(self) -> None:
-        """Look until cancelled."""
+        """Poll all nodes periodically, until cancelled."""
         while True:
-            with suppress(ControlError):  # the node stops
-                told = await self._controls.do(self._asker, history.name, {"after": self._after})
-                self._take(cast("list[PastSeen]", told))
-            await trio.sleep(PAST_EVERY_MS / 1000)
+            with suppress(OperationError):  # the node is stopping
+                reported = await self._operations.invoke(
+                    self._principal, history.name, {"after": self._fetch_after_slot}
+                )
+                self._merge(cast("list[ClusterSample]", reported))
+            await trio.sleep(HISTORY_INTERVAL_MS / 1000)
 
     @property
-    def _after(self) -> int:
-        return max(self._known, default=LATE) - LATE
+    def _fetch_after_slot(self) -> int:
+        return max(self._samples, default=REFETCH_SLOTS) - REFETCH_SLOTS
 
-    def _take(self, told: list[PastSeen]) -> None:
-        for seen in told:
-            slot = seen.past.slot
-            before = self._known.get(slot)
-            if before is None or before.nodes <= seen.nodes:
-                self._known[slot] = seen
-        for slot in sorted(self._known)[:-PAST_MAX]:
-            del self._known[slot]
+    def _merge(self, reported: list[ClusterSample]) -> None:
+        for summary in reported:
+            slot = summary.total.slot
+            before = self._samples.get(slot)
+            if before is None or before.node_count <= summary.node_count:
+                self._samples[slot] = summary
+        for slot in sorted(self._samples)[:-HISTORY_SLOTS_MAX]:
+            del self._samples[slot]
 
-    async def show(self, call: Call) -> Shown:
-        """Return columns, the oldest time first."""
-        self._take(await call.ask(history, after=self._after))
-        pasts = [self._known[slot] for slot in sorted(self._known)]
-        # Some nodes have not told of the last moment yet.
-        if len(pasts) > 1 and pasts[-1].nodes < pasts[-2].nodes:
-            pasts.pop()
-        columns = list(zip(*(seen.past for seen in pasts), strict=True)) or [()] * 6
+    async def to_json(self, call: ApiCall) -> JsonObject:
+        """Return the history as one list per statistic, oldest value first."""
+        self._merge(await call.invoke(history, after=self._fetch_after_slot))
+        samples = [self._samples[slot] for slot in sorted(self._samples)]
+        # Drop the last slot if some nodes haven't reported it yet.
+        if len(samples) > 1 and samples[-1].node_count < samples[-2].node_count:
+            samples.pop()
+        columns = list(zip(*(summary.total for summary in samples), strict=True)) or [()] * 6
         names = ("published", "delivered", "acknowledged", "ready", "unacknowledged")
         return {
-            "every_ms": PAST_EVERY_MS,
-            "times_ms": [slot * PAST_EVERY_MS for slot in columns[0]],
+            "every_ms": HISTORY_INTERVAL_MS,
+            "times_ms": [slot * HISTORY_INTERVAL_MS for slot in columns[0]],
             **dict(zip(names, columns[1:], strict=True)),
         }
 
 
 @history.route("GET /api/history")
-async def show_history(call: Call) -> Shown:
+async def show_history(call: ApiCall) -> JsonObject:
     """Show message statistics for the last 15 minutes.
 
     The field `times_ms` lists the timestamps. For each timestamp, there is one value in each of the
     lists `published`, `delivered`, `acknowledged`, `ready` and `unacknowledged`.
     """
-    return await call.kept(History).show(call)
+    return await call.app_state(ClusterHistory).to_json(call)
 
 
-async def _own_totals(call: Call) -> Shown:
-    """Return what there is in the virtual hosts of somebody who does not monitor."""
-    queues = (await call.ask(list_queues)).rows
-    traffic = await call.ask(list_traffic)
-    clients = (await call.ask(list_clients)).rows
+async def _user_totals(call: ApiCall) -> JsonObject:
+    """Return statistics for only the virtual hosts that the user can access.
+
+    This is the overview for users without the tag `monitoring`.
+    """
+    queues = (await call.invoke(list_queues)).rows
+    traffic = await call.invoke(list_traffic)
+    clients = (await call.invoke(list_clients)).rows
     ready = sum(queue.messages_ready or 0 for queue in queues)
     unacknowledged = sum(queue.messages_unacknowledged or 0 for queue in queues)
     growing = sum((queue.arriving or 0.0) - (queue.leaving or 0.0) for queue in queues)
-    exchanges = await call.ask(list_exchanges)
+    exchanges = await call.invoke(list_exchanges)
     return {
-        "message_stats": counted(
-            DELIVERIES, [(one.counts, Sample._make(one.rates)) for one in traffic]
+        "message_stats": stats_json(
+            DELIVERY_STATS, [(one.counts, QueueSample._make(one.rates)) for one in traffic]
         ),
         "queue_totals": _queue_totals(ready, unacknowledged, growing, 0.0),
         "object_totals": {
@@ -347,42 +365,50 @@ async def _own_totals(call: Call) -> Shown:
     }
 
 
-async def _with_past(call: Call, stats: Shown, ready: int, unacknowledged: int) -> Shown:
-    """Return the cluster's numbers with how they changed, and as they were if that is asked for."""
-    is_asked = not call.query.keys().isdisjoint(AGES)
-    after = 0 if is_asked else call.parts.directory.now_ms() // PAST_EVERY_MS - 4
-    pasts = [seen.past for seen in await call.ask(history, after=after)]
-    readies = [past.ready for past in pasts]
-    unacknowledgeds = [past.unacknowledged for past in pasts]
-    totals = _queue_totals(ready, unacknowledged, _growth(readies), _growth(unacknowledgeds))
-    if is_asked and pasts:
-        end = pasts[-1].slot
+async def _stats_with_history(
+    call: ApiCall, stats: JsonObject, ready: int, unacknowledged: int
+) -> JsonObject:
+    """Return the cluster's statistics with rates, and with samples if the query asks for them."""
+    is_asked = not call.query.keys().isdisjoint(HISTORY_PARAMETERS)
+    after = 0 if is_asked else call.context.directory.now_ms() // HISTORY_INTERVAL_MS - 4
+    samples = [summary.total for summary in await call.invoke(history, after=after)]
+    readies = [sample.ready for sample in samples]
+    unacknowledgeds = [sample.unacknowledged for sample in samples]
+    totals = _queue_totals(
+        ready, unacknowledged, _latest_rate(readies), _latest_rate(unacknowledgeds)
+    )
+    if is_asked and samples:
+        end = samples[-1].slot
         both = [sum(pair) for pair in zip(readies, unacknowledgeds, strict=True)]
         lengths = {"messages_ready": readies, "messages_unacknowledged": unacknowledgeds}
-        add_past(totals, call.query, "lengths", lengths | {"messages": both}, end=end)
+        add_samples(totals, call.query, "lengths", lengths | {"messages": both}, last_slot=end)
         counts = {
-            "publish": _counts(stats["publish"], [past.published for past in pasts]),
-            "deliver_get": _counts(stats["deliver_get"], [past.delivered for past in pasts]),
-            "ack": _counts(stats["ack"], [past.acknowledged for past in pasts]),
+            "publish": _reconstruct_counts(
+                stats["publish"], [sample.published for sample in samples]
+            ),
+            "deliver_get": _reconstruct_counts(
+                stats["deliver_get"], [sample.delivered for sample in samples]
+            ),
+            "ack": _reconstruct_counts(stats["ack"], [sample.acknowledged for sample in samples]),
         }
-        add_past(stats, call.query, "msg_rates", counts, end=end)
+        add_samples(stats, call.query, "msg_rates", counts, last_slot=end)
     return {"message_stats": stats, "queue_totals": totals}
 
 
-def _growth(numbers: Sequence[int]) -> float:
-    """Return how much a number grew a second between the last two looks."""
-    return (numbers[-1] - numbers[-2]) * 1000 / PAST_EVERY_MS if len(numbers) > 1 else 0.0
+def _latest_rate(samples: Sequence[int]) -> float:
+    """Return the change per second between the last two samples."""
+    return (samples[-1] - samples[-2]) * 1000 / HISTORY_INTERVAL_MS if len(samples) > 1 else 0.0
 
 
-def _counts(now: int, rates: Sequence[float]) -> list[int]:
-    """Return what a counter was, from what it is and how it grew."""
-    grown = accumulate(rate * PAST_EVERY_MS / 1000 for rate in reversed(rates[1:]))
-    return [max(round(now - one), 0) for one in (0.0, *grown)][::-1]
+def _reconstruct_counts(current_count: int, rates: Sequence[float]) -> list[int]:
+    """Compute a counter's past values from its current value and its past rates."""
+    grown = accumulate(rate * HISTORY_INTERVAL_MS / 1000 for rate in reversed(rates[1:]))
+    return [max(round(current_count - one), 0) for one in (0.0, *grown)][::-1]
 
 
 def _queue_totals(
     ready: int, unacknowledged: int, ready_rate: float, unacknowledged_rate: float
-) -> Shown:
+) -> JsonObject:
     return {
         "messages": ready + unacknowledged,
         "messages_details": {"rate": ready_rate + unacknowledged_rate},
@@ -394,39 +420,44 @@ def _queue_totals(
 
 
 @overview.route("GET /api/nodes")
-async def show_nodes(_: Call, reply: Overview) -> object:
+async def show_nodes(_: ApiCall, reply: Overview) -> object:
     """List the nodes of the cluster."""
-    return Rows(_nodes(reply))
+    return Rows(_all_nodes_json(reply))
 
 
 @overview.route("GET /api/nodes/{name}")
-async def show_node(_: Call, reply: Overview, name: str) -> Shown:
+async def show_node(_: ApiCall, reply: Overview, name: str) -> JsonObject:
     """Show a node."""
-    return one_of(_nodes(reply), name)
+    return find_row(_all_nodes_json(reply), name)
 
 
 @overview.route("GET /api/nodes/{name}/memory")
-async def show_memory(_: Call, reply: Overview, name: str) -> Shown:
+async def show_memory(_: ApiCall, reply: Overview, name: str) -> JsonObject:
     """Show what a node uses its memory for. All values except the total are estimates."""
-    return {"memory": _memory(reply, name)}
+    return {"memory": _memory_breakdown(reply, name)}
 
 
 @overview.route("GET /api/nodes/{name}/memory/relative")
-async def show_memory_shares(_: Call, reply: Overview, name: str) -> Shown:
+async def show_memory_shares(_: ApiCall, reply: Overview, name: str) -> JsonObject:
     """Show what a node uses its memory for, in percent."""
-    memory = _memory(reply, name)
+    memory = _memory_breakdown(reply, name)
     total = memory["total"]["rss"] or 1
-    return {"memory": {"total": 100, **{part: memory[part] * 100 // total for part in MEMORY}}}
+    return {
+        "memory": {
+            "total": 100,
+            **{part: memory[part] * 100 // total for part in MEMORY_CATEGORIES},
+        }
+    }
 
 
-def _memory(seen: Overview, name: str) -> Shown:
-    for node in seen.nodes:
+def _memory_breakdown(summary: Overview, name: str) -> JsonObject:
+    for node in summary.nodes:
         if node.status.name == name:
             used = node.status.memory_bytes or 0
-            of_connections = min(node.status.connections * CONNECTION_BYTES, used)
-            of_queues = min(node.queues_led * QUEUE_BYTES, used - of_connections)
+            of_connections = min(node.status.connections * MEMORY_PER_CONNECTION_BYTES, used)
+            of_queues = min(node.queues_led * MEMORY_PER_QUEUE_BYTES, used - of_connections)
             return {
-                **dict.fromkeys(MEMORY, 0),
+                **dict.fromkeys(MEMORY_CATEGORIES, 0),
                 "connection_other": of_connections,
                 "queue_procs": of_queues,
                 "other_system": used - of_connections - of_queues,
@@ -436,15 +467,15 @@ def _memory(seen: Overview, name: str) -> Shown:
     raise not_found()
 
 
-def _nodes(seen: Overview) -> list[Shown]:
-    nodes = [_node(node) for node in seen.nodes]
-    # Strict clients want the same fields of a node that is down.
+def _all_nodes_json(cluster: Overview) -> list[JsonObject]:
+    nodes = [_node_json(node) for node in cluster.nodes]
+    # Strict clients expect the same fields for a node that is down.
     nothing = {name: type(value)() for name, value in nodes[0].items()}
-    nodes += [{**nothing, "name": name, "type": "disc"} for name in seen.silent]
+    nodes += [{**nothing, "name": name, "type": "disc"} for name in cluster.silent]
     return sorted(nodes, key=lambda node: str(node["name"]))
 
 
-def _node(node: NodeDescribed) -> Shown:
+def _node_json(node: NodeDetails) -> JsonObject:
     status = node.status
     return {
         "name": status.name,
@@ -477,31 +508,31 @@ def _node(node: NodeDescribed) -> Shown:
             {"name": name, "description": "", "enabled": True}
             for name in ("PLAIN", "AMQPLAIN", "EXTERNAL")
         ],
-        **counted(CHURN, [(status.totals, status.rates)]),
-        **counted(DISK, [(status.totals, status.rates)]),
+        **stats_json(CHURN_STATS, [(status.totals, status.rates)]),
+        **stats_json(DISK_STATS, [(status.totals, status.rates)]),
         "io_read_count": node.reads,
         "io_read_bytes": node.read_bytes,
         "io_write_count": node.writes,
         "io_write_bytes": node.written_bytes,
         "gc_num": node.collections,
-        **dict.fromkeys(NOT_HERE, 0),
-        **{f"{name}_details": {"rate": 0.0} for name in NOT_HERE},
+        **dict.fromkeys(RABBITMQ_ONLY_COUNTERS, 0),
+        **{f"{name}_details": {"rate": 0.0} for name in RABBITMQ_ONLY_COUNTERS},
         "cluster_links": [],
         "log_files": [],
         "config_files": [],
         "applications": [
             {"name": "leveret", "description": "Leveret", "version": status.version},
         ],
-        "contexts": contexts_of(node),
-        "raft": [_group(group) for group in status.groups],
+        "contexts": http_contexts_of(node),
+        "raft": [_group_json(group) for group in status.groups],
         "copies_wait": status.copies_wait,
         "disk_slow": status.is_disk_slow,
         "relayed": status.relayed,
     }
 
 
-def _group(group: GroupHere) -> Shown:
-    """Return one Raft group as the node sees it; ours."""
+def _group_json(group: LocalGroupStatus) -> JsonObject:
+    """Return a Raft group's state on this node as JSON. This is an extension to RabbitMQ's API."""
     return {
         "group": group.group,
         "role": group.role,
@@ -514,8 +545,8 @@ def _group(group: GroupHere) -> Shown:
     }
 
 
-def listeners_of(node: NodeDescribed) -> list[Shown]:
-    """Return where a node listens for clients."""
+def listeners_of(node: NodeDetails) -> list[JsonObject]:
+    """Return a node's listeners, in RabbitMQ's format."""
     return [
         {
             "node": node.status.name,
@@ -525,12 +556,12 @@ def listeners_of(node: NodeDescribed) -> list[Shown]:
             "tls": protocol.endswith("/ssl") or protocol == "https",
             "socket_opts": {},
         }
-        for protocol, address in addresses_of(node.status)
+        for protocol, address in listener_addresses_of(node.status)
     ]
 
 
-def contexts_of(node: NodeDescribed) -> list[Shown]:
-    """Return where a node serves HTTP."""
+def http_contexts_of(node: NodeDetails) -> list[JsonObject]:
+    """Return a node's HTTP listeners, in the format of RabbitMQ's `contexts` field."""
     return [
         {
             "node": node.status.name,

@@ -1,4 +1,4 @@
-"""Policies and operator policies: what is set for queues and exchanges by their names."""
+"""Operations for policies and operator policies, which configure queues and exchanges."""
 
 from __future__ import annotations
 
@@ -8,34 +8,36 @@ from typing import Annotated, Any, Final, cast, get_args
 import msgspec
 
 from leveret.broker.patterns import Pattern
-from leveret.broker.policies.checks import (
+from leveret.broker.policies.validation import (
     PolicyRefused,
     check_policy,
-    read_definition,
-    write_definition,
+    encode_definition,
+    parse_definition,
 )
 from leveret.catalog.commands import ClearPolicy, SetPolicy
-from leveret.catalog.model import ApplyTo, Exchange, Model, Policy, Queue
+from leveret.catalog.model import ApplyTo, CatalogModel, Exchange, Policy, Queue
 
-from .changes import Outcome, change, fresh_with
-from .controls import ControlError
-from .operation import JsonObject, Option, VirtualHost, Where, operation
-from .parts import NodeParts
-from .rights import IN_VHOSTS, OnPolicies
-from .rows import shaped
+from .access_rules import VHOST_CONTENTS_ACCESS, PolicyAccess
+from .catalog_access import ChangeOutcome, change_catalog, read_catalog_requiring
+from .context import NodeContext
+from .operation import JsonObjectText, Option, VhostArgument, VhostFilter, operation
+from .rows import map_cooperatively
+from .table import OperationError
 
 SUBJECT: Final = "Policies and processors"
-HARD_NAMES_MAX: Final = 100
-"""Names for which a new policy's pattern may be given up: all nodes try all at once, and each such
-name takes milliseconds."""
+SLOW_MATCHES_MAX: Final = 100
+"""A pattern is refused if matching it times out for this many names.
+
+Each slow match takes milliseconds, and setting a policy makes every node match all names at
+once."""
 
 
-PREVIEWED_MAX: Final = 20
-"""Names of what a policy would match."""
+PREVIEW_NAMES_MAX: Final = 20
+"""The maximum number of matching names to show in a policy preview."""
 
 
-class PolicySeen(msgspec.Struct, frozen=True, kw_only=True, rename={"apply_to": "apply-to"}):
-    """A policy; the names of the fields are rabbitmqctl's columns."""
+class PolicyInfo(msgspec.Struct, frozen=True, kw_only=True, rename={"apply_to": "apply-to"}):
+    """A policy. The fields are named after rabbitmqctl's columns."""
 
     vhost: str
     name: str
@@ -45,10 +47,11 @@ class PolicySeen(msgspec.Struct, frozen=True, kw_only=True, rename={"apply_to": 
     priority: int
 
 
-class PolicyReach(msgspec.Struct, frozen=True, kw_only=True):
-    """For what a policy would be in force, and where another one would go before it.
+class PolicyPreview(msgspec.Struct, frozen=True, kw_only=True):
+    """How many queues and exchanges a policy would apply to.
 
-    `names` are the first of both; queues and exchanges may be called the same.
+    `others` counts the objects for which another policy would win. `names` lists the first matching
+    names; a queue and an exchange may share one.
     """
 
     queues: int
@@ -57,27 +60,28 @@ class PolicyReach(msgspec.Struct, frozen=True, kw_only=True):
     names: list[str]
 
 
-def _check_effort(model: Model, vhost: str, text: str) -> None:
-    """Accept or refuse a policy's pattern by the names that it will be looked for in.
+def _check_pattern_cost(model: CatalogModel, vhost: str, pattern_text: str) -> None:
+    """Refuse a policy's pattern if it is too slow to match against the existing names.
 
     Raises:
-        ControlError: the search has to be given up for too many of them.
+        OperationError: matching times out for too many names.
     """
-    pattern = Pattern(text)
+    pattern = Pattern(pattern_text)
     names = chain(
         (queue.name for queue in model.queues(vhost)),
         (exchange.name for exchange in model.exchanges(vhost)),
     )
-    hard = list(islice(filter(pattern.gives_up, names), HARD_NAMES_MAX))
-    if len(hard) == HARD_NAMES_MAX:
-        raise ControlError(
+    hard = list(islice(filter(pattern.exceeds_step_limit, names), SLOW_MATCHES_MAX))
+    if len(hard) == SLOW_MATCHES_MAX:
+        raise OperationError(
             "refused",
-            f"the pattern {text!r} takes too long to match against names such as {hard[0]!r}",
+            f"the pattern {pattern_text!r} takes too long to match against names such as "
+            f"{hard[0]!r}",
             remedy=("avoid nested repetitions such as (a+)+"),
         )
 
 
-def _wanted(
+def _make_set_policy_command(
     vhost: str,
     name: str,
     pattern: str,
@@ -91,31 +95,31 @@ def _wanted(
     return SetPolicy(vhost, is_operator, name, pattern, kind, priority, definition.encode())
 
 
-def _checked(parts: NodeParts, wanted: SetPolicy) -> SetPolicy:
-    """Return the command that sets a policy, with its definition as it is stored.
+def _validate_policy(context: NodeContext, command: SetPolicy) -> SetPolicy:
+    """Validate a `SetPolicy` command, and normalize its definition for storage.
 
     Raises:
-        ControlError: it says something that it may not.
+        OperationError: the policy is invalid.
     """
     try:
-        definition = read_definition(wanted.definition.decode())
+        definition = parse_definition(command.definition.decode())
         check_policy(
-            pattern=wanted.pattern,
-            apply_to=wanted.apply_to,
+            pattern=command.pattern,
+            apply_to=command.apply_to,
             definition=definition,
-            is_operator=wanted.is_operator,
+            is_operator=command.is_operator,
         )
     except PolicyRefused as error:
-        raise ControlError(
+        raise OperationError(
             "refused", str(error).rstrip("\n"), remedy="nothing was changed"
         ) from None
-    _check_effort(parts.catalog.model, wanted.vhost, wanted.pattern)
-    return msgspec.structs.replace(wanted, definition=write_definition(definition))
+    _check_pattern_cost(context.catalog.model, command.vhost, command.pattern)
+    return msgspec.structs.replace(command, definition=encode_definition(definition))
 
 
-@operation(right=OnPolicies("policymaker"), http="GET /api/policy-matches/{vhost}")
+@operation(access=PolicyAccess("policymaker"), http="GET /api/policy-matches/{vhost}")
 async def preview_policy(
-    parts: NodeParts,
+    context: NodeContext,
     vhost: str,
     pattern: str,
     definition: str,
@@ -124,46 +128,48 @@ async def preview_policy(
     priority: int = 0,
     *,
     is_operator: bool = False,
-) -> PolicyReach:
+) -> PolicyPreview:
     """Preview which queues and exchanges a policy would apply to. The policy isn't set."""
-    model = await fresh_with(parts, vhost=vhost)
-    given = _wanted(vhost, name, pattern, definition, apply_to, priority, is_operator=is_operator)
-    wanted = _checked(parts, given)
+    model = await read_catalog_requiring(context, vhost=vhost)
+    given = _make_set_policy_command(
+        vhost, name, pattern, definition, apply_to, priority, is_operator=is_operator
+    )
+    wanted = _validate_policy(context, given)
     policy = Policy(**{field: getattr(wanted, field) for field in Policy.__struct_fields__})
-    in_force = parts.directory.policies.with_set(policy)
+    effective_policy = context.directory.policies.preview_policy(policy)
 
-    def found(entity: Queue | Exchange) -> tuple[str, Policy | None]:
-        return entity.name, in_force(entity)
+    def name_and_policy(entity: Queue | Exchange) -> tuple[str, Policy | None]:
+        return entity.name, effective_policy(entity)
 
-    queues = await shaped(model.queues(vhost), found)
-    exchanges = await shaped(model.exchanges(vhost), found)
+    queues = await map_cooperatively(model.queues(vhost), name_and_policy)
+    exchanges = await map_cooperatively(model.exchanges(vhost), name_and_policy)
     names = sorted({known for known, by in (*queues, *exchanges) if by == policy})
-    return PolicyReach(
+    return PolicyPreview(
         queues=sum(by == policy for _, by in queues),
         exchanges=sum(by == policy for _, by in exchanges),
         others=sum(by not in (None, policy) for _, by in (*queues, *exchanges)),
-        names=names[:PREVIEWED_MAX],
+        names=names[:PREVIEW_NAMES_MAX],
     )
 
 
 @operation(
-    right=OnPolicies("policymaker"),
+    access=PolicyAccess("policymaker"),
     http="PUT /api/policies/{vhost}/{name}",
-    said='policy "{name}" was set',
+    success_message='policy "{name}" was set',
 )
 async def set_policy(
-    parts: NodeParts,
-    vhost: VirtualHost,
+    context: NodeContext,
+    vhost: VhostArgument,
     name: str,
     pattern: str,
-    definition: JsonObject,
+    definition: JsonObjectText,
     apply_to: Annotated[
         str, Option("What the policy applies to.", choices=get_args(ApplyTo))
     ] = "all",
     priority: Annotated[int, Option("If several policies match, the highest priority wins.")] = 0,
     *,
     is_operator: bool = False,
-) -> Outcome:
+) -> ChangeOutcome:
     """Set a policy for the queues and exchanges whose names match a pattern.
 
     PATTERN is a regular expression. It matches anywhere in a name, unless it contains ^ and $.
@@ -175,15 +181,17 @@ async def set_policy(
       leveret ctl set_policy limits '^orders' '{"max-length":100000}' --apply-to queues
       leveret ctl set_policy -p shop --priority 7 dead '.*' '{"dead-letter-exchange":"dlx"}'
     """
-    wanted = _wanted(vhost, name, pattern, definition, apply_to, priority, is_operator=is_operator)
-    done = await change(parts, _checked(parts, wanted))
+    wanted = _make_set_policy_command(
+        vhost, name, pattern, definition, apply_to, priority, is_operator=is_operator
+    )
+    done = await change_catalog(context, _validate_policy(context, wanted))
     assert done.outcome in ("created", "exists", "changed")
-    return Outcome(outcome=done.outcome)
+    return ChangeOutcome(outcome=done.outcome)
 
 
-set_policy.also(
+set_policy.variant(
     "set_operator_policy",
-    said='operator policy "{name}" was set',
+    success_message='operator policy "{name}" was set',
     text="""Set an operator policy, whose limits apply even if an ordinary policy allows more.
 
     An operator policy applies in addition to the normal one, and the smaller number wins. It
@@ -199,13 +207,13 @@ set_policy.also(
 
 
 @operation(
-    right=OnPolicies("policymaker"),
+    access=PolicyAccess("policymaker"),
     http="DELETE /api/policies/{vhost}/{name}",
-    said='policy "{name}" is deleted',
+    success_message='policy "{name}" is deleted',
 )
 async def clear_policy(
-    parts: NodeParts, vhost: VirtualHost, name: str, *, is_operator: bool = False
-) -> Outcome:
+    context: NodeContext, vhost: VhostArgument, name: str, *, is_operator: bool = False
+) -> ChangeOutcome:
     """Delete the policy NAME.
 
     The next policy that matches applies instead.
@@ -213,23 +221,23 @@ async def clear_policy(
     Examples:
       leveret ctl clear_policy -p shop dead
     """
-    await fresh_with(parts, vhost=vhost)
-    done = await change(parts, ClearPolicy(vhost, is_operator, name))
+    await read_catalog_requiring(context, vhost=vhost)
+    done = await change_catalog(context, ClearPolicy(vhost, is_operator, name))
     if done.outcome == "absent":
         kind, verb = "policy", "list_policies"
         if is_operator:
             kind, verb = "operator policy", "list_operator_policies"
-        raise ControlError(
+        raise OperationError(
             "not_found",
             f'{kind} "{name}" does not exist in virtual host "{vhost}"',
             remedy=f"see `leveret ctl {verb} -p {vhost}`",
         )
-    return Outcome(outcome="deleted")
+    return ChangeOutcome(outcome="deleted")
 
 
-clear_policy.also(
+clear_policy.variant(
     "clear_operator_policy",
-    said='operator policy "{name}" is deleted',
+    success_message='operator policy "{name}" is deleted',
     text="""Delete the operator policy NAME.
 
     Examples:
@@ -241,7 +249,7 @@ clear_policy.also(
 
 
 @operation(
-    right=IN_VHOSTS,
+    access=VHOST_CONTENTS_ACCESS,
     http=(
         "GET /api/policies",
         "GET /api/policies/{vhost}",
@@ -250,15 +258,15 @@ clear_policy.also(
     columns=("vhost", "name", "pattern", "apply-to", "definition", "priority"),
 )
 async def list_policies(
-    parts: NodeParts, vhost: Where = None, *, is_operator: bool = False
-) -> list[PolicySeen]:
+    context: NodeContext, vhost: VhostFilter = None, *, is_operator: bool = False
+) -> list[PolicyInfo]:
     """List policies, the highest priority first.
 
     Examples:
       leveret ctl list_policies
       leveret ctl list_policies -p shop --json
     """
-    model = await fresh_with(parts, vhost=vhost)
+    model = await read_catalog_requiring(context, vhost=vhost)
     vhosts = [one.name for one in model.vhosts() if vhost in {None, one.name}]
     policies = [
         policy
@@ -267,10 +275,10 @@ async def list_policies(
         if policy.is_operator == is_operator
     ]
     policies.sort(key=lambda policy: (policy.vhost, -policy.priority, policy.name))
-    return [_seen(policy) for policy in policies]
+    return [_policy_info(policy) for policy in policies]
 
 
-list_policies.also(
+list_policies.variant(
     "list_operator_policies",
     text="""List operator policies, the highest priority first.
 
@@ -286,8 +294,8 @@ list_policies.also(
 )
 
 
-def _seen(policy: Policy) -> PolicySeen:
-    return PolicySeen(
+def _policy_info(policy: Policy) -> PolicyInfo:
+    return PolicyInfo(
         vhost=policy.vhost,
         name=policy.name,
         pattern=policy.pattern,

@@ -1,6 +1,6 @@
-"""Processors: what takes from a queue, does one thing with each message, and publishes on.
+"""Operations for processors, which consume messages, transform them and republish them.
 
-What knows their definitions is loaded when somebody asks for it: see `leveret.processors`.
+`leveret.processors` is imported lazily, only when an operation needs it.
 """
 
 from __future__ import annotations
@@ -10,26 +10,26 @@ from typing import Any, Final
 import msgspec
 
 from leveret.catalog.commands import ClearParameter
-from leveret.catalog.model import NO_LIMIT, Model, Parameter
-from leveret.node.definitions.policies import processor_command
-from leveret.processors import COMPONENT
+from leveret.catalog.model import NO_LIMIT, CatalogModel, Parameter
+from leveret.node.definitions.policies import make_processor_command
+from leveret.processors import PARAMETER_COMPONENT
 
-from .changes import Outcome, change, fresh_with
-from .cluster_wide import ask_each
-from .controls import ControlError
-from .http_call import Call, bad_request, not_found
-from .operation import Terminal, VirtualHost, Where, operation
-from .parts import NodeParts
-from .replies import Listed
-from .rights import InVirtualHosts
-from .rows import Rows, Shown, one_of
+from .access_rules import VhostAccess
+from .catalog_access import ChangeOutcome, change_catalog, read_catalog_requiring
+from .cluster_wide import call_all_nodes
+from .context import NodeContext
+from .http_call import ApiCall, bad_request, not_found
+from .operation import CommandTarget, VhostArgument, VhostFilter, operation
+from .replies import ClusterListing
+from .rows import JsonObject, Rows, find_row
+from .table import OperationError
 
 SUBJECT: Final = "Policies and processors"
-TELL_WITHIN_S: Final = 3.0
+RPC_TIMEOUT_S: Final = 3.0
 
 
-class Progress(msgspec.Struct, frozen=True, kw_only=True):
-    """What a processor has done on the node that runs it, since it runs there."""
+class ProcessorProgress(msgspec.Struct, frozen=True, kw_only=True):
+    """A processor's counters since it started on its current node."""
 
     vhost: str
     name: str
@@ -38,12 +38,12 @@ class Progress(msgspec.Struct, frozen=True, kw_only=True):
     published: int
     failed: int
     waits_for: str | None = None
-    """What keeps it from going on; None: nothing."""
+    """Why the processor is blocked, or None if it isn't."""
     last_error: str = ""
 
 
-class ProcessorSeen(msgspec.Struct, frozen=True, kw_only=True):
-    """A processor, and what it does; without a node it runs nowhere now."""
+class ProcessorInfo(msgspec.Struct, frozen=True, kw_only=True):
+    """A processor's definition and state. `node` is None if it isn't running anywhere."""
 
     vhost: str
     name: str
@@ -58,10 +58,10 @@ class ProcessorSeen(msgspec.Struct, frozen=True, kw_only=True):
     definition: dict[str, Any]
 
 
-@operation(right=InVirtualHosts("policymaker"), said='processor "{name}" was set')
+@operation(access=VhostAccess("policymaker"), success_message='processor "{name}" was set')
 async def set_processor(
-    parts: NodeParts, vhost: VirtualHost, name: str, definition: str
-) -> Outcome:
+    context: NodeContext, vhost: VhostArgument, name: str, definition: str
+) -> ChangeOutcome:
     """Create or replace the processor NAME.
 
     A processor takes messages from a queue, changes them, and publishes the results.
@@ -73,37 +73,37 @@ async def set_processor(
       leveret ctl set_processor -p shop short '{"type":"transform","src-queue":"orders",
         "body":"{id: body.order.id, total: body.total}","dest-queue":"totals"}'
     """
-    await fresh_with(parts, vhost=vhost)
+    await read_catalog_requiring(context, vhost=vhost)
     try:
-        command = processor_command(vhost, name, definition)
+        command = make_processor_command(vhost, name, definition)
     except ValueError as error:
-        raise ControlError("refused", str(error), remedy="nothing was changed") from None
-    _check_host(parts, command.value)
-    done = await change(parts, command)
+        raise OperationError("refused", str(error), remedy="nothing was changed") from None
+    _check_web_host(context, command.value)
+    done = await change_catalog(context, command)
     assert done.outcome in ("created", "exists", "changed")
-    return Outcome(outcome=done.outcome)
+    return ChangeOutcome(outcome=done.outcome)
 
 
-def _check_host(parts: NodeParts, value: bytes) -> None:
-    """Accept or refuse a processor by the host that it calls, if it calls any.
+def _check_web_host(context: NodeContext, encoded_definition: bytes) -> None:
+    """Check that a web processor's host is allowed.
 
     Raises:
-        ControlError: this node may not call that.
+        OperationError: the host isn't in this node's `processors.web_hosts`.
     """
-    from leveret.processors.allowed_hosts import HostRefused, check_name  # noqa: PLC0415
-    from leveret.processors.definition import Web, split_url, stored_definition  # noqa: PLC0415
+    from leveret.processors.allowed_hosts import HostRefused, check_host_allowed  # noqa: PLC0415
+    from leveret.processors.definition import WebDefinition, decode_stored_definition, split_url  # noqa: PLC0415
 
-    definition = stored_definition(value)
-    if isinstance(definition, Web):
+    definition = decode_stored_definition(encoded_definition)
+    if isinstance(definition, WebDefinition):
         url = split_url(definition.url)
         try:
-            check_name(url.host, url.port, parts.config.processors.web_hosts)
+            check_host_allowed(url.host, url.port, context.config.processors.web_hosts)
         except HostRefused as error:
-            raise ControlError("refused", str(error), remedy="nothing was changed") from None
+            raise OperationError("refused", str(error), remedy="nothing was changed") from None
 
 
-@operation(right=InVirtualHosts("policymaker"), said='processor "{name}" is deleted')
-async def clear_processor(parts: NodeParts, vhost: VirtualHost, name: str) -> Outcome:
+@operation(access=VhostAccess("policymaker"), success_message='processor "{name}" is deleted')
+async def clear_processor(context: NodeContext, vhost: VhostArgument, name: str) -> ChangeOutcome:
     """Delete the processor NAME.
 
     Messages that it has not processed yet stay in their queue. If it takes from an exchange,
@@ -112,91 +112,102 @@ async def clear_processor(parts: NodeParts, vhost: VirtualHost, name: str) -> Ou
     Examples:
       leveret ctl clear_processor -p shop short
     """
-    await fresh_with(parts, vhost=vhost)
-    done = await change(parts, ClearParameter(vhost, COMPONENT, name))
+    await read_catalog_requiring(context, vhost=vhost)
+    done = await change_catalog(context, ClearParameter(vhost, PARAMETER_COMPONENT, name))
     if done.outcome == "absent":
-        raise ControlError(
+        raise OperationError(
             "not_found",
             f'processor "{name}" does not exist in virtual host "{vhost}"',
             remedy=f"see `leveret ctl list_processors -p {vhost}`",
         )
-    return Outcome(outcome="deleted")
+    return ChangeOutcome(outcome="deleted")
 
 
 @operation(
-    right=InVirtualHosts("policymaker"),
+    access=VhostAccess("policymaker"),
     http=("GET /api/processors", "GET /api/processors/{vhost}"),
 )
-async def list_processors(parts: NodeParts, vhost: Where = None) -> Listed[ProcessorSeen]:
+async def list_processors(
+    context: NodeContext, vhost: VhostFilter = None
+) -> ClusterListing[ProcessorInfo]:
     """List processors, with their statistics and the node that runs each one.
 
     Examples:
       leveret ctl list_processors
       leveret ctl list_processors -p shop --json
     """
-    model = await fresh_with(parts, vhost=vhost)
+    model = await read_catalog_requiring(context, vhost=vhost)
     parameters = [
         one
         for one in model.parameters()
-        if one.component == COMPONENT and vhost in {None, one.vhost}
+        if one.component == PARAMETER_COMPONENT and vhost in {None, one.vhost}
     ]
     if not parameters:
-        return Listed(rows=[], silent=[])
-    told, silent = await ask_each(parts, list_processors_here, within_s=TELL_WITHIN_S)
-    progress = {(one.vhost, one.name): one for rows in told.values() for one in rows}
+        return ClusterListing(rows=[], silent=[])
+    replies, silent = await call_all_nodes(context, list_local_processors, timeout_s=RPC_TIMEOUT_S)
+    progress = {(one.vhost, one.name): one for rows in replies.values() for one in rows}
     parameters.sort(key=lambda one: (one.vhost, one.name))
-    return Listed(
-        rows=[_seen(model, one, progress.get((one.vhost, one.name))) for one in parameters],
+    return ClusterListing(
+        rows=[
+            _processor_info(model, one, progress.get((one.vhost, one.name))) for one in parameters
+        ],
         silent=silent,
     )
 
 
 @list_processors.command()
-def _print_processors(target: Terminal, reply: Listed[ProcessorSeen]) -> None:
+def _print_processors(target: CommandTarget, reply: ClusterListing[ProcessorInfo]) -> None:
     columns = ("vhost", "name", "type", "source", "state", "node", "processed", "failed")
     more = ("published", "last_error", "definition") if target.as_json else ()
-    target.show(reply.rows, columns + more)
-    target.warn_of(reply.silent, "the list lacks the statistics of some message processors")
+    target.print_table(reply.rows, columns + more)
+    target.warn_unresponsive(
+        reply.silent, "the list lacks the statistics of some message processors"
+    )
 
 
 @operation(name="node list_processors")
-async def list_processors_here(parts: NodeParts) -> list[Progress]:
-    """Return what the processors on this node have done."""
+async def list_local_processors(context: NodeContext) -> list[ProcessorProgress]:
+    """Return the counters of the processors that run on this node."""
     return [
-        Progress(
+        ProcessorProgress(
             vhost=vhost,
             name=name,
-            node=parts.identity.name,
-            processed=running.tally.processed,
-            published=running.tally.published,
-            failed=running.tally.failed,
-            waits_for=running.tally.waits_for,
-            last_error=running.tally.last_error,
+            node=context.identity.name,
+            processed=running.stats.processed,
+            published=running.stats.published,
+            failed=running.stats.failed,
+            waits_for=running.stats.waits_for,
+            last_error=running.stats.last_error,
         )
-        for (vhost, name), running in parts.processors.running.items()
+        for (vhost, name), running in context.processors.running.items()
     ]
 
 
-def _seen(model: Model, parameter: Parameter, progress: Progress | None) -> ProcessorSeen:
-    from leveret.processors.definition import (  # noqa: PLC0415 - see the module
-        source_queue,
-        stored_definition,
-        unbindable,
-        unfit,
+def _processor_info(
+    model: CatalogModel, parameter: Parameter, progress: ProcessorProgress | None
+) -> ProcessorInfo:
+    from leveret.processors.definition import (  # noqa: PLC0415 - imported lazily
+        decode_stored_definition,
+        source_binding_problem,
+        source_queue_name,
+        source_queue_problem,
     )
 
     plain = msgspec.json.decode(parameter.value, type=dict[str, Any])
     state = "starting"
     try:
-        definition = stored_definition(parameter.value)
+        definition = decode_stored_definition(parameter.value)
     except ValueError as error:
         source, state = "", f"cannot start: its definition is invalid: {error}"
     else:
-        source, name = source_queue(parameter.name, definition), definition.src_exchange
+        source, name = source_queue_name(parameter.name, definition), definition.src_exchange
         exchange = None if name is None else model.exchange(parameter.vhost, name)
         if name is not None and exchange is None:
             state = f"waits: there is no exchange {name!r}"
-        elif exchange is not None and (reason := unbindable(exchange, definition)) is not None:
+        elif (
+            exchange is not None
+            and (reason := source_binding_problem(exchange, definition)) is not None
+        ):
             state = f"waits: {reason}"
         elif (queue := model.queue(parameter.vhost, source)) is None:
             state = f"waits: there is no queue {source!r}"
@@ -205,9 +216,9 @@ def _seen(model: Model, parameter: Parameter, progress: Progress | None) -> Proc
                 NO_LIMIT != vhost.queues_max <= len(model.queues(parameter.vhost))
             ):
                 state += f"; the virtual host has reached its queue limit ({vhost.queues_max})"
-        elif (reason := unfit(queue)) is not None:
+        elif (reason := source_queue_problem(queue)) is not None:
             state = f"waits: {reason}"
-    seen = ProcessorSeen(
+    seen = ProcessorInfo(
         vhost=parameter.vhost,
         name=parameter.name,
         type=str(plain.get("type")),
@@ -234,47 +245,47 @@ def _seen(model: Model, parameter: Parameter, progress: Progress | None) -> Proc
     "GET /api/parameters/{component}/{vhost}",
 )
 async def list_parameters(
-    call: Call, component: str = COMPONENT, vhost: str | None = None
+    call: ApiCall, component: str = PARAMETER_COMPONENT, vhost: str | None = None
 ) -> object:
     """List the definitions of processors. For COMPONENT, write `processor`."""
-    rows = await _processors(call, vhost) if component == COMPONENT else []
-    return Rows(rows, _parameter)
+    rows = await _list_processors(call, vhost) if component == PARAMETER_COMPONENT else []
+    return Rows(rows, _parameter_json)
 
 
 @list_processors.route("GET /api/parameters/{component}/{vhost}/{name}")
-async def get_parameter(call: Call, component: str, vhost: str, name: str) -> Shown:
+async def get_parameter(call: ApiCall, component: str, vhost: str, name: str) -> JsonObject:
     """Show the definition of a [processor](../guides/processors.md)."""
     _check_component(component)
-    return _parameter(one_of(await _processors(call, vhost), name))
+    return _parameter_json(find_row(await _list_processors(call, vhost), name))
 
 
 @set_processor.route("PUT /api/parameters/{component}/{vhost}/{name}")
 async def put_parameter(
-    call: Call, component: str, vhost: str, name: str, value: dict[str, Any]
-) -> Outcome:
+    call: ApiCall, component: str, vhost: str, name: str, value: dict[str, Any]
+) -> ChangeOutcome:
     """Set the definition of a processor."""
-    if component != COMPONENT:
+    if component != PARAMETER_COMPONENT:
         raise bad_request(f"component {component} not found")
     definition = msgspec.json.encode(value).decode()
-    return await call.ask(set_processor, vhost=vhost, name=name, definition=definition)
+    return await call.invoke(set_processor, vhost=vhost, name=name, definition=definition)
 
 
 @clear_processor.route("DELETE /api/parameters/{component}/{vhost}/{name}")
-async def delete_parameter(call: Call, component: str, vhost: str, name: str) -> None:
+async def delete_parameter(call: ApiCall, component: str, vhost: str, name: str) -> None:
     """Delete a processor."""
     _check_component(component)
-    await call.ask(clear_processor, vhost=vhost, name=name)
+    await call.invoke(clear_processor, vhost=vhost, name=name)
 
 
-async def _processors(call: Call, vhost: str | None) -> list[ProcessorSeen]:
-    return (await call.ask(list_processors, vhost=vhost)).rows
+async def _list_processors(call: ApiCall, vhost: str | None) -> list[ProcessorInfo]:
+    return (await call.invoke(list_processors, vhost=vhost)).rows
 
 
 def _check_component(component: str) -> None:
-    if component != COMPONENT:
+    if component != PARAMETER_COMPONENT:
         raise not_found()
 
 
-def _parameter(row: ProcessorSeen) -> Shown:
+def _parameter_json(row: ProcessorInfo) -> JsonObject:
     value = row.definition
-    return {"vhost": row.vhost, "component": COMPONENT, "name": row.name, "value": value}
+    return {"vhost": row.vhost, "component": PARAMETER_COMPONENT, "name": row.name, "value": value}

@@ -12,43 +12,44 @@ from leveret.actors import paced
 from leveret.amqp import Properties
 from leveret.amqp.definitions import PROPERTIES
 from leveret.amqp.delivery import Record
-from leveret.amqp.plain import plain_table
-from leveret.broker.channels.transaction import End
-from leveret.broker.queues.protocol import Got
+from leveret.amqp.json_tables import table_to_json
+from leveret.broker.channels.transaction import AckOutcome
+from leveret.broker.queues.protocol import GetOk
 
-from .controls import ControlError
-from .direct_channel import PublishOutcome, check_vhost, direct_channel
-from .exchanges import real_name
-from .http_call import BODY_BYTES_MAX, Call, bad_request
+from .access_rules import MANAGEMENT
+from .context import NodeContext
+from .direct_channel import PublishOutcome, check_vhost_access, direct_channel
+from .exchanges import exchange_name_from_path
+from .http_call import BODY_BYTES_MAX, ApiCall, bad_request
 from .operation import operation
-from .parts import NodeParts
-from .rights import MANAGEMENT
-from .rows import Shown
+from .rows import JsonObject
+from .table import OperationError
 
-GET_MAX: Final = 1000
-"""Messages that one call gets."""
+GET_MESSAGES_MAX: Final = 1000
+"""The maximum number of messages that one request can get."""
 GET_BYTES_MAX: Final = BODY_BYTES_MAX
-"""Their bodies are held in memory together: when they are so long, a call gets no more."""
-HEADER_WEIGHT: Final = 32
-"""Decoded headers take up to so many times their size. The first KiB of each isn't counted."""
-NEEDED: Final = ("routing_key", "properties", "payload", "payload_encoding")
+"""A request stops getting messages at this total size, because they are held in memory."""
+HEADER_EXPANSION_FACTOR: Final = 32
+"""The factor by which a message's headers can grow in memory when they are decoded. It applies only
+to the part beyond the first KiB."""
+REQUIRED_PUBLISH_FIELDS: Final = ("routing_key", "properties", "payload", "payload_encoding")
 
 
 AckMode = Literal[
     "ack_requeue_true", "ack_requeue_false", "reject_requeue_true", "reject_requeue_false"
 ]
 Encoding = Literal["auto", "base64"]
-_KINDS: Final[dict[str, Any]] = {"shortstr": str, "table": dict[str, Any]}
-_FIELDS: Final = {name: _KINDS.get(kind, int) for name, kind in PROPERTIES}
-_FIELDS["expiration"] = str | int
+_PROPERTY_TYPES: Final[dict[str, Any]] = {"shortstr": str, "table": dict[str, Any]}
+_PROPERTY_FIELDS: Final = {name: _PROPERTY_TYPES.get(kind, int) for name, kind in PROPERTIES}
+_PROPERTY_FIELDS["expiration"] = str | int
 _Properties = msgspec.defstruct(
-    "_Properties", [(name, kind | None, None) for name, kind in _FIELDS.items()]
+    "_Properties", [(name, kind | None, None) for name, kind in _PROPERTY_FIELDS.items()]
 )
 
 
-@operation(right=MANAGEMENT)
+@operation(access=MANAGEMENT)
 async def publish(
-    parts: NodeParts, vhost: str, exchange: str, routing_key: str, header: bytes, body: bytes
+    parts: NodeContext, vhost: str, exchange: str, routing_key: str, header: bytes, body: bytes
 ) -> PublishOutcome:
     """Publish a message, and wait for its confirm. `header` contains the encoded properties."""
     async with direct_channel(parts, vhost) as channel:
@@ -56,46 +57,52 @@ async def publish(
 
 
 async def publish_as_caller(
-    call: Call, exchange: str, routing_key: str, properties: Properties, body: bytes
+    call: ApiCall, exchange: str, routing_key: str, properties: Properties, body: bytes
 ) -> PublishOutcome:
-    """Run `publish` in the virtual host that the path names."""
+    """Publish a message as the request's user, in the virtual host given in the URL path."""
     try:
         header = properties.encode(len(body))
     except (TypeError, ValueError):
-        for name, value in _present(properties).items():  # find the property that is at fault
+        for name, value in _properties_to_dict(
+            properties
+        ).items():  # find the property that is at fault
             try:
                 Properties(**{name: value}).encode(0)
             except (TypeError, ValueError) as error:
                 raise bad_request(f"the property {name} cannot be {value!r}: {error}") from None
         raise
-    route = {"vhost": call.path["vhost"], "exchange": exchange, "routing_key": routing_key}
-    return await call.ask(publish, **route, header=header, body=body)
+    route = {"vhost": call.path_params["vhost"], "exchange": exchange, "routing_key": routing_key}
+    return await call.invoke(publish, **route, header=header, body=body)
 
 
 @publish.route("POST /api/exchanges/{vhost}/{exchange}/publish")
-async def publish_json(call: Call, vhost: str, exchange: str) -> Shown:
+async def publish_json(call: ApiCall, vhost: str, exchange: str) -> JsonObject:
     """Publish a message, and report whether the message was routed to a queue.
 
     Request fields: `routing_key`, `properties`, `payload`, `payload_encoding`. The encoding is
     `string` or `base64`.
     """
-    check_vhost(call.parts, call.asker.user, vhost)  # before the body is read
-    given = await call.body(dict[str, Any], BODY_BYTES_MAX)
-    missing = [f"{{key_missing,{name}}}" for name in NEEDED if given.get(name) is None]
+    check_vhost_access(call.context, call.principal.user, vhost)  # before the body is read
+    given = await call.parse_body(dict[str, Any], BODY_BYTES_MAX)
+    missing = [
+        f"{{key_missing,{name}}}" for name in REQUIRED_PUBLISH_FIELDS if given.get(name) is None
+    ]
     if missing:
         raise bad_request(f"[{','.join(missing)}]")
-    properties = _properties(given["properties"])
-    body = _octets(given["payload"], given["payload_encoding"])
+    properties = _parse_properties(given["properties"])
+    body = _decode_payload(given["payload"], given["payload_encoding"])
     key = str(given["routing_key"])
-    outcome = await publish_as_caller(call, real_name(exchange), key, properties, body)
+    outcome = await publish_as_caller(
+        call, exchange_name_from_path(exchange), key, properties, body
+    )
     if outcome == "refused":
         raise bad_request("rejected Unable to publish message. Check queue limits.")
     return {"routed": outcome == "routed"}
 
 
-@operation(right=MANAGEMENT, http="POST /api/queues/{vhost}/{queue}/get")
+@operation(access=MANAGEMENT, http="POST /api/queues/{vhost}/{queue}/get")
 async def get_messages(
-    parts: NodeParts,
+    parts: NodeContext,
     vhost: str,
     queue: str,
     count: int = 1,
@@ -104,14 +111,16 @@ async def get_messages(
     *,
     requeue: bool = True,
     truncate: int | None = None,
-) -> list[Shown]:
+) -> list[JsonObject]:
     """Get messages from a queue. `ackmode` says whether they are removed or put back."""
-    if not 0 <= count <= GET_MAX:
-        raise ControlError("refused", f"count must be 0 to {GET_MAX}, not {count}")
-    # `requeue` is how it was said before RabbitMQ 3.7.
+    if not 0 <= count <= GET_MESSAGES_MAX:
+        raise OperationError("refused", f"count must be 0 to {GET_MESSAGES_MAX}, not {count}")
+    # `requeue` is the field that RabbitMQ used before 3.7.
     mode = ackmode or f"ack_requeue_{str(requeue).lower()}"
-    end: End = "requeue" if mode.endswith("true") else "ack" if mode.startswith("ack") else "reject"
-    messages: list[Got] = []
+    end: AckOutcome = (
+        "requeue" if mode.endswith("true") else "ack" if mode.startswith("ack") else "reject"
+    )
+    messages: list[GetOk] = []
     size_bytes = 0
     async with direct_channel(parts, vhost) as channel:
         while len(messages) < count and size_bytes < GET_BYTES_MAX:
@@ -120,14 +129,16 @@ async def get_messages(
                 break
             messages.append(got)
             record = Record(got.record)
-            size_bytes += record.body_size + HEADER_WEIGHT * max(len(record.header) - 1024, 0)
+            size_bytes += record.body_size + HEADER_EXPANSION_FACTOR * max(
+                len(record.header) - 1024, 0
+            )
         if messages:
             channel.settle_all(end)
-    return [_shown(got, encoding, truncate) async for got in paced(messages)]
+    return [_message_json(got, encoding, truncate) async for got in paced(messages)]
 
 
-@operation(right=MANAGEMENT, http="GET /api/aliveness-test/{vhost}")
-async def check_aliveness(parts: NodeParts, vhost: str) -> dict[str, str]:
+@operation(access=MANAGEMENT, http="GET /api/aliveness-test/{vhost}")
+async def check_aliveness(parts: NodeContext, vhost: str) -> dict[str, str]:
     """Declare the queue `aliveness-test`, and send a message through it."""
     queue, body = "aliveness-test", b"test_message"
     async with direct_channel(parts, vhost) as channel:
@@ -137,10 +148,15 @@ async def check_aliveness(parts: NodeParts, vhost: str) -> dict[str, str]:
     return {"status": "ok"}
 
 
-def _properties(given: object) -> Properties:
-    """Return the properties of a message; RabbitMQ's tools write none as a list, too."""
+def _parse_properties(raw_properties: object) -> Properties:
+    """Parse a message's properties from a request body.
+
+    RabbitMQ's tools send an empty list if there are no properties.
+    """
     try:
-        fields = msgspec.structs.asdict(msgspec.convert(given or {}, _Properties, strict=False))
+        fields = msgspec.structs.asdict(
+            msgspec.convert(raw_properties or {}, _Properties, strict=False)
+        )
     except msgspec.ValidationError as error:
         raise bad_request(f"properties: {error}") from None
     if fields["expiration"] is not None:
@@ -148,7 +164,7 @@ def _properties(given: object) -> Properties:
     return Properties(**fields)
 
 
-def _octets(payload: object, encoding: object) -> bytes:
+def _decode_payload(payload: object, encoding: object) -> bytes:
     if not isinstance(payload, str):
         raise bad_request("payload_not_string")
     if encoding == "string":
@@ -161,29 +177,29 @@ def _octets(payload: object, encoding: object) -> bytes:
         raise bad_request(f"payload is not valid base64: {error}") from None
 
 
-def _shown(got: Got, wanted: Encoding, truncate: int | None) -> Shown:
-    message = Record(got.record)
-    body, properties = message.body, _present(Properties.decode(message.header))
+def _message_json(get_ok: GetOk, requested_encoding: Encoding, truncate: int | None) -> JsonObject:
+    message = Record(get_ok.record)
+    body, properties = message.body, _properties_to_dict(Properties.decode(message.header))
     if "headers" in properties:
-        properties["headers"] = plain_table(properties["headers"])
-    octets = body if truncate is None else body[: max(truncate, 0)]
-    encoding, payload = "base64", base64.b64encode(octets).decode()
-    if wanted == "auto":
+        properties["headers"] = table_to_json(properties["headers"])
+    data = body if truncate is None else body[: max(truncate, 0)]
+    encoding, payload = "base64", base64.b64encode(data).decode()
+    if requested_encoding == "auto":
         with suppress(UnicodeDecodeError):
-            encoding, payload = "string", octets.decode()
+            encoding, payload = "string", data.decode()
     return {
         "payload_bytes": len(body),
-        "redelivered": got.redelivered,
+        "redelivered": get_ok.redelivered,
         "exchange": message.exchange,
         "routing_key": message.routing_key,
-        "message_count": got.ready,
+        "message_count": get_ok.ready,
         "properties": properties,
         "payload": payload,
         "payload_encoding": encoding,
     }
 
 
-def _present(properties: Properties) -> Shown:
+def _properties_to_dict(properties: Properties) -> JsonObject:
     return {
         name: value for name, _ in PROPERTIES if (value := getattr(properties, name)) is not None
     }

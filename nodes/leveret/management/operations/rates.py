@@ -1,4 +1,4 @@
-"""How much a node does a second: its counters, looked at twice a second."""
+"""Computes per-second rates from a node's counters."""
 
 from __future__ import annotations
 
@@ -8,28 +8,33 @@ from typing import Any, Final, NamedTuple
 
 import trio
 
-from leveret.broker.clients.counters import Counters
+from leveret.broker.clients.counters import NodeCounters
 from leveret.catalog import Catalog
 from leveret.catalog.commands import Created, Deleted, Event
 from leveret.catalog.model import Queue
 from leveret.consensus import Group
 from leveret.storage import Journal
 
-from .replies import Counts, Rates, Totals
+from .replies import ActivityCounts, Rates, Totals
 
-SAMPLE_S: Final = 5.0
-"""The rates of a queue or connection are over so long a time, or since somebody looked last."""
-LOOK_S: Final = 0.5
-WINDOW: Final = 4
-"""Looks that a rate is over: two seconds, as long as one remembers what the number was before."""
-PAST_EVERY_MS: Final = 5_000
-PAST_MAX: Final = 180
-"""A quarter of an hour, for charts that begin before somebody looks."""
-_NAMES: Final = Counts.__struct_fields__
+RATE_INTERVAL_S: Final = 5.0
+"""The minimum time between two stored samples of a `RateTracker`. If rates are requested less
+often, they cover the time since the previous request."""
+POLL_INTERVAL_S: Final = 0.5
+WINDOW_POLLS: Final = 4
+"""The number of poll intervals that the node's rates cover (two seconds)."""
+HISTORY_INTERVAL_MS: Final = 5_000
+HISTORY_SLOTS_MAX: Final = 180
+"""The number of samples to keep (15 minutes), so that charts have data as soon as they are
+opened."""
+_COUNTER_NAMES: Final = ActivityCounts.__struct_fields__
 
 
-class Past(NamedTuple):
-    """What a node did at one time, in `PAST_EVERY_MS` since 1970: messages a second, and there."""
+class NodeSample(NamedTuple):
+    """A node's message rates and queue depths in one time slot.
+
+    `slot` counts intervals of `HISTORY_INTERVAL_MS` since 1970.
+    """
 
     slot: int
     published: float
@@ -39,115 +44,127 @@ class Past(NamedTuple):
     unacknowledged: int
 
 
-class RateMeter:
-    """The rates of one node's counters."""
+class NodeRateMeter:
+    """Samples a node's counters periodically, and computes their rates per second."""
 
     def __init__(
         self,
-        counters: Counters,
+        counters: NodeCounters,
         catalog: Catalog,
         journal: Journal,
         *,
         is_leader: Callable[[], bool],
     ) -> None:
-        """is_leader: whether this node leads the catalog, so that one counts what all hear of."""
+        """Start counting.
+
+        is_leader: returns whether this node leads the catalog. Only that node counts created and
+            deleted queues, so that each is counted once.
+        """
         self._counters = counters
-        self._is_leader = is_leader
-        self._created = 0
-        self._deleted = 0
+        self._is_catalog_leader = is_leader
+        self._queues_created = 0
+        self._queues_deleted = 0
         self._journal = journal
-        self._syncs = 0
-        self._commits_s: dict[int, float] = {}
-        self._looks: deque[tuple[float, Totals]] = deque(maxlen=WINDOW + 1)
-        self.past: deque[Past] = deque(maxlen=PAST_MAX)
-        catalog.on_change(self._changed)
-        journal.on_durable(self._synced)
+        self._journal_syncs = 0
+        self._commit_latencies_s: dict[int, float] = {}
+        self._samples: deque[tuple[float, Totals]] = deque(maxlen=WINDOW_POLLS + 1)
+        self.history: deque[NodeSample] = deque(maxlen=HISTORY_SLOTS_MAX)
+        catalog.on_change(self._on_catalog_change)
+        journal.on_durable(self._on_sync)
 
-    async def run(self, now_ms: Callable[[], int], depth: Callable[[], tuple[int, int]]) -> None:
-        """Look until cancelled.
+    async def run(
+        self, now_ms: Callable[[], int], get_queue_depth: Callable[[], tuple[int, int]]
+    ) -> None:
+        """Sample the counters periodically, until cancelled.
 
-        depth: gives how many messages are ready, and how many are unacknowledged.
+        get_queue_depth: returns the numbers of ready and unacknowledged messages.
         """
         while True:
-            self._looks.append((trio.current_time(), self.totals()))
-            slot = now_ms() // PAST_EVERY_MS
-            if not self.past or self.past[-1].slot != slot:
+            self._samples.append((trio.current_time(), self.totals()))
+            slot = now_ms() // HISTORY_INTERVAL_MS
+            if not self.history or self.history[-1].slot != slot:
                 rates = self.rates()
                 flows = (rates.published, rates.delivered, rates.acknowledged)
-                self.past.append(Past(slot, *flows, *depth()))
-            await trio.sleep(LOOK_S)
+                self.history.append(NodeSample(slot, *flows, *get_queue_depth()))
+            await trio.sleep(POLL_INTERVAL_S)
 
-    def time_commits(self, groups: Iterable[Group]) -> Mapping[int, float]:
-        """Return by group how long what was submitted took to be applied here, in seconds.
+    def measure_commit_latencies(self, groups: Iterable[Group]) -> Mapping[int, float]:
+        """Return each group's latency from proposal to local apply, in seconds.
 
-        It is measured from one call to the next, for groups that have something under way.
+        Each call starts a measurement that the next call reports. Only groups with pending
+        proposals are measured.
         """
         for group in groups:
             begun_s = trio.current_time()
 
-            def done(number: int = group.number, begun_s: float = begun_s) -> None:
+            def done(number: int = group.group_id, begun_s: float = begun_s) -> None:
                 took_s = trio.current_time() - begun_s
-                self._commits_s[number] = took_s or self._commits_s.get(number, 0.0)
+                self._commit_latencies_s[number] = took_s or self._commit_latencies_s.get(
+                    number, 0.0
+                )
 
-            group.submitted(done)
-        return self._commits_s
+            group.call_after_pending_applied(done)
+        return self._commit_latencies_s
 
     def totals(self) -> Totals:
-        """Return what was counted since the node started."""
+        """Return the counters' totals since the node started."""
         own = {
-            "queues_created": self._created,
-            "queues_deleted": self._deleted,
-            "journal_records": self._journal.durable,
-            "journal_syncs": self._syncs,
+            "queues_created": self._queues_created,
+            "queues_deleted": self._queues_deleted,
+            "journal_records": self._journal.durable_count,
+            "journal_syncs": self._journal_syncs,
         }
         counters = self._counters
         return Totals(
-            **{name: getattr(counters, name) for name in _NAMES if name not in own}, **own
+            **{name: getattr(counters, name) for name in _COUNTER_NAMES if name not in own}, **own
         )
 
     def rates(self) -> Rates:
-        """Return how much that was a second lately."""
-        if len(self._looks) < 2:
-            return Rates(**dict.fromkeys(_NAMES, 0.0))
-        (since_s, before), (until_s, now) = self._looks[0], self._looks[-1]
+        """Return each counter's recent rate per second."""
+        if len(self._samples) < 2:
+            return Rates(**dict.fromkeys(_COUNTER_NAMES, 0.0))
+        (since_s, before), (until_s, now) = self._samples[0], self._samples[-1]
         span_s = until_s - since_s
         return Rates(
-            **{name: (getattr(now, name) - getattr(before, name)) / span_s for name in _NAMES}
+            **{
+                name: (getattr(now, name) - getattr(before, name)) / span_s
+                for name in _COUNTER_NAMES
+            }
         )
 
-    def _synced(self) -> None:
-        self._syncs += 1
+    def _on_sync(self) -> None:
+        self._journal_syncs += 1
 
-    def _changed(self, event: Event) -> None:
+    def _on_catalog_change(self, event: Event) -> None:
         match event:
-            case Created(Queue()) if self._is_leader():
-                self._created += 1
-            case Deleted(Queue()) if self._is_leader():
-                self._deleted += 1
+            case Created(Queue()) if self._is_catalog_leader():
+                self._queues_created += 1
+            case Deleted(Queue()) if self._is_catalog_leader():
+                self._queues_deleted += 1
 
 
-class _Sample(NamedTuple):
-    """What something had counted at a time."""
+class _CounterSample(NamedTuple):
+    """Counter values at one point in time."""
 
     time_s: float
     counts: tuple[int, ...]
 
 
-class Flows:
-    """How much goes through exchanges, connections or channels a second.
+class RateTracker:
+    """Computes rates on demand from the counters of exchanges, connections or channels.
 
-    They count that anyway, so nothing is kept for those that nobody looks at: two samples are taken
-    when somebody does. The first look tells no rate.
+    Samples are taken only when rates are requested, so unobserved objects cost nothing. The first
+    request for a key returns zero rates.
     """
 
     def __init__(self) -> None:
-        self._samples: dict[Hashable, tuple[_Sample, _Sample]] = {}
+        self._samples: dict[Hashable, tuple[_CounterSample, _CounterSample]] = {}
 
-    def look(self, key: Hashable, *counts: int) -> tuple[float, ...]:
-        """Return the rates of what has these counts now."""
-        now = _Sample(trio.current_time(), counts)
+    def sample(self, key: Hashable, *counts: int) -> tuple[float, ...]:
+        """Record the current counts for `key`, and return their rates per second."""
+        now = _CounterSample(trio.current_time(), counts)
         before, last = self._samples.get(key, (now, now))
-        if now.time_s - last.time_s >= SAMPLE_S:
+        if now.time_s - last.time_s >= RATE_INTERVAL_S:
             before, last = last, now
         self._samples[key] = before, last
         span_s = now.time_s - before.time_s
@@ -157,10 +174,10 @@ class Flows:
         return tuple((now_there - was_there) / span_s for now_there, was_there in pairs)
 
     def drop(self, key: Hashable) -> None:
-        """Drop the samples of one that is gone."""
+        """Drop the samples for `key`."""
         self._samples.pop(key, None)
 
-    def forget(self, is_there: Callable[[Any], bool]) -> None:
-        """Drop the samples of what is not there any more."""
-        for key in [key for key in self._samples if not is_there(key)]:
+    def prune(self, exists: Callable[[Any], bool]) -> None:
+        """Drop the samples of all keys for which `exists` returns False."""
+        for key in [key for key in self._samples if not exists(key)]:
             del self._samples[key]

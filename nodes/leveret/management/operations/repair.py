@@ -1,4 +1,7 @@
-"""`scrub` looks for damage on all nodes; `repair` gives up messages that no node has whole."""
+"""The `scrub` and `repair` operations, which deal with damaged data on disk.
+
+`scrub` looks for damage on all nodes. `repair` discards messages that no node has intact.
+"""
 
 from __future__ import annotations
 
@@ -8,19 +11,22 @@ import msgspec
 import trio
 
 from leveret.broker.queues.replicated import machine
-from leveret.node.repair.losses import Losses, lost_messages
+from leveret.node.repair.losses import Losses, find_lost_messages
 
-from .cluster_wide import ask_each
-from .controls import ControlError
+from .cluster_wide import call_all_nodes
+from .context import NodeContext
 from .operation import operation
-from .parts import NodeParts
+from .table import OperationError
 
 SUBJECT: Final = "Nodes and cluster"
-ASK_WITHIN_S: Final = 8.0
+RPC_TIMEOUT_S: Final = 8.0
 
 
-class Scrub(msgspec.Struct, frozen=True):
-    """Of one node. The counts of damage are since its start; `lost` is a part of `damaged`."""
+class ScrubStatus(msgspec.Struct, frozen=True):
+    """One node's scrub progress, and the damage that it has found since it started.
+
+    `damaged` includes the entries that are counted in `lost`.
+    """
 
     name: str
     is_running: bool
@@ -33,15 +39,15 @@ class Scrub(msgspec.Struct, frozen=True):
     lost: int
 
 
-class Scrubs(msgspec.Struct, frozen=True):
-    """silent: the names of the nodes that didn't answer."""
+class ClusterScrubStatus(msgspec.Struct, frozen=True):
+    """The scrub status of each node. `silent` names the nodes that didn't reply."""
 
-    nodes: list[Scrub]
+    nodes: list[ScrubStatus]
     silent: list[str]
 
 
 @operation()
-async def scrub(parts: NodeParts, *, start: bool) -> Scrubs:
+async def scrub(context: NodeContext, *, start: bool) -> ClusterScrubStatus:
     """Check all stored data on all nodes now, and repair what is damaged.
 
     Every node also does this by itself (see storage.scrub_interval_s). Clients can go on working.
@@ -51,36 +57,38 @@ async def scrub(parts: NodeParts, *, start: bool) -> Scrubs:
       leveret ctl scrub
       leveret ctl scrub --status    shows the progress, and starts nothing
     """
-    answers, silent = await ask_each(parts, scrub_here, within_s=ASK_WITHIN_S, start=start)
-    return Scrubs([answer for _, answer in sorted(answers.items())], silent)
+    answers, silent = await call_all_nodes(
+        context, scrub_local_node, timeout_s=RPC_TIMEOUT_S, start=start
+    )
+    return ClusterScrubStatus([answer for _, answer in sorted(answers.items())], silent)
 
 
 @operation(name="node scrub")
-async def scrub_here(parts: NodeParts, *, start: bool) -> Scrub:
-    """Return the same of this node."""
+async def scrub_local_node(context: NodeContext, *, start: bool) -> ScrubStatus:
+    """Return this node's scrub status, after starting a scrub if `start` is set."""
     if start:
-        parts.scrubber.start()
-    return scrub_status(parts)
+        context.scrubber.start()
+    return scrub_status(context)
 
 
-def scrub_status(parts: NodeParts) -> Scrub:
-    """Return this node's progress, and the damage that it has found."""
-    scrubber, repairer = parts.scrubber, parts.replicas.repairer
-    return Scrub(
-        parts.identity.name,
+def scrub_status(context: NodeContext) -> ScrubStatus:
+    """Return this node's scrub progress, and the damage that it has found."""
+    scrubber, repairer = context.scrubber, context.replicas.repairer
+    return ScrubStatus(
+        context.identity.name,
         scrubber.is_running,
-        scrubber.done_bytes,
+        scrubber.checked_bytes,
         scrubber.total_bytes,
-        scrubber.passes,
-        parts.journal.damaged_files,
-        repairer.damaged,
-        repairer.repaired + scrubber.repaired,
-        sum(len(group_log.lost) for group_log in parts.journal.logs),
+        scrubber.completed_pass_count,
+        context.journal.damaged_file_count,
+        repairer.damaged_count,
+        repairer.repaired_count + scrubber.repaired_count,
+        sum(len(group_log.lost_indexes) for group_log in context.journal.logs),
     )
 
 
 @operation()
-async def repair(parts: NodeParts, *, agreed: tuple[tuple[int, int], ...] = ()) -> Losses:
+async def repair(context: NodeContext, *, agreed: tuple[tuple[int, int], ...] = ()) -> Losses:
     """Show what is damaged beyond repair, and go on without it if you agree.
 
     Nodes repair damaged data by themselves as long as any node has a whole copy. You need this
@@ -91,17 +99,17 @@ async def repair(parts: NodeParts, *, agreed: tuple[tuple[int, int], ...] = ()) 
       leveret ctl repair
       leveret ctl repair --data-dir /var/lib/leveret --yes
     """
-    answers, _ = await ask_each(parts, lost_entries, within_s=ASK_WITHIN_S)
+    answers, _ = await call_all_nodes(context, list_lost_entries, timeout_s=RPC_TIMEOUT_S)
     losses = Losses()
     for node, entries in sorted(answers.items()):
         new = [
             one for one in entries if one not in losses.entries and (not agreed or one in agreed)
         ]
         if new:
-            found = await parts.admin.ask(
+            found = await context.rpc.call(
                 node,  # type: ignore[arg-type]
-                repair_here,
-                within_s=ASK_WITHIN_S,
+                repair_local_node,
+                timeout_s=RPC_TIMEOUT_S,
                 entries=new,
                 is_agreed=bool(agreed),
             )
@@ -111,37 +119,41 @@ async def repair(parts: NodeParts, *, agreed: tuple[tuple[int, int], ...] = ()) 
 
 
 @operation(name="node lost_entries")
-async def lost_entries(parts: NodeParts) -> list[tuple[int, int]]:
-    """Return group and index of the entries that this node has found to be lost."""
-    return [(one.number, index) for one in parts.journal.logs for index in sorted(one.lost)]
+async def list_lost_entries(context: NodeContext) -> list[tuple[int, int]]:
+    """Return the group and index of each log entry that this node can't repair."""
+    return [
+        (one.group_id, index) for one in context.journal.logs for index in sorted(one.lost_indexes)
+    ]
 
 
 @operation(name="node repair")
-async def repair_here(
-    parts: NodeParts, *, entries: list[tuple[int, int]], is_agreed: bool
+async def repair_local_node(
+    context: NodeContext, *, entries: list[tuple[int, int]], is_agreed: bool
 ) -> Losses:
-    """Return the messages in these lost entries, and delete them if that is agreed."""
+    """Return the messages in these lost entries, and delete them if `is_agreed` is set."""
     losses = Losses()
-    for group, shard in zip(parts.replicas.groups, parts.machines, strict=True):
+    for group, shard in zip(context.replicas.groups, context.machines, strict=True):
         group_log = group.member.log
-        lost = group_log.lost & {index for number, index in entries if number == group.number}
+        lost = group_log.lost_indexes & {
+            index for number, index in entries if number == group.group_id
+        }
         if not lost or not isinstance(shard, machine.ShardMachine):
             continue
-        remains = {at: parts.journal.files.read_unchecked(group_log.row(at)) for at in lost}
-        found = list(lost_messages(shard, parts.catalog.model, lost, remains.__getitem__))
+        remains = {at: context.journal.files.read_unchecked(group_log.locate(at)) for at in lost}
+        found = list(find_lost_messages(shard, context.catalog.model, lost, remains.__getitem__))
         losses.messages.extend(found)
         if is_agreed:
             for one in found:
                 group.submit(machine.settle(one.uid, one.ranges), lambda _: None)
             applied = trio.Event()
-            group.submitted(applied.set)
-            with trio.move_on_after(ASK_WITHIN_S / 2):
+            group.call_after_pending_applied(applied.set)
+            with trio.move_on_after(RPC_TIMEOUT_S / 2):
                 await applied.wait()
             if not applied.is_set():
-                raise ControlError(
+                raise OperationError(
                     "timeout",
-                    f"Raft group {group.number} has no leader",
+                    f"Raft group {group.group_id} has no leader",
                     remedy="look at `leveret ctl cluster status`, then try again",
                 )
-            parts.replicas.repairer.wake()
+            context.replicas.repairer.wake()
     return losses

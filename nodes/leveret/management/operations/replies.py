@@ -1,4 +1,4 @@
-"""What the controls answer; the command line reads it, and prints it as JSON if asked."""
+"""The reply types of operations, which `leveret ctl --json` also prints."""
 
 from __future__ import annotations
 
@@ -11,21 +11,24 @@ T = TypeVar("T")
 
 _ZERO: Final[Any] = 0
 
-Phase = Literal["starting", "serving", "stopping"]
-"""starting: clients are not served yet, most likely because a majority is not there."""
+NodePhase = Literal["starting", "serving", "stopping"]
+"""A node's lifecycle phase. A node stays in "starting" while it can't reach a majority."""
 
 
-class Listed(msgspec.Struct, Generic[T], frozen=True, kw_only=True):
-    """What the nodes told together; `silent` are the names of those that did not."""
+class ClusterListing(msgspec.Struct, Generic[T], frozen=True, kw_only=True):
+    """Rows collected from all nodes. `silent` names the nodes that didn't reply."""
 
     rows: list[T]
     silent: list[str]
 
 
-class Counts(msgspec.Struct, Generic[N], frozen=True, kw_only=True):
-    """What a node did: see `Counters`. The first release tells the first four.
+class ActivityCounts(msgspec.Struct, Generic[N], frozen=True, kw_only=True):
+    """A node's activity counters, either as totals or as rates.
 
-    `queues_created` and `queues_deleted` are those of the cluster while this node led its catalog.
+    Nodes that run Leveret's first release report only the first four fields.
+
+    `queues_created` and `queues_deleted` count the events of the whole cluster, but only while this
+    node leads the catalog.
     """
 
     published: N = _ZERO
@@ -49,27 +52,27 @@ class Counts(msgspec.Struct, Generic[N], frozen=True, kw_only=True):
     queues_created: N = _ZERO
     queues_deleted: N = _ZERO
     journal_records: N = _ZERO
-    """Durable on this node's disk."""
+    """The number of records synced to this node's disk."""
     journal_syncs: N = _ZERO
 
 
-Totals = Counts[int]
-"""Since the node started."""
-Rates = Counts[float]
-"""A second, over the last seconds."""
+Totals = ActivityCounts[int]
+"""Counter totals since the node started."""
+Rates = ActivityCounts[float]
+"""Counter rates per second, over the last few seconds."""
 
 
 class MemberLag(msgspec.Struct, frozen=True, kw_only=True):
-    """What a leader knows of another member: the last entry that it holds, and how many it lacks.
+    """A follower's last replicated log index, and how many entries it is behind its leader.
 
-    The others' last index is 0 until they have answered this leader.
+    `match_index` is 0 until the follower has responded to this leader.
     """
 
     match_index: int
     lag: int
 
 
-class GroupHere(msgspec.Struct, frozen=True, kw_only=True):
+class LocalGroupStatus(msgspec.Struct, frozen=True, kw_only=True):
     """One Raft group as one node sees it; group 0 is the catalog, the others are the shards."""
 
     group: int
@@ -81,34 +84,35 @@ class GroupHere(msgspec.Struct, frozen=True, kw_only=True):
     applied_index: int
     last_index: int
     peers: dict[int, MemberLag]
-    """Of the leader only."""
+    """The followers' progress; filled in only on the leader."""
     voters: list[int]
     learners: list[int]
-    """Members that get the log and do not vote yet."""
+    """Members that receive the log, but don't vote yet."""
     durable_index: int = 0
     snapshot_index: int = 0
 
 
 class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """One node, as it sees itself."""
+    """The status that a node reports about itself."""
 
     node: int
     name: str
     cluster: str
     version: str
     is_compiled: bool = False
-    """Whether its program has the compiled module."""
+    """Whether the C extension is in use."""
     pid: int
-    phase: Phase
+    phase: NodePhase
     incarnation: int
-    """Of its data folder."""
+    """The incarnation number of the node's data folder, which distinguishes it from earlier folders
+    of the same node."""
     boot: int
     uptime_s: float
     data_dir: str
     amqp: list[str]
     amqp_tls: list[str]
     peers: str | None
-    """Where it takes other nodes' links; None if it takes none."""
+    """The address for peer links, or None if the node accepts none."""
     linked: list[int]
     alarms: list[str]
     memory_bytes: int | None
@@ -119,21 +123,22 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     channels: int = 0
     consumers: int = 0
     queues: int
-    """Of the whole cluster, as this node knows."""
+    """The number of queues in the whole cluster, according to this node."""
     messages_ready: int
-    """In the queues that this node leads; likewise `messages_unacked`."""
+    """The number of ready messages in the queues that this node leads. `messages_unacked` covers
+    the same queues."""
     messages_unacked: int
     totals: Totals
     rates: Rates
-    groups: list[GroupHere]
+    groups: list[LocalGroupStatus]
     newest_format: int = 1
-    """What its program knows; the first release does not say."""
+    """The newest data format that the node supports. The first release omits this field."""
     management: list[str] = []
-    """URLs."""
+    """The URLs of the management HTTP server."""
     put_aside: list[str] = []
-    """Files of its data folder with commands that no node can carry out."""
+    """The files in the data folder that hold Raft commands that couldn't be applied."""
     copies_wait: str = ""
-    """Why copies that are to move stay where they are, in words; empty if none do."""
+    """Why pending replica moves are blocked; empty if none are."""
     mqtt: list[str] = []
     mqtt_tls: list[str] = []
     stomp: list[str] = []
@@ -142,11 +147,11 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     stream_tls: list[str] = []
     is_disk_slow: bool = False
     relayed: dict[str, str] = {}
-    """The names of the nodes that it reaches only through a third node, each with that node's."""
+    """Maps each peer that is reachable only through a relay to the name of the relay node."""
 
 
-class NodeSeen(msgspec.Struct, frozen=True, kw_only=True):
-    """One node of the cluster as the asked node sees it."""
+class NodeInfo(msgspec.Struct, frozen=True, kw_only=True):
+    """A cluster member, as seen by the node that handled the request."""
 
     node: int
     name: str
@@ -154,23 +159,26 @@ class NodeSeen(msgspec.Struct, frozen=True, kw_only=True):
     addresses: list[str]
     incarnation: int
     boot: int
-    phase: Phase | None
-    """None if it did not tell."""
+    phase: NodePhase | None
+    """The node's phase, or None if it didn't reply."""
     version: str | None
-    """Of its program: as it tells, else as the cluster remembers."""
+    """The node's software version, as it reports it or else as recorded in the catalog."""
     leads: list[int]
-    """The groups that it leads."""
+    """The groups that the node leads."""
     newest_format: int | None = None
-    """Likewise; None if nobody knows."""
+    """The newest data format that the node supports, or None if unknown."""
     put_aside: int = 0
-    """How many commands it keeps that no node can carry out."""
+    """The number of stored Raft commands that couldn't be applied."""
     is_disk_slow: bool = False
     relayed: dict[str, str] = {}
-    """As in `NodeStatus`."""
+    """Maps each peer that is reachable only through a relay to the name of the relay node."""
 
 
-class MemberSeen(msgspec.Struct, frozen=True, kw_only=True):
-    """One member of a group; the fields are None if neither it nor the leader told."""
+class MemberInfo(msgspec.Struct, frozen=True, kw_only=True):
+    """A member of a Raft group.
+
+    The optional fields are None if neither the member nor the group's leader replied.
+    """
 
     node: int
     is_voter: bool
@@ -179,8 +187,8 @@ class MemberSeen(msgspec.Struct, frozen=True, kw_only=True):
     lag: int | None
 
 
-class GroupSeen(msgspec.Struct, frozen=True, kw_only=True):
-    """One Raft group as its leader sees it, or without one, as those see it who answered."""
+class GroupInfo(msgspec.Struct, frozen=True, kw_only=True):
+    """A Raft group as its leader sees it, or as the other members do if it has no leader."""
 
     group: int
     leader: int | None
@@ -188,135 +196,139 @@ class GroupSeen(msgspec.Struct, frozen=True, kw_only=True):
     commit_index: int
     applied_index: int
     last_index: int
-    members: list[MemberSeen]
+    members: list[MemberInfo]
 
     @property
     def voters(self) -> list[int]:
-        """The nodes that vote in it."""
+        """The IDs of the group's voters."""
         return [member.node for member in self.members if member.is_voter]
 
 
 class ClusterStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """The cluster as one node sees it, and as those tell that it has links to."""
+    """The state of the cluster, collected by one node from the peers that it can reach."""
 
     cluster: str
     asked: int
-    nodes: list[NodeSeen]
-    groups: list[GroupSeen]
+    nodes: list[NodeInfo]
+    groups: list[GroupInfo]
     format: int = 1
-    """What the nodes have agreed on."""
+    """The data format that the cluster currently uses."""
 
 
-class Transferred(msgspec.Struct, frozen=True, kw_only=True):
-    """Who led a group, and who does now; the same if there was nothing to do."""
+class TransferResult(msgspec.Struct, frozen=True, kw_only=True):
+    """A group's leader before and after a leadership transfer.
 
-    group: int
-    before: int
-    now: int
-
-
-class Moved(msgspec.Struct, frozen=True, kw_only=True):
-    """A group that is led by another node now."""
+    Both are the same node if no transfer was needed.
+    """
 
     group: int
     before: int
     now: int
 
 
-class NotMoved(msgspec.Struct, frozen=True, kw_only=True):
-    """A group that should be led by another node, and why it is not."""
+class LeaderMoved(msgspec.Struct, frozen=True, kw_only=True):
+    """A group whose leadership has moved to another node."""
+
+    group: int
+    before: int
+    now: int
+
+
+class LeaderNotMoved(msgspec.Struct, frozen=True, kw_only=True):
+    """A group whose leadership couldn't be moved, and the reason."""
 
     group: int
     text: str
 
 
-class Rebalanced(msgspec.Struct, frozen=True, kw_only=True):
-    """What was moved and what was not; and how many groups each node leads now."""
+class RebalanceResult(msgspec.Struct, frozen=True, kw_only=True):
+    """The successful and failed leader moves, and how many groups each node now leads."""
 
-    moved: list[Moved]
-    failed: list[NotMoved]
+    moved: list[LeaderMoved]
+    failed: list[LeaderNotMoved]
     leads: dict[int, int]
 
 
-class CopiesMove(msgspec.Struct, frozen=True, kw_only=True):
-    """A group that does not have its copies where they are to be."""
+class ReplicaMove(msgspec.Struct, frozen=True, kw_only=True):
+    """A group whose replicas aren't on their target nodes yet."""
 
     group: int
     members: list[int]
     wanted: list[int]
     waits_for: str = ""
-    """What holds it up, in words; empty if nothing does."""
+    """Why the move is blocked; empty if it isn't."""
     bytes_per_s_max: int = 0
-    """What each node sends of copies at most; 0: as much as it can."""
+    """The rate limit for each node that sends replica data; 0 means no limit."""
 
 
-class GroupVotes(msgspec.Struct, frozen=True, kw_only=True):
-    """Who votes in a group, as one node knows."""
+class GroupMembership(msgspec.Struct, frozen=True, kw_only=True):
+    """A group's voters and learners, according to one node."""
 
     term: int
     is_led: bool
-    """It is the leader who says this."""
+    """Whether this report comes from the leader."""
     voters: list[int]
     learners: list[int]
     is_settled: bool
-    """A majority has agreed to it."""
+    """Whether this configuration is committed."""
 
 
-class Leaving(msgspec.Struct, frozen=True, kw_only=True):
-    """A node that is to be removed, and the groups that still count on it."""
+class LeavingNode(msgspec.Struct, frozen=True, kw_only=True):
+    """A node that is being removed, and the groups that still depend on it."""
 
     node: int
     name: str
     groups: list[int]
     waits_for: str
-    """What holds it up, in words; empty if nothing but a moment."""
+    """Why the removal is blocked; empty if it only needs more time."""
 
 
-class Removed(msgspec.Struct, frozen=True, kw_only=True):
-    """The node that belongs to the cluster no more."""
+class RemovedNode(msgspec.Struct, frozen=True, kw_only=True):
+    """A node that has been removed from the cluster."""
 
     node: int
     name: str
 
 
-class Survivor(msgspec.Struct, frozen=True, kw_only=True):
-    """The node that is to go on alone."""
+class ForceNewClusterResult(msgspec.Struct, frozen=True, kw_only=True):
+    """The result of `cluster survive`: the node that continues, and what may be lost."""
 
     name: str
     lost: list[str]
-    """All others, by name."""
+    """The names of all other nodes."""
     may_lose: bool
-    """Some of what was confirmed may have been with the others only."""
+    """Whether some confirmed messages may have been stored only on the lost nodes."""
     lost_queues: int = 0
-    """Queues of which this node has no copy: they will be empty."""
+    """The number of queues that have no replica on this node. These queues will be empty
+    afterwards."""
 
 
 class GroupDigest(msgspec.Struct, frozen=True, kw_only=True):
-    """A hash of one replica's state after the entry that it applied last."""
+    """A hash of one replica's state, as of its last applied entry."""
 
     group: int
     applied_index: int
     digest: str
 
 
-class Digests(msgspec.Struct, frozen=True, kw_only=True):
-    """The states of all replicas of a node."""
+class NodeDigests(msgspec.Struct, frozen=True, kw_only=True):
+    """The state hashes of all replicas on a node."""
 
     node: int
     groups: list[GroupDigest]
 
 
-class JoinGuide(msgspec.Struct, frozen=True, kw_only=True):
-    """What another node needs to join by the asked one."""
+class JoinInfo(msgspec.Struct, frozen=True, kw_only=True):
+    """The details that another node needs to join the cluster through this node."""
 
     cluster: str
     address: str
     token: str
     is_local: bool
-    """Only nodes of the same machine reach the address."""
+    """Whether the address is reachable only from the same machine."""
 
 
-class Token(msgspec.Struct, frozen=True, kw_only=True):
+class ClusterToken(msgspec.Struct, frozen=True, kw_only=True):
     """The secret that the nodes of a cluster share, in hexadecimal digits."""
 
     token: str

@@ -8,72 +8,75 @@ from typing import Any, Final, Generic, TypeVar
 import msgspec
 import trio
 
-from .controls import ControlError
+from .table import OperationError
 
 R = TypeVar("R")
 S = TypeVar("S")
-Shown = dict[str, Any]
-"""An object as callers read it."""
+JsonObject = dict[str, Any]
+"""A JSON object in an API response."""
 
 
 PAGE_SIZE: Final = 100
 
-ROWS_AT_ONCE: Final = 500
+ROWS_PER_STEP: Final = 500
 
 
-async def shaped(rows: Iterable[R], show: Callable[[R], S]) -> list[S]:
-    """Return rows in their shape; `rows` must bear that there are changes meanwhile."""
-    shown: list[S] = []
+async def map_cooperatively(rows: Iterable[R], convert: Callable[[R], S]) -> list[S]:
+    """Return `convert(row)` for each row, regularly yielding to the event loop.
+
+    Other tasks run in between, so `rows` must tolerate being changed during iteration.
+    """
+    converted: list[S] = []
     for row in rows:
-        shown.append(show(row))
-        if not len(shown) % ROWS_AT_ONCE:
+        converted.append(convert(row))
+        if not len(converted) % ROWS_PER_STEP:
             await trio.lowlevel.checkpoint()
-    return shown
+    return converted
 
 
-def name_of(row: Any) -> str:  # noqa: ANN401 - whatever is listed
-    """Return by what a row is found: its name, or its user's."""
+def name_of(row: Any) -> str:  # noqa: ANN401 - any row type
+    """Return a row's name, or its user if it has no name."""
     if isinstance(row, dict):
         return str(row.get("name", ""))
     return str(getattr(row, "name", "") or getattr(row, "user", ""))
 
 
-def fields(row: object, *names: str) -> Shown:
-    """Return those fields of a row that callers read by the same names."""
+def pick_fields(row: object, *names: str) -> JsonObject:
+    """Return the named attributes of a row as a dict."""
     return {name: getattr(row, name) for name in names}
 
 
 class Rows(Generic[R]):
-    """A list of any length, in the order of its names; callers choose what they get of it.
+    """A list sorted by name, which the request can filter, sort and page.
 
-    show: gives a row its shape; only of those that are answered, unless it is sorted by a field.
+    to_json: converts a row to JSON. It is called only for the rows in the response, unless the
+        request sorts by a field.
     """
 
     is_sorted = False
-    """Whether it is in the order that the caller asked for."""
+    """Whether the rows are already in the requested order."""
 
     def __init__(
         self,
         rows: Sequence[R],
-        show: Callable[[R], Shown] = msgspec.to_builtins,
+        to_json: Callable[[R], JsonObject] = msgspec.to_builtins,
         name_of: Callable[[R], str] = name_of,
     ) -> None:
         self.rows = rows
         self.name_of = name_of
-        self._show = show
+        self._to_json = to_json
 
-    async def shown(self, rows: Sequence[R]) -> list[Shown]:
-        """Return some of the rows in their shape."""
-        return [self._show(row) for row in rows]
+    async def render(self, rows: Sequence[R]) -> list[JsonObject]:
+        """Convert the given rows to JSON objects."""
+        return [self._to_json(row) for row in rows]
 
 
-def one_of(rows: Sequence[R], name: str) -> R:
-    """Return the row of this name.
+def find_row(rows: Sequence[R], name: str) -> R:
+    """Return the row with the given name.
 
-    Raises:
-        ControlError: there is none.
+    Raise `OperationError` if there is no such row.
     """
     for row in rows:
         if name_of(row) == name:
             return row
-    raise ControlError("not_found", "Not Found")
+    raise OperationError("not_found", "Not Found")

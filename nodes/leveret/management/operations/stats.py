@@ -1,4 +1,4 @@
-"""RabbitMQ's names for numbers, as in `message_stats`, with their rates and how they were."""
+"""Converts counters to RabbitMQ's statistics format, with rates and historical samples."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 from .http_call import bad_request
-from .numbers import is_whole_number
-from .rates import PAST_EVERY_MS
-from .rows import Shown
+from .number_validation import is_whole_number
+from .rates import HISTORY_INTERVAL_MS
+from .rows import JsonObject
 
-DELIVERIES: Final[Mapping[str, tuple[str, ...]]] = {
+DELIVERY_STATS: Final[Mapping[str, tuple[str, ...]]] = {
     "ack": ("acknowledged",),
     "deliver": ("delivered", "delivered_no_ack", "got"),
     "deliver_get": ("delivered",),
@@ -20,56 +20,62 @@ DELIVERIES: Final[Mapping[str, tuple[str, ...]]] = {
     "get_no_ack": ("got_no_ack",),
     "redeliver": ("redelivered",),
 }
-"""By RabbitMQ's names the counter of ours, and those that are taken from it."""
+"""Maps each RabbitMQ statistic to the names of Leveret's counters. The statistic is the first
+counter minus the others."""
 MESSAGE_STATS: Final = {
-    **DELIVERIES,
+    **DELIVERY_STATS,
     "confirm": ("confirmed",),
     "drop_unroutable": ("dropped",),
     "publish": ("published",),
     "return_unroutable": ("returned",),
 }
-AGES: Final = frozenset({"msg_rates_age", "lengths_age"})
-"""With these callers ask how numbers were."""
+HISTORY_PARAMETERS: Final = frozenset({"msg_rates_age", "lengths_age"})
+"""The query parameters that request historical samples."""
 AGE_MAX_S: Final = 86_400
 SAMPLES_SHOWN_MAX: Final = 1_000
 
 
-def counted(names: Mapping[str, tuple[str, ...]], pairs: Iterable[tuple[object, object]]) -> Shown:
-    """Return counters by RabbitMQ's names, each with its rate.
+def stats_json(
+    counters_by_stat: Mapping[str, tuple[str, ...]],
+    totals_and_rates: Iterable[tuple[object, object]],
+) -> JsonObject:
+    """Return statistics under RabbitMQ's names, each with its rate.
 
-    pairs: counters, and by the same names their rates; the sums of all are shown.
+    totals_and_rates: pairs of objects that hold the counters' totals and rates. The values of all
+        pairs are summed.
     """
-    pairs = list(pairs)
-    shown: Shown = {}
-    for name, parts in names.items():
-        shown[name] = int(sum(less(totals, parts) for totals, _ in pairs))
-        rate = sum(less(rates, parts) for _, rates in pairs)
-        shown[f"{name}_details"] = {"rate": float(max(rate, 0))}
-    return shown
+    totals_and_rates = list(totals_and_rates)
+    result: JsonObject = {}
+    for name, counter_names in counters_by_stat.items():
+        result[name] = int(sum(net_count(totals, counter_names) for totals, _ in totals_and_rates))
+        rate = sum(net_count(rates, counter_names) for _, rates in totals_and_rates)
+        result[f"{name}_details"] = {"rate": float(max(rate, 0))}
+    return result
 
 
-def less(counts: object, names: Sequence[str]) -> float:
-    """Return a counter without those behind it."""
+def net_count(counts: object, names: Sequence[str]) -> float:
+    """Return the first named counter minus all the others."""
     first, *others = (float(getattr(counts, name)) for name in names)
     return first - sum(others)
 
 
-def add_past(
-    shown: Shown,
+def add_samples(
+    result: JsonObject,
     query: Mapping[str, str],
     kind: str,
-    pasts: Mapping[str, Sequence[int]],
+    histories: Mapping[str, Sequence[int]],
     *,
-    end: int,
+    last_slot: int,
 ) -> None:
-    """Add samples and averages to the details of numbers, if a caller asks for them.
+    """Add samples and averages to each statistic's details, if the query requests them.
 
-    kind: `msg_rates` or `lengths`: by `…_age` and `…_incr` callers say for how many seconds, and
-        how many are between two samples. pasts: by name how the number was, `PAST_EVERY_MS` apart.
-    end: when it was so at last, in that unit.
+    kind: `msg_rates` or `lengths`; the prefix of the `_age` (period) and `_incr` (interval)
+        parameters, both in seconds.
+    histories: each statistic's past values, `HISTORY_INTERVAL_MS` apart.
+    last_slot: the time slot of the last value.
 
     Raises:
-        CallError: the seconds are no numbers.
+        HttpError: the parameters aren't whole numbers.
     """
     if f"{kind}_age" not in query:
         return
@@ -78,19 +84,19 @@ def add_past(
         raise bad_request(
             f"the query parameters {kind}_age and {kind}_incr must be whole numbers of seconds"
         )
-    every_s = PAST_EVERY_MS // 1000
+    every_s = HISTORY_INTERVAL_MS // 1000
     step = max(int(texts[1]) // every_s, 1)
     count = min(min(int(texts[0]), AGE_MAX_S) // (step * every_s) + 1, SAMPLES_SHOWN_MAX)
-    for name, past in pasts.items():
-        newest_first = past[::-1][::step][:count]
-        if not newest_first or f"{name}_details" not in shown:
+    for name, history in histories.items():
+        newest_first = history[::-1][::step][:count]
+        if not newest_first or f"{name}_details" not in result:
             continue
         span_s = (len(newest_first) - 1) * step * every_s
-        shown[f"{name}_details"] = {
-            **shown[f"{name}_details"],
+        result[f"{name}_details"] = {
+            **result[f"{name}_details"],
             "samples": [
-                {"sample": value, "timestamp": (end - place * step) * PAST_EVERY_MS}
-                for place, value in enumerate(newest_first)
+                {"sample": value, "timestamp": (last_slot - index * step) * HISTORY_INTERVAL_MS}
+                for index, value in enumerate(newest_first)
             ],
             "avg": sum(newest_first) / len(newest_first),
             "avg_rate": (newest_first[0] - newest_first[-1]) / span_s if span_s else 0.0,

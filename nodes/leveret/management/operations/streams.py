@@ -1,4 +1,4 @@
-"""Super streams, and the publishers, consumers and stored offsets of the stream protocol."""
+"""Operations for super streams, and for stream publishers, consumers and stored offsets."""
 
 from __future__ import annotations
 
@@ -10,53 +10,53 @@ import msgspec
 import trio
 
 from leveret.actors import ActorStopped
-from leveret.protocols.stream.descriptions import DescribeStreams, PublisherSeen, SubscriptionSeen
-from leveret.protocols.stream.frames import Code, Refused
-from leveret.protocols.stream.topology import PARTITIONS_MAX, Topology
+from leveret.protocols.stream.descriptions import DescribeStreams, PublisherInfo, SubscriptionInfo
+from leveret.protocols.stream.frames import RequestRefused, ResponseCode
+from leveret.protocols.stream.topology import PARTITIONS_MAX, StreamTopology
 
-from .changes import Outcome, fresh_with
-from .clients import DESCRIBE_WITHIN_S, TELL_WITHIN_S
-from .cluster_wide import ask_each
-from .controls import ControlError, ErrorKind
-from .http_call import Call
-from .operation import Option, VirtualHost, Where, operation
-from .parts import NodeParts
-from .queues.leaders import ask_leader, find_queue
-from .replies import Listed
-from .rights import ADMINISTRATOR, AsClients, OwnClients
-from .rows import Rows, Shown
+from .access_rules import ADMINISTRATOR, AmqpQueueAccess, ConnectionAccess
+from .catalog_access import ChangeOutcome, read_catalog_requiring
+from .clients import DESCRIBE_TIMEOUT_S, RPC_TIMEOUT_S
+from .cluster_wide import call_all_nodes
+from .context import NodeContext
+from .http_call import ApiCall
+from .operation import Option, VhostArgument, VhostFilter, operation
+from .queues.leaders import call_queue_leader, find_queue
+from .replies import ClusterListing
+from .rows import JsonObject, Rows
+from .table import ErrorKind, OperationError
 
 if TYPE_CHECKING:
-    from leveret.broker.connections.listener import Client
+    from leveret.broker.connections.listener import ConnectedClient
 
 SUBJECT: Final = "Streams"
 
-_KINDS: Final[dict[Code, ErrorKind]] = {
-    Code.NO_STREAM: "not_found",
-    Code.NOT_AVAILABLE: "unavailable",
+_ERROR_KINDS: Final[dict[ResponseCode, ErrorKind]] = {
+    ResponseCode.NO_STREAM: "not_found",
+    ResponseCode.NOT_AVAILABLE: "unavailable",
 }
 
 
 @contextmanager
-def _explained() -> Iterator[None]:
+def _translate_stream_errors() -> Iterator[None]:
     try:
         yield
-    except Refused as error:
-        raise ControlError(_KINDS.get(error.code, "refused"), str(error)) from None
+    except RequestRefused as error:
+        raise OperationError(_ERROR_KINDS.get(error.code, "refused"), str(error)) from None
 
 
-@operation(right=ADMINISTRATOR, said='super stream "{name}" is created')
+@operation(access=ADMINISTRATOR, success_message='super stream "{name}" is created')
 async def add_super_stream(
-    parts: NodeParts,
+    context: NodeContext,
     name: str,
-    vhost: VirtualHost,
+    vhost: VhostArgument,
     partitions: Annotated[int, Option("Number of streams; 3 if there are no binding keys.")] = 0,
     binding_keys: Annotated[
         list[str] | None, Option("One key for each stream, separated by commas.", metavar="KEYS")
     ] = None,
     max_age: Annotated[str, Option("How long each stream keeps messages, such as 7D.")] = "",
     max_length_bytes: Annotated[str, Option("How many bytes each stream keeps.")] = "",
-) -> Outcome:
+) -> ChangeOutcome:
     """Create the super stream NAME.
 
     It consists of the exchange NAME and the streams NAME-0, NAME-1 and so on. With binding keys,
@@ -67,31 +67,33 @@ async def add_super_stream(
       leveret ctl add_super_stream invoices --binding-keys eu,us,asia
     """
     if partitions and binding_keys:
-        raise ControlError("refused", "give either --partitions or --binding-keys, but not both")
-    await fresh_with(parts, vhost=vhost)
+        raise OperationError("refused", "give either --partitions or --binding-keys, but not both")
+    await read_catalog_requiring(context, vhost=vhost)
     keys = binding_keys or [*map(str, range(min(partitions or 3, PARTITIONS_MAX + 1)))]
     given = {"max-age": max_age, "max-length-bytes": max_length_bytes}
-    with _explained():
-        await Topology(parts.directory, vhost).create_super_stream(
+    with _translate_stream_errors():
+        await StreamTopology(context.directory, vhost).create_super_stream(
             name,
             [f"{name}-{key}" for key in keys],
             keys,
             {key: value for key, value in given.items() if value},
         )
-    return Outcome(outcome="created")
+    return ChangeOutcome(outcome="created")
 
 
-@operation(right=ADMINISTRATOR, said='super stream "{name}" is deleted')
-async def delete_super_stream(parts: NodeParts, name: str, vhost: VirtualHost) -> Outcome:
+@operation(access=ADMINISTRATOR, success_message='super stream "{name}" is deleted')
+async def delete_super_stream(
+    context: NodeContext, name: str, vhost: VhostArgument
+) -> ChangeOutcome:
     """Delete the super stream NAME with all its streams and messages."""
-    await fresh_with(parts, vhost=vhost)
-    topology = Topology(parts.directory, vhost)
-    with _explained():
+    await read_catalog_requiring(context, vhost=vhost)
+    topology = StreamTopology(context.directory, vhost)
+    with _translate_stream_errors():
         await topology.delete_super_stream(name, await topology.partitions(name))
-    return Outcome(outcome="deleted")
+    return ChangeOutcome(outcome="deleted")
 
 
-class Owner(msgspec.Struct, frozen=True, kw_only=True):
+class StreamConnectionInfo(msgspec.Struct, frozen=True, kw_only=True):
     """The connection of a publisher or consumer."""
 
     name: str
@@ -101,20 +103,20 @@ class Owner(msgspec.Struct, frozen=True, kw_only=True):
     user: str
 
 
-class StreamPublisher(PublisherSeen, frozen=True, kw_only=True):
+class StreamPublisher(PublisherInfo, frozen=True, kw_only=True):
     """A publisher with its connection."""
 
     connection_pid: str
     vhost: str
-    connection: Owner
+    connection: StreamConnectionInfo
 
 
-class StreamConsumer(SubscriptionSeen, frozen=True, kw_only=True):
+class StreamConsumer(SubscriptionInfo, frozen=True, kw_only=True):
     """A subscription with its connection."""
 
     connection_pid: str
     vhost: str
-    connection: Owner
+    connection: StreamConnectionInfo
 
 
 class StreamClients(msgspec.Struct, frozen=True, kw_only=True):
@@ -125,42 +127,50 @@ class StreamClients(msgspec.Struct, frozen=True, kw_only=True):
 
 
 @operation(
-    right=OwnClients(),
+    access=ConnectionAccess(),
     columns=("connection_pid", "publisher_id", "stream", "reference", "published", "confirmed"),
 )
-async def list_stream_publishers(parts: NodeParts, vhost: Where = None) -> Listed[StreamPublisher]:
+async def list_stream_publishers(
+    context: NodeContext, vhost: VhostFilter = None
+) -> ClusterListing[StreamPublisher]:
     """List the publishers that use the stream protocol."""
-    told, silent = await ask_each(parts, list_stream_clients_here, within_s=TELL_WITHIN_S)
-    rows = [one for node in sorted(told) for one in told[node].publishers]
-    return Listed(rows=[one for one in rows if vhost in {None, one.vhost}], silent=silent)
+    replies, silent = await call_all_nodes(
+        context, list_local_stream_clients, timeout_s=RPC_TIMEOUT_S
+    )
+    rows = [one for node in sorted(replies) for one in replies[node].publishers]
+    return ClusterListing(rows=[one for one in rows if vhost in {None, one.vhost}], silent=silent)
 
 
 @operation(
-    right=OwnClients(),
+    access=ConnectionAccess(),
     columns=("connection_pid", "subscription_id", "stream", "offset", "offset_lag", "active"),
 )
-async def list_stream_consumers(parts: NodeParts, vhost: Where = None) -> Listed[StreamConsumer]:
+async def list_stream_consumers(
+    context: NodeContext, vhost: VhostFilter = None
+) -> ClusterListing[StreamConsumer]:
     """List the consumers that use the stream protocol, with each consumer's lag."""
-    told, silent = await ask_each(parts, list_stream_clients_here, within_s=TELL_WITHIN_S)
-    rows = [one for node in sorted(told) for one in told[node].consumers]
-    return Listed(rows=[one for one in rows if vhost in {None, one.vhost}], silent=silent)
+    replies, silent = await call_all_nodes(
+        context, list_local_stream_clients, timeout_s=RPC_TIMEOUT_S
+    )
+    rows = [one for node in sorted(replies) for one in replies[node].consumers]
+    return ClusterListing(rows=[one for one in rows if vhost in {None, one.vhost}], silent=silent)
 
 
 @operation(name="node list_stream_clients")
-async def list_stream_clients_here(parts: NodeParts) -> StreamClients:
+async def list_local_stream_clients(context: NodeContext) -> StreamClients:
     """Return the publishers and consumers of this node's stream connections."""
-    found, node = StreamClients(publishers=[], consumers=[]), parts.identity.name
+    found, node = StreamClients(publishers=[], consumers=[]), context.identity.name
     as_dict = msgspec.structs.asdict
 
-    async def describe(client: Client) -> None:
+    async def describe(client: ConnectedClient) -> None:
         session, (host, port) = client.session, client.peer
-        owner = Owner(
+        owner = StreamConnectionInfo(
             name=session.name, node=node, peer_host=host, peer_port=port, user=session.user
         )
         pid, vhost = f"{node}.{session.number}", session.vhost
         with suppress(ActorStopped, trio.TooSlowError):
             publishers, consumers = await client.ref.ask(
-                DescribeStreams(), within_s=DESCRIBE_WITHIN_S
+                DescribeStreams(), within_s=DESCRIBE_TIMEOUT_S
             )
             found.publishers.extend(
                 StreamPublisher(connection_pid=pid, vhost=vhost, connection=owner, **as_dict(one))
@@ -172,7 +182,7 @@ async def list_stream_clients_here(parts: NodeParts) -> StreamClients:
             )
 
     async with trio.open_nursery() as nursery:
-        for client in parts.listener.clients():
+        for client in context.listener.clients():
             if client.session.protocol == "stream":
                 nursery.start_soon(describe, client)
     found.publishers.sort(key=lambda one: one.connection_pid)
@@ -180,30 +190,37 @@ async def list_stream_clients_here(parts: NodeParts) -> StreamClients:
     return found
 
 
-class Tracked(msgspec.Struct, frozen=True, kw_only=True):
-    """A stored `offset`, or the last publishing id of a `writer`."""
+class TrackingEntry(msgspec.Struct, frozen=True, kw_only=True):
+    """A consumer's stored offset, or a publisher's last publishing ID, in a stream.
+
+    `type` is "offset" for a consumer and "writer" for a publisher.
+    """
 
     type: str
     reference: str
     value: int
 
 
-@operation(right=AsClients("read"), columns=("type", "reference", "value"))
-async def list_stream_tracking(parts: NodeParts, queue: str, vhost: VirtualHost) -> Listed[Tracked]:
+@operation(access=AmqpQueueAccess("read"), columns=("type", "reference", "value"))
+async def list_stream_tracking(
+    context: NodeContext, queue: str, vhost: VhostArgument
+) -> ClusterListing[TrackingEntry]:
     """List a stream's stored consumer offsets, and the last ID of each named publisher."""
-    rows = await ask_leader(parts, await find_queue(parts, vhost, queue), list_stream_tracking_here)
-    return Listed(rows=rows, silent=[])
+    rows = await call_queue_leader(
+        context, await find_queue(context, vhost, queue), list_local_stream_tracking
+    )
+    return ClusterListing(rows=rows, silent=[])
 
 
 @operation(name="node list_stream_tracking")
-async def list_stream_tracking_here(parts: NodeParts, uid: int) -> list[Tracked]:
-    """Return what this node's replica of a stream has stored."""
-    state = parts.directory.state(uid)
+async def list_local_stream_tracking(context: NodeContext, uid: int) -> list[TrackingEntry]:
+    """Return the offsets and publishing IDs in this node's replica of a stream."""
+    state = context.directory.queue_state(uid)
     if state is None or state.stream is None:
         return []
     tables = {"offset": state.stream.offsets, "writer": state.stream.publishing_ids}
     return [
-        Tracked(type=kind, reference=reference, value=value)
+        TrackingEntry(type=kind, reference=reference, value=value)
         for kind, table in tables.items()
         for reference, value in sorted(table.items())
     ]
@@ -215,9 +232,9 @@ async def list_stream_tracking_here(parts: NodeParts, uid: int) -> list[Tracked]
     "GET /api/stream/publishers/{vhost}/{queue}",
     "GET /api/stream/connections/{vhost}/{name}/publishers",
 )
-async def show_stream_publishers(call: Call, reply: Listed[StreamPublisher]) -> object:
+async def show_stream_publishers(call: ApiCall, reply: ClusterListing[StreamPublisher]) -> object:
     """List the publishers that use the stream protocol."""
-    return _rows(call, reply.rows)
+    return _filter_by_path(call, reply.rows)
 
 
 @list_stream_consumers.route(
@@ -226,13 +243,13 @@ async def show_stream_publishers(call: Call, reply: Listed[StreamPublisher]) -> 
     "GET /api/stream/consumers/{vhost}/{queue}",
     "GET /api/stream/connections/{vhost}/{name}/consumers",
 )
-async def show_stream_consumers(call: Call, reply: Listed[StreamConsumer]) -> object:
+async def show_stream_consumers(call: ApiCall, reply: ClusterListing[StreamConsumer]) -> object:
     """List the consumers that use the stream protocol."""
-    return _rows(call, reply.rows)
+    return _filter_by_path(call, reply.rows)
 
 
 @list_stream_tracking.route("GET /api/stream/{vhost}/{queue}/tracking")
-async def show_stream_tracking(call: Call, reply: Listed[Tracked]) -> Shown:
+async def show_stream_tracking(call: ApiCall, reply: ClusterListing[TrackingEntry]) -> JsonObject:
     """Show the offsets that consumers have stored in a stream.
 
     For each publisher that has a name, the response also contains the last publishing ID.
@@ -245,16 +262,16 @@ async def show_stream_tracking(call: Call, reply: Listed[Tracked]) -> Shown:
     }
 
 
-def _rows(call: Call, rows: Sequence[StreamPublisher | StreamConsumer]) -> object:
-    name, queue = call.path.get("name"), call.path.get("queue")
+def _filter_by_path(call: ApiCall, rows: Sequence[StreamPublisher | StreamConsumer]) -> object:
+    name, queue = call.path_params.get("name"), call.path_params.get("queue")
     chosen = [
         one for one in rows if name in {None, one.connection.name} and queue in {None, one.stream}
     ]
-    return Rows(chosen, _shown, lambda one: one.stream)
+    return Rows(chosen, _stream_client_json, lambda one: one.stream)
 
 
-def _shown(row: StreamPublisher | StreamConsumer) -> Shown:
-    shown: Shown = msgspec.to_builtins(row)
-    shown["queue"] = {"name": shown.pop("stream"), "vhost": shown.pop("vhost")}
-    shown["connection_details"] = shown.pop("connection")
-    return shown
+def _stream_client_json(row: StreamPublisher | StreamConsumer) -> JsonObject:
+    result: JsonObject = msgspec.to_builtins(row)
+    result["queue"] = {"name": result.pop("stream"), "vhost": result.pop("vhost")}
+    result["connection_details"] = result.pop("connection")
+    return result

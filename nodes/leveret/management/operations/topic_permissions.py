@@ -11,19 +11,19 @@ from msgspec.structs import asdict
 from leveret.catalog.commands import ClearTopicPermission, SetTopicPermission
 from leveret.catalog.model import TopicPermission
 
-from .changes import Outcome, change, changed, fresh_with
-from .http_call import Call, not_found
-from .operation import VirtualHost, Where, Word, operation
-from .parts import NodeParts
-from .rights import ADMINISTRATOR
-from .rows import Rows, one_of
-from .users import check_patterns, describe_users
+from .access_rules import ADMINISTRATOR
+from .catalog_access import ChangeOutcome, change_catalog, read_catalog_requiring, upsert_outcome
+from .context import NodeContext
+from .http_call import ApiCall, not_found
+from .operation import OptionalArgument, VhostArgument, VhostFilter, operation
+from .rows import Rows, find_row
+from .users import check_permission_patterns, describe_users
 
 SUBJECT: Final = "Users and permissions"
 
 
-class TopicPermissionSeen(msgspec.Struct, frozen=True, kw_only=True):
-    """Which keys a user may use with an exchange."""
+class TopicPermissionInfo(msgspec.Struct, frozen=True, kw_only=True):
+    """The routing keys that a user may use with a topic exchange."""
 
     user: str
     vhost: str
@@ -33,14 +33,14 @@ class TopicPermissionSeen(msgspec.Struct, frozen=True, kw_only=True):
 
 
 @operation(
-    right=ADMINISTRATOR,
+    access=ADMINISTRATOR,
     http="PUT /api/topic-permissions/{vhost}/{user}",
-    said='user "{user}" has these topic permissions for exchange "{exchange}"'
+    success_message='user "{user}" has these topic permissions for exchange "{exchange}"'
     ' in virtual host "{vhost}"',
 )
 async def set_topic_permissions(
-    parts: NodeParts, user: str, vhost: VirtualHost, exchange: str, write: str, read: str
-) -> Outcome:
+    context: NodeContext, user: str, vhost: VhostArgument, exchange: str, write: str, read: str
+) -> ChangeOutcome:
     """Limit the routing keys that USER may use on a topic exchange.
 
     WRITE is for publishing, and READ for bindings. Both are regular expressions, in which
@@ -51,12 +51,12 @@ async def set_topic_permissions(
       leveret ctl set_topic_permissions -p shop till amq.topic '^{username}[.]' '^news[.]'
       leveret ctl set_topic_permissions ada amq.topic '.*' ''
     """
-    check_patterns(write, read)
-    done = await change(parts, SetTopicPermission(user, vhost, exchange, write, read))
-    return changed(done)
+    check_permission_patterns(write, read)
+    done = await change_catalog(context, SetTopicPermission(user, vhost, exchange, write, read))
+    return upsert_outcome(done)
 
 
-def _cleared(_: Outcome, arguments: Mapping[str, str | None]) -> str:
+def _clear_success_message(_: ChangeOutcome, arguments: Mapping[str, str | None]) -> str:
     exchange = arguments["exchange"]
     of_exchange = "" if exchange is None else f' for exchange "{exchange}"'
     return (
@@ -66,19 +66,19 @@ def _cleared(_: Outcome, arguments: Mapping[str, str | None]) -> str:
 
 
 @operation(
-    right=ADMINISTRATOR,
+    access=ADMINISTRATOR,
     http=(
         "DELETE /api/topic-permissions/{vhost}/{user}",
         "DELETE /api/topic-permissions/{vhost}/{user}/{exchange}",
     ),
-    said=_cleared,
+    success_message=_clear_success_message,
 )
 async def clear_topic_permissions(
-    parts: NodeParts,
+    context: NodeContext,
     user: str,
-    vhost: VirtualHost,
-    exchange: Annotated[str | None, Word()] = None,
-) -> Outcome:
+    vhost: VhostArgument,
+    exchange: Annotated[str | None, OptionalArgument()] = None,
+) -> ChangeOutcome:
     """Remove the topic permissions of USER.
 
     This applies to EXCHANGE, or to all exchanges if you do not name one.
@@ -87,60 +87,62 @@ async def clear_topic_permissions(
       leveret ctl clear_topic_permissions -p shop till amq.topic
       leveret ctl clear_topic_permissions -p shop till
     """
-    await fresh_with(parts, user=user, vhost=vhost)
-    done = await change(parts, ClearTopicPermission(user, vhost, exchange))
-    return Outcome(outcome="exists" if done.outcome == "absent" else "deleted")
+    await read_catalog_requiring(context, user=user, vhost=vhost)
+    done = await change_catalog(context, ClearTopicPermission(user, vhost, exchange))
+    return ChangeOutcome(outcome="exists" if done.outcome == "absent" else "deleted")
 
 
 @operation(
-    right=ADMINISTRATOR,
+    access=ADMINISTRATOR,
     http=("GET /api/topic-permissions", "GET /api/vhosts/{vhost}/topic-permissions"),
     columns=("user", "exchange", "write", "read"),
 )
 async def list_topic_permissions(
-    parts: NodeParts, vhost: Where = None
-) -> list[TopicPermissionSeen]:
+    context: NodeContext, vhost: VhostFilter = None
+) -> list[TopicPermissionInfo]:
     """List the users' topic permissions.
 
     Examples:
       leveret ctl list_topic_permissions -p shop
     """
-    await fresh_with(parts, vhost=vhost)
-    return _seen(parts, lambda permission: vhost in {None, permission.vhost})
+    await read_catalog_requiring(context, vhost=vhost)
+    return _select_permissions(context, lambda permission: vhost in {None, permission.vhost})
 
 
 @list_topic_permissions.route(
     "GET /api/users/{user}/topic-permissions", "GET /api/topic-permissions/{vhost}/{user}"
 )
-async def list_topic_permissions_of_user(call: Call, user: str, vhost: str | None = None) -> object:
+async def list_topic_permissions_of_user(
+    call: ApiCall, user: str, vhost: str | None = None
+) -> object:
     """List the topic permissions of a user, in all virtual hosts or in one."""
-    one_of(await call.ask(describe_users), user)
-    rows = await call.ask(list_topic_permissions, vhost=vhost)
+    find_row(await call.invoke(describe_users), user)
+    rows = await call.invoke(list_topic_permissions, vhost=vhost)
     own = [row for row in rows if row.user == user]
     if not own and vhost is not None:
         raise not_found()
     return Rows(own)
 
 
-@operation(right=ADMINISTRATOR, columns=("vhost", "exchange", "write", "read"))
-async def list_user_topic_permissions(parts: NodeParts, user: str) -> list[TopicPermissionSeen]:
+@operation(access=ADMINISTRATOR, columns=("vhost", "exchange", "write", "read"))
+async def list_user_topic_permissions(context: NodeContext, user: str) -> list[TopicPermissionInfo]:
     """List the topic permissions of USER.
 
     Examples:
       leveret ctl list_user_topic_permissions till
     """
-    await fresh_with(parts, user=user)
-    return _seen(parts, lambda permission: permission.user == user)
+    await read_catalog_requiring(context, user=user)
+    return _select_permissions(context, lambda permission: permission.user == user)
 
 
-def _seen(
-    parts: NodeParts, is_asked: Callable[[TopicPermission], bool]
-) -> list[TopicPermissionSeen]:
+def _select_permissions(
+    context: NodeContext, predicate: Callable[[TopicPermission], bool]
+) -> list[TopicPermissionInfo]:
     return sorted(
         (
-            TopicPermissionSeen(**asdict(permission))
-            for permission in parts.catalog.model.topic_permissions()
-            if is_asked(permission)
+            TopicPermissionInfo(**asdict(permission))
+            for permission in context.catalog.model.topic_permissions()
+            if predicate(permission)
         ),
         key=lambda seen: (seen.user, seen.vhost, seen.exchange),
     )

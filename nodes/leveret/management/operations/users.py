@@ -1,4 +1,4 @@
-"""Users and their permissions: who may log in, and what they may do."""
+"""Operations that manage users and their permissions."""
 
 from __future__ import annotations
 
@@ -11,34 +11,41 @@ from typing import Annotated, Final, Literal
 import msgspec
 from msgspec.structs import asdict
 
-from leveret.broker.access import AccessError, LoginRefused, check_pattern
+from leveret.broker.access import AccessError, LoginRefused, validate_permission_pattern
 from leveret.catalog.commands import ClearPermission, DeleteUser, PutUser, SetPermission
 from leveret.catalog.model import PasswordHash, Permission
-from leveret.node.definitions.contents import Start, UserDefinition
-from leveret.node.definitions.exporting import exported_users
+from leveret.node.definitions.export import export_users
+from leveret.node.definitions.schema import ImportContext, UserDefinition
 
-from .changes import Outcome, change, changed, fresh, fresh_with, no_user
-from .controls import ControlError
-from .http_call import Call, unless_gone
-from .operation import Secret, Terminal, VirtualHost, Where, operation
-from .parts import NodeParts
-from .rights import ADMINISTRATOR
-from .rows import Rows, Shown, one_of
+from .access_rules import ADMINISTRATOR
+from .catalog_access import (
+    ChangeOutcome,
+    change_catalog,
+    read_catalog,
+    read_catalog_requiring,
+    upsert_outcome,
+    user_not_found,
+)
+from .context import NodeContext
+from .http_call import ApiCall, ignore_not_found
+from .operation import CommandTarget, SecretArgument, VhostArgument, VhostFilter, operation
+from .rows import JsonObject, Rows, find_row
+from .table import OperationError
 
 SUBJECT: Final = "Users and permissions"
 SALT_BYTES: Final = 16
-NewPassword = Annotated[str, Secret(is_new=True)]
+NewPassword = Annotated[str, SecretArgument(is_new=True)]
 
 
-class UserSeen(msgspec.Struct, frozen=True, kw_only=True):
-    """A user as it is shown."""
+class UserInfo(msgspec.Struct, frozen=True, kw_only=True):
+    """A user's name and tags."""
 
     user: str
     tags: list[str]
 
 
-class PermissionSeen(msgspec.Struct, frozen=True, kw_only=True):
-    """What a user may do in a virtual host."""
+class PermissionInfo(msgspec.Struct, frozen=True, kw_only=True):
+    """A user's permissions in a virtual host."""
 
     user: str
     vhost: str
@@ -47,17 +54,17 @@ class PermissionSeen(msgspec.Struct, frozen=True, kw_only=True):
     read: str
 
 
-def check_patterns(*patterns: str) -> None:
-    """Accept or refuse the regular expressions of a permission.
+def check_permission_patterns(*patterns: str) -> None:
+    """Validate the regular expressions of a permission.
 
     Raises:
-        ControlError: one of them is none.
+        OperationError: a pattern is invalid.
     """
     for pattern in patterns:
         try:
-            check_pattern(pattern)
+            validate_permission_pattern(pattern)
         except ValueError as error:
-            raise ControlError(
+            raise OperationError(
                 "refused",
                 str(error),
                 remedy=(
@@ -68,11 +75,11 @@ def check_patterns(*patterns: str) -> None:
 
 
 @operation(
-    right=ADMINISTRATOR,
-    said='user "{user}" was added; to give it access to a virtual host, run:'
+    access=ADMINISTRATOR,
+    success_message='user "{user}" was added; to give it access to a virtual host, run:'
     " leveret ctl set_permissions -p / {user} '.*' '.*' '.*'",
 )
-async def add_user(parts: NodeParts, user: str, password: NewPassword) -> Outcome:
+async def add_user(context: NodeContext, user: str, password: NewPassword) -> ChangeOutcome:
     """Add USER, without any permissions.
 
     If you do not give a PASSWORD, the command asks for it, or reads it from the standard
@@ -84,54 +91,60 @@ async def add_user(parts: NodeParts, user: str, password: NewPassword) -> Outcom
       pass show ada | leveret ctl add_user ada
     """
     if not user:
-        raise ControlError("refused", "a user needs a name")
-    hashed = await _hashed(parts, password)
-    done = await change(parts, PutUser(user, hashed, (), "new"))
+        raise OperationError("refused", "a user needs a name")
+    hashed = await _hash_new_password(context, password)
+    done = await change_catalog(context, PutUser(user, hashed, (), "new"))
     if done.outcome == "exists":
-        raise ControlError(
+        raise OperationError(
             "refused",
             f'user "{user}" already exists',
             remedy="change its password with `leveret ctl change_password`",
         )
-    return Outcome(outcome="created")
+    return ChangeOutcome(outcome="created")
 
 
-@operation(right=ADMINISTRATOR, http="PUT /api/users/{user}")
+@operation(access=ADMINISTRATOR, http="PUT /api/users/{user}")
 async def put_user(
-    parts: NodeParts,
+    context: NodeContext,
     user: str,
     tags: str | list[str] | None = None,
     password: str | None = None,
     password_hash: str | None = None,
     hashing_algorithm: str | None = None,
-) -> Outcome:
+) -> ChangeOutcome:
     """Add or replace a user. To allow logins, give a password or a password hash."""
     if tags is None:
-        raise ControlError("refused", "tags_not_present")
+        raise OperationError("refused", "tags_not_present")
     given = UserDefinition(user, password, password_hash, hashing_algorithm, tags)
-    start = Start(parts.identity.node, parts.identity.boot, parts.access.hash_password)
+    start = ImportContext(
+        context.identity.node, context.identity.boot, context.access.hash_password
+    )
     try:
-        command = await parts.in_thread(partial(given.command, start))
-        # Unlike definitions, this keeps the limits.
+        command = await context.in_thread(partial(given.command, start))
+        # Unlike an import of definitions, this operation keeps the user's limits.
         command = msgspec.structs.replace(command, connections_max=None, channels_max=None)
-        done = await change(parts, command)
+        done = await change_catalog(context, command)
     except ValueError as error:
-        raise ControlError("refused", f"{given.title}: {error}") from None
-    except ControlError as error:
-        raise ControlError(error.kind, f"{given.title}: {error}") from None
-    return Outcome(outcome="created" if done.outcome == "created" else "changed")
+        raise OperationError("refused", f"{given.title}: {error}") from None
+    except OperationError as error:
+        raise OperationError(error.kind, f"{given.title}: {error}") from None
+    return ChangeOutcome(outcome="created" if done.outcome == "created" else "changed")
 
 
-@operation(right=ADMINISTRATOR, http="GET /api/auth/hash_password/{password}")
-async def hash_password(parts: NodeParts, password: str) -> dict[str, str]:
+@operation(access=ADMINISTRATOR, http="GET /api/auth/hash_password/{password}")
+async def hash_password(context: NodeContext, password: str) -> dict[str, str]:
     """Hash a password, for the field `password_hash` of a user."""
-    salt = parts.random_bytes(4)
+    salt = context.random_bytes(4)
     digest = hashlib.sha256(salt + password.encode()).digest()
     return {"ok": base64.b64encode(salt + digest).decode()}
 
 
-@operation(right=ADMINISTRATOR, http="DELETE /api/users/{user}", said='user "{user}" is deleted')
-async def delete_user(parts: NodeParts, user: str) -> Outcome:
+@operation(
+    access=ADMINISTRATOR,
+    http="DELETE /api/users/{user}",
+    success_message='user "{user}" is deleted',
+)
+async def delete_user(context: NodeContext, user: str) -> ChangeOutcome:
     """Delete USER and this user's permissions.
 
     Connections of this user are closed.
@@ -139,22 +152,22 @@ async def delete_user(parts: NodeParts, user: str) -> Outcome:
     Examples:
       leveret ctl delete_user ada
     """
-    done = await change(parts, DeleteUser(user))
+    done = await change_catalog(context, DeleteUser(user))
     if done.outcome == "absent":
-        raise no_user(user)
-    return Outcome(outcome="deleted")
+        raise user_not_found(user)
+    return ChangeOutcome(outcome="deleted")
 
 
 @delete_user.route("POST /api/users/bulk-delete")
-async def delete_users(call: Call) -> None:
+async def delete_users(call: ApiCall) -> None:
     """Delete several users. Request fields: `users`, a list of names."""
-    for user in (await call.body(dict[str, list[str]])).get("users", []):
-        with unless_gone():
-            await call.ask(delete_user, user=user)
+    for user in (await call.parse_body(dict[str, list[str]])).get("users", []):
+        with ignore_not_found():
+            await call.invoke(delete_user, user=user)
 
 
-@operation(right=ADMINISTRATOR, said='the password of user "{user}" was changed')
-async def change_password(parts: NodeParts, user: str, password: NewPassword) -> Outcome:
+@operation(access=ADMINISTRATOR, success_message='the password of user "{user}" was changed')
+async def change_password(context: NodeContext, user: str, password: NewPassword) -> ChangeOutcome:
     """Change the password of USER.
 
     Open connections stay open. If you do not give a PASSWORD, the command asks for it, or
@@ -164,14 +177,14 @@ async def change_password(parts: NodeParts, user: str, password: NewPassword) ->
       leveret ctl change_password guest
       openssl rand -base64 24 | tee secret | leveret ctl change_password ada
     """
-    known = parts.catalog.model.user(user)
-    hashed = await _hashed(parts, password, () if known is None else known.tags)
-    await change(parts, PutUser(user, hashed, (), "password"))
-    return Outcome(outcome="changed")
+    known = context.catalog.model.user(user)
+    hashed = await _hash_new_password(context, password, () if known is None else known.tags)
+    await change_catalog(context, PutUser(user, hashed, (), "password"))
+    return ChangeOutcome(outcome="changed")
 
 
-@operation(right=ADMINISTRATOR, said='user "{user}" has no password')
-async def clear_password(parts: NodeParts, user: str) -> Outcome:
+@operation(access=ADMINISTRATOR, success_message='user "{user}" has no password')
+async def clear_password(context: NodeContext, user: str) -> ChangeOutcome:
     """Delete the password of USER.
 
     After that, USER can only log in with a client certificate.
@@ -179,13 +192,13 @@ async def clear_password(parts: NodeParts, user: str) -> Outcome:
     Examples:
       leveret ctl clear_password ada
     """
-    await change(parts, PutUser(user, None, (), "password"))
-    return Outcome(outcome="changed")
+    await change_catalog(context, PutUser(user, None, (), "password"))
+    return ChangeOutcome(outcome="changed")
 
 
 @operation()
 async def authenticate_user(
-    parts: NodeParts, user: str, password: Annotated[str, Secret(is_new=False)]
+    context: NodeContext, user: str, password: Annotated[str, SecretArgument(is_new=False)]
 ) -> None:
     """Check the password of USER.
 
@@ -195,11 +208,11 @@ async def authenticate_user(
     Examples:
       leveret ctl authenticate_user ada
     """
-    await fresh(parts)
+    await read_catalog(context)
     try:
-        await parts.access.authenticate(user, password.encode(), is_loopback=True)
+        await context.access.authenticate(user, password.encode(), is_loopback=True)
     except LoginRefused:
-        raise ControlError(
+        raise OperationError(
             "refused",
             f'user "{user}" does not exist, or the password is wrong',
             remedy="see `leveret ctl list_users`",
@@ -207,12 +220,12 @@ async def authenticate_user(
 
 
 @authenticate_user.command()
-def _print_authenticated(target: Terminal, reply: None, user: str) -> None:  # noqa: ARG001 - naming it runs the operation
-    target.say({"outcome": "authenticated"}, f'the password of user "{user}" is correct')
+def _print_authenticated(target: CommandTarget, reply: None, user: str) -> None:  # noqa: ARG001 - naming it runs the operation
+    target.print_result({"outcome": "authenticated"}, f'the password of user "{user}" is correct')
 
 
-@operation(right=ADMINISTRATOR, said='user "{user}" has the tags [{tags}]')
-async def set_user_tags(parts: NodeParts, user: str, tags: list[str]) -> Outcome:
+@operation(access=ADMINISTRATOR, success_message='user "{user}" has the tags [{tags}]')
+async def set_user_tags(context: NodeContext, user: str, tags: list[str]) -> ChangeOutcome:
     """Replace the TAGS of USER.
 
     The tags are administrator, monitoring, policymaker, management and impersonator. They open
@@ -223,46 +236,46 @@ async def set_user_tags(parts: NodeParts, user: str, tags: list[str]) -> Outcome
       leveret ctl set_user_tags ada
     """
     unique = tuple(dict.fromkeys(tags))
-    await change(parts, PutUser(user, None, unique, "tags"))
-    return Outcome(outcome="changed")
+    await change_catalog(context, PutUser(user, None, unique, "tags"))
+    return ChangeOutcome(outcome="changed")
 
 
-@operation(right=ADMINISTRATOR, columns=("user", "tags"))
-async def list_users(parts: NodeParts) -> list[UserSeen]:
+@operation(access=ADMINISTRATOR, columns=("user", "tags"))
+async def list_users(context: NodeContext) -> list[UserInfo]:
     """List users and their tags.
 
     Examples:
       leveret ctl list_users
       leveret ctl list_users --json
     """
-    model = await fresh(parts)
+    model = await read_catalog(context)
     return sorted(
-        (UserSeen(user=user.name, tags=list(user.tags)) for user in model.users()),
+        (UserInfo(user=user.name, tags=list(user.tags)) for user in model.users()),
         key=lambda seen: seen.user,
     )
 
 
-@operation(right=ADMINISTRATOR, http=("GET /api/users", "GET /api/users/{user}"))
-async def describe_users(parts: NodeParts) -> list[dict[str, object]]:
+@operation(access=ADMINISTRATOR, http=("GET /api/users", "GET /api/users/{user}"))
+async def describe_users(context: NodeContext) -> list[dict[str, object]]:
     """List users with their tags and limits, and the hashes of their passwords."""
-    return exported_users(await fresh(parts))
+    return export_users(await read_catalog(context))
 
 
 @describe_users.route("GET /api/users/without-permissions")
-async def list_without_permissions(call: Call, reply: list[Shown]) -> object:
+async def list_without_permissions(call: ApiCall, reply: list[JsonObject]) -> object:
     """List the users who cannot use any virtual host."""
-    allowed = {one.user for one in await call.ask(list_permissions)}
+    allowed = {one.user for one in await call.invoke(list_permissions)}
     return Rows([one for one in reply if one["name"] not in allowed])
 
 
 @operation(
-    right=ADMINISTRATOR,
+    access=ADMINISTRATOR,
     http="PUT /api/permissions/{vhost}/{user}",
-    said='user "{user}" has these permissions in virtual host "{vhost}"',
+    success_message='user "{user}" has these permissions in virtual host "{vhost}"',
 )
 async def set_permissions(
-    parts: NodeParts, user: str, vhost: VirtualHost, configure: str, write: str, read: str
-) -> Outcome:
+    context: NodeContext, user: str, vhost: VhostArgument, configure: str, write: str, read: str
+) -> ChangeOutcome:
     """Set what USER can do in a virtual host.
 
     CONFIGURE, WRITE and READ are regular expressions for the names of queues and exchanges.
@@ -273,31 +286,36 @@ async def set_permissions(
       leveret ctl set_permissions -p / ada '.*' '.*' '.*'
       leveret ctl set_permissions -p shop till '' '^sales$' ''
     """
-    check_patterns(configure, write, read)
-    return changed(await change(parts, SetPermission(user, vhost, configure, write, read)))
+    check_permission_patterns(configure, write, read)
+    return upsert_outcome(
+        await change_catalog(context, SetPermission(user, vhost, configure, write, read))
+    )
 
 
-@operation(right=ADMINISTRATOR, said='user "{user}" has no permissions in virtual host "{vhost}"')
-async def clear_permissions(parts: NodeParts, user: str, vhost: VirtualHost) -> Outcome:
+@operation(
+    access=ADMINISTRATOR,
+    success_message='user "{user}" has no permissions in virtual host "{vhost}"',
+)
+async def clear_permissions(context: NodeContext, user: str, vhost: VhostArgument) -> ChangeOutcome:
     """Remove all permissions of USER in a virtual host.
 
     Examples:
       leveret ctl clear_permissions -p shop till
     """
-    await fresh_with(parts, user=user, vhost=vhost)
-    done = await change(parts, ClearPermission(user, vhost))
-    return Outcome(outcome="exists" if done.outcome == "absent" else "deleted")
+    await read_catalog_requiring(context, user=user, vhost=vhost)
+    done = await change_catalog(context, ClearPermission(user, vhost))
+    return ChangeOutcome(outcome="exists" if done.outcome == "absent" else "deleted")
 
 
 @clear_permissions.route("DELETE /api/permissions/{vhost}/{user}")
-async def delete_permission(call: Call, vhost: str, user: str) -> None:
+async def delete_permission(call: ApiCall, vhost: str, user: str) -> None:
     """Remove all permissions of a user in a virtual host."""
-    one_of(await call.ask(list_permissions, vhost=vhost), user)
-    await call.ask(clear_permissions, user=user, vhost=vhost)
+    find_row(await call.invoke(list_permissions, vhost=vhost), user)
+    await call.invoke(clear_permissions, user=user, vhost=vhost)
 
 
 @operation(
-    right=ADMINISTRATOR,
+    access=ADMINISTRATOR,
     http=(
         "GET /api/permissions",
         "GET /api/vhosts/{vhost}/permissions",
@@ -305,48 +323,52 @@ async def delete_permission(call: Call, vhost: str, user: str) -> None:
     ),
     columns=("user", "configure", "write", "read"),
 )
-async def list_permissions(parts: NodeParts, vhost: Where = None) -> list[PermissionSeen]:
+async def list_permissions(context: NodeContext, vhost: VhostFilter = None) -> list[PermissionInfo]:
     """List the users' permissions.
 
     Examples:
       leveret ctl list_permissions -p shop
     """
-    await fresh_with(parts, vhost=vhost)
-    return _seen(parts, lambda permission: vhost in {None, permission.vhost})
+    await read_catalog_requiring(context, vhost=vhost)
+    return _select_permissions(context, lambda permission: vhost in {None, permission.vhost})
 
 
-@operation(right=ADMINISTRATOR, columns=("vhost", "configure", "write", "read"))
-async def list_user_permissions(parts: NodeParts, user: str) -> list[PermissionSeen]:
+@operation(access=ADMINISTRATOR, columns=("vhost", "configure", "write", "read"))
+async def list_user_permissions(context: NodeContext, user: str) -> list[PermissionInfo]:
     """List the permissions of USER.
 
     Examples:
       leveret ctl list_user_permissions ada
     """
-    await fresh_with(parts, user=user)
-    return _seen(parts, lambda permission: permission.user == user)
+    await read_catalog_requiring(context, user=user)
+    return _select_permissions(context, lambda permission: permission.user == user)
 
 
 @list_user_permissions.route("GET /api/users/{user}/permissions")
-async def list_permissions_of_user(call: Call, user: str) -> object:
+async def list_permissions_of_user(call: ApiCall, user: str) -> object:
     """List the permissions of a user."""
-    one_of(await call.ask(describe_users), user)
-    return Rows(await call.ask(list_user_permissions, user=user))
+    find_row(await call.invoke(describe_users), user)
+    return Rows(await call.invoke(list_user_permissions, user=user))
 
 
-def _seen(parts: NodeParts, is_asked: Callable[[Permission], bool]) -> list[PermissionSeen]:
+def _select_permissions(
+    context: NodeContext, predicate: Callable[[Permission], bool]
+) -> list[PermissionInfo]:
     return sorted(
         (
-            PermissionSeen(**asdict(permission))
-            for permission in parts.catalog.model.permissions()
-            if is_asked(permission)
+            PermissionInfo(**asdict(permission))
+            for permission in context.catalog.model.permissions()
+            if predicate(permission)
         ),
         key=lambda seen: (seen.user, seen.vhost),
     )
 
 
-async def _hashed(parts: NodeParts, password: str, tags: tuple[str, ...] = ()) -> PasswordHash:
+async def _hash_new_password(
+    context: NodeContext, password: str, tags: tuple[str, ...] = ()
+) -> PasswordHash:
     if not password:
-        raise ControlError(
+        raise OperationError(
             "refused",
             "the password must not be empty",
             remedy=(
@@ -354,42 +376,46 @@ async def _hashed(parts: NodeParts, password: str, tags: tuple[str, ...] = ()) -
                 " `leveret ctl clear_password`"
             ),
         )
-    return await parts.access.new_password(password.encode(), parts.random_bytes(SALT_BYTES), tags)
+    return await context.access.hash_new_password(
+        password.encode(), context.random_bytes(SALT_BYTES), tags
+    )
 
 
-class PermissionAnswer(msgspec.Struct, frozen=True, kw_only=True):
-    """Whether it may, and why; of a refusal the words that its program would read."""
+class PermissionCheckResult(msgspec.Struct, frozen=True, kw_only=True):
+    """Whether access is allowed, and why. A refusal has the same text that a client would get."""
 
     is_allowed: bool
     reason: str
 
 
-@operation(name="test_permission", right=ADMINISTRATOR, http="GET /api/users/{user}/access/{vhost}")
-async def permission_test(
-    parts: NodeParts,
+@operation(
+    name="test_permission", access=ADMINISTRATOR, http="GET /api/users/{user}/access/{vhost}"
+)
+async def check_permission(
+    context: NodeContext,
     vhost: str,
     user: str,
     right: Literal["configure", "write", "read"],
     kind: Literal["queue", "exchange"],
     name: str = "",
     routing_key: str | None = None,
-) -> PermissionAnswer:
+) -> PermissionCheckResult:
     """Show whether a user may access a queue or an exchange, and why.
     Set `right` to the permission that you want to check: `configure`, `write` or `read`.
 
     With a routing key, it also checks the topic permissions.
     """  # noqa: D205 - the reference shows only the first paragraph
-    model = await fresh_with(parts, vhost=vhost)
+    model = await read_catalog_requiring(context, vhost=vhost)
     if model.user(user) is None:
-        raise ControlError(
+        raise OperationError(
             "not_found",
             f'user "{user}" does not exist',
             remedy="see `leveret ctl list_users`",
         )
-    access = parts.access
+    access = context.access
     try:
         access.check_vhost(user, vhost)
-        access.check(user, vhost, kind, name, right)
+        access.check_resource(user, vhost, kind, name, right)
         exchange = model.exchange(vhost, name) if kind == "exchange" else None
         if (
             routing_key is not None
@@ -399,8 +425,8 @@ async def permission_test(
         ):
             access.check_topic(user, vhost, name, routing_key, right)
     except AccessError as error:
-        return PermissionAnswer(is_allowed=False, reason=str(error))
+        return PermissionCheckResult(is_allowed=False, reason=str(error))
     permission = model.permission(user, vhost)
     assert permission is not None, "it has just been allowed"
     reason = f"the permission to {right} is {getattr(permission, right)}"
-    return PermissionAnswer(is_allowed=True, reason=reason)
+    return PermissionCheckResult(is_allowed=True, reason=reason)

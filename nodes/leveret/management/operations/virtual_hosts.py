@@ -1,4 +1,4 @@
-"""Virtual hosts: name spaces of exchanges, queues and permissions."""
+"""Operations that manage virtual hosts."""
 
 from __future__ import annotations
 
@@ -10,23 +10,23 @@ import msgspec
 
 from leveret.broker.arguments import QUEUE_TYPES
 from leveret.catalog.commands import AddVirtualHost, DeleteVirtualHost, UpdateVirtualHost
-from leveret.node.definitions.contents import tag_names
+from leveret.node.definitions.schema import parse_tags
 
-from .changes import Outcome, change, fresh, no_vhost
-from .controls import ControlError
-from .global_parameters import keep_elsewhere
-from .http_call import Call
-from .operation import Option, VirtualHost, operation
-from .parts import NodeParts
-from .queues.listing import VirtualHostFill, count_messages
-from .rights import ADMINISTRATOR, InVirtualHosts
-from .rows import Rows, Shown, one_of
+from .access_rules import ADMINISTRATOR, VhostAccess
+from .catalog_access import ChangeOutcome, change_catalog, read_catalog, vhost_not_found
+from .context import NodeContext
+from .global_parameters import move_global_parameters
+from .http_call import ApiCall
+from .operation import Option, VhostArgument, operation
+from .queues.listing import VirtualHostCounts, count_messages
+from .rows import JsonObject, Rows, find_row
+from .table import OperationError
 from .users import set_permissions
 
 SUBJECT: Final = "Virtual hosts and limits"
-Description = Annotated[str | None, Option("What the virtual host is for.", metavar="TEXT")]
-Tags = Annotated[list[str] | None, Option("Tags, separated by commas.", metavar="TAG,…")]
-DefaultQueueType = Annotated[
+DescriptionOption = Annotated[str | None, Option("What the virtual host is for.", metavar="TEXT")]
+TagsOption = Annotated[list[str] | None, Option("Tags, separated by commas.", metavar="TAG,…")]
+DefaultQueueTypeOption = Annotated[
     str | None,
     Option(
         "Type of queues that are declared without x-queue-type.",
@@ -35,8 +35,8 @@ DefaultQueueType = Annotated[
 ]
 
 
-class VirtualHostSeen(msgspec.Struct, frozen=True, kw_only=True):
-    """A virtual host, with how much is in it."""
+class VirtualHostInfo(msgspec.Struct, frozen=True, kw_only=True):
+    """A virtual host, with its numbers of exchanges and queues."""
 
     name: str
     exchanges: int
@@ -48,19 +48,19 @@ class VirtualHostSeen(msgspec.Struct, frozen=True, kw_only=True):
     protected_from_deletion: bool = False
 
 
-def _added(done: Outcome, arguments: Mapping[str, object]) -> str:
-    said = "exists already" if done.outcome == "exists" else "was added"
-    return f'virtual host "{arguments["vhost"]}" {said}'
+def _add_vhost_success_message(result: ChangeOutcome, arguments: Mapping[str, object]) -> str:
+    verb = "exists already" if result.outcome == "exists" else "was added"
+    return f'virtual host "{arguments["vhost"]}" {verb}'
 
 
-@operation(right=ADMINISTRATOR, said=_added)
+@operation(access=ADMINISTRATOR, success_message=_add_vhost_success_message)
 async def add_vhost(
-    parts: NodeParts,
+    context: NodeContext,
     vhost: str,
-    description: Description = None,
-    tags: Tags = None,
-    default_queue_type: DefaultQueueType = None,
-) -> Outcome:
+    description: DescriptionOption = None,
+    tags: TagsOption = None,
+    default_queue_type: DefaultQueueTypeOption = None,
+) -> ChangeOutcome:
     """Add a virtual host.
 
     It gets the standard exchanges. If VHOST exists already, nothing changes.
@@ -70,10 +70,10 @@ async def add_vhost(
       leveret ctl add_vhost shop --description "the shop's orders" --default-queue-type quorum
     """
     if not vhost:
-        raise ControlError("refused", "a virtual host needs a name")
-    _check_type(default_queue_type)
-    done = await change(
-        parts,
+        raise OperationError("refused", "a virtual host needs a name")
+    _check_queue_type(default_queue_type)
+    done = await change_catalog(
+        context,
         AddVirtualHost(
             vhost,
             description or "",
@@ -81,19 +81,19 @@ async def add_vhost(
             default_queue_type or "",
         ),
     )
-    return Outcome(outcome="exists" if done.outcome == "exists" else "created")
+    return ChangeOutcome(outcome="exists" if done.outcome == "exists" else "created")
 
 
 @add_vhost.route("PUT /api/vhosts/{vhost}")
 async def put_vhost(
-    call: Call,
+    call: ApiCall,
     vhost: str,
     description: str | None = None,
     tags: str | list[str] | None = None,
     default_queue_type: str | None = None,
     *,
     tracing: bool | None = None,
-) -> Outcome:
+) -> ChangeOutcome:
     """Add or change a virtual host. If you add one, your user gets all permissions in it.
 
     If you change one, the fields that you leave out keep their values.
@@ -101,28 +101,28 @@ async def put_vhost(
     metadata: dict[str, Any] = {
         "vhost": vhost,
         "description": description,
-        "tags": list(tag_names(tags)) if isinstance(tags, str) else tags,
+        "tags": list(parse_tags(tags)) if isinstance(tags, str) else tags,
         "default_queue_type": default_queue_type,
     }
-    done = await call.ask(add_vhost, **metadata)
+    done = await call.invoke(add_vhost, **metadata)
     if done.outcome == "exists":
-        await call.ask(update_vhost_metadata, **metadata)
+        await call.invoke(update_vhost_metadata, **metadata)
     else:
         everything = dict.fromkeys(("configure", "write", "read"), ".*")
-        await call.ask(set_permissions, user=call.asker.user, vhost=vhost, **everything)
+        await call.invoke(set_permissions, user=call.principal.user, vhost=vhost, **everything)
     if tracing is not None:
-        await call.ask(trace_on if tracing else trace_off, vhost=vhost)
+        await call.invoke(trace_on if tracing else trace_off, vhost=vhost)
     return done
 
 
-@operation(right=ADMINISTRATOR, said='virtual host "{vhost}" was changed')
+@operation(access=ADMINISTRATOR, success_message='virtual host "{vhost}" was changed')
 async def update_vhost_metadata(
-    parts: NodeParts,
+    context: NodeContext,
     vhost: str,
-    description: Description = None,
-    tags: Tags = None,
-    default_queue_type: DefaultQueueType = None,
-) -> Outcome:
+    description: DescriptionOption = None,
+    tags: TagsOption = None,
+    default_queue_type: DefaultQueueTypeOption = None,
+) -> ChangeOutcome:
     """Change the description, tags or default queue type of VHOST.
 
     Options that you do not give keep their value. Existing queues keep their type.
@@ -131,46 +131,48 @@ async def update_vhost_metadata(
       leveret ctl update_vhost_metadata shop --default-queue-type quorum
       leveret ctl update_vhost_metadata shop --description "orders" --tags sales,eu
     """
-    _check_type(default_queue_type)
+    _check_queue_type(default_queue_type)
     unique = None if tags is None else tuple(dict.fromkeys(tags))
-    return await _update(parts, UpdateVirtualHost(vhost, description, unique, default_queue_type))
+    return await _update_vhost(
+        context, UpdateVirtualHost(vhost, description, unique, default_queue_type)
+    )
 
 
-async def _update(parts: NodeParts, command: UpdateVirtualHost) -> Outcome:
-    done = await change(parts, command)
-    return Outcome(outcome="exists" if done.outcome == "exists" else "changed")
+async def _update_vhost(context: NodeContext, command: UpdateVirtualHost) -> ChangeOutcome:
+    done = await change_catalog(context, command)
+    return ChangeOutcome(outcome="exists" if done.outcome == "exists" else "changed")
 
 
 @operation(
-    right=ADMINISTRATOR,
+    access=ADMINISTRATOR,
     http="POST /api/vhosts/{vhost}/deletion/protection",
-    said='virtual host "{vhost}" is protected from deletion',
+    success_message='virtual host "{vhost}" is protected from deletion',
 )
-async def enable_vhost_deletion_protection(parts: NodeParts, vhost: str) -> Outcome:
+async def enable_vhost_deletion_protection(context: NodeContext, vhost: str) -> ChangeOutcome:
     """Protect VHOST from being deleted.
 
     Examples:
       leveret ctl enable_vhost_deletion_protection shop
     """
-    return await _update(parts, UpdateVirtualHost(vhost, is_protected=True))
+    return await _update_vhost(context, UpdateVirtualHost(vhost, is_protected=True))
 
 
 @operation(
-    right=ADMINISTRATOR,
+    access=ADMINISTRATOR,
     http="DELETE /api/vhosts/{vhost}/deletion/protection",
-    said='virtual host "{vhost}" can be deleted',
+    success_message='virtual host "{vhost}" can be deleted',
 )
-async def disable_vhost_deletion_protection(parts: NodeParts, vhost: str) -> Outcome:
+async def disable_vhost_deletion_protection(context: NodeContext, vhost: str) -> ChangeOutcome:
     """Turn off the deletion protection of VHOST.
 
     Examples:
       leveret ctl disable_vhost_deletion_protection shop
     """
-    return await _update(parts, UpdateVirtualHost(vhost, is_protected=False))
+    return await _update_vhost(context, UpdateVirtualHost(vhost, is_protected=False))
 
 
-@operation(right=ADMINISTRATOR, said="Trace enabled for vhost {vhost}")
-async def trace_on(parts: NodeParts, vhost: VirtualHost) -> Outcome:
+@operation(access=ADMINISTRATOR, success_message="Trace enabled for vhost {vhost}")
+async def trace_on(context: NodeContext, vhost: VhostArgument) -> ChangeOutcome:
     """Copy all messages of a virtual host to the exchange amq.rabbitmq.trace.
 
     A message is copied when it is published and when it is delivered. Bind a queue to the
@@ -180,25 +182,25 @@ async def trace_on(parts: NodeParts, vhost: VirtualHost) -> Outcome:
     Examples:
       leveret ctl trace_on -p shop
     """
-    return await _update(parts, UpdateVirtualHost(vhost, is_traced=True))
+    return await _update_vhost(context, UpdateVirtualHost(vhost, is_traced=True))
 
 
-@operation(right=ADMINISTRATOR, said="Trace disabled for vhost {vhost}")
-async def trace_off(parts: NodeParts, vhost: VirtualHost) -> Outcome:
+@operation(access=ADMINISTRATOR, success_message="Trace disabled for vhost {vhost}")
+async def trace_off(context: NodeContext, vhost: VhostArgument) -> ChangeOutcome:
     """Stop copying messages to the exchange amq.rabbitmq.trace.
 
     Examples:
       leveret ctl trace_off -p shop
     """
-    return await _update(parts, UpdateVirtualHost(vhost, is_traced=False))
+    return await _update_vhost(context, UpdateVirtualHost(vhost, is_traced=False))
 
 
 @operation(
-    right=ADMINISTRATOR,
+    access=ADMINISTRATOR,
     http="DELETE /api/vhosts/{vhost}",
-    said='virtual host "{vhost}" is deleted',
+    success_message='virtual host "{vhost}" is deleted',
 )
-async def delete_vhost(parts: NodeParts, vhost: str) -> Outcome:
+async def delete_vhost(context: NodeContext, vhost: str) -> ChangeOutcome:
     """Delete VHOST with all its queues and messages.
 
     Its exchanges and permissions are deleted, too, and its connections are closed.
@@ -206,19 +208,19 @@ async def delete_vhost(parts: NodeParts, vhost: str) -> Outcome:
     Examples:
       leveret ctl delete_vhost shop
     """
-    await keep_elsewhere(parts, vhost)
-    done = await change(parts, DeleteVirtualHost(vhost))
+    await move_global_parameters(context, vhost)
+    done = await change_catalog(context, DeleteVirtualHost(vhost))
     if done.outcome == "absent":
-        raise no_vhost(vhost)
-    return Outcome(outcome="deleted")
+        raise vhost_not_found(vhost)
+    return ChangeOutcome(outcome="deleted")
 
 
 @operation(
-    right=InVirtualHosts(everywhere="monitoring", vhost_of=attrgetter("name")),
+    access=VhostAccess(all_vhosts_tag="monitoring", vhost_of=attrgetter("name")),
     columns=("name",),
-    chooses=True,
+    selectable_columns=True,
 )
-async def list_vhosts(parts: NodeParts) -> list[VirtualHostSeen]:
+async def list_vhosts(context: NodeContext) -> list[VirtualHostInfo]:
     """List virtual hosts.
 
     Columns are name, description, tags, default_queue_type, tracing, protected_from_deletion,
@@ -228,10 +230,10 @@ async def list_vhosts(parts: NodeParts) -> list[VirtualHostSeen]:
       leveret ctl list_vhosts
       leveret ctl list_vhosts name queues
     """
-    model = await fresh(parts)
+    model = await read_catalog(context)
     return sorted(
         (
-            VirtualHostSeen(
+            VirtualHostInfo(
                 name=vhost.name,
                 exchanges=len(model.exchanges(vhost.name)),
                 queues=len(model.queues(vhost.name)),
@@ -248,29 +250,31 @@ async def list_vhosts(parts: NodeParts) -> list[VirtualHostSeen]:
 
 
 @list_vhosts.route("GET /api/vhosts")
-async def show_vhosts(call: Call, reply: list[VirtualHostSeen]) -> object:
+async def show_vhosts(call: ApiCall, reply: list[VirtualHostInfo]) -> object:
     """List virtual hosts."""
-    fills = {fill.vhost: fill for fill in await call.ask(count_messages)}
-    return Rows(reply, lambda vhost: _vhost(call, vhost, fills.get(vhost.name)))
+    counts_by_vhost = {counts.vhost: counts for counts in await call.invoke(count_messages)}
+    return Rows(reply, lambda vhost: _vhost_json(call, vhost, counts_by_vhost.get(vhost.name)))
 
 
 @list_vhosts.route("administrator GET /api/vhosts/{vhost}")
-async def show_vhost(call: Call, reply: list[VirtualHostSeen], vhost: str) -> Shown:
+async def show_vhost(call: ApiCall, reply: list[VirtualHostInfo], vhost: str) -> JsonObject:
     """Show a virtual host."""
-    found = one_of(reply, vhost)
-    fills = await call.ask(count_messages, vhost=vhost)
-    return _vhost(call, found, fills[0] if fills else None)
+    found = find_row(reply, vhost)
+    counts_by_vhost = await call.invoke(count_messages, vhost=vhost)
+    return _vhost_json(call, found, counts_by_vhost[0] if counts_by_vhost else None)
 
 
-def _vhost(call: Call, vhost: VirtualHostSeen, fill: VirtualHostFill | None) -> Shown:
+def _vhost_json(
+    call: ApiCall, vhost: VirtualHostInfo, counts: VirtualHostCounts | None
+) -> JsonObject:
     ready, unacknowledged = 0, 0
-    if fill is not None:
-        ready, unacknowledged = fill.messages_ready, fill.messages_unacknowledged
-    up = {*call.parts.peers.up, call.parts.identity.node}
+    if counts is not None:
+        ready, unacknowledged = counts.messages_ready, counts.messages_unacknowledged
+    up = {*call.context.peers.up_nodes, call.context.identity.node}
     return {
         "cluster_state": {
             node.name: "running" if node.id in up else "stopped"
-            for node in call.parts.catalog.model.nodes()
+            for node in call.context.catalog.model.nodes()
         },
         "messages": ready + unacknowledged,
         "messages_ready": ready,
@@ -285,14 +289,14 @@ def _vhost(call: Call, vhost: VirtualHostSeen, fill: VirtualHostFill | None) -> 
     }
 
 
-def _check_type(queue_type: str | None) -> None:
-    """Accept or refuse a type for the queues that are declared without one.
+def _check_queue_type(queue_type: str | None) -> None:
+    """Validate a default queue type.
 
     Raises:
-        ControlError: there is no such type.
+        OperationError: the type is unknown.
     """
     if queue_type and queue_type not in QUEUE_TYPES:
-        raise ControlError(
+        raise OperationError(
             "refused",
             f"unsupported queue type '{queue_type}'",
             remedy=f"the types are: {', '.join(sorted(QUEUE_TYPES))}",

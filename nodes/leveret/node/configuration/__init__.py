@@ -1,1 +1,1 @@
-"""All that can be set, how values are written, and the places that they are read from."""
+"""A node's settings, the syntax of their values, and the sources that they are read from."""

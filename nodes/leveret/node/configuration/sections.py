@@ -1,10 +1,10 @@
-"""Every setting of a node: name, unit, default, range, and what happens at a limit.
+"""The settings of a node, with their units, defaults, ranges and help texts.
 
-One frozen tree, validated whole and passed down; `sources` reads it from files,
-environment and flags. The reference page is printed from this file (`leveret config reference`).
-Values are plain: sizes are bytes, durations are seconds.
+The configuration is a frozen tree that is validated as a whole. `sources` reads it from files,
+environment variables and flags, and `leveret config reference` prints the reference page from this
+module. Sizes are in bytes and durations in seconds.
 """
-# ruff: noqa: RUF009 - a `Kind` makes a dataclass field, typed as its default
+# ruff: noqa: RUF009 - a `ValueType` call returns a dataclass field
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from ipaddress import ip_address
 from pathlib import Path
 
-from leveret.processors.allowed_hosts import Listed
+from leveret.processors.allowed_hosts import AllowedHost
 from leveret.transport.identity import Address
 
 from .settings import Setting, settings_of
@@ -42,7 +42,7 @@ from .units import (
     URL,
     WATERMARK,
     WHOLE_SECONDS,
-    Member,
+    StaticMember,
     Watermark,
 )
 
@@ -59,7 +59,7 @@ class NodeSection:
     id: int = INTEGER(
         1,
         "This is the node's permanent number in its cluster. No other node ever gets it.",
-        within=(1, 65535),
+        bounds=(1, 65535),
     )
     name: str = NAME(
         "node-1", "Logs and lists show the node under this name.", default_text="node-ID"
@@ -87,7 +87,7 @@ class NodeSection:
         "Clients see the cluster under this name. Two nodes connect to each other only if they have"
         " the same cluster name.",
     )
-    cluster: tuple[Member, ...] = MEMBERS(
+    cluster: tuple[StaticMember, ...] = MEMBERS(
         (),
         "For a cluster with fixed members, list them all here, including this node. The list must"
         " be the same on all nodes. If you set neither `cluster` nor `join`, the node runs alone.",
@@ -139,7 +139,7 @@ class NodeSection:
         " what to do. `auto` starts one process per CPU. If the node already has more processes,"
         " `auto` keeps them all. Each process gets an equal share of `node.memory_watermark`,"
         " `limits.connections`, `limits.unauthenticated` and `limits.in_flight_bytes_total`.",
-        within=(None, PROCESSES_MAX),
+        bounds=(None, PROCESSES_MAX),
     )
     memory_watermark: Watermark = WATERMARK(
         Watermark(fraction=0.6),
@@ -159,13 +159,13 @@ class NodeSection:
     lost_after_s: float = SECONDS(
         5.0,
         "If another node is unreachable for this long, this node treats it as lost.",
-        within=(0.1, 86400),
+        bounds=(0.1, 86400),
         at_limit="The lost node's transient queues are deleted, and their consumers are cancelled.",
     )
     stop_timeout_s: float = SECONDS(
         8.0,
         "The node has this much time to shut down after SIGTERM or Ctrl-C.",
-        within=(0.1, 600),
+        bounds=(0.1, 600),
         at_limit="When the time is up, the process ends immediately with code 70. Confirmed"
         " messages are safe, because they are already on disk.",
     )
@@ -234,7 +234,7 @@ class AmqpSection:
         0,
         "A certificate can have several alternative names of the same type. This number selects"
         " one: 0 is the first. If the selected name doesn't exist, the login is refused.",
-        within=(0, 1000),
+        bounds=(0, 1000),
     )
     advertise: tuple[Address, ...] = ADDRESSES(
         (),
@@ -254,45 +254,45 @@ class AmqpSection:
         "The node proposes this heartbeat interval to clients. If a client is silent for two"
         " intervals, the node closes the connection. Unacknowledged messages then return to their"
         " queues. A value of 0 turns heartbeats off.",
-        within=(0, 65535),
+        bounds=(0, 65535),
     )
     frame_max: int = SIZE(
         128 * KIB,
         "The node proposes this maximum frame size to clients.",
-        within=(4096, 16 * MIB),
+        bounds=(4096, 16 * MIB),
         at_limit="If a client sends a larger frame, the node closes the connection with 501"
         " FRAME_ERROR.",
     )
     channel_max: int = INTEGER(
         2047,
         "A connection can have this many channels open at the same time.",
-        within=(1, 65535),
+        bounds=(1, 65535),
         at_limit="If a client exceeds the limit, the node closes the connection with 530"
         " NOT_ALLOWED.",
     )
     handshake_timeout_s: float = SECONDS(
         10.0,
         "After connecting, a client has this much time to log in.",
-        within=(0.1, 600),
+        bounds=(0.1, 600),
         at_limit="When the time is up, the node closes the connection.",
     )
     tls_handshake_timeout_s: float = SECONDS(
         5.0,
         "This is the time limit for the TLS handshake.",
-        within=(0.1, 600),
+        bounds=(0.1, 600),
         at_limit="When the time is up, the node closes the connection.",
     )
     max_message_size_bytes: int = SIZE(
         128 * MIB,
         "The node accepts message bodies up to this size.",
-        within=(1, 128 * MIB),
+        bounds=(1, 128 * MIB),
         at_limit="If a client sends a larger body, the node closes the channel with 406"
         " PRECONDITION_FAILED.",
     )
     backlog: int = INTEGER(
         1024,
         "At most this many new connections can wait for the node to accept them.",
-        within=(1, 65535),
+        bounds=(1, 65535),
         at_limit="Beyond that, the operating system delays or refuses connection attempts.",
     )
     server_product: str = TEXT(
@@ -329,7 +329,7 @@ class MqttSection:
         "The node keeps an MQTT session for this long after the client disconnects. An MQTT 5"
         " client can ask for a shorter time, but older ones can't. Use the same value on all"
         " nodes.",
-        within=(1, 31_536_000),
+        bounds=(1, 31_536_000),
         at_limit="When the time is up, the session is deleted with its messages and subscriptions.",
     )
 
@@ -380,21 +380,21 @@ class StreamSection:
         default_text="`tls_listen`; if its host is `0.0.0.0`, the host of `peers.listen`",
     )
 
-    def of_process(self, number: int) -> StreamSection:
-        """Return the addresses of a machine's process `number`; the first process has number 1.
+    def for_process(self, number: int) -> StreamSection:
+        """Return this section with the ports for the node's process `number` (from 1).
 
-        Processes can't share a port, because clients must reach the one that has their stream.
+        Processes can't share a port, because clients must reach the process that has their stream.
         Ports with TLS count down, so that the usual ports 5551 and 5552 never collide.
         """
 
-        def moved(addresses: tuple[Address, ...], step: int) -> tuple[Address, ...]:
+        def shift_ports(addresses: tuple[Address, ...], step: int) -> tuple[Address, ...]:
             return tuple(at._replace(port=at.port and at.port + step) for at in addresses)
 
         return StreamSection(
-            listen=moved(self.listen, number - 1),
-            advertise=moved(self.advertise, number - 1),
-            tls_listen=moved(self.tls_listen, 1 - number),
-            tls_advertise=moved(self.tls_advertise, 1 - number),
+            listen=shift_ports(self.listen, number - 1),
+            advertise=shift_ports(self.advertise, number - 1),
+            tls_listen=shift_ports(self.tls_listen, 1 - number),
+            tls_advertise=shift_ports(self.tls_advertise, 1 - number),
         )
 
 
@@ -402,7 +402,7 @@ class StreamSection:
 class ProcessorsSection:
     """Processors transform messages inside the broker, and can call web services to do so."""
 
-    web_hosts: tuple[Listed, ...] = HOSTS(
+    web_hosts: tuple[AllowedHost, ...] = HOSTS(
         (),
         "Processors can send web requests only to these hosts. You can list host names, IP"
         " addresses, networks, and patterns such as `*.example.com`. An entry without a port allows"
@@ -463,20 +463,20 @@ class StorageSection:
     segment_bytes: int = SIZE(
         64 * MIB,
         "Each data file has this size. The node frees disk space only by deleting whole files.",
-        within=(64 * KIB, GIB),
+        bounds=(64 * KIB, GIB),
         at_limit="When a file is full, the node starts the next one.",
     )
     cache_bytes: int = SIZE(
         64 * MIB,
         "A cache of this size holds the bodies of recent messages. The node delivers cached bodies"
         " without reading from disk.",
-        within=(MIB, 64 * GIB),
+        bounds=(MIB, 64 * GIB),
         at_limit="Older bodies are read from disk when they are delivered.",
     )
     disk_free_limit_bytes: int = SIZE(
         50_000_000,
         "This much disk space must stay free.",
-        within=(0, None),
+        bounds=(0, None),
         at_limit="If less is free, publishers on all nodes are blocked. Consumers keep running.",
     )
     reserve_bytes: int = SIZE(
@@ -484,7 +484,7 @@ class StorageSection:
         "The node sets this much disk space aside as a reserve (0 for none). When the disk is full,"
         " the node uses the reserve to store acknowledgements, so consumers can still empty the"
         " queues. The reserve also stores messages that were already on their way to the node.",
-        within=(0, GIB),
+        bounds=(0, GIB),
         at_limit="Once the reserve is used up, the node stores nothing until space is freed.",
     )
     durability: str = TEXT(
@@ -497,12 +497,12 @@ class StorageSection:
     scrub_interval_s: float = SECONDS(
         12 * 3600.0,
         "This often, the node reads all its stored data to find and repair damage (a scrub).",
-        within=(1, 1e9),
+        bounds=(1, 1e9),
     )
     scrub_bytes_per_s: int = SIZE(
         32 * MIB,
         "A scrub reads at most this many bytes per second.",
-        within=(64 * KIB, None),
+        bounds=(64 * KIB, None),
     )
     sync_method: str = TEXT(
         "auto",
@@ -521,7 +521,7 @@ class ConsensusSection:
         "Durable queues are spread over this many Raft groups. To add groups, raise this value on"
         " all nodes, one at a time. Once all nodes have the higher value, new queues can use the"
         " added groups.",
-        within=(1, 64),
+        bounds=(1, 64),
     )
     copies: int = INTEGER(
         3,
@@ -529,56 +529,56 @@ class ConsensusSection:
         " The setting has a second purpose: it says how many nodes vote on changes to users,"
         " exchanges and other definitions. But if the cluster has five or more nodes, at least five"
         " of them vote, even if `copies` is lower.",
-        within=(1, 7),
+        bounds=(1, 7),
     )
     replace_after_s: float = SECONDS(
         600.0,
         "When a node has been unavailable for this time, the cluster rebuilds the node's replicas"
         " on other nodes.",
-        within=(1, 1e9),
+        bounds=(1, 1e9),
     )
     move_bytes_per_s: int = SIZE(
         32 * MIB,
         "This setting limits how many bytes per second a node sends to build new replicas on other"
         " nodes. It doesn't slow down new messages. Nor does it apply when a restarted node catches"
         " up. A value of 0 means no limit.",
-        within=(0, None),
+        bounds=(0, None),
         at_limit="A lower value leaves more capacity for clients, but slows down the copying.",
     )
     heartbeat_s: float = SECONDS(
         0.1,
         "The leader of a Raft group sends heartbeats at this interval, to show that it is still"
         " alive. The value must be less than half of `election_timeout_min_s`.",
-        within=(0.01, 10),
+        bounds=(0.01, 10),
     )
     election_timeout_min_s: float = SECONDS(
         0.5,
         "A node waits at least this long for a missing leader before starting an election. The"
         " actual time is random, between this value and `election_timeout_max_s`.",
-        within=(0.05, 60),
+        bounds=(0.05, 60),
     )
     election_timeout_max_s: float = SECONDS(
         1.0,
         "A node waits at most this long for a missing leader before starting an election.",
-        within=(0.05, 120),
+        bounds=(0.05, 120),
     )
     quorum_timeout_s: float = SECONDS(
         1.0,
         "A leader waits this long for a majority of its Raft group to answer.",
-        within=(0.05, 120),
+        bounds=(0.05, 120),
         at_limit="When the time is up, the leader steps down. Publishers get no confirms until a"
         " majority is back.",
     )
     snapshot_entries: int = INTEGER(
         20_000,
         "A Raft group saves a snapshot of its state after this many new log entries.",
-        within=(100, None),
+        bounds=(100, None),
         at_limit="The node then removes the older log entries.",
     )
     snapshot_bytes: int = SIZE(
         128 * MIB,
         "A Raft group saves a snapshot of its state after its log has grown by this size.",
-        within=(MIB, None),
+        bounds=(MIB, None),
         at_limit="The node then removes the older log entries.",
     )
 
@@ -591,14 +591,14 @@ class LimitsSection:
         10_000,
         "The node accepts at most this many client connections. Each connection needs a file"
         " descriptor, so the system's limit on open files also applies.",
-        within=(1, 1_000_000),
+        bounds=(1, 1_000_000),
         at_limit="At the limit, the node closes each new connection at once, and logs a warning.",
     )
     unauthenticated: int = INTEGER(
         1_000,
         "This setting limits the number of connections that haven't logged in yet, on all client"
         " ports together.",
-        within=(1, 1_000_000),
+        bounds=(1, 1_000_000),
         at_limit="At the limit, the node closes the oldest of these connections to make room for a"
         " new one. Clients that have logged in aren't affected.",
     )
@@ -606,13 +606,13 @@ class LimitsSection:
         1.0,
         "The node waits this long before it refuses a wrong login. The delay makes guessing"
         " passwords slow, and hides whether the user exists.",
-        within=(0, 60),
+        bounds=(0, 60),
     )
     in_flight_bytes: int = SIZE(
         8 * MIB,
         "This setting limits how much data one connection may have in flight. A published message"
         " is in flight until the cluster has stored it.",
-        within=(64 * KIB, GIB),
+        bounds=(64 * KIB, GIB),
         at_limit="At the limit, the node stops reading from the connection until some of the"
         " messages are stored. Nothing is lost. A separate limit of the same size applies to all"
         " open transactions of a connection together. If a transaction goes over that limit, the"
@@ -623,14 +623,14 @@ class LimitsSection:
         "This is the time limit for a consumer to acknowledge a message. A value of 0 means no"
         " limit. To override this value, set the argument `x-consumer-timeout` on a consumer or"
         " queue. You can also use a policy.",
-        within=(0, 1e6),
+        bounds=(0, 1e6),
         at_limit="If a consumer doesn't acknowledge a message in time, the node cancels the"
         " consumer. The message returns to its queue.",
     )
     in_flight_bytes_total: int = SIZE(
         256 * MIB,
         "This setting works like `in_flight_bytes`, but for all connections of the node together.",
-        within=(MIB, 64 * GIB),
+        bounds=(MIB, 64 * GIB),
         at_limit="At the limit, the node stops reading from publishers until the total falls to 75"
         " % of the limit. Consumers keep running. Partly received messages have a separate limit of"
         " the same size. When they reach it, the node reads only one of these messages at a time.",
@@ -646,7 +646,7 @@ class TracingSection:
         "This setting limits the memory for recorded events. An event says what happened to a task,"
         " a dead letter or a traced message. A value of 0 turns recording off. In a cluster, each"
         " node also backs up the events of another node. The backup counts towards the limit.",
-        within=(0, 4 * GIB),
+        bounds=(0, 4 * GIB),
         at_limit="When the memory is full, the oldest events are dropped.",
     )
     otlp_url: str = URL(
@@ -680,7 +680,7 @@ class LoggingSection:
 
 @dataclass(frozen=True, kw_only=True)
 class NodeConfig:
-    """The whole configuration of one node; the defaults alone are a valid one."""
+    """The complete configuration of one node. The defaults are valid on their own."""
 
     node: NodeSection = NodeSection()
     amqp: AmqpSection = AmqpSection()
@@ -696,14 +696,14 @@ class NodeConfig:
     tracing: TracingSection = TracingSection()
     logging: LoggingSection = LoggingSection()
     origins: Mapping[str, str] = field(default_factory=dict, compare=False, repr=False)
-    """Where each value that is not a default comes from, by its full name (`amqp.listen`)."""
+    """The source of each non-default value, by full setting name (such as `amqp.listen`)."""
 
     def origin(self, name: str) -> str:
-        """Return where the value `name` comes from, in words."""
+        """Describe the source of the setting `name`, such as a file or a flag."""
         return self.origins.get(name, "default")
 
     def value(self, name: str) -> object:
-        """Return the value with a full name such as `amqp.listen`."""
+        """Return the value of the setting with the full name `name`, such as `amqp.listen`."""
         section, _, key = name.partition(".")
         found: object = getattr(getattr(self, section), key)
         return found
@@ -724,18 +724,18 @@ SECTIONS: dict[str, type] = {
     "tracing": TracingSection,
     "logging": LoggingSection,
 }
-"""Each section's class, in the order of the documentation."""
+"""The class of each section by its name, in the order used in the documentation."""
 
 SETTINGS: dict[str, Setting] = {
     f"{section}.{key}": described
     for section, kind in SECTIONS.items()
     for key, described in settings_of(kind)
 }
-"""Each setting by its full name, in the order of the documentation."""
+"""All settings by their full names, in the order used in the documentation."""
 
 
-def is_any(host: str) -> bool:
-    """Say whether `host` stands for all addresses of a machine; nobody can connect to that."""
+def is_wildcard_host(host: str) -> bool:
+    """Return whether `host` is a wildcard address such as 0.0.0.0."""
     try:
         return ip_address(host).is_unspecified
     except ValueError:

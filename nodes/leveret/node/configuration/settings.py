@@ -1,6 +1,7 @@
-"""What every configuration value carries besides its value: kind, range, words for the docs.
+"""The metadata of a setting: its type, its allowed range and its help text.
 
-A call of a `Kind` stands where a dataclass field's default stands; `settings_of` finds them again.
+Calling a `ValueType` creates a dataclass field with this metadata, and `settings_of` reads the
+metadata back.
 """
 
 from __future__ import annotations
@@ -11,36 +12,42 @@ from dataclasses import dataclass
 from typing import Generic, TypeVar, cast
 
 T = TypeVar("T")
-_KEY = "setting"
+_METADATA_KEY = "setting"
 
 
 @dataclass(frozen=True)
-class Kind(Generic[T]):
+class ValueType(Generic[T]):
     """A type of configuration value.
 
-    parse raises ValueError, whose text is what was expected, with an example. show writes a value
-    in a form that is read back.
+    `parse` raises ValueError with a message that says what was expected and gives an example.
+    `format` returns text that `parse` accepts.
     """
 
     name: str
     parse: Callable[[object], T]
-    show: Callable[[T], str]
+    format: Callable[[T], str]
 
     def __call__(
         self,
         default: T,
-        about: str,
+        description: str,
         *,
         at_limit: str = "",
-        within: tuple[float | None, float | None] = (None, None),
+        bounds: tuple[float | None, float | None] = (None, None),
         choices: tuple[str, ...] = (),
         default_text: str = "",
         secret: bool = False,
     ) -> T:
-        """Describe a configuration value; returns a dataclass field, typed as its default."""
-        kind = cast("Kind[object]", self)
-        described = Setting(kind, default, about, at_limit, *within, choices, default_text)
-        field: T = dataclasses.field(default=default, repr=not secret, metadata={_KEY: described})
+        """Return a dataclass field for a setting of this type.
+
+        The return annotation is the value's type, so that type checkers accept the field as a
+        default.
+        """
+        kind = cast("ValueType[object]", self)
+        setting = Setting(kind, default, description, at_limit, *bounds, choices, default_text)
+        field: T = dataclasses.field(
+            default=default, repr=not secret, metadata={_METADATA_KEY: setting}
+        )
         return field
 
 
@@ -48,13 +55,13 @@ class Kind(Generic[T]):
 class Setting:
     """The description of one configuration value.
 
-    at_limit: what happens when a limit is reached; empty for what is no limit.
+    at_limit: what happens when the limit is reached; empty if the setting isn't a limit.
     default_text: the default in words, where it depends on other values.
     """
 
-    kind: Kind[object]
+    value_type: ValueType[object]
     default: object
-    about: str
+    description: str
     at_limit: str
     minimum: float | None
     maximum: float | None
@@ -62,12 +69,12 @@ class Setting:
     default_text: str
 
     def parse(self, raw: object) -> object:
-        """Return the value that `raw` stands for.
+        """Parse and validate a raw value.
 
         Raises:
-            ValueError: wrong type or out of range; the text says what was expected.
+            ValueError: wrong type or out of range; the message says what was expected.
         """
-        value = self.kind.parse(raw)
+        value = self.value_type.parse(raw)
         if self.choices and isinstance(value, str):
             value = value.lower()
         if self.choices and value not in self.choices:
@@ -75,36 +82,42 @@ class Setting:
         if isinstance(value, (int, float)):
             if self.minimum is not None and value < self.minimum:
                 raise ValueError(
-                    f"the value must be at least {self.kind.show(self._like(self.minimum))}"
+                    "the value must be at least "
+                    f"{self.value_type.format(self._cast_bound(self.minimum))}"
                 )
             if self.maximum is not None and value > self.maximum:
                 raise ValueError(
-                    f"the value must be at most {self.kind.show(self._like(self.maximum))}"
+                    "the value must be at most "
+                    f"{self.value_type.format(self._cast_bound(self.maximum))}"
                 )
         return value
 
-    def _like(self, bound: float) -> object:
+    def _cast_bound(self, bound: float) -> object:
         return int(bound) if isinstance(self.default, int) else bound
 
     @property
     def range_text(self) -> str:
-        """The values allowed, in words; empty when all values of the kind are."""
+        """A description of the allowed values; empty if the type's whole range is allowed."""
         if self.choices:
             return ", ".join(f"`{choice}`" for choice in self.choices)
-        low = None if self.minimum is None else self.kind.show(self._like(self.minimum))
-        high = None if self.maximum is None else self.kind.show(self._like(self.maximum))
+        low = (
+            None if self.minimum is None else self.value_type.format(self._cast_bound(self.minimum))
+        )
+        high = (
+            None if self.maximum is None else self.value_type.format(self._cast_bound(self.maximum))
+        )
         if low is not None and high is not None:
             return f"{low} to {high}"
         return f"at least {low}" if low is not None else f"at most {high}" if high else ""
 
     @property
-    def shown_default(self) -> str:
-        return self.default_text or self.kind.show(self.default)
+    def display_default(self) -> str:
+        return self.default_text or self.value_type.format(self.default)
 
 
 def settings_of(section: type) -> Iterator[tuple[str, Setting]]:
-    """Yield key and description of each value of a section, in the order of its class."""
+    """Yield the name and `Setting` of each field of a section, in definition order."""
     for field in dataclasses.fields(section):
-        described = field.metadata[_KEY]
-        assert isinstance(described, Setting)
-        yield field.name, described
+        setting = field.metadata[_METADATA_KEY]
+        assert isinstance(setting, Setting)
+        yield field.name, setting

@@ -1,7 +1,7 @@
-"""Reads a node's configuration: defaults, TOML file, environment, flags; the later wins.
+"""Loads a node's configuration from defaults, a TOML file, the environment and flags.
 
-Nothing is reported one at a time: everything wrong in all sources is found, and raised together.
-A wrong value is wrong even where a later source overrides it.
+Later sources override earlier ones. All problems are collected and raised together. An invalid
+value is reported even if a later source overrides it.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
-from leveret.node.configuration.text_files import problem_with
+from leveret.node.configuration.text_files import find_pem_problem
 from leveret.transport.identity import Address
 from leveret.transport.security import others_may_read
 
@@ -23,17 +23,18 @@ from .sections import (
     SETTINGS,
     NodeConfig,
     environment_name,
-    is_any,
+    is_wildcard_host,
 )
 from .settings import settings_of
-from .text_files import text_of
+from .text_files import decode_text_file
 from .units import ADDRESSES, FILE, FOLDER
 
 CONFIG_VARIABLE = "LEVERET_CONFIG"
 CONFIG_FILE = "leveret.toml"
-MOVE_BYTES_MIN = 64 * 1024
-"""Who sets less than this a second has forgotten the unit."""
-_SECRETS = frozenset({"node.token"})
+MOVE_BYTES_PER_S_MIN = 64 * 1024
+"""The lowest accepted `consensus.move_bytes_per_s`, other than 0. A lower value suggests that the
+user forgot the unit."""
+_SECRET_SETTINGS = frozenset({"node.token"})
 
 S = TypeVar("S")
 
@@ -47,26 +48,26 @@ class Flag(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Problem:
-    """One thing that is wrong with the configuration.
+class ConfigProblem:
+    """One problem in the configuration.
 
-    what: the setting and its value, or the file.
-    origin: where it comes from.
-    advice: what was expected, and what to do.
+    subject: the setting and its value, or the file.
+    origin: the source of the value.
+    advice: what was expected, and how to fix it.
     """
 
-    what: str
+    subject: str
     origin: str
     advice: str
 
     def __str__(self) -> str:
-        return f"{self.what} ({self.origin}): {self.advice}"
+        return f"{self.subject} ({self.origin}): {self.advice}"
 
 
 class ConfigError(Exception):
-    """The configuration cannot be used; carries everything that is wrong with it."""
+    """The configuration is invalid; `problems` lists every reason."""
 
-    def __init__(self, problems: Sequence[Problem]) -> None:
+    def __init__(self, problems: Sequence[ConfigProblem]) -> None:
         count = f"{len(problems)} problems" if len(problems) > 1 else "a problem"
         lines = [f"{count} in the configuration:", *(f"  {problem}" for problem in problems)]
         super().__init__("\n".join(lines))
@@ -82,52 +83,52 @@ def load_config(
 ) -> NodeConfig:
     """Return the configuration from all sources.
 
-    folder: the current folder, where leveret.toml is looked for; relative paths in the
-        environment and in flags begin here, those in a file beside that file.
-    file: the TOML file; None takes LEVERET_CONFIG, or else leveret.toml if it is there.
+    folder: the current folder. It is searched for leveret.toml, and is the base for relative paths
+        in flags and environment variables. Paths in a file are relative to that file.
+    file: the TOML file; defaults to LEVERET_CONFIG, or else leveret.toml if it exists.
 
     Raises:
-        ConfigError: with everything that is wrong.
+        ConfigError: lists all problems.
     """
-    found = _Found(folder)
-    _read_file(found, _choose_file(folder, environment, file))
-    _read_environment(found, environment)
+    builder = _ConfigBuilder(folder)
+    _read_file(builder, _choose_file(folder, environment, file))
+    _read_environment(builder, environment)
     for flag in flags:
-        found.put(flag.name, flag.raw, f"flag {flag.flag}", folder)
-    _derive(found)
-    _check_files(found)
-    _read_token(found)
-    config = found.build()
-    found.problems.extend(_check_relations(config))
-    if found.problems:
-        raise ConfigError(found.problems)
+        builder.set_value(flag.name, flag.raw, f"flag {flag.flag}", folder)
+    _fill_derived_defaults(builder)
+    _check_files(builder)
+    _read_token(builder)
+    config = builder.build()
+    builder.problems.extend(_find_conflicts(config))
+    if builder.problems:
+        raise ConfigError(builder.problems)
     return config
 
 
-class _Found:
-    """The values found so far, each with its origin, and what was wrong."""
+class _ConfigBuilder:
+    """Collects setting values, their origins and any problems."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.values: dict[str, object] = {}
         self.origins: dict[str, str] = {}
-        self.problems: list[Problem] = []
+        self.problems: list[ConfigProblem] = []
 
-    def put(self, name: str, raw: object, origin: str, beside: Path) -> None:
-        """Take a value from a source; it replaces that of an earlier source."""
-        described = SETTINGS.get(name)
-        if described is None:
-            advice = f"there is no such setting{_nearest(name, SETTINGS)}"
-            self.problems.append(Problem(name, origin, advice))
+    def set_value(self, name: str, raw: object, origin: str, base_folder: Path) -> None:
+        """Parse and store a value, overriding any earlier source."""
+        setting = SETTINGS.get(name)
+        if setting is None:
+            advice = f"there is no such setting{_did_you_mean(name, SETTINGS)}"
+            self.problems.append(ConfigProblem(name, origin, advice))
             return
         try:
-            value = described.parse(raw)
+            value = setting.parse(raw)
         except ValueError as error:
-            shown = "…" if name in _SECRETS else _shorten(raw)
-            self.problems.append(Problem(f"{name} = {shown}", origin, str(error)))
+            shown = "…" if name in _SECRET_SETTINGS else _truncated_repr(raw)
+            self.problems.append(ConfigProblem(f"{name} = {shown}", origin, str(error)))
             return
         if isinstance(value, Path):
-            value = (beside / value).absolute()
+            value = (base_folder / value).absolute()
         self.values[name] = value
         self.origins[name] = origin
 
@@ -139,19 +140,19 @@ class _Found:
 
     def build(self) -> NodeConfig:
         sections: dict[str, Any] = {
-            name: self._section(kind, name) for name, kind in SECTIONS.items()
+            name: self._build_section(kind, name) for name, kind in SECTIONS.items()
         }
         return NodeConfig(**sections, origins=self.origins)
 
-    def _section(self, kind: type[S], section: str) -> S:
-        keys = (key for key, _ in settings_of(kind))
-        return kind(**{key: self.get(f"{section}.{key}") for key in keys})
+    def _build_section(self, section_class: type[S], section: str) -> S:
+        keys = (key for key, _ in settings_of(section_class))
+        return section_class(**{key: self.get(f"{section}.{key}") for key in keys})
 
 
 def _choose_file(
     folder: Path, environment: Mapping[str, str], file: Path | None
 ) -> tuple[Path, str] | None:
-    """Return the file to read and who asked for it, or None if there is none."""
+    """Return the config file's path and how it was chosen, or None if there is no file."""
     if file is not None:
         return folder / file, "flag --config"
     named = environment.get(CONFIG_VARIABLE)
@@ -161,156 +162,171 @@ def _choose_file(
     return (path, "in the current folder") if path.exists() else None
 
 
-def _read_file(found: _Found, choice: tuple[Path, str] | None) -> None:
+def _read_file(builder: _ConfigBuilder, choice: tuple[Path, str] | None) -> None:
     if choice is None:
         return
-    path, asked_by = choice
+    path, chosen_by = choice
     try:
-        tree = tomllib.loads(text_of(path.read_bytes()))
+        tree = tomllib.loads(decode_text_file(path.read_bytes()))
     except OSError as error:
         advice = (
             f"the file cannot be read: {error.strerror}; correct the path or the file's permissions"
         )
-        found.problems.append(Problem(str(path), asked_by, advice))
+        builder.problems.append(ConfigProblem(str(path), chosen_by, advice))
         return
-    except ValueError as error:  # TOMLDecodeError is one
+    except ValueError as error:  # includes TOMLDecodeError
         advice = f"the file is not valid TOML: {error}; correct this line"
-        found.problems.append(Problem(str(path), asked_by, advice))
+        builder.problems.append(ConfigProblem(str(path), chosen_by, advice))
         return
     origin = f"file {path}"
     for section, keys in tree.items():
         if section not in SECTIONS:
-            homes = [name for name in SETTINGS if name.partition(".")[2] == section]
-            if homes and not isinstance(keys, dict):
-                advice = f"this setting needs a section; write {homes[0]} = …, or move it below"
-                advice += f" the line [{homes[0].partition('.')[0]}]"
+            full_names = [name for name in SETTINGS if name.partition(".")[2] == section]
+            if full_names and not isinstance(keys, dict):
+                advice = (
+                    f"this setting needs a section; write {full_names[0]} = …, or move it below"
+                )
+                advice += f" the line [{full_names[0].partition('.')[0]}]"
             else:
-                advice = f"there is no such section{_nearest(section, SECTIONS)}"
-            found.problems.append(Problem(f"[{section}]", origin, advice))
+                advice = f"there is no such section{_did_you_mean(section, SECTIONS)}"
+            builder.problems.append(ConfigProblem(f"[{section}]", origin, advice))
         elif not isinstance(keys, dict):
             advice = f"{section} is a section; write [{section}] and its keys below"
-            found.problems.append(Problem(f"{section} = {_shorten(keys)}", origin, advice))
+            builder.problems.append(
+                ConfigProblem(f"{section} = {_truncated_repr(keys)}", origin, advice)
+            )
         else:
             for key, raw in keys.items():
-                found.put(f"{section}.{key}", raw, origin, path.absolute().parent)
+                builder.set_value(f"{section}.{key}", raw, origin, path.absolute().parent)
 
 
-def _read_environment(found: _Found, environment: Mapping[str, str]) -> None:
-    """Take LEVERET_SECTION_KEY; a name that only looks like one is a problem, not ignored."""
+def _read_environment(builder: _ConfigBuilder, environment: Mapping[str, str]) -> None:
+    """Read the LEVERET_SECTION_KEY variables, and report names that look like typos."""
     names = {environment_name(name): name for name in SETTINGS}
     for variable in sorted(environment):
         if not variable.startswith("LEVERET_") or variable == CONFIG_VARIABLE:
             continue
         if variable in names:
             origin = f"environment {variable}"
-            found.put(names[variable], _unquoted(environment[variable]), origin, found.folder)
-        elif _is_meant(variable, names):
-            advice = f"there is no such setting{_nearest(variable, names)}"
-            found.problems.append(Problem(variable, "environment", advice))
+            builder.set_value(
+                names[variable], _strip_quotes(environment[variable]), origin, builder.folder
+            )
+        elif _looks_like_setting(variable, names):
+            advice = f"there is no such setting{_did_you_mean(variable, names)}"
+            builder.problems.append(ConfigProblem(variable, "environment", advice))
 
 
-def _unquoted(text: str) -> str:
-    """Return a value without the quotes that programs leave which read files of variables."""
+def _strip_quotes(text: str) -> str:
+    """Strip surrounding quotes, which some tools keep when they load env files."""
     text = text.strip()
     is_quoted = len(text) > 1 and text[0] == text[-1] and text[0] in "\"'"
     return text[1:-1] if is_quoted else text
 
 
-def _is_meant(variable: str, names: Mapping[str, str]) -> bool:
-    """Say whether an unknown variable was probably meant for us.
+def _looks_like_setting(variable: str, names: Mapping[str, str]) -> bool:
+    """Return whether an unknown variable is probably a misspelled setting.
 
-    Others that begin with LEVERET_ belong to programs around a node.
+    Other LEVERET_ variables belong to other programs, and are ignored.
     """
     section = variable.removeprefix("LEVERET_").partition("_")[0].lower()
     return section in SECTIONS or bool(difflib.get_close_matches(variable, names, 1, 0.85))
 
 
-def _derive(found: _Found) -> None:
-    """Give the defaults that depend on other values; `_derive` never overrides a source."""
-    if "node.name" not in found.values:
-        found.values["node.name"] = f"node-{found.get('node.id')}"
-    if "node.data_dir" not in found.values:
-        found.values["node.data_dir"] = found.folder / ".leveret" / str(found.get("node.name"))
-    members = found.get("node.cluster")
+def _fill_derived_defaults(builder: _ConfigBuilder) -> None:
+    """Fill in the defaults that depend on other values, without overriding explicit values."""
+    if "node.name" not in builder.values:
+        builder.values["node.name"] = f"node-{builder.get('node.id')}"
+    if "node.data_dir" not in builder.values:
+        builder.values["node.data_dir"] = (
+            builder.folder / ".leveret" / str(builder.get("node.name"))
+        )
+    members = builder.get("node.cluster")
     assert isinstance(members, tuple)
-    if "peers.listen" not in found.values:
+    if "peers.listen" not in builder.values:
         for member in members:
-            if member.id == found.get("node.id"):
-                found.values["peers.listen"] = member.address
-                found.origins["peers.listen"] = f"node.cluster, {found.origin('node.cluster')}"
+            if member.id == builder.get("node.id"):
+                builder.values["peers.listen"] = member.address
+                builder.origins["peers.listen"] = f"node.cluster, {builder.origin('node.cluster')}"
 
 
-def _check_files(found: _Found) -> None:
-    """Read every file that a setting names; whether certificates fit is for their users to say."""
-    for name, described in SETTINGS.items():
-        path = found.get(name)
-        if described.kind is FILE and isinstance(path, Path):
+def _check_files(builder: _ConfigBuilder) -> None:
+    """Check that each configured file is readable.
+
+    Whether a certificate matches its key is checked later.
+    """
+    for name, setting in SETTINGS.items():
+        path = builder.get(name)
+        if setting.value_type is FILE and isinstance(path, Path):
             try:
-                octets = path.read_bytes()
+                data = path.read_bytes()
             except OSError as error:
                 advice = (
                     f"the file cannot be read: {error.strerror}; correct the path or its"
                     " permissions"
                 )
-                found.problems.append(Problem(f"{name} = {path}", found.origin(name), advice))
+                builder.problems.append(
+                    ConfigProblem(f"{name} = {path}", builder.origin(name), advice)
+                )
                 continue
-            problem = problem_with(octets) if ".tls_" in name else None
+            problem = find_pem_problem(data) if ".tls_" in name else None
             if problem is not None:
-                found.problems.append(Problem(f"{name} = {path}", found.origin(name), problem))
-        if described.kind is FOLDER and isinstance(path, Path) and path.is_file():
+                builder.problems.append(
+                    ConfigProblem(f"{name} = {path}", builder.origin(name), problem)
+                )
+        if setting.value_type is FOLDER and isinstance(path, Path) and path.is_file():
             advice = "this is a file; give a folder, which does not have to exist yet"
-            found.problems.append(Problem(f"{name} = {path}", found.origin(name), advice))
+            builder.problems.append(ConfigProblem(f"{name} = {path}", builder.origin(name), advice))
 
 
-def _read_token(found: _Found) -> None:
-    path = found.get("node.token_file")
-    if not isinstance(path, Path) or found.get("node.token"):
+def _read_token(builder: _ConfigBuilder) -> None:
+    path = builder.get("node.token_file")
+    if not isinstance(path, Path) or builder.get("node.token"):
         return
     try:
-        octets = path.read_bytes()
+        data = path.read_bytes()
         status = path.stat()
     except OSError:
-        return  # `_check_files` has told it
-    what, origin = f"node.token_file = {path}", found.origin("node.token_file")
+        return  # `_check_files` has already reported this.
+    subject, origin = f"node.token_file = {path}", builder.origin("node.token_file")
     if others_may_read(status):
         advice = f"other users can read this secret; run: chmod 600 {path}"
-        found.problems.append(Problem(what, origin, advice))
+        builder.problems.append(ConfigProblem(subject, origin, advice))
     try:
-        token = SETTINGS["node.token"].parse(_unquoted(text_of(octets)) or "empty")
+        token = SETTINGS["node.token"].parse(_strip_quotes(decode_text_file(data)) or "empty")
     except ValueError as error:
-        found.problems.append(
-            Problem(what, origin, f"the content of this file is invalid: {error}")
+        builder.problems.append(
+            ConfigProblem(subject, origin, f"the content of this file is invalid: {error}")
         )
         return
-    found.values["node.token"] = token
-    found.origins["node.token"] = f"file {path}"
+    builder.values["node.token"] = token
+    builder.origins["node.token"] = f"file {path}"
 
 
-def _check_relations(config: NodeConfig) -> list[Problem]:
-    """Return what is wrong between values that are each fine by themselves."""
-    problems: list[Problem] = []
+def _find_conflicts(config: NodeConfig) -> list[ConfigProblem]:
+    """Return the conflicts between values that are each valid on their own."""
+    problems: list[ConfigProblem] = []
 
-    def wrong(name: str, advice: str) -> None:
-        shown = SETTINGS[name].kind.show(config.value(name)) or "(none)"
-        problems.append(Problem(f"{name} = {shown}", config.origin(name), advice))
+    def report(name: str, advice: str) -> None:
+        shown = SETTINGS[name].value_type.format(config.value(name)) or "(none)"
+        problems.append(ConfigProblem(f"{name} = {shown}", config.origin(name), advice))
 
-    _check_identity(config, wrong)
-    _check_processes(config, wrong)
-    _check_tls(config, wrong)
-    _check_times(config, wrong)
-    if 0 < config.consensus.move_bytes_per_s < MOVE_BYTES_MIN:
+    _check_identity(config, report)
+    _check_processes(config, report)
+    _check_tls(config, report)
+    _check_consensus_timing(config, report)
+    if 0 < config.consensus.move_bytes_per_s < MOVE_BYTES_PER_S_MIN:
         advice = (
             "this rate is too low, in bytes per second; add a unit, such as 32MiB, or use 0 for "
             "no limit"
         )
-        wrong("consensus.move_bytes_per_s", advice)
+        report("consensus.move_bytes_per_s", advice)
     return problems
 
 
-def _check_identity(config: NodeConfig, wrong: Callable[[str, str], None]) -> None:
+def _check_identity(config: NodeConfig, report: Callable[[str, str], None]) -> None:
     node = config.node
     if node.join is not None and node.cluster:
-        wrong(
+        report(
             "node.join",
             "node.join and node.cluster cannot be used together; remove one of them",
         )
@@ -318,45 +334,47 @@ def _check_identity(config: NodeConfig, wrong: Callable[[str, str], None]) -> No
         return
     if node.id not in [member.id for member in node.cluster]:
         members = ", ".join(str(member.id) for member in node.cluster)
-        wrong(
+        report(
             "node.id",
             f"node.cluster contains only the nodes {members}; correct node.id or node.cluster",
         )
     if len(node.cluster) > 1 and not node.token:
-        wrong(
+        report(
             "node.token_file",
             "the nodes of a cluster need a token; make a file, and copy it to all nodes:"
             " (umask 077; openssl rand -hex 32 > token)",
         )
 
 
-def _check_processes(config: NodeConfig, wrong: Callable[[str, str], None]) -> None:
+def _check_processes(config: NodeConfig, report: Callable[[str, str], None]) -> None:
     if config.node.processes == 1:
         return
     if config.node.cluster:
-        wrong(
+        report(
             "node.processes",
             "a node that is listed in node.cluster can run only one process; set node.processes "
             "to 1, or remove node.cluster and let other nodes join with --join",
         )
-    for name, described in SETTINGS.items():
+    for name, setting in SETTINGS.items():
         value = config.value(name)
-        addresses = value if described.kind is ADDRESSES and isinstance(value, tuple) else (value,)
+        addresses = (
+            value if setting.value_type is ADDRESSES and isinstance(value, tuple) else (value,)
+        )
         if any(isinstance(at, Address) and not at.port for at in addresses):
-            wrong(
+            report(
                 name,
                 "all processes of a node must use the same port; give a port number other than 0",
             )
 
 
-def _check_tls(config: NodeConfig, wrong: Callable[[str, str], None]) -> None:
+def _check_tls(config: NodeConfig, report: Callable[[str, str], None]) -> None:
     peers, amqp = config.peers, config.amqp
     files = {key: getattr(peers, key) for key in ("tls_ca", "tls_certificate", "tls_key")}
     missing = [key for key, path in files.items() if path is None]
     if 0 < len(missing) < 3:
-        wrong(f"peers.{missing[0]}", "nodes need all three TLS files, or none of them")
-    if missing and len(config.node.cluster) > 1 and _is_off_loopback(peers.listen.host):
-        wrong(
+        report(f"peers.{missing[0]}", "nodes need all three TLS files, or none of them")
+    if missing and len(config.node.cluster) > 1 and _is_non_loopback_address(peers.listen.host):
+        report(
             "peers.listen",
             "connections from other machines require TLS; set peers.tls_ca,"
             " peers.tls_certificate and peers.tls_key, or listen on 127.0.0.1",
@@ -364,63 +382,66 @@ def _check_tls(config: NodeConfig, wrong: Callable[[str, str], None]) -> None:
     for key in ("advertise", "tls_advertise"):
         for section in ("amqp", "stream"):
             announced = getattr(getattr(config, section), key)
-            if any(is_any(address.host) or not address.port for address in announced):
-                wrong(
+            if any(is_wildcard_host(address.host) or not address.port for address in announced):
+                report(
                     f"{section}.{key}",
                     "the node sends this address to clients; give a host and port that they can "
                     "connect to",
                 )
         if len(getattr(config.stream, key)) > 1:
-            wrong(
+            report(
                 f"stream.{key}", "the stream protocol supports only one address; remove the others"
             )
     if not (amqp.listen or amqp.tls_listen):
-        wrong("amqp.listen", "clients need a port; give an address here or in amqp.tls_listen")
+        report("amqp.listen", "clients need a port; give an address here or in amqp.tls_listen")
     for_clients = [f"{section}.tls_listen" for section in ("amqp", "mqtt", "stomp", "stream")]
-    for user in (*for_clients, "management.tls_listen"):
+    for listen_setting in (*for_clients, "management.tls_listen"):
         for name in ("amqp.tls_certificate", "amqp.tls_key"):
-            if config.value(user) and config.value(name) is None:
-                wrong(name, f"{user} needs a certificate and its key")
+            if config.value(listen_setting) and config.value(name) is None:
+                report(name, f"{listen_setting} needs a certificate and its key")
     if config.mqtt.websocket or config.stomp.websocket:
         for_clients.append("management.tls_listen")
     if amqp.tls_crl is not None and amqp.tls_verify == "none":
-        wrong("amqp.tls_crl", "clients show no certificates, so set amqp.tls_verify, too")
+        report("amqp.tls_crl", "clients show no certificates, so set amqp.tls_verify, too")
     if any(map(config.value, for_clients)) and amqp.tls_verify != "none" and amqp.tls_ca is None:
-        wrong(
+        report(
             "amqp.tls_ca", f"this file is needed to verify clients (tls_verify = {amqp.tls_verify})"
         )
 
 
-def _check_times(config: NodeConfig, wrong: Callable[[str, str], None]) -> None:
+def _check_consensus_timing(config: NodeConfig, report: Callable[[str, str], None]) -> None:
     times = config.consensus
     if not 2 * times.heartbeat_s < times.election_timeout_min_s:
-        wrong(
+        report(
             "consensus.heartbeat_s",
             "this must be less than half of consensus.election_timeout_min_s",
         )
     if not times.election_timeout_min_s < times.election_timeout_max_s:
-        wrong(
+        report(
             "consensus.election_timeout_min_s",
             "this must be less than consensus.election_timeout_max_s",
         )
     if not 2 * times.heartbeat_s < times.quorum_timeout_s:
-        wrong("consensus.quorum_timeout_s", "this must be more than twice consensus.heartbeat_s")
+        report("consensus.quorum_timeout_s", "this must be more than twice consensus.heartbeat_s")
 
 
-def _is_off_loopback(host: str) -> bool:
-    """Say whether a numeric address leaves the machine; of names the listener finds out."""
+def _is_non_loopback_address(host: str) -> bool:
+    """Return whether `host` is an IP address other than loopback.
+
+    Host names return False, because the listener checks them later.
+    """
     try:
         return not ipaddress.ip_address(host).is_loopback
     except ValueError:
         return False
 
 
-def _nearest(word: str, known: Iterable[str]) -> str:
-    """Return '; did you mean …?' with the nearest known word, or where to look."""
+def _did_you_mean(word: str, known: Iterable[str]) -> str:
+    """Return a "did you mean" hint for `word`, or else a pointer to the reference."""
     close = difflib.get_close_matches(word, list(known), 1, 0.7)
     return f"; did you mean {close[0]}?" if close else "; see: leveret config reference"
 
 
-def _shorten(raw: object) -> str:
+def _truncated_repr(raw: object) -> str:
     shown = repr(raw)
     return shown if len(shown) <= 60 else shown[:57] + "…"

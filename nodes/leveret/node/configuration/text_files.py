@@ -1,4 +1,4 @@
-"""The text of files that people write, in whatever encoding their editor marked it. Pure."""
+"""Decodes hand-edited text files, and diagnoses common mistakes in PEM files."""
 
 from __future__ import annotations
 
@@ -6,32 +6,33 @@ import codecs
 import json
 
 
-def text_of(octets: bytes) -> str:
-    """Return the text of a file: UTF-8, or UTF-16 and UTF-32, with a byte order mark or without.
+def decode_text_file(data: bytes) -> str:
+    """Decode UTF-8, UTF-16 or UTF-32 text, with or without a byte order mark.
 
     Raises:
-        ValueError: it is in another encoding; the text names the line.
+        ValueError: the file uses another encoding; the message names the line.
     """
     try:
-        # Text whose first characters are ASCII shows its encoding by its zeros, as JSON does.
-        return octets.decode(json.detect_encoding(octets))
+        # Use JSON's encoding detection. It works for any text that starts with ASCII characters, by
+        # looking at the pattern of zero bytes.
+        return data.decode(json.detect_encoding(data))
     except UnicodeDecodeError as error:
-        line = octets.count(b"\n", 0, error.start) + 1
+        line = data.count(b"\n", 0, error.start) + 1
         raise ValueError(
-            f"line {line} is not UTF-8 (byte 0x{octets[error.start]:02x}); save the file as UTF-8"
+            f"line {line} is not UTF-8 (byte 0x{data[error.start]:02x}); save the file as UTF-8"
         ) from None
 
 
-def problem_with(octets: bytes) -> str | None:
-    """Return why OpenSSL cannot use the content of a PEM file, and what to do, if it shows."""
-    if b"-----BEGIN " not in octets:
+def find_pem_problem(data: bytes) -> str | None:
+    """Explain why OpenSSL can't use a PEM file, or return None if nothing is obviously wrong."""
+    if b"-----BEGIN " not in data:
         return (
             "the file is not in PEM format, which is plain text with -----BEGIN; convert it with"
             " openssl, or save it as UTF-8"
         )
-    if octets.startswith(codecs.BOM_UTF8):
+    if data.startswith(codecs.BOM_UTF8):
         return "the file begins with a byte order mark; save it without one"
-    if b"BEGIN ENCRYPTED PRIVATE KEY" in octets or b"4,ENCRYPTED" in octets:
+    if b"BEGIN ENCRYPTED PRIVATE KEY" in data or b"4,ENCRYPTED" in data:
         return (
             "the key is protected by a pass phrase, which a node cannot ask for; remove the pass "
             "phrase with: openssl pkey -in FILE -out NEW"

@@ -1,7 +1,7 @@
-"""How configuration values are written: sizes, durations, addresses. Pure text and numbers.
+"""Parses and formats configuration values, such as sizes, durations and addresses.
 
-What reads a value takes it from TOML (which has numbers and lists) as well as from the environment
-or a flag (which have text only).
+Each parser accepts TOML values (which include numbers and lists) as well as the plain text of an
+environment variable or a flag.
 """
 
 from __future__ import annotations
@@ -11,16 +11,16 @@ import ssl
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from leveret.processors.allowed_hosts import Listed, parse_host
+from leveret.processors.allowed_hosts import AllowedHost, parse_allowed_host
 from leveret.transport.identity import Address, NodeId
 
-from .settings import Kind
+from .settings import ValueType
 
 KIB: Final = 1024
 MIB: Final = 1024 * KIB
 GIB: Final = 1024 * MIB
 
-_SIZES = {
+_SIZE_UNITS = {
     "": 1,
     "b": 1,
     "k": 1024,
@@ -36,18 +36,27 @@ _SIZES = {
     "gib": 1024**3,
     "tib": 1024**4,
 }
-"""As RabbitMQ reads them: 1k is 1 KiB, and 1kB is 1000."""
-_DURATIONS = {"": 1.0, "ms": 0.001, "s": 1.0, "min": 60.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
-_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")
-_QUANTITY = re.compile(r"([0-9]+(?:\.[0-9]+)?)\s*([A-Za-z]*|%)")
-AUTO: Final = 0
-"""As many processes as there are processors."""
-_LEAST_WATERMARK = 1024**2
-"""A smaller number without a unit was meant to be something else than bytes."""
+"""Size units as RabbitMQ reads them: 1k is 1024 bytes, and 1kB is 1000."""
+_DURATION_UNITS = {
+    "": 1.0,
+    "ms": 0.001,
+    "s": 1.0,
+    "min": 60.0,
+    "m": 60.0,
+    "h": 3600.0,
+    "d": 86400.0,
+}
+_NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")
+_QUANTITY_PATTERN = re.compile(r"([0-9]+(?:\.[0-9]+)?)\s*([A-Za-z]*|%)")
+AUTO_PROCESSES: Final = 0
+"""The value of `node.processes` that means one process per CPU."""
+_WATERMARK_BYTES_MIN = 1024**2
+"""The smallest watermark that is accepted without a unit. A smaller number probably wasn't meant as
+bytes."""
 
 
-class Member(NamedTuple):
-    """One node of a static cluster, and where the others reach it."""
+class StaticMember(NamedTuple):
+    """The ID and peer address of a node listed in `node.cluster`."""
 
     id: NodeId
     address: Address
@@ -57,43 +66,43 @@ class Member(NamedTuple):
 
 
 class Watermark(NamedTuple):
-    """How much memory may be used: a fraction of what there is, or so many bytes."""
+    """A memory limit, as either a fraction of the total memory or a number of bytes."""
 
     fraction: float | None = None
     size_bytes: int | None = None
 
-    def of(self, total_bytes: int | None) -> int | None:
-        """Return the limit in bytes where there is so much memory; None if nobody can say."""
+    def limit_bytes(self, total_bytes: int | None) -> int | None:
+        """Return the limit in bytes, or None if it is a fraction and the total is unknown."""
         if self.fraction is None or total_bytes is None:
             return self.size_bytes
         return int(self.fraction * total_bytes)
 
-    def share(self, parts: int) -> Watermark:
-        """Return that of each of so many processes that use the memory together."""
+    def split_among(self, processes: int) -> Watermark:
+        """Return each process's equal share of this watermark."""
         return Watermark(
-            None if self.fraction is None else self.fraction / parts,
-            None if self.size_bytes is None else self.size_bytes // parts,
+            None if self.fraction is None else self.fraction / processes,
+            None if self.size_bytes is None else self.size_bytes // processes,
         )
 
 
-def _text(raw: object) -> str:
+def _parse_text(raw: object) -> str:
     if not isinstance(raw, str):
-        raise ValueError(  # noqa: TRY004 - the contract of Kind.parse
+        raise ValueError(  # noqa: TRY004 - parsers must raise ValueError
             'expected text, such as "node-1"'
         )
     return raw.strip()
 
 
-def _url(raw: object) -> str:
-    url = _text(raw).strip()
+def _parse_url(raw: object) -> str:
+    url = _parse_text(raw).strip()
     if url and not re.fullmatch(r"(?i)https?://([\w.-]+|\[[\da-f:]+\])(:\d{1,5})?(/[!-~]*)?", url):
         raise ValueError('expected a URL, such as "http://127.0.0.1:4318"')
     return url
 
 
-def _name(raw: object) -> str:
+def _parse_name(raw: object) -> str:
     name = raw.strip() if isinstance(raw, str) else ""
-    if not _NAME.fullmatch(name):
+    if not _NAME_PATTERN.fullmatch(name):
         raise ValueError(
             "expected a name of 1 to 64 characters that begins with a letter or a digit. Use only "
             "letters, digits, underscores, dots and hyphens"
@@ -101,7 +110,7 @@ def _name(raw: object) -> str:
     return name
 
 
-def _integer(raw: object) -> int:
+def _parse_integer(raw: object) -> int:
     if isinstance(raw, int) and not isinstance(raw, bool):
         return raw
     if isinstance(raw, str) and re.fullmatch(r"[+-]?[0-9]+", raw.strip()):
@@ -109,11 +118,11 @@ def _integer(raw: object) -> int:
     raise ValueError("expected a whole number, such as 8")
 
 
-def _processes(raw: object) -> int:
+def _parse_processes(raw: object) -> int:
     if isinstance(raw, str) and raw.strip().lower() == "auto":
-        return AUTO
+        return AUTO_PROCESSES
     try:
-        number = _integer(raw)
+        number = _parse_integer(raw)
     except ValueError:
         number = 0
     if number < 1:
@@ -121,7 +130,7 @@ def _processes(raw: object) -> int:
     return number
 
 
-def _boolean(raw: object) -> bool:
+def _parse_boolean(raw: object) -> bool:
     if isinstance(raw, bool):
         return raw
     word = raw.strip().lower() if isinstance(raw, str) else ""
@@ -132,79 +141,79 @@ def _boolean(raw: object) -> bool:
     raise ValueError("expected true or false")
 
 
-def _size(raw: object) -> int:
+def _parse_size(raw: object) -> int:
     expected = 'expected a size in bytes, such as 65536, "64KiB" or "50MB"'
-    number, unit = _quantity(raw, expected)
-    if unit not in _SIZES:
+    number, unit = _split_quantity(raw, expected)
+    if unit not in _SIZE_UNITS:
         raise ValueError(expected)
     if not unit and isinstance(number, float) and number < 1024:
         raise ValueError(
             "a size without a unit must be a whole number of bytes. Did you mean to add a unit, "
             'as in "1.5GiB"?'
         )
-    size = number * _SIZES[unit]
+    size = number * _SIZE_UNITS[unit]
     if size != int(size):
         raise ValueError(expected)
     return int(size)
 
 
-def _show_size(size: int) -> str:
+def _format_size(size: int) -> str:
     if size:
         for unit in ("TiB", "GiB", "MiB", "KiB", "TB", "GB", "MB", "kB"):
-            if size % _SIZES[unit.lower()] == 0:
-                return f"{size // _SIZES[unit.lower()]}{unit}"
+            if size % _SIZE_UNITS[unit.lower()] == 0:
+                return f"{size // _SIZE_UNITS[unit.lower()]}{unit}"
     return str(size)
 
 
-def _watermark(raw: object) -> Watermark:
+def _parse_watermark(raw: object) -> Watermark:
     expected = 'expected a fraction of the memory, such as 0.6 or "60%", or a size, such as "2GiB"'
-    number, unit = _quantity(raw, expected)
+    number, unit = _split_quantity(raw, expected)
     if unit == "%" and number <= 100:
         return Watermark(fraction=number / 100)
     if not unit and number <= 1:
         return Watermark(fraction=float(number))
-    if not unit and number < _LEAST_WATERMARK:
+    if not unit and number < _WATERMARK_BYTES_MIN:
         raise ValueError(f"{number:g} bytes is too little memory for a node; {expected}")
     try:
-        return Watermark(size_bytes=_size(raw))
+        return Watermark(size_bytes=_parse_size(raw))
     except ValueError:
         raise ValueError(expected) from None
 
 
-def _show_watermark(watermark: Watermark) -> str:
+def _format_watermark(watermark: Watermark) -> str:
     if watermark.fraction is not None:
         return f"{watermark.fraction:g}"
-    return _show_size(watermark.size_bytes or 0)
+    return _format_size(watermark.size_bytes or 0)
 
 
-def _seconds(raw: object) -> float:
+def _parse_seconds(raw: object) -> float:
     expected = 'expected a duration, such as 10, "10s", "500ms" or "5min"'
-    number, unit = _quantity(raw, expected)
-    if unit not in _DURATIONS:
+    number, unit = _split_quantity(raw, expected)
+    if unit not in _DURATION_UNITS:
         raise ValueError(expected)
-    # Rounded to the microsecond, so that "100ms" is the 0.1 that everybody writes.
-    return round(number * _DURATIONS[unit], 6)
+    # Round to microseconds, so that "100ms" equals 0.1 exactly.
+    return round(number * _DURATION_UNITS[unit], 6)
 
 
-def _show_seconds(seconds: float) -> str:
+def _format_seconds(seconds: float) -> str:
     if 0 < seconds < 1:
         return f"{seconds * 1000:g}ms"
     return f"{seconds:g}s"
 
 
-def _whole_seconds(raw: object) -> int:
-    seconds = _seconds(raw)
+def _parse_whole_seconds(raw: object) -> int:
+    seconds = _parse_seconds(raw)
     if seconds != int(seconds):
         raise ValueError('expected a duration in whole seconds, such as 60 or "60s"')
     return int(seconds)
 
 
-def _quantity(raw: object, expected: str) -> tuple[float, str]:
+def _split_quantity(raw: object, error_message: str) -> tuple[float, str]:
     if isinstance(raw, (int, float)) and not isinstance(raw, bool) and 0 <= raw < float("inf"):
         return raw, ""
-    found = _QUANTITY.fullmatch(raw.strip()) if isinstance(raw, str) else None
+    found = _QUANTITY_PATTERN.fullmatch(raw.strip()) if isinstance(raw, str) else None
     if found is None:
-        raise ValueError(expected)
+        raise ValueError(error_message)
     number, unit = found.groups()
     return (float(number) if "." in number else int(number)), unit.lower()
 
@@ -213,7 +222,7 @@ def parse_address(text: str) -> Address:
     """Read `host:port` or `[IPv6]:port`.
 
     Raises:
-        ValueError: it is neither.
+        ValueError: the text has neither form.
     """
     host, colon, port = text.strip().rpartition(":")
     if host.startswith("[") and host.endswith("]"):
@@ -227,15 +236,15 @@ def parse_address(text: str) -> Address:
     return Address(host, int(port))
 
 
-def _address(raw: object) -> Address:
+def _parse_address_value(raw: object) -> Address:
     return parse_address(raw if isinstance(raw, str) else "")
 
 
-def _address_or_none(raw: object) -> Address | None:
-    return None if raw == "" else _address(raw)
+def _parse_optional_address(raw: object) -> Address | None:
+    return None if raw == "" else _parse_address_value(raw)
 
 
-def _words(raw: object) -> list[str]:
+def _split_list(raw: object) -> list[str]:
     if isinstance(raw, str):
         return [word for word in re.split(r"[,\s]+", raw) if word]
     if isinstance(raw, (list, tuple)) and all(isinstance(word, str) for word in raw):
@@ -243,34 +252,34 @@ def _words(raw: object) -> list[str]:
     raise ValueError("expected a list of strings, or one string with comma-separated values")
 
 
-def _addresses(raw: object) -> tuple[Address, ...]:
-    return tuple(parse_address(word) for word in _words(raw))
+def _parse_addresses(raw: object) -> tuple[Address, ...]:
+    return tuple(parse_address(word) for word in _split_list(raw))
 
 
-def _hosts(raw: object) -> tuple[Listed, ...]:
-    return tuple(parse_host(word) for word in _words(raw))
+def _parse_hosts(raw: object) -> tuple[AllowedHost, ...]:
+    return tuple(parse_allowed_host(word) for word in _split_list(raw))
 
 
-def _chosen(words: list[str], known: tuple[str, ...]) -> tuple[str, ...]:
-    if not words or not set(words) <= set(known):
-        raise ValueError(f"expected one or more of: {', '.join(known)}")
-    return tuple(one for one in known if one in words)
+def _select_choices(words: list[str], choices: tuple[str, ...]) -> tuple[str, ...]:
+    if not words or not set(words) <= set(choices):
+        raise ValueError(f"expected one or more of: {', '.join(choices)}")
+    return tuple(one for one in choices if one in words)
 
 
-def _mechanisms(raw: object) -> tuple[str, ...]:
-    words = [word.strip().upper() for word in _words(raw)]
-    return _chosen(words, ("PLAIN", "AMQPLAIN", "EXTERNAL", "ANONYMOUS"))
+def _parse_mechanisms(raw: object) -> tuple[str, ...]:
+    words = [word.strip().upper() for word in _split_list(raw)]
+    return _select_choices(words, ("PLAIN", "AMQPLAIN", "EXTERNAL", "ANONYMOUS"))
 
 
-def _tls_versions(raw: object) -> tuple[str, ...]:
-    """Read `1.3`, also as a number, and RabbitMQ's `tlsv1.3`."""
+def _parse_tls_versions(raw: object) -> tuple[str, ...]:
+    """Parse TLS versions, written as `1.3` (text or number) or as RabbitMQ's `tlsv1.3`."""
     text = " ".join(map(str, raw)) if isinstance(raw, list | tuple) else str(raw)
-    return _chosen(_words(re.sub(r"(?i)tls\s*v?", "", text)), ("1.2", "1.3"))
+    return _select_choices(_split_list(re.sub(r"(?i)tls\s*v?", "", text)), ("1.2", "1.3"))
 
 
-def _ciphers(raw: object) -> str:
-    text = ":".join(_words(raw)) if isinstance(raw, list | tuple) else _text(raw).strip()
-    if re.search(r"\bTLS_", text):  # OpenSSL would skip these without a word
+def _parse_ciphers(raw: object) -> str:
+    text = ":".join(_split_list(raw)) if isinstance(raw, list | tuple) else _parse_text(raw).strip()
+    if re.search(r"\bTLS_", text):  # OpenSSL would silently ignore these
         raise ValueError(
             "only the ciphers of TLS 1.2 can be chosen, by OpenSSL's names, such as "
             "ECDHE-RSA-AES256-GCM-SHA384; remove the names that begin with TLS_"
@@ -285,18 +294,18 @@ def _ciphers(raw: object) -> str:
     return text
 
 
-def _member(text: str) -> Member:
+def _parse_member(text: str) -> StaticMember:
     number, at, address = text.partition("@")
     if not (at and re.fullmatch(r"[0-9]{1,5}", number)):
         raise ValueError(
             f'"{text}" is not a valid entry for a cluster member; write ID@HOST:PORT, such as '
             '"1@127.0.0.1:25672"'
         )
-    return Member(NodeId(int(number)), parse_address(address))
+    return StaticMember(NodeId(int(number)), parse_address(address))
 
 
-def _members(raw: object) -> tuple[Member, ...]:
-    members = tuple(_member(word) for word in _words(raw))
+def _parse_members(raw: object) -> tuple[StaticMember, ...]:
+    members = tuple(_parse_member(word) for word in _split_list(raw))
     if len({member.id for member in members}) < len(members):
         raise ValueError("two cluster members have the same id; give each node its own id")
     if len({member.address for member in members}) < len(members):
@@ -306,22 +315,22 @@ def _members(raw: object) -> tuple[Member, ...]:
     return members
 
 
-def _path(raw: object) -> Path | None:
+def _parse_path(raw: object) -> Path | None:
     if not isinstance(raw, str):
-        raise ValueError(  # noqa: TRY004 - the contract of Kind.parse
+        raise ValueError(  # noqa: TRY004 - parsers must raise ValueError
             'expected a path, such as "/etc/leveret/token"'
         )
     return Path(raw.strip()).expanduser() if raw.strip() else None
 
 
-def _folder(raw: object) -> Path:
-    path = _path(raw)
+def _parse_folder(raw: object) -> Path:
+    path = _parse_path(raw)
     if path is None:
         raise ValueError('expected a folder, such as "/var/lib/leveret"')
     return path
 
 
-def _token(raw: object) -> bytes:
+def _parse_token(raw: object) -> bytes:
     try:
         token = bytes.fromhex(raw) if isinstance(raw, str) else b""
     except ValueError:
@@ -333,30 +342,32 @@ def _token(raw: object) -> bytes:
     return token
 
 
-def _show_list(values: tuple[object, ...]) -> str:
+def _format_list(values: tuple[object, ...]) -> str:
     return ", ".join(map(str, values))
 
 
-TEXT = Kind("text", _text, str)
-URL = Kind("URL", _url, str)
-NAME = Kind("name", _name, str)
-INTEGER = Kind("number", _integer, str)
-PROCESSES = Kind("number or auto", _processes, lambda number: str(number or "auto"))
-BOOLEAN = Kind("true or false", _boolean, lambda value: str(value).lower())
-SIZE = Kind("size", _size, _show_size)
-SECONDS = Kind("duration", _seconds, _show_seconds)
-WATERMARK = Kind("fraction or size", _watermark, _show_watermark)
-WHOLE_SECONDS = Kind("duration, whole seconds", _whole_seconds, _show_seconds)
-ADDRESS = Kind("host:port", _address, str)
-ADDRESS_OR_NONE: Kind[Address | None] = Kind(
-    "host:port", _address_or_none, lambda address: str(address) if address else ""
+TEXT = ValueType("text", _parse_text, str)
+URL = ValueType("URL", _parse_url, str)
+NAME = ValueType("name", _parse_name, str)
+INTEGER = ValueType("number", _parse_integer, str)
+PROCESSES = ValueType("number or auto", _parse_processes, lambda number: str(number or "auto"))
+BOOLEAN = ValueType("true or false", _parse_boolean, lambda value: str(value).lower())
+SIZE = ValueType("size", _parse_size, _format_size)
+SECONDS = ValueType("duration", _parse_seconds, _format_seconds)
+WATERMARK = ValueType("fraction or size", _parse_watermark, _format_watermark)
+WHOLE_SECONDS = ValueType("duration, whole seconds", _parse_whole_seconds, _format_seconds)
+ADDRESS = ValueType("host:port", _parse_address_value, str)
+ADDRESS_OR_NONE: ValueType[Address | None] = ValueType(
+    "host:port", _parse_optional_address, lambda address: str(address) if address else ""
 )
-ADDRESSES = Kind("list of host:port", _addresses, _show_list)
-HOSTS = Kind("list of hosts or networks", _hosts, _show_list)
-MECHANISMS = Kind("list of mechanisms", _mechanisms, _show_list)
-TLS_VERSIONS = Kind("list of versions", _tls_versions, _show_list)
-CIPHERS = Kind("text", _ciphers, str)
-MEMBERS = Kind("list of id@host:port", _members, _show_list)
-FOLDER = Kind("path", _folder, str)
-FILE: Kind[Path | None] = Kind("path", _path, lambda path: str(path) if path else "")
-TOKEN = Kind("hexadecimal digits", _token, lambda token: "(secret)" if token else "")
+ADDRESSES = ValueType("list of host:port", _parse_addresses, _format_list)
+HOSTS = ValueType("list of hosts or networks", _parse_hosts, _format_list)
+MECHANISMS = ValueType("list of mechanisms", _parse_mechanisms, _format_list)
+TLS_VERSIONS = ValueType("list of versions", _parse_tls_versions, _format_list)
+CIPHERS = ValueType("text", _parse_ciphers, str)
+MEMBERS = ValueType("list of id@host:port", _parse_members, _format_list)
+FOLDER = ValueType("path", _parse_folder, str)
+FILE: ValueType[Path | None] = ValueType(
+    "path", _parse_path, lambda path: str(path) if path else ""
+)
+TOKEN = ValueType("hexadecimal digits", _parse_token, lambda token: "(secret)" if token else "")

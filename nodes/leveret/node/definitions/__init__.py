@@ -1,5 +1,5 @@
-"""Definitions in RabbitMQ's format: read from files, merged into the catalog, and written again."""
+"""Imports and exports definitions files in RabbitMQ's format."""
 
-from .contents import DefinitionsError
+from .schema import DefinitionsError
 
 __all__ = ["DefinitionsError"]

@@ -1,7 +1,7 @@
-"""Reads files of definitions, as programs export and people save them.
+"""Reads definitions files, whether exported by a program or edited by hand.
 
-What RabbitMQ's reader takes is taken here too, such as a comma behind the last item.  A file of
-one virtual host does not say of each thing where it is: it is put there.
+The parser accepts what RabbitMQ accepts, such as trailing commas. Items in a single-vhost export
+have no `vhost` field, so this module adds it.
 """
 
 from __future__ import annotations
@@ -13,21 +13,23 @@ from typing import Any, Final, cast
 
 import msgspec
 
-from leveret.node.configuration.text_files import text_of
+from leveret.node.configuration.text_files import decode_text_file
 
-from .contents import OF_ONE_VHOST, Definition, Definitions, DefinitionsError
 from .policies import VHOST_LIMITS
+from .schema import VHOST_SECTIONS, Definition, Definitions, DefinitionsError
 
-Parts = dict[str, msgspec.Raw]
+Sections = dict[str, msgspec.Raw]
 
 BATCH_MAX: Final = 500
-"""Definitions a request: as many changes are replicated well in its time."""
-USERS_MAX: Final = 50
-"""Users a request: as many passwords are hashed in it."""
+"""The maximum number of definitions per request. This many changes replicate well within the
+timeout."""
+BATCH_USERS_MAX: Final = 50
+"""The maximum number of users per request. It is low because hashing each password takes time."""
 BATCH_BYTES_MAX: Final = 32 * 1024
-"""Of definitions a request: half of what a node takes."""
+"""The maximum size of the definitions in one request. It is well below a node's limit on request
+size."""
 
-ABOUT_THE_FILE: Final = frozenset(
+FILE_METADATA_KEYS: Final = frozenset(
     {
         "rabbit_version",
         "rabbitmq_version",
@@ -40,144 +42,151 @@ ABOUT_THE_FILE: Final = frozenset(
         "explanation",
     }
 )
-"""Parts that say nothing about what is to be there."""
+"""Top-level keys that describe the file and define nothing."""
 
-ABOUT_THE_VHOST: Final = frozenset({"metadata", "description", "tags", "limits"})
-"""Parts in which RabbitMQ 4 tells what the virtual host is like of which the file is."""
+VHOST_METADATA_KEYS: Final = frozenset({"metadata", "description", "tags", "limits"})
+"""Top-level keys in which RabbitMQ 4 describes the exported virtual host."""
 
 _STRING_OR_COMMA: Final = re.compile(r'"[^"\\]*(?:\\.[^"\\]*)*"|,(?=\s*[\]}])', re.DOTALL)
-_PLACE: Final = re.compile(r"\(byte (\d+)\)")
+_BYTE_OFFSET: Final = re.compile(r"\(byte (\d+)\)")
 
 
 def read_definitions(path: Path) -> tuple[Definitions, list[str]]:
-    """Return what a file of definitions says that can be made, and in words what it leaves out.
+    """Read a file; return its supported definitions and descriptions of the skipped ones.
 
     Raises:
-        DefinitionsError: it cannot be read, or is not in the format.
+        DefinitionsError: the file is unreadable or malformed.
     """
     try:
-        octets = path.read_bytes()
+        data = path.read_bytes()
     except OSError as error:
         raise DefinitionsError(f"the file {path} cannot be read: {error.strerror}") from error
-    return decode_definitions(octets, str(path))
+    return decode_definitions(data, str(path))
 
 
 def decode_definitions(
-    octets: bytes, name: str, *, vhost: str | None = None
+    data: bytes, name: str, *, vhost: str | None = None
 ) -> tuple[Definitions, list[str]]:
-    """Return what the text of a file called `name` says, likewise.
+    """Parse a file's contents; return the supported definitions and the skipped ones.
 
-    vhost: where to put what a file of one virtual host holds; None: where it was.
+    name: the file's name, for error messages.
+    vhost: the target for a single-vhost export; None uses the original virtual host.
 
     Raises:
-        DefinitionsError: it is not in the format, or `vhost` is given for one of a whole cluster.
+        DefinitionsError: the file is malformed, or `vhost` is given for a whole-cluster export.
     """
     try:
-        text, parts = _read(text_of(octets))
-        about: list[str] = []
-        if vhost is None and "original_vhost_name" not in parts:
+        text, sections = _parse_lenient_json(decode_text_file(data))
+        skipped_metadata: list[str] = []
+        if vhost is None and "original_vhost_name" not in sections:
             definitions = msgspec.json.decode(text, type=Definitions)
         else:
-            whole = msgspec.json.decode(text, type=dict[str, Any])
-            definitions = msgspec.convert(_placed(whole, vhost, name), Definitions)
-            about = [] if vhost is None else _description(whole)
+            document = msgspec.json.decode(text, type=dict[str, Any])
+            definitions = msgspec.convert(_assign_vhost(document, vhost, name), Definitions)
+            skipped_metadata = [] if vhost is None else _skipped_vhost_metadata(document)
     except (msgspec.MsgspecError, ValueError, RecursionError, TypeError) as error:
         remedy = ""
         if "missing required field `vhost`" in str(error):
             remedy = "; to import definitions of a single virtual host, use --vhost"
         raise DefinitionsError(f"{name} is not a valid definitions file: {error}{remedy}") from None
-    kept, left_out = definitions.supported()
-    known = ABOUT_THE_FILE | ABOUT_THE_VHOST | set(Definitions.__struct_fields__)
-    for part in sorted(parts.keys() - known):
-        content = msgspec.json.decode(parts[part])
+    supported, skipped = definitions.split_supported()
+    known = FILE_METADATA_KEYS | VHOST_METADATA_KEYS | set(Definitions.__struct_fields__)
+    for section in sorted(sections.keys() - known):
+        content = msgspec.json.decode(sections[section])
         if content:
             count = f" ({len(content)})" if isinstance(content, list | dict) else ""
-            left_out.append(f"{part}{count}")
-    return kept, [*about, *left_out]
+            skipped.append(f"{section}{count}")
+    return supported, [*skipped_metadata, *skipped]
 
 
-def _read(text: str) -> tuple[str, Parts]:
-    """Return the text without commas that JSON does not have, and its parts.
+def _parse_lenient_json(text: str) -> tuple[str, Sections]:
+    """Return the text without trailing commas, and its top-level sections.
 
     Raises:
-        ValueError: it is not JSON, or not an object.
+        ValueError: the text is not a JSON object.
     """
     try:
-        return text, msgspec.json.decode(text, type=Parts)
+        return text, msgspec.json.decode(text, type=Sections)
     except msgspec.ValidationError:
         raise
     except msgspec.DecodeError as error:
         tidied = _STRING_OR_COMMA.sub(lambda found: " " if found[0] == "," else found[0], text)
         try:
-            return tidied, msgspec.json.decode(tidied, type=Parts)
+            return tidied, msgspec.json.decode(tidied, type=Sections)
         except msgspec.DecodeError:
-            raise ValueError(_with_line(str(error), text)) from None
+            raise ValueError(_with_line_number(str(error), text)) from None
 
 
-def _with_line(reason: str, text: str) -> str:
-    """Return what the decoder says with the line in place of the octet."""
-    found = _PLACE.search(reason)
+def _with_line_number(reason: str, text: str) -> str:
+    """Replace the byte offset in a decoder's error message with a line number."""
+    found = _BYTE_OFFSET.search(reason)
     if found is None:
         return reason
     line = text.encode()[: int(found[1])].count(b"\n") + 1
     return f"{reason[: found.start()]}(line {line})"
 
 
-def _placed(parts: Mapping[str, Any], vhost: str | None, name: str) -> dict[str, object]:
-    """Return a file of one virtual host as one that says of each thing where it is.
+def _assign_vhost(sections: Mapping[str, Any], vhost: str | None, name: str) -> dict[str, object]:
+    """Add a `vhost` field to each item of a single-vhost export.
 
     Raises:
-        DefinitionsError: it is one of a whole cluster.
+        DefinitionsError: the file is a whole-cluster export.
     """
-    others = sorted(parts.keys() - ABOUT_THE_FILE - ABOUT_THE_VHOST - set(OF_ONE_VHOST))
+    others = sorted(
+        sections.keys() - FILE_METADATA_KEYS - VHOST_METADATA_KEYS - set(VHOST_SECTIONS)
+    )
     if others:
         raise DefinitionsError(
             f"{name} is an export of a whole cluster, so import it without --vhost. It contains: "
             f"{', '.join(others)}"
         )
-    place = parts["original_vhost_name"] if vhost is None else vhost
-    lists = {part: parts[part] for part in OF_ONE_VHOST if part in parts}
-    for part, rows in lists.items():
+    target = sections["original_vhost_name"] if vhost is None else vhost
+    lists = {section: sections[section] for section in VHOST_SECTIONS if section in sections}
+    for section, rows in lists.items():
         if not isinstance(rows, list) or not all(isinstance(one, dict) for one in rows):
-            raise ValueError(f"`{part}` must be a list of objects")
-    placed: dict[str, object] = {
-        part: [{**one, "vhost": place} for one in rows] for part, rows in lists.items()
+            raise ValueError(f"`{section}` must be a list of objects")
+    assigned: dict[str, object] = {
+        section: [{**one, "vhost": target} for one in rows] for section, rows in lists.items()
     }
-    limits = parts.get("limits") or {}
+    limits = sections.get("limits") or {}
     if vhost is None:
-        about = {"name": place, "metadata": parts.get("metadata") or {}, "limits": limits}
-        return {**placed, "vhosts": [about]}
+        vhost_definition = {
+            "name": target,
+            "metadata": sections.get("metadata") or {},
+            "limits": limits,
+        }
+        return {**assigned, "vhosts": [vhost_definition]}
     if limits:
-        told = {"component": VHOST_LIMITS, "name": "limits", "vhost": place, "value": limits}
-        placed["parameters"] = [*cast("list[object]", placed.get("parameters", [])), told]
-    return placed
+        parameter = {"component": VHOST_LIMITS, "name": "limits", "vhost": target, "value": limits}
+        assigned["parameters"] = [*cast("list[object]", assigned.get("parameters", [])), parameter]
+    return assigned
 
 
-def _description(parts: Mapping[str, Any]) -> list[str]:
-    """Return what a file tells of its virtual host that another one does not get, in words."""
-    told = {
-        **(parts.get("metadata") or {}),
-        **{key: parts.get(key) for key in ("description", "tags")},
+def _skipped_vhost_metadata(sections: Mapping[str, Any]) -> list[str]:
+    """Describe the vhost metadata that isn't copied when importing into another vhost."""
+    metadata = {
+        **(sections.get("metadata") or {}),
+        **{key: sections.get(key) for key in ("description", "tags")},
     }
     return [
         f"{key} of the virtual host"
-        for key in sorted(told)
-        if told[key] not in (None, "", [], "undefined")
+        for key in sorted(metadata)
+        if metadata[key] not in (None, "", [], "undefined")
     ]
 
 
-def batches(definitions: Definitions) -> Iterator[dict[str, list[Definition]]]:
-    """Cut definitions into requests, in the order in which they need each other."""
-    for part in Definitions.__struct_fields__:
-        count_max = USERS_MAX if part == "users" else BATCH_MAX
+def split_into_batches(definitions: Definitions) -> Iterator[dict[str, list[Definition]]]:
+    """Split definitions into batches in dependency order, one batch per import request."""
+    for section in Definitions.__struct_fields__:
+        count_max = BATCH_USERS_MAX if section == "users" else BATCH_MAX
         batch: list[Definition] = []
         size_bytes = 0
-        for definition in getattr(definitions, part):
+        for definition in getattr(definitions, section):
             own_bytes = len(msgspec.json.encode(definition))
             if batch and (len(batch) == count_max or size_bytes + own_bytes > BATCH_BYTES_MAX):
-                yield {part: batch}
+                yield {section: batch}
                 batch, size_bytes = [], 0
             batch.append(definition)
             size_bytes += own_bytes
         if batch:
-            yield {part: batch}
+            yield {section: batch}

@@ -1,6 +1,7 @@
-"""Global parameters: values by name that programs keep in a cluster, and that change nothing in it.
+"""Global parameters: named values that programs store in a cluster.
 
-The catalog has parameters of virtual hosts only, so each is kept in one of these.
+They don't affect the broker's behaviour. The catalog only has per-vhost parameters, so each global
+parameter is stored in some virtual host.
 """
 
 from __future__ import annotations
@@ -11,50 +12,56 @@ from typing import Any, Final
 import msgspec
 
 from leveret.catalog.commands import SetParameter
-from leveret.catalog.model import Model, Parameter
+from leveret.catalog.model import CatalogModel, Parameter
 
 COMPONENT: Final = "global"
-"""What they are called in the catalog."""
+"""The component name of global parameters in the catalog."""
 CLUSTER_NAME: Final = "cluster_name"
-OF_THE_CLUSTER: Final = frozenset({CLUSTER_NAME, "cluster_tags", "internal_cluster_id"})
-"""Those that RabbitMQ sets itself: a file from another cluster does not change them."""
+CLUSTER_SPECIFIC_NAMES: Final = frozenset({CLUSTER_NAME, "cluster_tags", "internal_cluster_id"})
+"""Parameters that RabbitMQ sets itself. Importing another cluster's file skips them."""
 
 
-def set_command(model: Model, name: str, value: object) -> SetParameter:
-    """Return what sets a global parameter, where it is already, or in any virtual host."""
+def make_set_parameter_command(model: CatalogModel, name: str, value: object) -> SetParameter:
+    """Return the command that sets a global parameter.
+
+    An existing parameter stays in the virtual host that already stores it.
+    """
     known = global_parameters(model).get(name)
-    vhost = home_of(model) if known is None else known.vhost
-    return SetParameter(vhost, COMPONENT, name, written(value))
+    vhost = storage_vhost(model) if known is None else known.vhost
+    return SetParameter(vhost, COMPONENT, name, encode_parameter_value(value))
 
 
-def home_of(model: Model, *, but: str | None = None) -> str:
-    """Return a virtual host for new ones: `/` if it is there; "" if there is none at all."""
-    names = sorted(vhost.name for vhost in model.vhosts() if vhost.name != but)
+def storage_vhost(model: CatalogModel, *, exclude: str | None = None) -> str:
+    """Return the virtual host in which to store new global parameters.
+
+    This is `/` if it exists, otherwise the first virtual host by name, or "" if there is none.
+    """
+    names = sorted(vhost.name for vhost in model.vhosts() if vhost.name != exclude)
     return "/" if "/" in names else next(iter(names), "")
 
 
-def global_parameters(model: Model) -> Mapping[str, Parameter]:
-    """Return all of them by name."""
+def global_parameters(model: CatalogModel) -> Mapping[str, Parameter]:
+    """Return all global parameters by name."""
     return {one.name: one for one in model.parameters() if one.component == COMPONENT}
 
 
-def shown_cluster_name(model: Model, configured: str) -> str:
-    """Return the name that clients and operators see: one that was set, or the configured one."""
+def cluster_display_name(model: CatalogModel, configured: str) -> str:
+    """Return the `cluster_name` parameter if it is set, or else the configured name."""
     named = global_parameters(model).get(CLUSTER_NAME)
-    return configured if named is None else str(value_of(named))
+    return configured if named is None else str(decode_parameter_value(named))
 
 
-def value_of(parameter: Parameter) -> Any:  # noqa: ANN401 - any JSON
-    """Return the value as it was set."""
+def decode_parameter_value(parameter: Parameter) -> Any:  # noqa: ANN401 - any JSON
+    """Return the decoded value of a global parameter."""
     return msgspec.json.decode(parameter.value)["value"]
 
 
-def exported_global_parameters(model: Model) -> list[dict[str, object]]:
-    """Return the part of a file that holds them, by name."""
+def export_global_parameters(model: CatalogModel) -> list[dict[str, object]]:
+    """Return the `global_parameters` section of an export, sorted by name."""
     found = sorted(global_parameters(model).items())
-    return [{"name": name, "value": value_of(parameter)} for name, parameter in found]
+    return [{"name": name, "value": decode_parameter_value(parameter)} for name, parameter in found]
 
 
-def written(value: object) -> bytes:
-    """Return a value as the catalog keeps it, which takes objects only."""
+def encode_parameter_value(value: object) -> bytes:
+    """Wrap a value in a JSON object, because the catalog stores only objects."""
     return msgspec.json.encode({"value": value}, order="deterministic")

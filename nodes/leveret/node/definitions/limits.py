@@ -1,4 +1,4 @@
-"""The limits of virtual hosts and users by the names that RabbitMQ gives them. Pure."""
+"""Converts the limits of virtual hosts and users to and from RabbitMQ's names."""
 
 from __future__ import annotations
 
@@ -15,25 +15,29 @@ USER_LIMITS: Final = ("max-connections", "max-channels")
 
 
 def limits_of_vhost(vhost: VirtualHost) -> dict[str, int]:
-    """Return the limits that a virtual host has."""
-    return _limits(zip(VHOST_LIMITS, (vhost.connections_max, vhost.queues_max), strict=True))
+    """Return the limits that are set for a virtual host, under RabbitMQ's names."""
+    return _without_unlimited(
+        zip(VHOST_LIMITS, (vhost.connections_max, vhost.queues_max), strict=True)
+    )
 
 
 def limits_of_user(user: User) -> dict[str, int]:
-    """Return the limits that a user has."""
-    return _limits(zip(USER_LIMITS, (user.connections_max, user.channels_max), strict=True))
+    """Return the limits that are set for a user, under RabbitMQ's names."""
+    return _without_unlimited(
+        zip(USER_LIMITS, (user.connections_max, user.channels_max), strict=True)
+    )
 
 
-def limit_of(number: int | None) -> int:
-    """Return the catalog's form of a limit; RabbitMQ takes a number below zero as none."""
-    return NO_LIMIT if number is None or number < 0 else number
+def to_catalog_limit(limit: int | None) -> int:
+    """Convert a limit for the catalog. As in RabbitMQ, a negative number means no limit."""
+    return NO_LIMIT if limit is None or limit < 0 else limit
 
 
 def with_limits(command: UpdateVirtualHost, limits: Mapping[str, int]) -> UpdateVirtualHost:
-    """Return the command with these limits and no others."""
-    connections, queues = (limit_of(limits.get(name)) for name in VHOST_LIMITS)
+    """Return a copy of `command` that sets the given limits and removes all others."""
+    connections, queues = (to_catalog_limit(limits.get(name)) for name in VHOST_LIMITS)
     return msgspec.structs.replace(command, connections_max=connections, queues_max=queues)
 
 
-def _limits(pairs: Iterable[tuple[str, int]]) -> dict[str, int]:
-    return {name: most for name, most in pairs if most != NO_LIMIT}
+def _without_unlimited(pairs: Iterable[tuple[str, int]]) -> dict[str, int]:
+    return {name: limit for name, limit in pairs if limit != NO_LIMIT}

@@ -1,7 +1,8 @@
-"""Policies in a file of definitions: RabbitMQ keeps those of operators among the parameters.
+"""Policies and parameters in a definitions file.
 
-Settings that we do not have, of plug-ins or later releases, are kept without effect: which policy
-counts for a name is as it was.
+RabbitMQ exports operator policies as parameters. Unknown policy settings (from plug-ins or later
+releases) are kept but have no effect, so that each queue and exchange still gets the same policy as
+in RabbitMQ.
 """
 
 from __future__ import annotations
@@ -11,29 +12,31 @@ from typing import Any, Final, cast
 
 import msgspec
 
-from leveret.broker.policies.checks import (
+from leveret.broker.policies.validation import (
     PolicyRefused,
     check_policy,
+    encode_definition,
     unknown_settings,
-    write_definition,
 )
 from leveret.catalog.commands import SetParameter, SetPolicy, UpdateVirtualHost
-from leveret.catalog.model import ApplyTo, Model, Policy
-from leveret.processors import COMPONENT as PROCESSOR
+from leveret.catalog.model import ApplyTo, CatalogModel, Policy
+from leveret.processors import PARAMETER_COMPONENT as PROCESSOR
 
 from .global_parameters import COMPONENT as GLOBAL
 from .limits import with_limits
 
 OPERATOR_POLICY: Final = "operator_policy"
-"""The component of the parameters that are operator policies."""
+"""The `component` value that marks a parameter as an operator policy."""
 VHOST_LIMITS: Final = "vhost-limits"
-"""That of a virtual host's limits; later releases tell them at the virtual host too."""
+"""The `component` value of parameters that hold virtual host limits. Later RabbitMQ releases also
+list these limits in the virtual host's own entry."""
 ENDED_SESSION: Final = "ended-session"
-"""That of sessions of the management that ended by a log-out; they are in no definitions."""
+"""The `component` value of parameters that record logged-out management sessions. They are never
+exported."""
 
 
 class PolicyDefinition(msgspec.Struct, rename={"apply_to": "apply-to"}):
-    """A policy to be there."""
+    """A policy in a definitions file."""
 
     name: str
     vhost: str
@@ -47,15 +50,15 @@ class PolicyDefinition(msgspec.Struct, rename={"apply_to": "apply-to"}):
         return f"policy {self.name!r} in {self.vhost!r}"
 
     def command(self, _: object) -> SetPolicy:
-        return _set_policy(self, is_operator=False)
+        return _make_set_policy_command(self, is_operator=False)
 
     @property
-    def without_effect(self) -> Sequence[str]:
+    def ignored_settings(self) -> Sequence[str]:
         return unknown_settings(self.definition, is_operator=False)
 
 
 class ParameterDefinition(msgspec.Struct):
-    """A parameter to be there: an operator policy, limits, or a processor."""
+    """A parameter in a definitions file: an operator policy, vhost limits or a processor."""
 
     component: str
     name: str
@@ -77,7 +80,7 @@ class ParameterDefinition(msgspec.Struct):
         return self.component in {OPERATOR_POLICY, VHOST_LIMITS, PROCESSOR}
 
     @property
-    def without_effect(self) -> Sequence[str]:
+    def ignored_settings(self) -> Sequence[str]:
         if self.component != OPERATOR_POLICY or not isinstance(self.value, dict):
             return ()
         return unknown_settings(dict(self.value.get("definition", {})), is_operator=True)
@@ -85,11 +88,11 @@ class ParameterDefinition(msgspec.Struct):
     def command(self, _: object) -> SetPolicy | UpdateVirtualHost | SetParameter:
         value = self.value
         if self.component == PROCESSOR:
-            return processor_command(self.vhost, self.name, value)
+            return make_processor_command(self.vhost, self.name, value)
         if self.component == VHOST_LIMITS:
             return with_limits(UpdateVirtualHost(self.vhost), dict(value))
         if isinstance(value, dict) and isinstance(pairs := value.get("definition"), list):
-            # So rabbitmqctl 3.10 exports it: an array of arrays of two.
+            # rabbitmqctl 3.10 exports the definition as a list of pairs.
             value = {**value, "definition": dict(pairs)}
         try:
             policy = msgspec.convert(
@@ -97,27 +100,27 @@ class ParameterDefinition(msgspec.Struct):
             )
         except msgspec.ValidationError as error:
             raise ValueError(str(error)) from None
-        return _set_policy(policy, is_operator=True)
+        return _make_set_policy_command(policy, is_operator=True)
 
 
-def processor_command(vhost: str, name: str, definition: object) -> SetParameter:
-    """Return what sets a processor; `definition` is a JSON value, or JSON text.
+def make_processor_command(vhost: str, name: str, definition: object) -> SetParameter:
+    """Return the command that defines a processor. `definition` is a JSON value or text.
 
     Raises:
-        ValueError: it says something that it may not.
+        ValueError: the name or the definition is invalid.
     """
     from leveret.processors.definition import (  # noqa: PLC0415 - see `leveret.processors`
-        check_name,
-        read_definition,
-        write_definition,
+        check_processor_name,
+        encode_definition,
+        parse_definition,
     )
 
-    check_name(name)
-    return SetParameter(vhost, PROCESSOR, name, write_definition(read_definition(definition)))
+    check_processor_name(name)
+    return SetParameter(vhost, PROCESSOR, name, encode_definition(parse_definition(definition)))
 
 
-def exported_policy(policy: Policy) -> dict[str, object]:
-    """Return what a policy says, but for its name and place."""
+def export_policy(policy: Policy) -> dict[str, object]:
+    """Return a policy's fields for export, without its name and virtual host."""
     return {
         "apply-to": policy.apply_to,
         "definition": msgspec.json.decode(policy.definition, type=dict[str, object]),
@@ -126,15 +129,15 @@ def exported_policy(policy: Policy) -> dict[str, object]:
     }
 
 
-def exported_policies(model: Model) -> dict[str, list[dict[str, object]]]:
-    """Return the parts of a file that hold policies, each by name."""
+def export_policies(model: CatalogModel) -> dict[str, list[dict[str, object]]]:
+    """Return the `policies` and `parameters` sections of an export, sorted by name."""
     policies = sorted(
         (policy for vhost in model.vhosts() for policy in model.policies(vhost.name)),
         key=lambda policy: (policy.vhost, policy.name),
     )
     return {
         "policies": [
-            {"vhost": policy.vhost, "name": policy.name, **exported_policy(policy)}
+            {"vhost": policy.vhost, "name": policy.name, **export_policy(policy)}
             for policy in policies
             if not policy.is_operator
         ],
@@ -143,7 +146,7 @@ def exported_policies(model: Model) -> dict[str, list[dict[str, object]]]:
                 "vhost": policy.vhost,
                 "component": OPERATOR_POLICY,
                 "name": policy.name,
-                "value": exported_policy(policy),
+                "value": export_policy(policy),
             }
             for policy in policies
             if policy.is_operator
@@ -162,14 +165,14 @@ def exported_policies(model: Model) -> dict[str, list[dict[str, object]]]:
     }
 
 
-def _set_policy(policy: PolicyDefinition, *, is_operator: bool) -> SetPolicy:
+def _make_set_policy_command(policy: PolicyDefinition, *, is_operator: bool) -> SetPolicy:
     try:
         check_policy(
             pattern=policy.pattern,
             apply_to=policy.apply_to,
             definition=policy.definition,
             is_operator=is_operator,
-            keeps_unknown=True,
+            allows_unknown=True,
         )
     except PolicyRefused as error:
         raise ValueError(" ".join(str(error).split())) from None
@@ -180,5 +183,5 @@ def _set_policy(policy: PolicyDefinition, *, is_operator: bool) -> SetPolicy:
         policy.pattern,
         cast("ApplyTo", policy.apply_to),
         policy.priority,
-        write_definition(policy.definition),
+        encode_definition(policy.definition),
     )

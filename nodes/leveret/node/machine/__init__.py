@@ -1,1 +1,1 @@
-"""What a node looks after on its machine: data folder, disk, memory, descriptors, the clock."""
+"""A node's local resources: data folder, disk space, memory, file descriptors and clock."""

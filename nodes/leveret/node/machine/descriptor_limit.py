@@ -1,7 +1,7 @@
-"""Descriptors: for how many clients there are enough, besides the node's own files and links.
+"""Works out how many clients fit within the limit on open files.
 
-A client that is taken with the last descriptor costs more than itself: the log could not go on in
-its next file. So files and links keep a hundred and a tenth of the rest, as they do in RabbitMQ.
+If clients used up all file descriptors, the journal couldn't open its next file. So, as in
+RabbitMQ, 100 descriptors plus a tenth of the rest are reserved for files and peer links.
 """
 
 from __future__ import annotations
@@ -10,34 +10,33 @@ import resource
 from contextlib import suppress
 from typing import Final
 
-OTHERS: Final = 100
-_SHARE_OF_TEN: Final = 9
+RESERVED_DESCRIPTORS: Final = 100
+_CLIENT_SHARE_TENTHS: Final = 9
 
 
-def descriptors_for(connections: int) -> int:
-    """Return how many descriptors a node with so many client connections needs."""
-    return OTHERS - (-connections * 10 // _SHARE_OF_TEN)
+def descriptors_needed(connections: int) -> int:
+    """Return how many descriptors a node needs for this many client connections."""
+    return RESERVED_DESCRIPTORS - (-connections * 10 // _CLIENT_SHARE_TENTHS)
 
 
-def connections_within(descriptors: int) -> int:
-    """Return how many client connections so many descriptors allow; at least one."""
-    return max((descriptors - OTHERS) * _SHARE_OF_TEN // 10, 1)
+def connections_allowed(descriptors: int) -> int:
+    """Return how many client connections this many descriptors allow; at least one."""
+    return max((descriptors - RESERVED_DESCRIPTORS) * _CLIENT_SHARE_TENTHS // 10, 1)
 
 
-def make_room(connections: int) -> int:
-    """Let this process have the descriptors for `connections` clients, as far as it may.
+def raise_descriptor_limit(connections: int) -> int:
+    """Raise the soft limit on open files to fit `connections` clients, up to the hard limit.
 
-    Systems begin with a low limit that a process can raise itself, up to a hard one. Returns for
-    how many clients there is room, `connections` at most.
+    Return the number of clients that fit, which is at most `connections`.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = descriptors_for(connections)
+    wanted = descriptors_needed(connections)
     if soft != resource.RLIM_INFINITY and soft < wanted:
         higher = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
-        # The system may have a bound below the hard limit.
+        # This can fail, because the system may have its own maximum below the hard limit.
         with suppress(ValueError, OSError):
             resource.setrlimit(resource.RLIMIT_NOFILE, (higher, hard))
             soft = higher
     if soft == resource.RLIM_INFINITY:
         return connections
-    return min(connections, connections_within(soft))
+    return min(connections, connections_allowed(soft))

@@ -1,4 +1,4 @@
-"""Keeps a data folder for one process at a time; tells where a node's further ones have theirs."""
+"""Locks a data folder, and locates the folders of a node's additional processes."""
 
 from __future__ import annotations
 
@@ -10,34 +10,36 @@ from collections.abc import Iterator
 from pathlib import Path
 
 LOCK_FILE = "process.lock"
-_FOLDER = "process-"
+_FOLDER_PREFIX = "process-"
 
 
 class FolderUnusable(Exception):
-    """The folder cannot be used now; the text says why and what to do."""
+    """The data folder can't be used; the message says why and what to do."""
 
 
-def folder_of(data_dir: Path, number: int) -> Path:
-    """Return the data folder of a node's process, of which the first is 1."""
-    return data_dir if number == 1 else data_dir / f"{_FOLDER}{number}"
+def process_folder(data_dir: Path, number: int) -> Path:
+    """Return the data folder of process `number`. The first process has number 1."""
+    return data_dir if number == 1 else data_dir / f"{_FOLDER_PREFIX}{number}"
 
 
-def further(data_dir: Path) -> list[int]:
-    """Return the processes behind the first that have folders, in order."""
-    names = (re.fullmatch(rf"{_FOLDER}(\d+)", one.name) for one in data_dir.glob(f"{_FOLDER}*"))
+def extra_process_numbers(data_dir: Path) -> list[int]:
+    """Return the sorted numbers of the additional processes that have a folder."""
+    names = (
+        re.fullmatch(rf"{_FOLDER_PREFIX}(\d+)", one.name)
+        for one in data_dir.glob(f"{_FOLDER_PREFIX}*")
+    )
     return sorted(int(name[1]) for name in names if name)
 
 
 @contextlib.contextmanager
-def hold_folder(folder: Path) -> Iterator[int]:
-    """Make the folder if need be, and hold it until the end of the context.
+def lock_folder(folder: Path) -> Iterator[int]:
+    """Create the folder if necessary, lock it, and yield the lock's file descriptor.
 
-    The lock is the operating system's: it goes with the process, however that ends, and with all
-    children that were given the descriptor, which is returned. The file stays, with the last
-    holder's process id in it.
+    The operating system releases the lock when this process, and all children that inherited the
+    descriptor, have exited. The lock file remains, with the last holder's process ID.
 
     Raises:
-        FolderUnusable: another process holds it, or it cannot be made or written.
+        FolderUnusable: another process holds the lock, or the folder can't be created or written.
     """
     try:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -1,10 +1,7 @@
-"""Memory: how much this process uses, how much there is for it, and the watermark between.
+"""Measures this process's memory use, and the memory and CPUs available to it.
 
-Also how many processors there are for it, which the same files of the system say.
-
-What counts is what the process has of the machine's memory (its resident set): that is what the
-system kills it for.  What there is for it is the machine's memory, or less where a control group
-sets a limit, as containers do.
+Memory use is the resident set size, because the system kills processes based on that. The available
+memory is the machine's memory, or a lower cgroup limit, as in containers.
 """
 
 from __future__ import annotations
@@ -22,26 +19,29 @@ if TYPE_CHECKING:
 
     from leveret.node.configuration.units import Watermark
 
-_GROUPS: Final = Path("/sys/fs/cgroup")
+_CGROUP_ROOT: Final = Path("/sys/fs/cgroup")
 STATM_BYTES: Final = 256
-"""More than its seven numbers take."""
+"""The number of bytes to read from /proc/self/statm, which is enough for its seven numbers."""
 
 
-class Memory(Protocol):
-    """The memory of one node's process."""
+class ProcessMemory(Protocol):
+    """The interface for measuring and releasing the memory of a node's process."""
 
     def used_bytes(self) -> int | None:
-        """Return its resident memory; None where that cannot be told."""
+        """Return the resident memory, or None if it is unknown."""
 
     def total_bytes(self) -> int | None:
-        """Return how much there is for it; None where that cannot be told."""
+        """Return the memory available to the process, or None if it is unknown."""
 
-    def give_back(self) -> None:
-        """Return to the system what is free inside the process; may take long."""
+    def trim(self) -> None:
+        """Return the process's free memory to the system. This may be slow."""
 
 
 class UnknownMemory:
-    """Of a system that does not tell, and of nodes that share one process: never low."""
+    """A `ProcessMemory` that reports nothing.
+
+    It is used on unsupported systems, and for nodes that share a process.
+    """
 
     def used_bytes(self) -> int | None:
         """Return None."""
@@ -51,19 +51,21 @@ class UnknownMemory:
         """Return None."""
         return None
 
-    def give_back(self) -> None:
+    def trim(self) -> None:
         """Do nothing."""
 
 
 class LinuxMemory:
-    """This process, as Linux tells it."""
+    """Measures this process's memory through /proc and cgroups."""
 
     def __init__(self) -> None:
         self._page_bytes = os.sysconf("SC_PAGE_SIZE")
-        # Held open: when clients have all descriptors, none could be had for it.
+        # Keep the file open, because clients may later use up all descriptors.
         self._statm = os.open("/proc/self/statm", os.O_RDONLY | os.O_CLOEXEC)
-        # Another C library than GNU's has none, and keeps less for itself.
-        self._trim: Callable[[int], int] | None = getattr(ctypes.CDLL(None), "malloc_trim", None)
+        # Only glibc has malloc_trim; other C libraries retain less free memory anyway.
+        self._malloc_trim: Callable[[int], int] | None = getattr(
+            ctypes.CDLL(None), "malloc_trim", None
+        )
 
     def used_bytes(self) -> int | None:
         """Return the resident memory."""
@@ -71,49 +73,52 @@ class LinuxMemory:
         return pages * self._page_bytes
 
     def total_bytes(self) -> int | None:
-        """Return the machine's memory, or what the control groups of this process leave of it."""
+        """Return the machine's memory, or the lowest cgroup limit if that is less."""
         machine = os.sysconf("SC_PHYS_PAGES") * self._page_bytes
-        return min([machine, *group_limits(_GROUPS, Path("/proc/self/cgroup"))])
+        return min([machine, *cgroup_memory_limits(_CGROUP_ROOT, Path("/proc/self/cgroup"))])
 
-    def give_back(self) -> None:
-        """Free what only cycles hold, and have the allocator return the pages that it keeps."""
+    def trim(self) -> None:
+        """Collect garbage, then make the allocator return its free pages to the system."""
         gc.collect()
-        if self._trim is not None:
-            self._trim(0)
+        if self._malloc_trim is not None:
+            self._malloc_trim(0)
 
 
-def group_limits(root: Path, membership: Path) -> list[int]:
-    """Return the limits in bytes of a process's control groups and of those around them.
+def cgroup_memory_limits(root: Path, membership: Path) -> list[int]:
+    """Return the memory limits, in bytes, of a process's cgroups and their ancestors.
 
-    root: where the groups' files are, of version 2 or, in `memory/`, of version 1.
-    membership: the file that names the groups; lines as in `0::/system.slice/leveret.service`.
+    root: the cgroup mount point, for version 2 or (in `memory/`) version 1.
+    membership: the file that lists the cgroups, with lines like `0::/system.slice/leveret.service`.
     """
     names = {2: "memory.max", 1: "memory.limit_in_bytes"}
     texts = [
-        _read(folder / names[version]).strip()
-        for version, folder in _groups(root, membership, "memory")
+        _read_text_or_empty(folder / names[version]).strip()
+        for version, folder in _cgroup_folders(root, membership, "memory")
     ]
-    return [int(text) for text in texts if text.isdecimal()]  # the other value is "max"
+    # Without a limit, the file contains "max".
+    return [int(text) for text in texts if text.isdecimal()]
 
 
-def group_processors(root: Path, membership: Path) -> list[float]:
-    """Return how many processors' time the same groups allow; arguments as for `group_limits`."""
-    found = []
-    for version, folder in _groups(root, membership, "cpu"):
+def cgroup_cpu_limits(root: Path, membership: Path) -> list[float]:
+    """Return the CPU quotas of a process's cgroups and their ancestors, in CPUs."""
+    limits = []
+    for version, folder in _cgroup_folders(root, membership, "cpu"):
         if version == 2:
-            quota, _, period = _read(folder / "cpu.max").strip().partition(" ")
+            quota, _, period = _read_text_or_empty(folder / "cpu.max").strip().partition(" ")
         else:
             quota, period = (
-                _read(folder / f"cpu.cfs_{name}_us").strip() for name in ("quota", "period")
+                _read_text_or_empty(folder / f"cpu.cfs_{name}_us").strip()
+                for name in ("quota", "period")
             )
-        if quota.isdecimal() and period.isdecimal():  # without a limit it is "max" or -1
-            found.append(int(quota) / int(period))
-    return found
+        # Without a limit, the quota is "max" or -1.
+        if quota.isdecimal() and period.isdecimal():
+            limits.append(int(quota) / int(period))
+    return limits
 
 
-def _groups(root: Path, membership: Path, controller: str) -> Iterator[tuple[int, Path]]:
-    """Yield version and folder of the groups that may limit something, and of those around."""
-    for line in _read(membership).splitlines():
+def _cgroup_folders(root: Path, membership: Path, controller: str) -> Iterator[tuple[int, Path]]:
+    """Yield the version and folder of each cgroup for `controller`, and of its ancestors."""
+    for line in _read_text_or_empty(membership).splitlines():
         _, controllers, path = line.split(":", 2)
         if not controllers:
             version, base = 2, root
@@ -121,55 +126,55 @@ def _groups(root: Path, membership: Path, controller: str) -> Iterator[tuple[int
             version, base = 1, root / controller
         else:
             continue
-        # In a container the path may be the one outside of it: then only the root is there.
+        # In a container, the path may be the host's. Then only the root folder exists.
         group = Path(path.lstrip("/"))
         for each in (group, *group.parents):
             yield version, base / each
 
 
-def processors() -> int:
-    """Return how many processors this process may keep busy, by its mask and control groups."""
+def available_cpus() -> int:
+    """Return how many CPUs this process may use, given its affinity mask and cgroups."""
     if sys.platform != "linux":
         return os.cpu_count() or 1
-    allowed = group_processors(_GROUPS, Path("/proc/self/cgroup"))
+    allowed = cgroup_cpu_limits(_CGROUP_ROOT, Path("/proc/self/cgroup"))
     return max(1, min([len(os.sched_getaffinity(0)), *map(math.ceil, allowed)]))
 
 
-def _read(path: Path) -> str:
+def _read_text_or_empty(path: Path) -> str:
     try:
         return path.read_text(encoding="ascii")
     except (OSError, UnicodeDecodeError):
         return ""
 
 
-def real_memory() -> Memory:
-    """Return the memory of this process."""
+def make_process_memory() -> ProcessMemory:
+    """Return the `ProcessMemory` for this operating system."""
     return LinuxMemory() if sys.platform == "linux" else UnknownMemory()
 
 
-class MemoryWatch:
-    """Says whether the memory is low."""
+class MemoryMonitor:
+    """Compares the process's memory use with the watermark."""
 
-    def __init__(self, memory: Memory, watermark: Watermark) -> None:
+    def __init__(self, memory: ProcessMemory, watermark: Watermark) -> None:
         self._memory = memory
         self.watermark = watermark
-        """May be changed at any time."""
+        """The memory limit; it may be changed at any time."""
 
     @property
     def used_bytes(self) -> int | None:
-        """What the process uses; None where that cannot be told."""
+        """The process's memory use, or None if it is unknown."""
         return self._memory.used_bytes()
 
     @property
     def limit_bytes(self) -> int | None:
-        """Above it the memory is low; None where that cannot be told."""
-        return self.watermark.of(self._memory.total_bytes())
+        """The watermark in bytes, or None if it is unknown."""
+        return self.watermark.limit_bytes(self._memory.total_bytes())
 
-    def is_low(self) -> bool:
-        """Say whether more is used than the watermark allows."""
+    def is_above_watermark(self) -> bool:
+        """Return whether memory use is above the watermark."""
         used_bytes, limit_bytes = self.used_bytes, self.limit_bytes
         return used_bytes is not None and limit_bytes is not None and used_bytes > limit_bytes
 
-    def give_back(self) -> None:
-        """Return to the system what is free inside the process; may take long."""
-        self._memory.give_back()
+    def trim(self) -> None:
+        """Return the process's free memory to the system. This may be slow."""
+        self._memory.trim()

@@ -1,7 +1,6 @@
-"""A wall clock that does not jump when the machine's does.
+"""A wall clock that doesn't jump when the system clock does.
 
-Times to live and delays are told by it, and a second must last a second also while somebody sets
-the clock, or a server of times corrects it.
+TTLs and delays use this clock, so they keep their length when an operator or NTP sets the time.
 """
 
 from __future__ import annotations
@@ -11,35 +10,36 @@ from typing import Final
 
 import trio
 
-from leveret.actors import this_turn
+from leveret.actors import current_turn
 
-GENTLY: Final = 1 / 20
-"""It comes back to the machine's clock by going so much slower, or faster."""
+SLEW_RATE: Final = 1 / 20
+"""The fraction by which the clock speeds up or slows down to converge on the system clock."""
 JUMP_MAX_MS: Final = 600_000
-"""A machine whose clock goes forward by more than this has slept, or has just learnt the time: that
-is followed at once."""
+"""The largest forward jump of the system clock that is smoothed out. A larger jump is applied at
+once, because it means that the machine was suspended or has just had its time set."""
 
 
 class SteadyClock:
-    """The machine's clock, by the time that passes."""
+    """A clock that follows the system clock gradually, and never goes backwards."""
 
     def __init__(self, wall_clock_ms: Callable[[], int]) -> None:
-        """Follow `wall_clock_ms`, which may jump."""
+        """Follow the system clock `wall_clock_ms`, which may jump."""
         self._wall_clock_ms = wall_clock_ms
-        self._turn = this_turn()
-        self._looked_s = trio.current_time()
+        self._turn = current_turn()
+        self._last_read_s = trio.current_time()
         self._time_ms: float = wall_clock_ms()
 
     def now_ms(self) -> int:
-        """Return the milliseconds since 1970; never less than before."""
-        looked_s = self._turn.now_s()
-        if looked_s == self._looked_s and self._turn.is_running:  # which asks often
+        """Return the milliseconds since 1970. The result never decreases."""
+        read_s = self._turn.now_s()
+        # Fast path for repeated calls within one event loop iteration.
+        if read_s == self._last_read_s and self._turn.is_running:
             return int(self._time_ms)
-        passed_ms = (looked_s - self._looked_s) * 1000
-        self._looked_s = looked_s
-        self._time_ms += passed_ms
-        off_ms = self._wall_clock_ms() - self._time_ms
-        if off_ms <= JUMP_MAX_MS:
-            off_ms = min(max(off_ms, -passed_ms * GENTLY), passed_ms * GENTLY)
-        self._time_ms += off_ms
+        elapsed_ms = (read_s - self._last_read_s) * 1000
+        self._last_read_s = read_s
+        self._time_ms += elapsed_ms
+        offset_ms = self._wall_clock_ms() - self._time_ms
+        if offset_ms <= JUMP_MAX_MS:
+            offset_ms = min(max(offset_ms, -elapsed_ms * SLEW_RATE), elapsed_ms * SLEW_RATE)
+        self._time_ms += offset_ms
         return int(self._time_ms)

@@ -1,1 +1,1 @@
-"""Which nodes belong to the cluster: how one comes, is lost or leaves, and who has copies."""
+"""Cluster membership: how nodes join, are lost or leave, and where replicas are placed."""

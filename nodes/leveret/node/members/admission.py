@@ -1,6 +1,6 @@
-"""Decides on nodes that ask to join, by asking the catalog, and tells the links of its nodes.
+"""Admits joining nodes to the catalog, and keeps the peer links in step with it.
 
-The links hear only the catalog: who is in it may link, at the address that it has, and nobody else.
+Only nodes in the catalog may connect, at the addresses that the catalog lists.
 """
 
 from __future__ import annotations
@@ -13,36 +13,39 @@ import trio
 
 from leveret.catalog import Catalog, CatalogTimeout, ChangeRefused
 from leveret.catalog.commands import AdmitNode
-from leveret.catalog.model import Model, Node
+from leveret.catalog.model import CatalogModel, Node
 from leveret.node.configuration.units import parse_address
-from leveret.transport import Address, Admission, JoinRequest, NodeId, Peers, Refused
-from leveret.transport.opening import check_format
+from leveret.transport import Address, HandshakeRefused, JoinAdmission, JoinRequest, NodeId, Peers
+from leveret.transport.handshake_frames import check_format_supported
 
 log = logging.getLogger(__name__)
 
-CATALOG_S: Final = 10.0
-"""For each question to the catalog; the first without an answer ends a join, which has 30 s."""
-FOUNDING_S: Final = 5.0
-"""How long the first nodes are waited for, which may just be starting."""
-LOOK_S: Final = 0.05
-"""How often it is looked whether they are in the catalog."""
-NEVER_CAME: Final = 1
-"""The incarnation of one that did not come: whatever folder it comes with later is newer."""
-ATTEMPTS: Final = 3
-"""A name made from the next number may be taken by another newcomer meanwhile."""
+CATALOG_TIMEOUT_S: Final = 10.0
+"""The timeout for each catalog request during a join. A single timeout makes the join fail, because
+the whole join may take only 30 s."""
+INITIAL_MEMBERS_TIMEOUT_S: Final = 5.0
+"""How long to wait for the cluster's initial members, which may still be starting."""
+POLL_INTERVAL_S: Final = 0.05
+"""How often to check whether the initial members have registered."""
+PLACEHOLDER_INCARNATION: Final = 1
+"""The incarnation number recorded for an initial member that has never started. Every real
+incarnation is greater."""
+ADMIT_ATTEMPTS_MAX: Final = 3
+"""The maximum number of attempts to admit a node. An attempt fails if another joining node takes
+the generated name first."""
 
 
-def members_of(model: Model) -> dict[NodeId, Address]:
-    """Return all nodes of the catalog whose address for other nodes is known."""
+def member_addresses(model: CatalogModel) -> dict[NodeId, Address]:
+    """Return the peer address of every node in the catalog that has an address."""
     addresses = ((NodeId(node.id), _peer_address(node)) for node in model.nodes())
     return {node: address for node, address in addresses if address is not None}
 
 
-def follow_catalog(links: Peers, model: Model) -> None:
-    """Let the links be those of the catalog's nodes; to be called whenever those have changed.
+def sync_links_with_catalog(links: Peers, model: CatalogModel) -> None:
+    """Update the peer links from the catalog. Call this whenever its nodes change.
 
-    A node is removed when it has left, not when it is unknown: fixed members are in the catalog
-    only after their first registration, and must link to get there.
+    A peer is dropped only when it has been removed, not when it is unknown. Static members appear
+    in the catalog only after they register, and they need links to do so.
     """
     for node in model.nodes():
         if (address := _peer_address(node)) is not None:
@@ -54,104 +57,118 @@ def follow_catalog(links: Peers, model: Model) -> None:
 def _peer_address(node: Node) -> Address | None:
     try:
         return parse_address(node.peer) if node.peer else None
-    except ValueError:  # of a version that writes it otherwise
+    except ValueError:  # The address was written by a version that uses another format.
         return None
 
 
-class Admissions:
-    """The handler for `Peers.on_join`."""
+class JoinHandler:
+    """Handles requests from nodes that want to join the cluster."""
 
-    def __init__(self, catalog: Catalog, first: Mapping[NodeId, Address]) -> None:
-        """Begin to admit.
+    def __init__(self, catalog: Catalog, initial_members: Mapping[NodeId, Address]) -> None:
+        """Create the handler.
 
-        first: nodes that have their numbers already, though a new catalog does not know them yet.
+        initial_members: the members listed in `node.cluster`. Their IDs are taken, even if a new
+            catalog doesn't know them yet.
         """
         self._catalog = catalog
-        self._first = first
+        self._initial_members = initial_members
 
-    async def admit(self, request: JoinRequest) -> Admission:
-        """Make the newcomer a node of the catalog; the same request gets the same answer again.
+    async def admit(self, request: JoinRequest) -> JoinAdmission:
+        """Add a joining node to the catalog. Repeating a request gives the same reply.
 
         Raises:
-            Refused: with the reason, for the newcomer's operator.
+            Refused: with the reason, for the joining node's operator.
         """
         try:
             node = await self._admit(request)
         except ChangeRefused as error:
-            raise Refused(_reason(error)) from error
+            raise HandshakeRefused(_refusal_reason(error)) from error
         except CatalogTimeout as error:
             reason = (
                 "no majority of the cluster's nodes can be reached; start the nodes that are down"
             )
             if self._catalog.model.cluster is None:
-                first = ", ".join(f"{node} at {at}" for node, at in sorted(self._first.items()))
+                first = ", ".join(
+                    f"{node} at {at}" for node, at in sorted(self._initial_members.items())
+                )
                 reason = (
                     "the cluster can accept new nodes only after all nodes in node.cluster have "
                     f"started: {first}; start the missing ones, then try again"
                 )
-            raise Refused(reason) from error
-        members = members_of(self._catalog.model)
+            raise HandshakeRefused(reason) from error
+        members = member_addresses(self._catalog.model)
         members[NodeId(node.id)] = request.address
-        return Admission(node=NodeId(node.id), name=node.name, members=members)
+        return JoinAdmission(node=NodeId(node.id), name=node.name, members=members)
 
     async def _admit(self, request: JoinRequest) -> Node:
-        await self._know_first()
-        for attempt in range(1, ATTEMPTS + 1):
-            await self._catalog.barrier(CATALOG_S)
-            check_format(request.software, request.newest_format, self._catalog.model.format)
+        await self._reserve_initial_member_ids()
+        for attempt in range(1, ADMIT_ATTEMPTS_MAX + 1):
+            await self._catalog.barrier(CATALOG_TIMEOUT_S)
+            check_format_supported(
+                request.software, request.newest_format, self._catalog.model.format
+            )
             command = AdmitNode(
-                0, request.name or self._name(request), str(request.address), request.incarnation
+                0,
+                request.name or self._default_name(request),
+                str(request.address),
+                request.incarnation,
             )
             try:
-                done = await self._catalog.change(command, CATALOG_S)
+                result = await self._catalog.change(command, CATALOG_TIMEOUT_S)
             except ChangeRefused as error:
-                if request.name or error.refusal.kind != "in_use" or attempt == ATTEMPTS:
+                if request.name or error.refusal.kind != "in_use" or attempt == ADMIT_ATTEMPTS_MAX:
                     raise
             else:
-                assert done.entity is not None
-                return done.entity
+                assert result.entity is not None
+                return result.entity
         raise AssertionError(
             "could not admit the new node because of a bug in Leveret; please report this"
         )
 
-    async def _know_first(self) -> None:
-        """See that the catalog gives a newcomer no number of the first nodes.
+    async def _reserve_initial_member_ids(self) -> None:
+        """Make sure that a joining node can't get the ID of an initial member.
 
-        Those that have not come are members from then on, which everybody sees to be missing, and
-        whom an operator can remove. They vote nowhere before they are there.
+        Initial members that haven't started are added to the catalog, so operators see that they
+        are missing and can remove them. They don't vote until they are online.
         """
-        give_up_at = trio.current_time() + FOUNDING_S
-        while self._missing():
-            if trio.current_time() > give_up_at:
+        deadline = trio.current_time() + INITIAL_MEMBERS_TIMEOUT_S
+        while self._missing_initial_members():
+            if trio.current_time() > deadline:
                 break
-            await trio.sleep(LOOK_S)
-        for node in self._missing():
-            command = AdmitNode(node, f"node-{node}", str(self._first[node]), NEVER_CAME)
+            await trio.sleep(POLL_INTERVAL_S)
+        for node in self._missing_initial_members():
+            command = AdmitNode(
+                node, f"node-{node}", str(self._initial_members[node]), PLACEHOLDER_INCARNATION
+            )
             try:
-                await self._catalog.change(command, CATALOG_S)
+                await self._catalog.change(command, CATALOG_TIMEOUT_S)
             except ChangeRefused:
-                if node in self._missing():
-                    raise Refused(
+                if node in self._missing_initial_members():
+                    raise HandshakeRefused(
                         f"the cluster cannot admit new nodes yet, because node {node} is one of "
                         f"its initial members and has never started. Start node {node}, then try "
                         "again"
                     ) from None
 
-    def _missing(self) -> list[NodeId]:
+    def _missing_initial_members(self) -> list[NodeId]:
         model = self._catalog.model
-        return [n for n in self._first if n not in model.removed_nodes and model.node(n) is None]
+        return [
+            n
+            for n in self._initial_members
+            if n not in model.removed_nodes and model.node(n) is None
+        ]
 
-    def _name(self, request: JoinRequest) -> str:
-        """Return the name of a newcomer that gave none: that which it was given before, or anew."""
+    def _default_name(self, request: JoinRequest) -> str:
+        """Return the name that this node got in an earlier attempt, or else generate one."""
         model, peer = self._catalog.model, str(request.address)
         for node in model.nodes():
-            # Two folders may have been made in the same millisecond, but not be at one address.
+            # Two nodes may have the same incarnation (a timestamp), but not also the same address.
             if (node.incarnation, node.peer) == (request.incarnation, peer):
                 return node.name
-        return f"node-{model.node_next}"
+        return f"node-{model.next_node_id}"
 
 
-def _reason(error: ChangeRefused) -> str:
+def _refusal_reason(error: ChangeRefused) -> str:
     match error.refusal.kind:
         case "in_use":
             return (

@@ -1,10 +1,11 @@
-"""Gives up what lived on a node that is gone: its queues that are not replicated.
+"""Deletes the non-replicated queues of a node that is down.
 
-Every node watches the links to the others; the one that leads the catalog says in its log which
-node is lost: its machine says that nothing listens on its port, so that its process has ended, or
-it had no link for some time.  Consumers of those queues on other nodes hear `basic.cancel`, and
-what is published to them is unroutable, instead of waiting for a node that may never come back.
-The node itself stays a member; if it lives and was only cut off, it hears of it like the others.
+Every node watches its links, and the catalog's leader records a node as lost if its port refuses
+connections (so its process has exited) or it has been unreachable for too long. Consumers of its
+queues then get `basic.cancel`, and messages for them become unroutable, instead of waiting for a
+node that may never return.
+
+The lost node remains a member. If it was only partitioned, it learns of the deletion from the log.
 """
 
 from __future__ import annotations
@@ -16,19 +17,20 @@ from typing import Final
 import trio
 
 from leveret.catalog import Catalog
-from leveret.catalog.commands import LoseNode
+from leveret.catalog.commands import MarkNodeLost
 from leveret.transport import NodeId, Peers
 
 log = logging.getLogger(__name__)
 
-LOOK_S: Final = 0.5
-"""How often the links are looked at; a loss is noticed at most so much later."""
-ANSWER_WITHIN_S: Final = LOOK_S / 4
-"""How long a machine may take to say that a process has ended; one that is cut off says nothing."""
+POLL_INTERVAL_S: Final = 0.5
+"""How often to check the links. A loss is noticed at most this much later."""
+PROBE_TIMEOUT_S: Final = POLL_INTERVAL_S / 4
+"""The timeout for a connection attempt that tests whether a peer's process has exited. A
+partitioned machine never replies."""
 
 
-class LostNodes:
-    """See the module."""
+class LostNodeDetector:
+    """Watches the peer links, and records unreachable nodes as lost in the catalog."""
 
     def __init__(
         self,
@@ -39,50 +41,52 @@ class LostNodes:
         is_leader: Callable[[], bool],
         lost_after_s: float,
     ) -> None:
-        """Watch the other members of the cluster of `node`.
+        """Create a detector that runs on `node` and watches the other cluster members.
 
         is_leader: whether this node leads the catalog's group now.
-        lost_after_s: how long a node may be without a link until it is lost.
+        lost_after_s: how long a node may be unreachable before it counts as lost.
         """
         self._node = node
         self._links = links
         self._catalog = catalog
         self._is_leader = is_leader
         self._lost_after_s = lost_after_s
-        self._away_since_s: dict[int, float] = {}
-        self._losing: set[int] = set()
-        """Nodes whose loss is on its way through the log."""
+        self._down_since_s: dict[int, float] = {}
+        self._pending_losses: set[int] = set()
+        """Nodes whose loss has been proposed, but not yet committed."""
 
     async def run(self) -> None:
         """Watch until cancelled."""
         while True:
             now_s = trio.current_time()
             members = {node.id: node for node in self._catalog.model.nodes()}
-            self._away_since_s = {
-                number: self._away_since_s.get(number, now_s)
-                for number in members.keys() - {self._node, *self._links.up}
+            self._down_since_s = {
+                node_id: self._down_since_s.get(node_id, now_s)
+                for node_id in members.keys() - {self._node, *self._links.up_nodes}
             }
-            for number, since_s in sorted(self._away_since_s.items()):
+            for node_id, since_s in sorted(self._down_since_s.items()):
                 if (
                     self._is_leader()
-                    and self._catalog.model.queues_at(number)
-                    and (now_s - since_s >= self._lost_after_s or await self._has_ended(number))
+                    and self._catalog.model.local_queues(node_id)
+                    and (now_s - since_s >= self._lost_after_s or await self._has_exited(node_id))
                 ):
-                    self._lose(number, members[number].boot)
-            await trio.sleep_until(now_s + LOOK_S)
+                    self._propose_loss(node_id, members[node_id].boot)
+            await trio.sleep_until(now_s + POLL_INTERVAL_S)
 
-    async def _has_ended(self, number: int) -> bool:
-        with trio.move_on_after(ANSWER_WITHIN_S):
-            return await self._links.has_ended(NodeId(number))
+    async def _has_exited(self, node_id: int) -> bool:
+        with trio.move_on_after(PROBE_TIMEOUT_S):
+            return await self._links.is_process_down(NodeId(node_id))
         return False
 
-    def _lose(self, number: int, boot: int) -> None:
-        if number in self._losing:
+    def _propose_loss(self, node_id: int, boot: int) -> None:
+        if node_id in self._pending_losses:
             return
-        self._losing.add(number)
+        self._pending_losses.add(node_id)
         log.warning(
             "deleted the transient queues of another node, because that node has been unreachable "
             "for too long",
-            extra={"node": number, "queues": len(self._catalog.model.queues_at(number))},
+            extra={"node": node_id, "queues": len(self._catalog.model.local_queues(node_id))},
         )
-        self._catalog.submit(LoseNode(number, boot), lambda _: self._losing.discard(number))
+        self._catalog.submit(
+            MarkNodeLost(node_id, boot), lambda _: self._pending_losses.discard(node_id)
+        )

@@ -1,11 +1,12 @@
-"""Which node of which cluster a data folder is: its file `member`, and how it comes to be.
+"""The `member` file, which records a data folder's cluster and node ID.
 
-A folder becomes a member once: as a node alone, as one of fixed members, or by joining. After that
-the file decides and the configuration may only agree; what it says of addresses is followed, as
-machines move. The incarnation is the folder's life (see `transport.Identity`).
+A folder becomes a member once: as a standalone node, as a static member, or by joining. After that,
+the configuration must agree with the file, except that addresses may change. The incarnation
+identifies one lifetime of the folder's data (see `transport.Identity`).
 
-The composition root calls `become_member`, `settled` and `provide_credentials`, in this order and
-before anything else is written, and `keep_members` whenever the catalog's nodes change.
+At start-up, call `load_or_create_membership`, `apply_membership` and `load_or_create_credentials`
+in this order, before anything else is written. Call `save_members` whenever the catalog's nodes
+change.
 """
 
 from __future__ import annotations
@@ -31,11 +32,11 @@ from leveret.transport import (
     Address,
     CertificateAuthority,
     ClusterCredentials,
+    JoinUnreachable,
     NodeId,
-    NotReached,
     TlsFiles,
-    found_cluster,
-    join,
+    create_cluster_credentials,
+    join_cluster,
 )
 from leveret.transport.listener import is_loopback, is_wildcard
 from leveret.transport.security import is_cluster_id
@@ -43,51 +44,56 @@ from leveret.transport.security import is_cluster_id
 log = logging.getLogger(__name__)
 
 MEMBER_FILE: Final = "member"
-COPY_FILE: Final = "member.copy"
-"""The same again, since no other node could repair it."""
+MEMBER_COPY_FILE: Final = "member.copy"
+"""A second copy of the member file, because no other node could repair it."""
 BOOT_FILE: Final = "boot"
-"""The number of the last start."""
+"""The file that holds the last boot number."""
 CREDENTIALS_FOLDER: Final = "tls"
-"""Below the data folder; holds the token too."""
-JOIN_PATIENCE_S: Final = 60.0
-"""How long a newcomer dials a member that does not answer; then the start fails."""
-ADMITTED_S: Final = 240.0
-"""Until then a member that began to admit the newcomer, and went away, gives it as long again."""
-JOIN_RETRY_S: Final = 1.0
-RENEW_BEFORE: Final = timedelta(days=275)
-"""A node's own certificate (of 825 days) is made anew at a start in its last third."""
+"""The subfolder of the data folder that holds the certificates and the token."""
+JOIN_TIMEOUT_S: Final = 60.0
+"""How long a joining node retries an unresponsive member before the start fails."""
+JOIN_EXTENSION_MAX_S: Final = 240.0
+"""The join timeout restarts whenever a member fails in the middle of admitting this node, but only
+for this long after the first attempt."""
+JOIN_RETRY_DELAY_S: Final = 1.0
+RENEW_BEFORE_EXPIRY: Final = timedelta(days=275)
+"""How long before its expiry a node's certificate is renewed at start-up. Certificates are valid
+for 825 days."""
 
 
 class MembershipError(Exception):
-    """The data folder and the configuration do not agree; the text says what to change."""
+    """The data folder and the configuration disagree; the message says what to change."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Membership:
-    """What a data folder is."""
+    """A data folder's identity in its cluster, and the last known members."""
 
     cluster: str
     node: NodeId
     name: str
     incarnation: int
     is_founder: bool
-    """It may begin a cluster that does not exist yet: it was started alone, or is the lowest of
-    the fixed members. A node that joined never does."""
+    """Whether this node may bootstrap a new cluster.
+
+    This is true for a standalone node and for the static member with the lowest ID, but never
+    for a node that joined."""
     listen: Address | None
-    """Where it takes links of other nodes; None for a node alone that takes none."""
+    """The address for peer links, or None for a standalone node that accepts none."""
     members: Mapping[NodeId, Address]
-    """All members as last known, this node too, and where the others reach them."""
+    """The last known members, including this node, with their peer addresses."""
     is_founding: bool = False
-    """It has begun the cluster, and may have ended before all of that was on disk."""
+    """Whether this node has started to bootstrap the cluster, but may not have finished."""
     restored: int = 0
-    """When the cluster began anew from a back-up (see `transport.Identity`)."""
+    """The Unix time in milliseconds at which the cluster was restored from a back-up, or 0 if it
+    never was."""
 
 
-class _File(msgspec.Struct, frozen=True, forbid_unknown_fields=False):
-    """The file as it is on disk. While a join is under way `node` is 0 and `members` empty.
+class _MemberFile(msgspec.Struct, frozen=True, forbid_unknown_fields=False):
+    """The on-disk form of a membership. During a join, `node` is 0 and `members` is empty.
 
-    is_copy: it is that of a back-up, with which no node was started yet.
-    checksum: of the file with this field empty; older versions write none.
+    is_copy: whether this is a back-up that no node has started from yet.
+    checksum: computed with this field empty; older versions don't write it.
     """
 
     cluster: str
@@ -103,7 +109,7 @@ class _File(msgspec.Struct, frozen=True, forbid_unknown_fields=False):
     checksum: str = ""
 
 
-async def become_member(
+async def load_or_create_membership(
     config: NodeConfig,
     disk: Disk,
     *,
@@ -112,119 +118,120 @@ async def become_member(
     now_ms: int,
     random_bytes: Callable[[int], bytes],
 ) -> Membership:
-    """Return what the data folder is, and make it that if it is new; joins if that is asked.
+    """Return the data folder's membership, creating it or joining a cluster if necessary.
 
-    software, newest_format: of the program, for the cluster that is joined (see `Identity`).
-    now_ms: milliseconds since 1970; a new folder's incarnation.
+    software, newest_format: this program's version and data format, sent when joining.
+    now_ms: Unix time in milliseconds, used as a new folder's incarnation.
 
     Raises:
-        MembershipError: configuration and folder do not agree, or what joining needs is missing.
-        NotReached: the member to join by did not answer for a minute.
-        Refused: the cluster does not take this node.
-        StorageError, OSError: the folder cannot be used.
+        MembershipError: the configuration and folder disagree, or a join setting is missing.
+        NotReached: the member to join didn't respond for a minute.
+        Refused: the cluster rejected this node.
+        StorageError, OSError: the folder can't be used.
     """
-    found = _read(disk)
-    if found is not None and found.node:
-        kept = _membership(found)
+    member_file = _read_member_file(disk)
+    if member_file is not None and member_file.node:
+        stored = _from_file(member_file)
         if config.node.join is not None:
             log.info(
                 "this node is already a member of the cluster, so it does not join again",
-                extra={"node": kept.node, "of": kept.cluster},
+                extra={"node": stored.node, "of": stored.cluster},
             )
-        member = _followed(config, kept)
-        if found.is_copy:
-            # Now, and not when it was made: a back-up may be restored more than once.
-            began_ms = max(now_ms, kept.incarnation + 1)
+        member = _updated_from_config(config, stored)
+        if member_file.is_copy:
+            # Use the current time, not the back-up's, because a back-up may be restored more than
+            # once.
+            began_ms = max(now_ms, stored.incarnation + 1)
             member = dataclasses.replace(member, incarnation=began_ms, restored=began_ms)
-        if member != kept:
-            await _write(disk, _file(member))
+        if member != stored:
+            await _write_member_file(disk, _to_file(member))
         else:
-            await _restore_both(disk, found)
+            await _sync_both_copies(disk, member_file)
         return member
-    incarnation = found.incarnation if found is not None else max(now_ms, 1)
+    incarnation = member_file.incarnation if member_file is not None else max(now_ms, 1)
     if config.node.join is None:
-        member = _first(config, incarnation)
-        await _write(disk, _file(member))
+        member = _initial_membership(config, incarnation)
+        await _write_member_file(disk, _to_file(member))
         return member
     if disk.list("segments"):
         raise MembershipError(
             f"the data folder {config.node.data_dir} already contains data. A node can join a "
             "cluster only with an empty folder; choose one with --data-dir"
         )
-    if found is None:
-        # Kept before it is said: whoever asks again with the same incarnation gets the same number.
-        await _write(disk, _File("", 0, "", incarnation, is_founder=False, listen=None, members={}))
-    member = await _join(
+    if member_file is None:
+        # Store the incarnation before sending it, so that a retried join gets the same node ID.
+        await _write_member_file(
+            disk, _MemberFile("", 0, "", incarnation, is_founder=False, listen=None, members={})
+        )
+    member = await _join_cluster(
         config, config.node.join, incarnation, software, newest_format, random_bytes
     )
-    await _write(disk, _file(member))
+    await _write_member_file(disk, _to_file(member))
     return member
 
 
 def read_membership(disk: Disk) -> Membership | None:
-    """Return what the folder is; None if it is not a member yet.
+    """Return the folder's membership, or None if it isn't a member yet.
 
     Raises:
         CorruptJournal: the file is damaged.
     """
-    found = _read(disk)
-    return _membership(found) if found is not None and found.node else None
+    member_file = _read_member_file(disk)
+    return _from_file(member_file) if member_file is not None and member_file.node else None
 
 
-def membership_in(folder: Path) -> Membership | None:
-    """Return the same of a data folder that another process may hold.
+def read_membership_at(folder: Path) -> Membership | None:
+    """Read the membership of a data folder without locking the folder.
 
     Raises:
         CorruptJournal: the file is damaged.
         OSError: it cannot be read.
     """
-    found = _either(lambda name: (folder / name).read_bytes())
-    return _membership(found) if found is not None and found.node else None
+    member_file = _read_file_or_copy(lambda name: (folder / name).read_bytes())
+    return _from_file(member_file) if member_file is not None and member_file.node else None
 
 
-async def keep_members(
+async def save_members(
     disk: Disk, member: Membership, members: Mapping[NodeId, Address]
 ) -> Membership:
-    """Remember `members` for the next start, which needs them to find the others.
+    """Store `members`, so that the next start can find its peers; return the new membership.
 
-    Returns the membership as it is now; nothing is written if it is the same. Without this node
-    among them nothing changes: a node that was removed keeps what it knew.
+    Nothing is written if the members are unchanged, or if this node has been removed from them.
 
     Raises:
-        SyncFailed: fatal.
+        SyncFailed: the write failed, which is fatal.
     """
     if member.node not in members or members == member.members:
         return member
     changed = dataclasses.replace(member, members=dict(members))
-    await _write(disk, _file(changed))
+    await _write_member_file(disk, _to_file(changed))
     return changed
 
 
 async def renew_incarnation(disk: Disk, member: Membership, *, now_ms: int) -> Membership:
-    """Begin a new life of the folder, whose data are gone or damaged; return the membership.
+    """Store a new incarnation after the data was lost or damaged; return the new membership.
 
     Raises:
-        SyncFailed: fatal.
+        SyncFailed: the write failed, which is fatal.
     """
     renewed = dataclasses.replace(
         member, incarnation=max(member.incarnation + 1, now_ms), is_founding=False
     )
-    await _write(disk, _file(renewed))
+    await _write_member_file(disk, _to_file(renewed))
     return renewed
 
 
-async def write_restored(
+async def write_backup_membership(
     disk: Disk, *, cluster: str, node: int, name: str, boot: int, now_ms: int
 ) -> None:
-    """Make a folder with copied data that of a node alone, to which others may come later.
+    """Mark a folder of copied data as a standalone node, which others can join later.
 
-    boot: of the node's last start that the data know of. The next one must be later, on whatever
-        machine it is.
+    boot: the node's last boot number in the data. The next one must be greater, on any machine.
 
     Raises:
         OSError, SyncFailed: the disk is full, or failed.
     """
-    await disk.write_aside(BOOT_FILE, [b"%d" % boot])
+    await disk.write_atomically(BOOT_FILE, [b"%d" % boot])
     number, at = NodeId(node), PeersSection().listen
     member = Membership(
         cluster=cluster,
@@ -235,25 +242,25 @@ async def write_restored(
         listen=None,
         members={number: at},
     )
-    await _write(disk, msgspec.structs.replace(_file(member), is_copy=True))
+    await _write_member_file(disk, msgspec.structs.replace(_to_file(member), is_copy=True))
 
 
 async def set_founding(disk: Disk, member: Membership, *, is_founding: bool) -> Membership:
-    """Note that the cluster is being begun, or has been; return the membership.
+    """Store whether the cluster is being bootstrapped; return the new membership.
 
     Raises:
-        SyncFailed: fatal.
+        SyncFailed: the write failed, which is fatal.
     """
     changed = dataclasses.replace(member, is_founding=is_founding)
-    await _write(disk, _file(changed), is_copied=False)
+    await _write_member_file(disk, _to_file(changed), update_copy=False)
     return changed
 
 
-def settled(config: NodeConfig, member: Membership) -> NodeConfig:
-    """Return the configuration with number, names and address as the data folder has them."""
+def apply_membership(config: NodeConfig, member: Membership) -> NodeConfig:
+    """Return the configuration with the node ID, names and address from the data folder."""
     host = config.node.host
     if not host and config.node.processes > 1:
-        host = member.name  # of the first process, which the others are told
+        host = member.name  # the first process's name, which the others also use
     node = dataclasses.replace(
         config.node, id=int(member.node), name=member.name, host=host, cluster_name=member.cluster
     )
@@ -266,39 +273,39 @@ def settled(config: NodeConfig, member: Membership) -> NodeConfig:
     return dataclasses.replace(config, node=node, peers=peers, origins=origins)
 
 
-def provide_credentials(
+def load_or_create_credentials(
     config: NodeConfig, member: Membership, *, now_ms: int, random_bytes: Callable[[int], bytes]
 ) -> ClusterCredentials:
-    """Return this node's secrets: those of the configuration, else those of the data folder.
+    """Return this node's token and certificates, from the configuration or the data folder.
 
-    A node that others may join and that has none makes them here: a token and, off loopback,
-    authority and certificate. A certificate made so is made anew before it ends.
+    A joinable node without credentials creates them: a token and, unless it listens on loopback, a
+    CA and a certificate. Such a certificate is renewed before it expires.
 
     Raises:
-        TransportError: what is there cannot be used.
-        OSError: what is made cannot be written.
+        TransportError: the existing credentials are unusable.
+        OSError: the new credentials can't be written.
     """
     folder = config.node.data_dir / CREDENTIALS_FOLDER
     now = datetime.fromtimestamp(now_ms / 1000, UTC)
-    kept = ClusterCredentials.load(folder) if (folder / "cluster").exists() else None
-    token = config.node.token or (kept.token if kept else b"")
-    tls = _configured_tls(config) or (kept.tls if kept else None)
+    stored = ClusterCredentials.load(folder) if (folder / "cluster").exists() else None
+    token = config.node.token or (stored.token if stored else b"")
+    tls = _configured_tls(config) or (stored.tls if stored else None)
     is_alone = set(member.members) == {member.node}
     if member.listen is not None and is_alone and member.is_founder:
-        needs_tls = tls is None and not is_local(member.listen.host)
+        needs_tls = tls is None and not is_loopback_host(member.listen.host)
         if needs_tls or not token:
             token = token or random_bytes(32)
-            made = found_cluster(
+            created = create_cluster_credentials(
                 member.cluster, member.node, folder, needs_tls=needs_tls, token=token, now=now
             )
-            tls = tls or made.tls
+            tls = tls or created.tls
             log.info(
                 "created the secrets for a new cluster",
                 extra={"folder": str(folder), "tls": needs_tls},
             )
-    if kept is not None and tls is not None and tls == kept.tls:
-        _renew(member, tls, folder, now)
-    # A node alone takes no links, so its secret is nobody's.
+    if stored is not None and tls is not None and tls == stored.tls:
+        _renew_certificate(member, tls, folder, now)
+    # A standalone node accepts no connections from other nodes, so any random token works.
     return ClusterCredentials(member.cluster, token or random_bytes(32), tls)
 
 
@@ -309,121 +316,125 @@ def _configured_tls(config: NodeConfig) -> TlsFiles | None:
     return None
 
 
-def _renew(member: Membership, tls: TlsFiles, folder: Path, now: datetime) -> None:
-    """Make the node's certificate anew if it ends before long and this node can sign."""
-    ends = tls.ends()
-    if now < ends - RENEW_BEFORE:
+def _renew_certificate(member: Membership, tls: TlsFiles, folder: Path, now: datetime) -> None:
+    """Renew the node's certificate if it expires soon and this node has the CA's key."""
+    expires_at = tls.expires_at()
+    if now < expires_at - RENEW_BEFORE_EXPIRY:
         return
     if not tls.authority_key.exists():
         log.warning(
             "the node's certificate expires soon. To renew it, the node needs ca.key, the key of "
             "the cluster's certificate authority. Copy ca.key into the folder that contains "
             "ca.pem, and restart the node",
-            extra={"ends": ends.isoformat(), "file": str(tls.certificate)},
+            extra={"ends": expires_at.isoformat(), "file": str(tls.certificate)},
         )
         return
-    authority = CertificateAuthority.of_files(member.cluster, tls.authority, tls.authority_key)
+    authority = CertificateAuthority.from_files(member.cluster, tls.authority, tls.authority_key)
     authority.issue(member.node, folder, now=now)
-    log.info("renewed the node's certificate", extra={"ended": ends.isoformat()})
+    log.info("renewed the node's certificate", extra={"ended": expires_at.isoformat()})
 
 
-def _first(config: NodeConfig, incarnation: int) -> Membership:
-    """Return what a new folder is that does not join.
+def _initial_membership(config: NodeConfig, incarnation: int) -> Membership:
+    """Return the membership of a new folder that doesn't join an existing cluster.
 
     Raises:
-        MembershipError: others could not reach it.
+        MembershipError: other nodes couldn't connect to the configured address.
     """
-    node, fixed = NodeId(config.node.id), {m.id: m.address for m in config.node.cluster}
-    takes_links = bool(fixed) or _is_given(config, "peers.listen")
-    listen = config.peers.listen if takes_links else None
-    if listen is not None and not fixed and is_wildcard(listen.host):
-        raise MembershipError(_no_address(listen))
+    node, static_members = NodeId(config.node.id), {m.id: m.address for m in config.node.cluster}
+    accepts_peers = bool(static_members) or _is_configured(config, "peers.listen")
+    listen = config.peers.listen if accepts_peers else None
+    if listen is not None and not static_members and is_wildcard(listen.host):
+        raise MembershipError(_wildcard_address_error(listen))
     return Membership(
         cluster=config.node.cluster_name,
         node=node,
         name=config.node.name,
         incarnation=incarnation,
-        is_founder=node == min(fixed, default=node),
+        is_founder=node == min(static_members, default=node),
         listen=listen,
-        members=fixed or {node: config.peers.listen},
+        members=static_members or {node: config.peers.listen},
     )
 
 
-def _followed(config: NodeConfig, kept: Membership) -> Membership:
-    """Return what an old folder is with what the configuration says of names and addresses now.
+def _updated_from_config(config: NodeConfig, stored: Membership) -> Membership:
+    """Return a stored membership, updated with the configured names and addresses.
 
     Raises:
-        MembershipError: the configuration means another node or cluster.
+        MembershipError: the configuration names another node or cluster.
     """
     for setting, given, ours in (
-        ("node.id", config.node.id, kept.node),
-        ("node.cluster_name", config.node.cluster_name, kept.cluster),
+        ("node.id", config.node.id, stored.node),
+        ("node.cluster_name", config.node.cluster_name, stored.cluster),
     ):
-        if _is_given(config, setting) and given != ours:
+        if _is_configured(config, setting) and given != ours:
             origin = config.origin(setting)
             raise MembershipError(
                 f"the data folder {config.node.data_dir} was created with {setting} = {ours}, but "
                 f"the setting is now {given} ({origin}). Correct the setting, or choose another "
                 "--data-dir"
             )
-    own = kept.members[kept.node]
-    listen = kept.listen
-    if _is_given(config, "peers.listen"):
+    own = stored.members[stored.node]
+    listen = stored.listen
+    if _is_configured(config, "peers.listen"):
         given_listen = config.peers.listen
         listen = given_listen if given_listen.port else given_listen._replace(port=own.port)
-        if kept.is_founder and kept.listen is None and is_wildcard(listen.host):
-            raise MembershipError(_no_address(listen))
-        # All interfaces are nothing to tell others: there the former address stands.
+        if stored.is_founder and stored.listen is None and is_wildcard(listen.host):
+            raise MembershipError(_wildcard_address_error(listen))
+        # Peers can't connect to a wildcard address, so keep the previous host.
         own = own._replace(port=listen.port) if is_wildcard(listen.host) else listen
-    members = {**kept.members, kept.node: own}
-    # The catalog knows who is a member; of where fixed members are, an operator may know better.
-    members |= {m.id: m.address for m in config.node.cluster if m.id in kept.members}
-    name = config.node.name if _is_given(config, "node.name") else kept.name
-    return dataclasses.replace(kept, name=name, listen=listen, members=members)
+    members = {**stored.members, stored.node: own}
+    # The catalog decides who is a member, but the configuration may have newer addresses.
+    members |= {m.id: m.address for m in config.node.cluster if m.id in stored.members}
+    name = config.node.name if _is_configured(config, "node.name") else stored.name
+    return dataclasses.replace(stored, name=name, listen=listen, members=members)
 
 
-async def _join(
+async def _join_cluster(
     config: NodeConfig,
-    at: Address,
+    address: Address,
     incarnation: int,
     software: str,
     newest_format: int,
     random_bytes: Callable[[int], bytes],
 ) -> Membership:
-    """Join by the member at `at`; raises as `become_member`."""
+    """Join the cluster through the member at `address`, retrying until the timeout."""
     if not config.node.token:
         raise MembershipError(
             "to join, this node needs the cluster's token: set --token-file or --token. You can "
             "find the token in the data folder of any member, in the file "
             f"{CREDENTIALS_FOLDER}/token"
         )
-    log.info("this node is joining a cluster", extra={"by": str(at)})
-    told = ""
+    log.info("this node is joining a cluster", extra={"by": str(address)})
+    last_error = ""
     began_s = trio.current_time()
-    give_up_at = began_s + JOIN_PATIENCE_S
+    deadline = began_s + JOIN_TIMEOUT_S
     while True:
         try:
-            joined = await join(
-                at,
+            joined = await join_cluster(
+                address,
                 token=config.node.token,
                 listen_on=config.peers.listen,
                 incarnation=incarnation,
                 software=software,
                 newest_format=newest_format,
                 folder=config.node.data_dir / CREDENTIALS_FOLDER,
-                name=config.node.name if _is_given(config, "node.name") else "",
-                cluster=config.node.cluster_name if _is_given(config, "node.cluster_name") else "",
+                name=config.node.name if _is_configured(config, "node.name") else "",
+                cluster=config.node.cluster_name
+                if _is_configured(config, "node.cluster_name")
+                else "",
                 make_nonce=random_bytes,
             )
-        except NotReached as error:
-            if error.was_member:
-                give_up_at = min(trio.current_time(), began_s + ADMITTED_S) + JOIN_PATIENCE_S
-            if trio.current_time() > give_up_at:
+        except JoinUnreachable as error:
+            if error.was_join_started:
+                deadline = min(trio.current_time(), began_s + JOIN_EXTENSION_MAX_S) + JOIN_TIMEOUT_S
+            if trio.current_time() > deadline:
                 raise
-            if str(error) != told:
-                told = str(error)
-                log.warning("could not join the cluster yet; trying again", extra={"reason": told})
-            await trio.sleep(JOIN_RETRY_S)
+            if str(error) != last_error:
+                last_error = str(error)
+                log.warning(
+                    "could not join the cluster yet; trying again", extra={"reason": last_error}
+                )
+            await trio.sleep(JOIN_RETRY_DELAY_S)
         else:
             break
     log.info(
@@ -437,47 +448,47 @@ async def _join(
         is_founder=False,
         listen=config.peers.listen._replace(port=joined.address.port),
         members=joined.members,
-        restored=joined.restored,
+        restored=joined.restored_at_ms,
     )
 
 
-def _is_given(config: NodeConfig, name: str) -> bool:
+def _is_configured(config: NodeConfig, name: str) -> bool:
     return config.origin(name) != "default"
 
 
-def is_local(host: str) -> bool:
+def is_loopback_host(host: str) -> bool:
     """Return whether only this machine can reach a host."""
     try:
         return is_loopback(host)
-    except ValueError:  # a name
+    except ValueError:  # a host name, not an IP address
         return host == "localhost"
 
 
-def _no_address(listen: Address) -> str:
+def _wildcard_address_error(listen: Address) -> str:
     return (
         f"peers.listen = {listen} is not an address that other nodes can connect to; set "
         "peers.listen to an address of this machine, such as 192.0.2.1:25672"
     )
 
 
-def _read(disk: Disk) -> _File | None:
-    return _either(partial(_content, disk))
+def _read_member_file(disk: Disk) -> _MemberFile | None:
+    return _read_file_or_copy(partial(_read_bytes, disk))
 
 
-def _content(disk: Disk, name: str) -> bytes:
-    file = disk.read_file(name)
+def _read_bytes(disk: Disk, name: str) -> bytes:
+    file = disk.open_for_read(name)
     try:
         return file.read(0, 1 << 20)
     finally:
         file.close()
 
 
-def _either(read: Callable[[str], bytes]) -> _File | None:
-    """Return the file, or else its copy; None if there is neither."""
+def _read_file_or_copy(read: Callable[[str], bytes]) -> _MemberFile | None:
+    """Read the member file, falling back to its copy. Return None if neither exists."""
     damage = None
-    for name in (MEMBER_FILE, COPY_FILE):
+    for name in (MEMBER_FILE, MEMBER_COPY_FILE):
         try:
-            return _decoded(read(name))
+            return _decode_file(read(name))
         except FileNotFoundError:
             continue
         except (msgspec.DecodeError, ValueError) as error:
@@ -487,52 +498,52 @@ def _either(read: Callable[[str], bytes]) -> _File | None:
     return None
 
 
-def _decoded(data: bytes) -> _File:
-    found = msgspec.json.decode(data, type=_File)
-    # By its bytes, so that it holds with fields that only a later version knows.
-    unsealed = data.rstrip().replace(found.checksum.encode(), b"")
-    if found.checksum and xxh3_64_hexdigest(unsealed) != found.checksum:
+def _decode_file(data: bytes) -> _MemberFile:
+    member_file = msgspec.json.decode(data, type=_MemberFile)
+    # Hash the raw bytes, so that the checksum covers fields added by later versions.
+    without_checksum = data.rstrip().replace(member_file.checksum.encode(), b"")
+    if member_file.checksum and xxh3_64_hexdigest(without_checksum) != member_file.checksum:
         raise ValueError("its checksum is wrong")
-    if found.node:
-        _membership(found)
-    return found
+    if member_file.node:
+        _from_file(member_file)
+    return member_file
 
 
-def _encoded(file: _File) -> bytes:
+def _encode_file(file: _MemberFile) -> bytes:
     checksum = xxh3_64_hexdigest(msgspec.json.encode(msgspec.structs.replace(file, checksum="")))
     return msgspec.json.encode(msgspec.structs.replace(file, checksum=checksum)) + b"\n"
 
 
-async def _write(disk: Disk, file: _File, *, is_copied: bool = True) -> None:
+async def _write_member_file(disk: Disk, file: _MemberFile, *, update_copy: bool = True) -> None:
     try:
-        await disk.write_aside(MEMBER_FILE, [_encoded(file)])
-    except OSError as error:  # full, most likely
+        await disk.write_atomically(MEMBER_FILE, [_encode_file(file)])
+    except OSError as error:  # The disk is probably full.
         raise SyncFailed(f"{MEMBER_FILE}: {error.strerror}") from error
-    if is_copied:
-        await _restore_both(disk, file)
+    if update_copy:
+        await _sync_both_copies(disk, file)
 
 
-async def _restore_both(disk: Disk, file: _File) -> None:
-    """Write the file and its copy where they differ from `file`, if the disk has room."""
-    data = _encoded(file)
-    for name in (MEMBER_FILE, COPY_FILE):
+async def _sync_both_copies(disk: Disk, file: _MemberFile) -> None:
+    """Rewrite the member file and its copy if they differ from `file`. Ignore a full disk."""
+    data = _encode_file(file)
+    for name in (MEMBER_FILE, MEMBER_COPY_FILE):
         with suppress(FileNotFoundError):
-            if _content(disk, name) == data:
+            if _read_bytes(disk, name) == data:
                 continue
         with suppress(OSError):
-            await disk.write_aside(name, [data])
+            await disk.write_atomically(name, [data])
 
 
-def _file(member: Membership) -> _File:
+def _to_file(member: Membership) -> _MemberFile:
     written = {
         "listen": None if member.listen is None else str(member.listen),
         "members": {int(node): str(at) for node, at in sorted(member.members.items())},
     }
-    return _File(**vars(member) | written)
+    return _MemberFile(**vars(member) | written)
 
 
-def _membership(file: _File) -> Membership:
-    """Return what a file of a member says.
+def _from_file(file: _MemberFile) -> Membership:
+    """Convert the on-disk form to a `Membership`.
 
     Raises:
         ValueError: an address or a name is malformed, or its node is not among the members.

@@ -1,9 +1,8 @@
-"""Keeps three lists of nodes in line: the catalog's, the links', and who is really there.
+"""Keeps the catalog's nodes, the peer links and the connected nodes consistent.
 
-The catalog's nodes are the members that the cluster is to have; each Raft group works towards
-them by itself (`consensus.membership`). Links are made to these. A member that the cluster was
-configured with and that the catalog does not know yet, or one that came back with a new data
-folder, is admitted by whichever member sees it: the second such command changes nothing.
+The catalog lists the intended members. This node connects to them, and each Raft group adjusts its
+own membership to match. Any member admits a static member that the catalog doesn't know yet, or a
+node that returned with a new data folder; duplicate admissions have no effect.
 """
 
 from __future__ import annotations
@@ -18,36 +17,36 @@ from leveret.catalog import Catalog, CatalogMachine
 from leveret.catalog.commands import (
     AdmitNode,
     Changed,
+    CommandResult,
     Created,
     Deleted,
-    Done,
     Event,
     Refusal,
     Restored,
 )
 from leveret.catalog.model import Node
-from leveret.consensus.group.visitors import FORMAT
+from leveret.consensus.group.non_members import NON_MEMBERS_FIRST_FORMAT
 from leveret.storage import Disk
 from leveret.transport import Address, NodeId, Peers
 
-from .admission import follow_catalog, members_of
-from .introductions import Introductions
-from .membership import Membership, keep_members
+from .admission import member_addresses, sync_links_with_catalog
+from .membership import Membership, save_members
+from .peer_metadata import PeerMetadataExchange
 
 log = logging.getLogger(__name__)
 
-LOOK_S: Final = 0.1
-"""How often it is looked whether somebody is to be admitted."""
-AGAIN_S: Final = 5.0
-"""A node that was refused is asked for again after so long."""
-ELSEWHERE_S: Final = 5.0
-"""A node that may be at two addresses is looked for at each of them for so long."""
-PARTING_S: Final = 2.0
-"""A removed node keeps its links for so long, to hear that it was removed."""
+POLL_INTERVAL_S: Final = 0.1
+"""How often to check for nodes to admit."""
+RETRY_DELAY_S: Final = 5.0
+"""How long to wait before proposing the same node's admission again."""
+ADDRESS_SWITCH_INTERVAL_S: Final = 5.0
+"""How long to try each address of a node that has two possible addresses."""
+REMOVAL_GRACE_S: Final = 2.0
+"""How long the links to a removed node stay open, so that the node can learn of its removal."""
 
 
 class Roster:
-    """See the module."""
+    """Admits connected nodes to the catalog, and drops the links of removed nodes."""
 
     def __init__(
         self,
@@ -56,113 +55,113 @@ class Roster:
         disk: Disk,
         catalog: Catalog,
         links: Peers,
-        introductions: Introductions,
-        removed: Callable[[], None],
+        peer_metadata: PeerMetadataExchange,
+        on_removed: Callable[[], None],
     ) -> None:
-        """Keep the lists of the node `member` from now on; `run` admits.
+        """Start following the catalog. Nodes are admitted once `run` is running.
 
-        disk: where the members are kept for the next start.
-        removed: called when this node itself was removed.
+        disk: where the member list is stored for the next start.
+        on_removed: called when this node has been removed from the cluster.
         """
         self._member = member
-        self._first = dict(member.members)
+        self._initial_members = dict(member.members)
         self._disk = disk
         self._catalog = catalog
         self._links = links
-        self._introductions = introductions
-        self._removed = removed
-        self._asked_s: dict[NodeId, float] = {}
-        self._parting: dict[NodeId, float] = {}
-        catalog.on_change(self._catalog_changed)
-        links.on_removed(removed)
-        follow_catalog(links, catalog.model)
+        self._peer_metadata = peer_metadata
+        self._on_removed = on_removed
+        self._last_proposed_s: dict[NodeId, float] = {}
+        self._disconnect_at_s: dict[NodeId, float] = {}
+        catalog.on_change(self._on_catalog_changed)
+        links.on_removed(on_removed)
+        sync_links_with_catalog(links, catalog.model)
 
     async def run(self) -> None:
-        """Admit those who are to be members, and part from those who are none, until cancelled."""
+        """Admit new members and disconnect removed ones, until cancelled."""
         began_s = trio.current_time()
         while True:
             now_s = trio.current_time()
-            self._look_elsewhere(now_s - began_s)
-            self._admit(now_s)
-            for node in [node for node, at_s in self._parting.items() if now_s >= at_s]:
-                del self._parting[node]
+            self._alternate_addresses(now_s - began_s)
+            self._admit_connected_nodes(now_s)
+            for node in [node for node, at_s in self._disconnect_at_s.items() if now_s >= at_s]:
+                del self._disconnect_at_s[node]
                 self._links.remove_peer(node)
-            self._member = await keep_members(self._disk, self._member, self._members())
-            await trio.sleep(LOOK_S)
+            self._member = await save_members(self._disk, self._member, self._members())
+            await trio.sleep(POLL_INTERVAL_S)
 
     def _members(self) -> dict[NodeId, Address]:
-        """Return those of the catalog, and those that it does not know yet."""
+        """Return the catalog's nodes, plus the configured members that it doesn't know yet."""
         model = self._catalog.model
         waiting = {n: at for n, at in self._member.members.items() if n not in model.removed_nodes}
-        return waiting | members_of(model)
+        return waiting | member_addresses(model)
 
-    def _look_elsewhere(self, passed_s: float) -> None:
-        """Look for nodes where the configuration has them, and in turn where the catalog has them.
+    def _alternate_addresses(self, elapsed_s: float) -> None:
+        """Alternate between a down node's configured address and its address in the catalog.
 
-        Where all have moved, the catalog hears of it only once a majority has met.
+        If all nodes have moved, the catalog can't be updated until a majority has reconnected.
         """
-        away = self._first.keys() - self._links.up - {self._member.node}
-        known = members_of(self._catalog.model) if away else {}
-        for node in away & known.keys():
-            if self._first[node] != known[node]:
-                is_first = passed_s // ELSEWHERE_S % 2 == 0
-                self._links.add_peer(node, self._first[node] if is_first else known[node])
+        down_nodes = self._initial_members.keys() - self._links.up_nodes - {self._member.node}
+        known = member_addresses(self._catalog.model) if down_nodes else {}
+        for node in down_nodes & known.keys():
+            if self._initial_members[node] != known[node]:
+                is_first = elapsed_s // ADDRESS_SWITCH_INTERVAL_S % 2 == 0
+                self._links.add_peer(node, self._initial_members[node] if is_first else known[node])
 
-    def _admit(self, now_s: float) -> None:
+    def _admit_connected_nodes(self, now_s: float) -> None:
         model = self._catalog.model
         if model.cluster is None:
             return
-        for node, introduced in self._introductions.known.items():
-            known = model.node(node)
-            if known is None:
-                is_new = node in self._first and node not in model.removed_nodes
+        for node, metadata in self._peer_metadata.by_node.items():
+            catalog_node = model.node(node)
+            if catalog_node is None:
+                is_new = node in self._initial_members and node not in model.removed_nodes
             else:
-                is_new = introduced.incarnation > known.incarnation
-            if is_new and now_s - self._asked_s.get(node, -AGAIN_S) >= AGAIN_S:
-                self._asked_s[node] = now_s
+                is_new = metadata.incarnation > catalog_node.incarnation
+            if is_new and now_s - self._last_proposed_s.get(node, -RETRY_DELAY_S) >= RETRY_DELAY_S:
+                self._last_proposed_s[node] = now_s
                 log.info(
                     "the cluster is adding a node",
-                    extra={"peer": node, "incarnation": introduced.incarnation},
+                    extra={"peer": node, "incarnation": metadata.incarnation},
                 )
                 self._catalog.submit(
-                    AdmitNode(node, introduced.name, introduced.peer, introduced.incarnation),
-                    self._answered,
+                    AdmitNode(node, metadata.name, metadata.peer_address, metadata.incarnation),
+                    self._on_admit_reply,
                 )
 
-    def _answered(self, reply: Done[Node] | Refusal) -> None:
+    def _on_admit_reply(self, reply: CommandResult[Node] | Refusal) -> None:
         if isinstance(reply, Refusal):
             log.warning(
                 "the cluster refused a new node",
                 extra={"peer_name": reply.name, "reason": reply.kind},
             )
 
-    def _catalog_changed(self, event: Event) -> None:
+    def _on_catalog_changed(self, event: Event) -> None:
         match event:
             case Created(Node()) | Changed(Node()):
-                follow_catalog(self._links, self._catalog.model)
+                sync_links_with_catalog(self._links, self._catalog.model)
             case Deleted(Node() as node) if node.id == self._member.node:
-                self._removed()
+                self._on_removed()
             case Deleted(Node() as node):
-                self._parting[NodeId(node.id)] = trio.current_time() + PARTING_S
+                self._disconnect_at_s[NodeId(node.id)] = trio.current_time() + REMOVAL_GRACE_S
             case Restored():
-                follow_catalog(self._links, self._catalog.model)
+                sync_links_with_catalog(self._links, self._catalog.model)
                 if self._member.node in self._catalog.model.removed_nodes:
-                    self._removed()
+                    self._on_removed()
             case _:
                 pass
 
 
-class Desired:
-    """What each Raft group is to consist of: the catalog's nodes and their incarnations.
+class DesiredMembers:
+    """The intended members of the Raft groups: the catalog's nodes and their incarnations.
 
-    Nobody, which is to say unknown, until `is_known` is set: what a starting node reads from its
-    disk may be of a time before others were admitted or removed, and a group that it leads would
-    take that back.
+    Calling an instance returns the members. The result is empty (meaning unknown) until `is_known`
+    is set. A starting node's catalog may be stale, and a group that it leads would otherwise undo
+    recent admissions or removals.
     """
 
-    def __init__(self, catalog: CatalogMachine, copies: int) -> None:
+    def __init__(self, catalog: CatalogMachine, replica_count: int) -> None:
         self._catalog = catalog
-        self._copies = copies
+        self._replica_count = replica_count
         self.is_known = False
 
     def __call__(self) -> Mapping[NodeId, int]:
@@ -170,8 +169,15 @@ class Desired:
             return {}
         return {NodeId(node.id): node.incarnation for node in self._catalog.model.nodes()}
 
-    def placed(self, group: int) -> Sequence[int] | None:
-        """Return which of them are to have a group; none: all; None: whoever has it now."""
+    def placement(self, group: int) -> Sequence[int] | None:
+        """Return the nodes that should hold a group's replicas.
+
+        An empty result means all nodes, and None means that the membership should stay as it is.
+        """
         model = self._catalog.model
-        is_small = model.format < FORMAT or len(model.nodes()) <= self._copies
-        return model.placed(group) or (() if is_small and model.is_in_use(group) else None)
+        is_small = (
+            model.format < NON_MEMBERS_FIRST_FORMAT or len(model.nodes()) <= self._replica_count
+        )
+        return model.replica_nodes(group) or (
+            () if is_small and model.is_group_in_use(group) else None
+        )

@@ -1,8 +1,8 @@
-"""Has the cluster use a later format once every member's program knows it.
+"""Moves the cluster to a newer data format once every member supports it.
 
-The nodes say in their hellos what they know. Whoever leads the catalog looks at all who are or are
-to be members; one that is down may come back with any program, so the others wait for it, or for
-its removal.
+Nodes announce their newest format when they connect. The catalog's leader checks all current and
+expected members. A node that is down could return with any version, so the upgrade waits until that
+node is back or has been removed.
 """
 
 from __future__ import annotations
@@ -14,18 +14,18 @@ from typing import Final
 import trio
 
 from leveret.catalog import Catalog
-from leveret.catalog.commands import AgreeFormat
-from leveret.catalog.model import Program
+from leveret.catalog.commands import UpgradeFormat
+from leveret.catalog.model import NodeVersion
 from leveret.transport import Identity, NodeId, Peers
 
 log = logging.getLogger(__name__)
 
-LOOK_S: Final = 0.5
-"""How often it is looked whether all know more."""
+POLL_INTERVAL_S: Final = 0.5
+"""How often to check whether all members support a newer format."""
 
 
-class Upgrades:
-    """See the module."""
+class FormatUpgrader:
+    """Proposes the newest data format that all members support."""
 
     def __init__(
         self,
@@ -36,12 +36,12 @@ class Upgrades:
         is_leader: Callable[[], bool],
         members: Callable[[], Collection[NodeId]],
     ) -> None:
-        """Look after the format of the cluster of node `me`.
+        """Create the upgrader for the node `me`.
 
-        is_leader: whether this node leads the catalog's group now.
-        members: all who are in the cluster, or are to be.
+        is_leader: returns whether this node leads the catalog.
+        members: returns all current and expected members.
         """
-        self._me = me
+        self._identity = me
         self._links = links
         self._catalog = catalog
         self._is_leader = is_leader
@@ -49,29 +49,29 @@ class Upgrades:
         self._is_proposed = False
 
     async def run(self) -> None:
-        """Propose what all know, until cancelled."""
+        """Check for possible upgrades periodically, until cancelled."""
         while True:
             if self._is_leader() and self._catalog.model.cluster and not self._is_proposed:
-                self._look()
-            await trio.sleep(LOOK_S)
+                self._propose_if_supported()
+            await trio.sleep(POLL_INTERVAL_S)
 
-    def _look(self) -> None:
-        programs = []
-        for node in sorted({self._me.node, *self._members()}):
-            they = self._me if node == self._me.node else self._links.identity(node)
-            if they is None:
+    def _propose_if_supported(self) -> None:
+        versions = []
+        for node in sorted({self._identity.node, *self._members()}):
+            identity = self._identity if node == self._identity.node else self._links.identity(node)
+            if identity is None:
                 return
-            programs.append(program_of(they))
-        newest = min(program.newest_format for program in programs)
+            versions.append(node_version_of(identity))
+        newest = min(program.newest_format for program in versions)
         if newest > self._catalog.model.format:
             log.info(
                 "all nodes support a newer data format, so the cluster starts to use it",
                 extra={"format": newest},
             )
             self._is_proposed = True
-            self._catalog.submit(AgreeFormat(newest, tuple(programs)), self._agreed)
+            self._catalog.submit(UpgradeFormat(newest, tuple(versions)), self._on_committed)
 
-    def _agreed(self, _: object) -> None:
+    def _on_committed(self, _: object) -> None:
         self._is_proposed = False
         log.info(
             "the cluster now uses a newer data format",
@@ -79,6 +79,6 @@ class Upgrades:
         )
 
 
-def program_of(node: Identity) -> Program:
-    """Return what a node runs, by its own account."""
-    return Program(int(node.node), node.software, node.newest_format)
+def node_version_of(node: Identity) -> NodeVersion:
+    """Return the software version and newest format that a node announced."""
+    return NodeVersion(int(node.node), node.software, node.newest_format)

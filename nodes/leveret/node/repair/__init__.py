@@ -1,1 +1,1 @@
-"""Repair of a node's data folder, and the salvage of data that no node has whole."""
+"""Repairs a node's data folder, and salvages what it can if no intact copy exists."""

@@ -9,26 +9,27 @@ from typing import Final, NamedTuple
 
 import trio
 
-from leveret.consensus.repair.protocol import RepairLinks
-from leveret.consensus.repair.recovery import GroupRecovery, Obstacle
+from leveret.consensus.repair.protocol import RepairRpc
+from leveret.consensus.repair.recovery import GroupRecovery, RecoveryBlocker
 from leveret.node.members.membership import Membership
-from leveret.storage import RESERVE_FILE, Disk, Journal, JournalConfig, Snapshots, StorageError
+from leveret.storage import RESERVE_FILE, Disk, Journal, JournalConfig, SnapshotFiles, StorageError
 from leveret.transport import Peers
 
 from .salvage import Salvage
 
 log = logging.getLogger(__name__)
 
-FOLDER: Final = "damaged"
-_ASIDE: Final = ("segments", "snapshots")
-STUCK_FILE: Final = "segments/stuck"
-"""Exists while the other nodes can't repair this one. Only then may an operator give up data."""
-REPORT_S: Final = 10.0
-"""How often a node that can't recover says why."""
+DAMAGED_FOLDER: Final = "damaged"
+_QUARANTINED_FOLDERS: Final = ("segments", "snapshots")
+RECOVERY_BLOCKED_FILE: Final = "segments/stuck"
+"""The marker file that exists while the other nodes can't repair this node. An operator may discard
+data only while it exists."""
+REPORT_INTERVAL_S: Final = 10.0
+"""How often a node that can't recover logs the reason."""
 
 
 class DamagedFolder(Exception):
-    """The data folder lost or changed something that was durable, and that a start needs."""
+    """Data that the node needs in order to start is missing or corrupt."""
 
     def __init__(self, reason: Exception) -> None:
         super().__init__(str(reason))
@@ -36,11 +37,11 @@ class DamagedFolder(Exception):
 
 
 class DataLost(StorageError):
-    """A node without others can start only if an operator gives up some data."""
+    """A standalone node can start only if an operator agrees to discard some data."""
 
 
-class Opened(NamedTuple):
-    """A data folder whose journal runs, but whose groups don't."""
+class RecoveryFolder(NamedTuple):
+    """A data folder opened for recovery: its journal is running, but its Raft groups aren't."""
 
     groups: Sequence[GroupRecovery]
     journal: Journal
@@ -48,47 +49,52 @@ class Opened(NamedTuple):
 
 
 @asynccontextmanager
-async def opened(
+async def open_for_recovery(
     disk: Disk, member: Membership, config: JournalConfig, *, groups: int
-) -> AsyncIterator[Opened]:
-    """Open a folder, and repair what needs no other node. groups: so many at least.
+) -> AsyncIterator[RecoveryFolder]:
+    """Open a data folder with at least `groups` groups, and repair what it can locally.
 
     Raises:
-        CorruptJournal: whole records contradict each other.
+        CorruptJournal: intact records contradict each other.
     """
-    with ExitStack() as held:
+    with ExitStack() as exit_stack:
         journal = await Journal.open(disk, config)
-        held.callback(journal.close)
-        snapshots = Snapshots(disk)
-        held.callback(snapshots.close)
-        count = max([groups, *(one.number + 1 for one in journal.logs)])
-        found = [
+        exit_stack.callback(journal.close)
+        snapshots = SnapshotFiles(disk)
+        exit_stack.callback(snapshots.close)
+        count = max([groups, *(one.group_id + 1 for one in journal.logs)])
+        recoveries = [
             GroupRecovery(number, journal, snapshots, node=member.node, nodes=member.members)
             for number in range(count)
         ]
         async with trio.open_nursery() as nursery:
             nursery.start_soon(journal.run)
-            for group in found:
-                await group.look()
-            yield Opened(found, journal, Salvage(found, journal, snapshots, member))
-            await journal.wait_durable(journal.appended)
+            for group in recoveries:
+                await group.load_snapshot()
+            yield RecoveryFolder(
+                recoveries, journal, Salvage(recoveries, journal, snapshots, member)
+            )
+            await journal.wait_durable(journal.appended_count)
             nursery.cancel_scope.cancel()
 
 
-async def attempt_alone(folder: Opened) -> list[str]:
-    """Recover all groups as far as that works without other nodes; return why not further."""
-    links = RepairLinks(None, {})
-    stuck = [group for group in folder.groups if not await group.attempt(links)]
-    return list(dict.fromkeys(one.obstacle.reason for one in stuck if one.obstacle))
+async def attempt_local_recovery(folder: RecoveryFolder) -> list[str]:
+    """Recover all groups as far as possible without the other nodes.
+
+    Return the reasons why any groups couldn't be recovered.
+    """
+    rpc = RepairRpc(None, {})
+    unrecovered = [group for group in folder.groups if not await group.try_recover(rpc)]
+    return list(dict.fromkeys(one.blocker.reason for one in unrecovered if one.blocker))
 
 
-async def recover_alone(folder: Opened) -> None:
-    """Recover the folder of a node without others.
+async def recover_standalone(folder: RecoveryFolder) -> None:
+    """Recover the data folder of a standalone node.
 
     Raises:
-        DataLost: that would lose something.
+        DataLost: recovery would lose data.
     """
-    if reasons := await attempt_alone(folder):
+    if reasons := await attempt_local_recovery(folder):
         losses = await folder.salvage.plan()
         if losses.notes or losses.messages:
             raise DataLost("; ".join(reasons))
@@ -96,62 +102,66 @@ async def recover_alone(folder: Opened) -> None:
         await folder.salvage.commit()
 
 
-async def recover_in_cluster(folder: Opened, disk: Disk, peers: Peers) -> bool:
-    """Recover with the help of the other nodes, for however long that takes.
+async def recover_in_cluster(folder: RecoveryFolder, disk: Disk, peers: Peers) -> bool:
+    """Recover the data folder from the other nodes, however long that takes.
 
-    Return False if these are too old to help.
+    Return False if their version is too old to help.
     """
-    links = RepairLinks(peers, {group.log.number: group for group in folder.groups})
-    stuck = [one for one in folder.groups if one.needs_quorum or not one.is_consistent]
-    if stuck:
+    rpc = RepairRpc(peers, {group.log.group_id: group for group in folder.groups})
+    unrecovered = [one for one in folder.groups if one.needs_catch_up or not one.is_consistent]
+    if unrecovered:
         log.warning("the data folder is damaged; the node is repairing it from the other nodes")
         async with trio.open_nursery() as nursery:
             await nursery.start(peers.run)
-            nursery.start_soon(_report, stuck, disk, links, nursery.cancel_scope)
+            nursery.start_soon(_report_blockers, unrecovered, disk, rpc, nursery.cancel_scope)
             async with trio.open_nursery() as recovering:
-                for group in stuck:
-                    recovering.start_soon(group.run, links)
+                for group in unrecovered:
+                    recovering.start_soon(group.run, rpc)
             await folder.journal.mark_complete()
             nursery.cancel_scope.cancel()
-    if any(one.needs_quorum or not one.is_consistent for one in stuck):
+    if any(one.needs_catch_up or not one.is_consistent for one in unrecovered):
         return False
     with suppress(FileNotFoundError):
-        disk.remove(STUCK_FILE)
+        disk.remove(RECOVERY_BLOCKED_FILE)
     return True
 
 
-async def _report(
-    groups: Sequence[GroupRecovery], disk: Disk, links: RepairLinks, give_up: trio.CancelScope
+async def _report_blockers(
+    groups: Sequence[GroupRecovery], disk: Disk, rpc: RepairRpc, cancel_scope: trio.CancelScope
 ) -> None:
     while True:
-        await trio.sleep(REPORT_S)
-        if links.outdated:
-            give_up.cancel()
-        obstacle = next((group.obstacle for group in groups if group.obstacle), None)
-        if obstacle is not None and not links.outdated:
+        await trio.sleep(REPORT_INTERVAL_S)
+        if rpc.unsupported_nodes:
+            cancel_scope.cancel()
+        blocker = next((group.blocker for group in groups if group.blocker), None)
+        if blocker is not None and not rpc.unsupported_nodes:
             with suppress(OSError):
-                await disk.write_aside(STUCK_FILE, [b"\n"])
+                await disk.write_atomically(RECOVERY_BLOCKED_FILE, [b"\n"])
             log.error(
                 "this node cannot repair its data folder, because %s. %s",
-                obstacle.reason,
-                _advice(obstacle),
+                blocker.reason,
+                _advice_for_blocker(blocker),
             )
 
 
-def _advice(obstacle: Obstacle) -> str:
-    node = "this node" if obstacle.longer is None else f"node {obstacle.longer}"
+def _advice_for_blocker(blocker: RecoveryBlocker) -> str:
+    node = (
+        "this node"
+        if blocker.node_with_longer_log is None
+        else f"node {blocker.node_with_longer_log}"
+    )
     command = (
         f"stop {node}, and run `leveret ctl repair` on its data folder. The command shows what is "
         "lost, and asks before it changes anything"
     )
-    if not obstacle.silent:
+    if not blocker.unavailable_nodes:
         return f"No other node has this data. To go on without it, {command}"
-    silent = " and ".join(f"node {number}" for number in obstacle.silent)
+    silent = " and ".join(f"node {number}" for number in blocker.unavailable_nodes)
     return f"It is waiting for {silent}. If that wait is in vain, {command}"
 
 
-def put_aside(disk: Disk, reason: Exception) -> None:
-    """Move journal and snapshots into the folder `damaged`, in place of what is there.
+def quarantine_damaged_files(disk: Disk, reason: Exception) -> None:
+    """Move journal and snapshots into the folder `damaged`, replacing its contents.
 
     Raises:
         OSError: the disk failed.
@@ -159,13 +169,13 @@ def put_aside(disk: Disk, reason: Exception) -> None:
     log.error(
         "the data folder is damaged. The node now moves the damaged files to a separate folder. "
         "Then it fetches the data from the other nodes",
-        extra={"reason": str(reason), "folder": FOLDER},
+        extra={"reason": str(reason), "folder": DAMAGED_FOLDER},
     )
-    for name in disk.list(FOLDER):
-        disk.remove(f"{FOLDER}/{name}")
-    for folder in _ASIDE:
+    for name in disk.list(DAMAGED_FOLDER):
+        disk.remove(f"{DAMAGED_FOLDER}/{name}")
+    for folder in _QUARANTINED_FOLDERS:
         for name in disk.list(folder):
             if name == RESERVE_FILE:
                 disk.remove(f"{folder}/{name}")
                 continue
-            disk.rename(f"{folder}/{name}", f"{FOLDER}/{folder}-{name}")
+            disk.rename(f"{folder}/{name}", f"{DAMAGED_FOLDER}/{folder}-{name}")

@@ -1,4 +1,4 @@
-"""Describes the waiting messages that are in damaged log entries."""
+"""Describes the queued messages that are stored in damaged log entries."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ from leveret.broker.queues.replicated.chunks import StoredChunk
 from leveret.broker.queues.replicated.machine import ShardMachine
 from leveret.broker.queues.replicated.ranges import to_ranges
 from leveret.broker.queues.replicated.state import QueueState, Range
-from leveret.catalog.model import Model
-from leveret.consensus.entries import unseal
+from leveret.catalog.model import CatalogModel
+from leveret.consensus.entries import unframe_entry
 
 PREVIEWS_MAX: Final = 100
 PREVIEW_BYTES: Final = 80
 
 
-class Preview(msgspec.Struct, frozen=True):
-    """What can still be read of a lost message; any of it may be garbled."""
+class LostMessagePreview(msgspec.Struct, frozen=True):
+    """The part of a lost message that can still be read. Any field may be garbled."""
 
     number: int
     routing_key: str
@@ -29,21 +29,21 @@ class Preview(msgspec.Struct, frozen=True):
 
 
 class LostMessages(msgspec.Struct, frozen=True):
-    """Of one queue. ranges: their numbers, counted from the queue's first message ever."""
+    """The lost messages of one queue. `ranges` holds their sequence numbers."""
 
     vhost: str
     queue: str
     uid: int
     count: int
     ranges: list[Range]
-    previews: list[Preview]
+    previews: list[LostMessagePreview]
 
 
 class Losses(msgspec.Struct, frozen=True):
-    """The data that an operator gives up with `leveret ctl repair`.
+    """The data that `leveret ctl repair` would discard.
 
-    notes: losses that can't be counted, in sentences.
-    entries: the groups and indexes of the entries that hold `messages`.
+    notes: descriptions of losses that can't be counted.
+    entries: the group and index of each log entry that holds some of `messages`.
     """
 
     messages: list[LostMessages] = []
@@ -51,33 +51,39 @@ class Losses(msgspec.Struct, frozen=True):
     entries: list[tuple[int, int]] = []
 
 
-def lost_messages(
-    machine: ShardMachine, model: Model, entries: Collection[int], read: Callable[[int], bytes]
+def find_lost_messages(
+    machine: ShardMachine,
+    model: CatalogModel,
+    entries: Collection[int],
+    read: Callable[[int], bytes],
 ) -> Iterator[LostMessages]:
-    """Yield the live messages of these entries. read: returns what is left of an entry."""
+    """Yield, per queue, the unacknowledged messages stored in these log entries.
+
+    `read` returns the raw bytes of a damaged entry.
+    """
     for uid, state in machine.queues.items():
         queue = model.queue_by_uid(uid)
         if queue is None or not set(entries).intersection(state.live_entries()):
             continue
-        numbers, previews = _find(state, entries, read)
+        numbers, previews = _messages_in_entries(state, entries, read)
         yield LostMessages(queue.vhost, queue.name, uid, len(numbers), to_ranges(numbers), previews)
 
 
-def _find(
+def _messages_in_entries(
     state: QueueState, entries: Collection[int], read: Callable[[int], bytes]
-) -> tuple[list[int], list[Preview]]:
-    numbers: list[int] = []
-    previews: list[Preview] = []
-    for number, part in state.parts_from(1):
+) -> tuple[list[int], list[LostMessagePreview]]:
+    sequences: list[int] = []
+    previews: list[LostMessagePreview] = []
+    for number, part in state.messages_and_chunks_from(1):
         if isinstance(part, StoredChunk):
             if part.log_entry in entries:
-                numbers += range(number, number + part.messages)
+                sequences += range(number, number + part.message_count)
         elif part.entry in entries:
-            numbers.append(number)
+            sequences.append(number)
             if len(previews) < PREVIEWS_MAX:
                 with suppress(Exception):  # damaged bytes can raise anything
-                    record = Record(unseal(read(part.entry))[part.offset :][: part.size])
+                    record = Record(unframe_entry(read(part.entry))[part.offset :][: part.size])
                     body = record.body_start(PREVIEW_BYTES).decode(errors="replace")
                     if body.strip("\0"):
-                        previews.append(Preview(number, record.routing_key, body))
-    return numbers, previews
+                        previews.append(LostMessagePreview(number, record.routing_key, body))
+    return sequences, previews

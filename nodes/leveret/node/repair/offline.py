@@ -1,4 +1,4 @@
-"""`leveret ctl repair` for a node that doesn't run."""
+"""`leveret ctl repair` for a node that isn't running."""
 
 from __future__ import annotations
 
@@ -8,18 +8,18 @@ from contextlib import suppress
 from leveret.node.members.membership import read_membership
 from leveret.storage import Disk, JournalConfig, StorageError
 
-from .folder import STUCK_FILE, attempt_alone, opened
+from .folder import RECOVERY_BLOCKED_FILE, attempt_local_recovery, open_for_recovery
 from .losses import Losses
 
 SEGMENT_BYTES = 1 << 20
 
 
 class CannotRepair(Exception):
-    """The text says why, and what to do."""
+    """The folder can't be repaired offline; the message says why and what to do."""
 
 
-async def repair_folder(disk: Disk, is_agreed: Callable[[Losses], bool]) -> Losses:
-    """Find out what is lost, and give it up if that is agreed. Return it in any case.
+async def repair_folder(disk: Disk, confirm: Callable[[Losses], bool]) -> Losses:
+    """Find the lost data, discard it if `confirm` returns True, and describe it.
 
     Raises:
         CannotRepair: nothing was changed.
@@ -28,7 +28,7 @@ async def repair_folder(disk: Disk, is_agreed: Callable[[Losses], bool]) -> Loss
     member = read_membership(disk)
     if member is None:
         raise CannotRepair("this is not the data folder of a node")
-    is_stuck = STUCK_FILE.removeprefix("segments/") in disk.list("segments")
+    is_stuck = RECOVERY_BLOCKED_FILE.removeprefix("segments/") in disk.list("segments")
     if len(member.members) > 1 and not is_stuck:
         raise CannotRepair(
             "this node is stopped, and the other nodes of its cluster may have whole copies of its "
@@ -36,13 +36,13 @@ async def repair_folder(disk: Disk, is_agreed: Callable[[Losses], bool]) -> Loss
         )
     config = JournalConfig(segment_bytes=SEGMENT_BYTES)
     try:
-        async with opened(disk, member, config, groups=1) as folder:
-            await attempt_alone(folder)
+        async with open_for_recovery(disk, member, config, groups=1) as folder:
+            await attempt_local_recovery(folder)
             losses = await folder.salvage.plan()
-            if not (losses.notes or losses.messages) or is_agreed(losses):
+            if not (losses.notes or losses.messages) or confirm(losses):
                 await folder.salvage.commit()
                 with suppress(FileNotFoundError):
-                    disk.remove(STUCK_FILE)
+                    disk.remove(RECOVERY_BLOCKED_FILE)
     except* (StorageError, OSError) as errors:
         raise errors.exceptions[0] from None
     return losses

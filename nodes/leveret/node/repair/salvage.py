@@ -1,7 +1,7 @@
-"""The last resort for data that no node has whole: compute the best state that is left.
+"""Rebuilds the best possible state when no node has an intact copy of some data.
 
 A group's state is replayed from its snapshot, and saved as a new snapshot after the log's end.
-Other replicas then adopt this snapshot. In doubt, a message is kept, and delivered again:
+Other replicas then adopt this snapshot. When in doubt, a message is kept, and delivered again:
 
 * A damaged entry whose structure is intact keeps its place, so that later messages keep their
   numbers. Its own waiting messages are lost.
@@ -28,40 +28,51 @@ from leveret.consensus import NEWEST_FORMAT, BadEntry, Configuration
 from leveret.consensus.entries import (
     NO_OP,
     decode_entry,
-    holds_configuration,
-    is_entry,
+    is_configuration_entry,
+    is_valid_entry,
     split_commands,
-    unseal,
+    unframe_entry,
 )
 from leveret.consensus.repair.recovery import GroupRecovery
-from leveret.consensus.repair.repairer import correct
-from leveret.consensus.state.manifest import Manifest
+from leveret.consensus.repair.repairer import correct_flipped_bit
+from leveret.consensus.state.manifest import SnapshotManifest
 from leveret.consensus.state.sessions import SessionTable
 from leveret.node.members.membership import Membership
-from leveret.storage import DamagedEntry, Journal, Snapshots
+from leveret.storage import DamagedEntry, Journal, SnapshotFiles
 
-from .losses import Losses, lost_messages
+from .losses import Losses, find_lost_messages
 
-_ENQUEUES: Final = {
+_ENQUEUE_COMMANDS: Final = {
     shard.ENQUEUE,
-    shard.ENQUEUE_NUMBERED,
-    shard.ENQUEUE_LIVES,
+    shard.ENQUEUE_DEDUPLICATED,
+    shard.ENQUEUE_ATTRIBUTES,
     shard.ENQUEUE_STREAM,
 }
-_OPTIONAL: Final = {shard.SETTLE, shard.MARK, shard.RETURNED, shard.SPARE}
-"""Without these commands, messages are only delivered again."""
-_BY_NUMBER: Final = {shard.RETURNED, shard.CANCEL, shard.MOVE, shard.MEASURE, shard.ANNOTATE}
+_SKIPPABLE_COMMANDS: Final = {
+    shard.SETTLE,
+    shard.ADVANCE_WATERMARK,
+    shard.COUNT_REQUEUE,
+    shard.EXEMPT,
+}
+"""Skipping these commands only causes redeliveries."""
+_SEQUENCE_BASED_COMMANDS: Final = {
+    shard.COUNT_REQUEUE,
+    shard.CANCEL,
+    shard.MOVE,
+    shard.MEASURE,
+    shard.ANNOTATE,
+}
 _UIDS_SKIPPED: Final = 1 << 20
-"""After a gap in the catalog, so that no new queue gets the messages of a forgotten one."""
+"""How many queue uids to skip after a catalog gap, so that no new queue inherits old messages."""
 _TERMS_PER_NODE: Final = 1024
 
 
-class _Gap(Exception):
-    """An entry can't be used."""
+class _UnreadableEntry(Exception):
+    """A log entry can't be decoded or applied."""
 
 
-class _Replay:
-    """One group's state, computed from whatever can be read."""
+class _GroupReplay:
+    """Rebuilds one group's state from its snapshot and the readable log entries."""
 
     machine: CatalogMachine | shard.ShardMachine
 
@@ -70,46 +81,47 @@ class _Replay:
         self._journal = journal
         self.sessions, self.stamp_ms = SessionTable(), 0
         self.gap_after_ms: int | None = None
-        """The time of the last entry before the first gap."""
-        self.unchecked: set[int] = set()
-        """The damaged entries that were applied."""
+        """The timestamp of the last entry before the first unreadable entry (a gap), or None if
+        there was no gap."""
+        self.applied_damaged_indexes: set[int] = set()
+        """The indexes of the damaged entries that were applied anyway."""
 
     async def run(self) -> None:
         snapshot = self.group.snapshot
         if snapshot is not None:
-            manifest = Manifest.decode(snapshot.state)
-            self.sessions, self.stamp_ms = manifest.sessions, manifest.stamp_ms
-            self.machine.restore(manifest.machine)
+            manifest = SnapshotManifest.decode(snapshot.state)
+            self.sessions, self.stamp_ms = manifest.sessions, manifest.timestamp_ms
+            self.machine.restore(manifest.machine_state)
         last = self.group.snapshot_index
         for index in [index for index in self.log.table.indexes if index > last]:
             if index != last + 1:
-                self.note_gap()
+                self.record_gap()
             last = index
             try:
                 self._apply_entry(index)
-            except (_Gap, BadEntry):
-                self.note_gap()
+            except (_UnreadableEntry, BadEntry):
+                self.record_gap()
             await trio.lowlevel.checkpoint()
 
-    def read(self, index: int) -> bytes:
-        """Return what is left of an entry."""
+    def read_entry(self, index: int) -> bytes:
+        """Return an entry's bytes, even if they are damaged."""
         try:
-            return self.log.command_at(index, is_passing=True)
+            return self.log.command_at(index, skip_cache=True)
         except DamagedEntry:
-            return self._journal.files.read_unchecked(self.log.row(index))
+            return self._journal.files.read_unchecked(self.log.locate(index))
 
     def _apply_entry(self, index: int) -> None:
-        command = self.read(index)
-        is_damaged = index in self.log.damaged
-        if not is_entry(command) or (is_damaged and holds_configuration(command)):
-            raise _Gap
-        if command == NO_OP or holds_configuration(command):
+        command = self.read_entry(index)
+        is_damaged = index in self.log.damaged_entries
+        if not is_valid_entry(command) or (is_damaged and is_configuration_entry(command)):
+            raise _UnreadableEntry
+        if command == NO_OP or is_configuration_entry(command):
             return
         stamp_ms, batches = decode_entry(
-            unseal(command), newest=1 << 8 if is_damaged else NEWEST_FORMAT
+            unframe_entry(command), newest_format=1 << 8 if is_damaged else NEWEST_FORMAT
         )
         if is_damaged:
-            self.unchecked.add(index)
+            self.applied_damaged_indexes.add(index)
         else:
             self.stamp_ms = max(self.stamp_ms, stamp_ms)
         for batch, at in batches:
@@ -117,61 +129,65 @@ class _Replay:
                 self.sessions.skip_to(batch)
             if not self.sessions.admit(batch):
                 if is_damaged:
-                    raise _Gap
+                    raise _UnreadableEntry
                 continue
             for one, offset in split_commands(batch):
                 try:
                     if one:
-                        self.apply(index, bytes(one), at + offset, is_damaged=is_damaged)
+                        self.apply_command(index, bytes(one), at + offset, is_damaged=is_damaged)
                 except Exception as error:
-                    if is_damaged:  # otherwise, the running node has skipped it, too
-                        raise _Gap from error
+                    # If the entry is intact, skip the failing command, as the running node did.
+                    if is_damaged:
+                        raise _UnreadableEntry from error
 
-    def apply(self, index: int, command: bytes, offset: int, *, is_damaged: bool) -> None:
+    def apply_command(self, index: int, command: bytes, offset: int, *, is_damaged: bool) -> None:
         raise NotImplementedError
 
-    def note_gap(self) -> None:
+    def record_gap(self) -> None:
         if self.gap_after_ms is None:
             self.gap_after_ms = self.stamp_ms
 
 
-class _CatalogReplay(_Replay):
+class _CatalogReplay(_GroupReplay):
     def __init__(self, group: GroupRecovery, journal: Journal) -> None:
         super().__init__(group, journal)
         self.machine: CatalogMachine = CatalogMachine()
 
-    def apply(self, index: int, command: bytes, offset: int, *, is_damaged: bool) -> None:
+    def apply_command(self, index: int, command: bytes, offset: int, *, is_damaged: bool) -> None:
         if is_damaged:
-            raise _Gap
+            raise _UnreadableEntry
         if self.gap_after_ms is None:
             self.machine.apply(index, self.stamp_ms, command, offset)
 
 
-class _ShardReplay(_Replay):
+class _ShardReplay(_GroupReplay):
     def __init__(self, group: GroupRecovery, journal: Journal) -> None:
         super().__init__(group, journal)
         self.machine: shard.ShardMachine = shard.ShardMachine()
-        self._certain_below: dict[int, int] = {}
-        """For each queue, the number that the first message after the first gap got."""
+        self._next_sequence_at_gap: dict[int, int] = {}
+        """For each queue, its next sequence number at the first gap. Only lower sequence numbers
+        are known to be correct."""
 
-    def note_gap(self) -> None:
+    def record_gap(self) -> None:
         if self.gap_after_ms is None:
-            self._certain_below = {uid: state.next for uid, state in self.machine.queues.items()}
-        super().note_gap()
+            self._next_sequence_at_gap = {
+                uid: state.next_sequence for uid, state in self.machine.queues.items()
+            }
+        super().record_gap()
 
-    def apply(self, index: int, command: bytes, offset: int, *, is_damaged: bool) -> None:
+    def apply_command(self, index: int, command: bytes, offset: int, *, is_damaged: bool) -> None:
         (length,) = struct.unpack_from("<I", command)
         operation, uid, *fields = msgpack.unpackb(command[4 : 4 + length])
-        if is_damaged and operation in _OPTIONAL:
+        if is_damaged and operation in _SKIPPABLE_COMMANDS:
             return
         if is_damaged and operation != APPEND:
             size = len(command) - 4 - length
-            if operation not in _ENQUEUES or sum(array("I", fields[0])) != size:
-                raise _Gap
-        if self.gap_after_ms is not None and operation in _BY_NUMBER:
+            if operation not in _ENQUEUE_COMMANDS or sum(array("I", fields[0])) != size:
+                raise _UnreadableEntry
+        if self.gap_after_ms is not None and operation in _SEQUENCE_BASED_COMMANDS:
             return
         if self.gap_after_ms is not None and operation == shard.SETTLE:
-            last = self._certain_below.get(uid, 1) - 1
+            last = self._next_sequence_at_gap.get(uid, 1) - 1
             ranges = zip(fields[0][::2], fields[0][1::2], strict=True)
             command = shard.settle(uid, [(low, min(high, last)) for low, high in ranges])
         self.machine.apply(index, self.stamp_ms, command, offset)
@@ -179,27 +195,27 @@ class _ShardReplay(_Replay):
 
 
 class Salvage:
-    """Of a data folder whose node doesn't run. `plan` gives nothing up; `commit` does.
+    """Salvages a stopped node's data. `plan` reports the losses, and `commit` accepts them.
 
-    groups: all of them, after `GroupRecovery.attempt`.
+    groups: all groups, after `GroupRecovery.try_recover` has run.
     """
 
     def __init__(
         self,
         groups: Sequence[GroupRecovery],
         journal: Journal,
-        snapshots: Snapshots,
+        snapshots: SnapshotFiles,
         member: Membership,
     ) -> None:
         self._groups = groups
         self._journal = journal
         self._snapshots = snapshots
         self._member = member
-        self._is_alone = len(member.members) < 2
-        self._rewritten: list[_Replay] = []
+        self._is_standalone = len(member.members) < 2
+        self._replays_to_commit: list[_GroupReplay] = []
 
     async def plan(self) -> Losses:
-        """Return what would be lost."""
+        """Work out and return what salvaging would lose."""
         losses = Losses()
         catalog = _CatalogReplay(self._groups[0], self._journal)
         await catalog.run()
@@ -211,15 +227,17 @@ class Salvage:
             newest_ms = max(newest_ms, replay.stamp_ms)
             await self._plan_shard(replay, catalog, losses)
         if catalog.gap_after_ms is not None:
-            catalog.machine.model.uid_next += _UIDS_SKIPPED
+            catalog.machine.model.next_queue_uid += _UIDS_SKIPPED
             losses.notes.append(
-                f"All changes to users, queues and other definitions {_after(catalog.gap_after_ms)}"
-                " are lost. Afterwards, check the users and their permissions."
+                "All changes to users, queues and other definitions "
+                f"{_format_after(catalog.gap_after_ms)} are lost. Afterwards, check the users and "
+                "their permissions."
             )
-        if any(group.needs_quorum for group in self._groups):
+        if any(group.needs_catch_up for group in self._groups):
             losses.notes.append(
                 "The end of the journal is damaged or missing. It may have held the newest messages"
-                f" or definitions. The last change that can be read is from {_time(newest_ms)}."
+                " or definitions. The last change that can be read is from "
+                f"{_format_time(newest_ms)}."
             )
         return losses
 
@@ -227,71 +245,73 @@ class Salvage:
         self, replay: _ShardReplay, catalog: _CatalogReplay, losses: Losses
     ) -> None:
         machine, model = replay.machine, catalog.machine.model
-        lost = await self._unreadable(replay)
-        losses.entries.extend((replay.log.number, index) for index in sorted(lost))
-        for one in list(lost_messages(machine, model, lost, replay.read)):
+        lost = await self._find_lost_entries(replay)
+        losses.entries.extend((replay.log.group_id, index) for index in sorted(lost))
+        for one in list(find_lost_messages(machine, model, lost, replay.read_entry)):
             losses.messages.append(one)
             machine.queues[one.uid].settle(one.ranges)
-        orphans = [uid for uid in machine.queues if uid >= model.uid_next]
-        if count := sum(machine.queues[uid].live for uid in orphans):
+        orphans = [uid for uid in machine.queues if uid >= model.next_queue_uid]
+        if count := sum(machine.queues[uid].live_count for uid in orphans):
             losses.notes.append(f"{count} messages are lost, because their queues are unknown.")
         if replay.gap_after_ms is not None:
             for state in machine.queues.values():
-                state.mark = max(state.mark, state.next)
-            queues = model.queues_in_shard(replay.log.number)
+                state.delivery_watermark = max(state.delivery_watermark, state.next_sequence)
+            queues = model.queues_in_shard(replay.log.group_id)
             names = ", ".join(sorted(f"{one.name!r} in {one.vhost!r}" for one in queues))
             if names:
                 losses.notes.append(
-                    f"Some records written {_after(replay.gap_after_ms)} can't be read at all."
-                    " Any messages in them are lost, and later messages may be delivered again."
+                    f"Some records written {_format_after(replay.gap_after_ms)} can't be read at "
+                    "all. Any messages in them are lost, and later messages may be delivered again."
                     f" This concerns these queues: {names}."
                 )
         self._plan_group(replay, is_changed=bool(lost))
 
-    def _plan_group(self, replay: _Replay, *, is_changed: bool) -> None:
+    def _plan_group(self, replay: _GroupReplay, *, is_changed: bool) -> None:
         group = replay.group
-        has_lost_members = self._is_alone and group.needs_quorum and not group.members.voters
+        has_lost_members = self._is_standalone and group.needs_catch_up and not group.members.voters
         if is_changed or has_lost_members or not group.is_consistent:
-            self._rewritten.append(replay)
+            self._replays_to_commit.append(replay)
 
-    async def _unreadable(self, replay: _ShardReplay) -> set[int]:
-        """Return the live entries that are damaged, and that no other node may have."""
+    async def _find_lost_entries(self, replay: _ShardReplay) -> set[int]:
+        """Return the indexes of damaged entries that are still needed and can't be repaired."""
         live, group_log = set(replay.machine.live_entries()), replay.log
-        if not self._is_alone:
-            return live & replay.unchecked
-        for index in sorted(live.intersection(group_log.damaged)):
-            await correct(self._journal, group_log, index)
-        return live.intersection(group_log.damaged) | live.difference(group_log.table.indexes)
+        if not self._is_standalone:
+            return live & replay.applied_damaged_indexes
+        for index in sorted(live.intersection(group_log.damaged_entries)):
+            await correct_flipped_bit(self._journal, group_log, index)
+        return live.intersection(group_log.damaged_entries) | live.difference(
+            group_log.table.indexes
+        )
 
     async def commit(self) -> None:
-        """Give up what `plan` has returned."""
+        """Write the salvaged state, discarding the data that `plan` reported."""
         me = self._member
-        for replay in self._rewritten:
+        for replay in self._replays_to_commit:
             group_log = replay.log
             members = replay.group.members
-            if self._is_alone or not members.voters:
+            if self._is_standalone or not members.voters:
                 members = Configuration({me.node: me.incarnation})
-            # A term that no other node would choose, should it be salvaged as well.
+            # Choose a term that no other node would choose if it were salvaged too.
             term = (group_log.term // _TERMS_PER_NODE + 1) * _TERMS_PER_NODE + me.node
             group_log.save_vote(term, me.node)
             for _ in range(2):
                 group_log.append(NO_OP, group_log.last_index + 1, term)
-            await self._journal.wait_durable(self._journal.appended)
+            await self._journal.wait_durable(self._journal.appended_count)
             live, state = array("Q", replay.machine.live_entries()), replay.machine.snapshot()
-            manifest = Manifest(replay.stamp_ms, members, replay.sessions, live, state)
+            manifest = SnapshotManifest(replay.stamp_ms, members, replay.sessions, live, state)
             index = group_log.last_index
-            await self._snapshots.save(group_log.number, index, term, term, manifest.encode())
-            group_log.realign(index, term, term)
-            self._snapshots.remove(group_log.number, after=index)
+            await self._snapshots.save(group_log.group_id, index, term, term, manifest.encode())
+            group_log.align_with_snapshot(index, term, term)
+            self._snapshots.remove(group_log.group_id, after=index)
         for group in self._groups:
-            if group.needs_quorum:
-                group.give_up_quorum()
+            if group.needs_catch_up:
+                group.skip_catch_up()
         await self._journal.mark_complete()
 
 
-def _time(stamp_ms: int) -> str:
+def _format_time(stamp_ms: int) -> str:
     return f"{datetime.fromtimestamp(stamp_ms / 1000, UTC):%Y-%m-%d %H:%M:%S} UTC"
 
 
-def _after(stamp_ms: int) -> str:
-    return f"after {_time(stamp_ms)}" if stamp_ms else "since the cluster was created"
+def _format_after(stamp_ms: int) -> str:
+    return f"after {_format_time(stamp_ms)}" if stamp_ms else "since the cluster was created"

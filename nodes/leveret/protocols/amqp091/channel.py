@@ -10,20 +10,21 @@ from leveret.amqp import errors, spec
 from leveret.amqp.delivery import encode_get_ok
 from leveret.amqp.events import Ack, Publish
 from leveret.amqp.method import Method
-from leveret.broker.channels.channel import Channel, Reply
-from leveret.broker.channels.confirms import Confirms
-from leveret.broker.channels.operations import asking, bindings, consumers, exchanges, queues
-from leveret.broker.channels.operations.naming import no_queue
-from leveret.broker.channels.seams import Connection
-from leveret.broker.replies import REPLY_QUEUE
+from leveret.broker.channels.channel import Channel, ReplyWriter
+from leveret.broker.channels.confirms import ConfirmTracker
+from leveret.broker.channels.interfaces import Connection
+from leveret.broker.channels.operations import bindings, consumers, exchanges, queues, requests
+from leveret.broker.channels.operations.names import no_queue_error
+from leveret.broker.direct_reply_to import REPLY_QUEUE
 
-from . import confirmed_acks, direct_reply
+from . import confirmed_acks, direct_reply_to
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
 DECLARE_ATTEMPTS_MAX: Final = 3
-"""How often queue.declare creates a queue that others keep deleting, before it fails with 404."""
+"""The maximum number of times that queue.declare creates a queue that is deleted again at once.
+After that, it fails with 404."""
 
 _METHOD_OF_EVENT: Final[dict[type, type[Method]]] = {Publish: spec.BasicPublish, Ack: spec.BasicAck}
 _header_of, _body_of = attrgetter("header"), attrgetter("body")
@@ -35,11 +36,11 @@ class _MethodWriter(Connection, Protocol):
 
 
 class Amqp091Channel(Channel):
-    """A channel that takes its requests as AMQP 0-9-1 methods."""
+    """A channel that handles requests in the form of AMQP 0-9-1 methods."""
 
     connection: _MethodWriter
     _request_type: type
-    """The class of the request that started last. Any error is about this request."""
+    """The class of the most recently started request. Errors name this request as their cause."""
 
     def receive(self, request: Publish | Ack | Method) -> None:
         """Handle a request, or add it to the backlog if an operation is running.
@@ -47,9 +48,9 @@ class Amqp091Channel(Channel):
         Raises:
             AmqpError: the request is refused at once. The caller passes the error to `fail`.
         """
-        if self._is_busy:
+        if self._is_operation_running:
             body = request.body if type(request) is Publish else None
-            self._defer(partial(self.receive, request), body)
+            self._add_to_backlog(partial(self.receive, request), body)
             return
         self._request_type = type(request)
         if type(request) is Publish:
@@ -57,18 +58,23 @@ class Amqp091Channel(Channel):
                 raise errors.not_implemented("immediate=true")
             self.publish(request.route, request.header, request.body, mandatory=request.mandatory)
         elif type(request) is Ack:
-            self.settling.take(request.delivery_tag, "ack", multiple=request.multiple)
+            self.ack_handler.settle(request.delivery_tag, "ack", multiple=request.multiple)
         elif isinstance(request, Method):
-            self.publishing.send_run()
-            self._handle(request)
+            self.publish_handler.flush_batch()
+            self._handle_method(request)
 
-    def takes_alike(self, events: list[Publish]) -> bool:
-        """Take publishes with the same route and flags as the last one; False if none is taken."""
+    def try_extend_batch(self, events: list[Publish]) -> bool:
+        """Add publishes that share a route and flags to the open batch.
+
+        Return True if all of them were added, and False if none was.
+        """
         first = events[0]
-        if self._is_busy or first.immediate:
+        if self._is_operation_running or first.immediate:
             return False
         headers, bodies = list(map(_header_of, events)), list(map(_body_of, events))
-        return self.publishing.extend_run(first.route, headers, bodies, mandatory=first.mandatory)
+        return self.publish_handler.extend_batch(
+            first.route, headers, bodies, mandatory=first.mandatory
+        )
 
     def _report_error(self, error: errors.AmqpError) -> None:
         cause = _METHOD_OF_EVENT.get(self._request_type, self._request_type)
@@ -76,12 +82,13 @@ class Amqp091Channel(Channel):
 
     # Methods that take effect at once
 
-    def _handle(self, method: Method) -> None:
+    def _handle_method(self, method: Method) -> None:
         match method:
-            case spec.BasicPublish():  # of a large message, whose body is to come
-                self.connection.rights.publish_actor(method.exchange, method.routing_key)
+            # The parser reports a large message before its body has arrived.
+            case spec.BasicPublish():
+                self.connection.permissions.authorize_publish(method.exchange, method.routing_key)
             case spec.BasicNack() | spec.BasicReject():
-                self.settling.take(
+                self.ack_handler.settle(
                     method.delivery_tag,
                     "requeue" if method.requeue else "reject",
                     multiple=isinstance(method, spec.BasicNack) and method.multiple,
@@ -91,19 +98,21 @@ class Amqp091Channel(Channel):
                     raise errors.not_implemented(f"prefetch_size!=0 ({method.prefetch_size})")
                 if not method.is_global:
                     self.prefetch = method.prefetch_count
-                self.settling.limit(method.prefetch_count if method.is_global else 0)
+                self.ack_handler.set_global_prefetch(
+                    method.prefetch_count if method.is_global else 0
+                )
                 self._reply(spec.BasicQosOk())
             case spec.ConfirmSelect():
                 if self.transaction.is_selected:
                     raise errors.precondition_failed("cannot switch from tx to confirm mode")
-                if self.publishing.confirms is None:
-                    self.publishing.confirms = Confirms()
+                if self.publish_handler.confirms is None:
+                    self.publish_handler.confirms = ConfirmTracker()
                 if not method.nowait:
                     self._reply(spec.ConfirmSelectOk())
             case spec.BasicRecover() | spec.BasicRecoverAsync():
                 if not method.requeue:
                     raise errors.not_implemented("requeue=false")
-                self.settling.recover()
+                self.ack_handler.recover()
                 if isinstance(method, spec.BasicRecover):
                     self._reply(spec.BasicRecoverOk())
             case spec.ChannelFlow():
@@ -113,33 +122,33 @@ class Amqp091Channel(Channel):
             case spec.AccessRequest():
                 self._reply(spec.AccessRequestOk(ticket=1))
             case spec.TxSelect():
-                if self.publishing.confirms is not None:
+                if self.publish_handler.confirms is not None:
                     raise errors.precondition_failed("cannot switch from confirm to tx mode")
                 self.transaction.is_selected = True
                 self._reply(spec.TxSelectOk())
             case spec.TxRollback():
-                self.transaction.check()
-                self.settling.roll_back()
-                self._forget_transaction()
+                self.transaction.check_selected()
+                self.ack_handler.roll_back()
+                self._discard_transaction()
                 self._reply(spec.TxRollbackOk())
             case _ if type(method) in self._operations:
                 if isinstance(method, spec.QueueDeclare):
                     self.services.counters.queues_declared += 1
-                self.settling.settle_now()
-                self._operate(self._execute(method))
+                self.ack_handler.flush_acks()
+                self._start_operation(self._execute_operation(method))
             case _:
                 raise errors.not_implemented(method.NAME)
 
     def _reply(self, reply: Method) -> None:
         """Write a reply, after the confirms of all earlier messages."""
 
-        async def later() -> Reply:
+        async def deferred_reply() -> ReplyWriter:
             return partial(self._write, reply)
 
-        if self.publishing.owes:
-            self._operate(later())
+        if self.publish_handler.has_pending_responses:
+            self._start_operation(deferred_reply())
         else:
-            self.publishing.answer()
+            self.publish_handler.flush_responses()
             self._write(reply)
 
     def _write(self, method: Method) -> None:
@@ -147,7 +156,7 @@ class Amqp091Channel(Channel):
 
     # Methods that have to wait
 
-    async def _execute(self, method: Method) -> Reply | None:
+    async def _execute_operation(self, method: Method) -> ReplyWriter | None:
         reply = await self._operations[type(method)](self, method)
         if reply is None or getattr(method, "nowait", False):
             return None
@@ -188,7 +197,7 @@ class Amqp091Channel(Channel):
         if method.queue == confirmed_acks.ACK_QUEUE:
             return await confirmed_acks.confirm_acks(self, method)
         if method.queue.startswith(REPLY_QUEUE):
-            return await direct_reply.declare(self, method)
+            return await direct_reply_to.declare(self, method)
         for _ in range(DECLARE_ATTEMPTS_MAX):
             if method.passive:
                 queue = await queues.declare_queue_passively(self, method.queue, method.arguments)
@@ -203,9 +212,10 @@ class Amqp091Channel(Channel):
                     arguments=method.arguments,
                 )
             if is_new or method.nowait:
-                # Counting would start actors here and on the leader, which idle queues don't need.
+                # Counting the messages would start the queue's actors on this node and on the
+                # leader. An idle queue doesn't need them.
                 return spec.QueueDeclareOk(queue=queue.name, message_count=0, consumer_count=0)
-            counts = await asking.fill(self, queue)
+            counts = await requests.fetch_queue_counts(self, queue)
             if counts is not None:
                 return spec.QueueDeclareOk(
                     queue=queue.name, message_count=counts.ready, consumer_count=counts.consumers
@@ -213,10 +223,10 @@ class Amqp091Channel(Channel):
             if method.passive or self.is_closed:
                 break
             # The queue was deleted meanwhile, usually because its node was lost. Create it again.
-        raise no_queue(self, queue.name)
+        raise no_queue_error(self, queue.name)
 
     async def _delete_queue(self, method: spec.QueueDelete) -> Method:
-        count = await queues.delete_queue_named(
+        count = await queues.handle_queue_delete(
             self, method.queue, if_unused=method.if_unused, if_empty=method.if_empty
         )
         return spec.QueueDeleteOk(message_count=count)
@@ -224,11 +234,11 @@ class Amqp091Channel(Channel):
     async def _purge_queue(self, method: spec.QueuePurge) -> Method:
         return spec.QueuePurgeOk(message_count=await queues.purge_queue(self, method.queue))
 
-    async def _consume(self, method: spec.BasicConsume) -> Reply | None:
-        if (method.queue or self.last_queue) == REPLY_QUEUE:
-            reply = await direct_reply.consume(self, method)
+    async def _consume(self, method: spec.BasicConsume) -> ReplyWriter | None:
+        if (method.queue or self.last_declared_queue) == REPLY_QUEUE:
+            reply = await direct_reply_to.consume(self, method)
             if reply is not None and not method.nowait:
-                self.publishing.answer()
+                self.publish_handler.flush_responses()
                 self._write(reply)
             return None
         tag = await consumers.consume(
@@ -240,60 +250,62 @@ class Amqp091Channel(Channel):
             arguments=method.arguments,
         )
         if method.nowait:
-            self.consuming.ready(tag)
+            self.delivery_handler.start_deliveries(tag)
         return partial(self._write_consume_ok, tag)
 
     def _write_consume_ok(self, tag: str) -> None:
         self._write(spec.BasicConsumeOk(consumer_tag=tag))
-        self.consuming.ready(tag)
+        self.delivery_handler.start_deliveries(tag)
 
-    async def _cancel(self, method: spec.BasicCancel) -> Reply:
-        tag, replies = method.consumer_tag, self.consuming.replies
-        if replies is not None and replies.tag == tag:
-            self.consuming.forget_replies()
+    async def _cancel(self, method: spec.BasicCancel) -> ReplyWriter:
+        tag, reply_consumer = method.consumer_tag, self.delivery_handler.reply_consumer
+        if reply_consumer is not None and reply_consumer.tag == tag:
+            self.delivery_handler.remove_reply_consumer()
         elif method.nowait:
-            await consumers.cancel(self, tag)
+            await consumers.cancel_consumer(self, tag)
         else:
             await consumers.stop_deliveries(self, tag)
         return partial(self._write_cancel_ok, tag)
 
     def _write_cancel_ok(self, tag: str) -> None:
-        self.consuming.forget(tag)
-        if tag in self._untold_cancels:
-            self._untold_cancels.remove(tag)
+        self.delivery_handler.remove_consumer(tag)
+        if tag in self._deferred_cancels:
+            self._deferred_cancels.remove(tag)
         self._write(spec.BasicCancelOk(consumer_tag=tag))
 
     async def _get(self, method: spec.BasicGet) -> Method | None:
-        found = await consumers.get(self, method.queue, no_ack=method.no_ack)
-        if found is None:
+        result = await consumers.get_message(self, method.queue, no_ack=method.no_ack)
+        if result is None:
             return spec.BasicGetEmpty()
-        tag, got = found
-        self.publishing.answer()
+        tag, delivery = result
+        self.publish_handler.flush_responses()
         self.connection.out.append(
             encode_get_ok(
                 self.number,
                 tag,
-                got.record,
-                redelivered=got.redelivered,
-                message_count=got.ready,
+                delivery.record,
+                redelivered=delivery.redelivered,
+                message_count=delivery.ready,
                 frame_max=self.connection.frame_max,
             )
         )
         return None
 
     async def _commit(self, _: spec.TxCommit) -> Method:
-        """Publish and then settle what the transaction holds.
+        """Publish the transaction's messages, and then apply its acks and rejections.
 
         Nothing is settled before all publishes are stored. So a client that forwards messages in
         transactions loses none: if a publish is refused, the original is delivered again.
         """
-        self.publishing.commit()
-        await self.publishing.all_taken()
+        self.publish_handler.commit()
+        await self.publish_handler.wait_stored()
         if not self.is_closed:
-            self.settling.commit()
+            self.ack_handler.commit()
         return spec.TxCommitOk()
 
-    _operations: ClassVar[dict[type[Method], Callable[..., Awaitable[Method | Reply | None]]]] = {
+    _operations: ClassVar[
+        dict[type[Method], Callable[..., Awaitable[Method | ReplyWriter | None]]]
+    ] = {
         spec.ExchangeDeclare: _declare_exchange,
         spec.ExchangeDelete: _delete_exchange,
         spec.ExchangeBind: _bind_exchange,

@@ -14,7 +14,7 @@ import trio
 
 from leveret.actors import tell
 from leveret.amqp import errors, spec
-from leveret.broker.channels.unacked import NOWHERE
+from leveret.broker.channels.unacked import REVOKED_UID
 from leveret.broker.queues.messages import ConfirmedSettle
 
 if TYPE_CHECKING:
@@ -24,60 +24,61 @@ if TYPE_CHECKING:
     from leveret.broker.channels.state import ChannelState
 
 ACK_QUEUE: Final = "amq.leveret.ack"
-TAGS: Final = "x-delivery-tags"
+TAGS_ARGUMENT: Final = "x-delivery-tags"
 TAGS_MAX: Final = 255
-"""The length of a queue's name."""
+"""The maximum number of delivery tags per request. The reply has one digit per tag, and must fit
+into a queue name."""
 
 
 async def confirm_acks(channel: ChannelState, method: spec.QueueDeclare) -> Method | None:
-    """Acknowledge deliveries, and answer when their queues have stored that."""
-    tags, directory = _tags_of(method), channel.services.directory
+    """Acknowledge deliveries, and reply once their queues have stored the acks."""
+    tags, directory = _parse_delivery_tags(method), channel.services.directory
     if channel.transaction.is_selected:
         raise errors.precondition_failed(f"'{ACK_QUEUE}' cannot be used in a transaction")
-    if not directory.takes_confirmed_acks:
+    if not directory.accepts_confirmed_acks:
         await trio.sleep_forever()  # the connection is about to close, which returns the messages
     if channel.is_closed:
         return None
-    taken = channel.settling.take_confirmed(tags)
-    removed: dict[int, Collection[int]] = {NOWHERE: ()}
+    acked = channel.ack_handler.ack_with_confirmation(tags)
+    removed: dict[int, Collection[int]] = {REVOKED_UID: ()}
     by_queue: dict[int, list[int]] = {}
-    for unacked in taken:
-        if unacked.consumer.stream is None and unacked.uid != NOWHERE:
+    for unacked in acked:
+        if unacked.consumer.stream is None and unacked.uid != REVOKED_UID:
             by_queue.setdefault(unacked.uid, []).append(unacked.sequence)
-    answered = trio.Event()
+    all_settled = trio.Event()
 
-    def done(uid: int, sequences: Collection[int]) -> None:
+    def on_settled(uid: int, sequences: Collection[int]) -> None:
         removed[uid] = sequences
         if len(removed) > len(by_queue):
-            answered.set()
+            all_settled.set()
 
     for uid, sequences in by_queue.items():
         ref = directory.queue(uid)
-        if ref is None or not tell(ref, ConfirmedSettle(sequences, partial(done, uid))):
-            done(uid, sequences)  # the queue is deleted
-    channel.settling.settle_now()
-    directory.confirmed_acks += 1
+        if ref is None or not tell(ref, ConfirmedSettle(sequences, partial(on_settled, uid))):
+            on_settled(uid, sequences)  # the queue is deleted
+    channel.ack_handler.flush_acks()
+    directory.pending_confirmed_acks += 1
     try:
         if by_queue:
-            await answered.wait()
+            await all_settled.wait()
     finally:
-        directory.confirmed_acks -= 1
-    left = {(uid, sequence) for uid, sequences in removed.items() for sequence in sequences}
+        directory.pending_confirmed_acks -= 1
+    removed_keys = {(uid, sequence) for uid, sequences in removed.items() for sequence in sequences}
     digits = ""
-    for unacked in taken:
+    for unacked in acked:
         key = unacked.uid, unacked.sequence
-        digits += "1" if unacked.consumer.stream is not None or key in left else "0"
-        left.discard(key)  # one channel may have got a message twice
+        digits += "1" if unacked.consumer.stream is not None or key in removed_keys else "0"
+        removed_keys.discard(key)  # The same message may have been delivered to this channel twice.
     return spec.QueueDeclareOk(queue=digits, message_count=0, consumer_count=0)
 
 
-def _tags_of(method: spec.QueueDeclare) -> list[int]:
-    listed = method.arguments.get(TAGS)
+def _parse_delivery_tags(method: spec.QueueDeclare) -> list[int]:
+    listed = method.arguments.get(TAGS_ARGUMENT)
     if isinstance(listed, list):
         tags = [int(tag) for tag in listed if isinstance(tag, int)]
         if len(set(tags)) == len(listed) <= TAGS_MAX:
             return tags
     raise errors.precondition_failed(
-        f"invalid arg '{TAGS}' for queue '{ACK_QUEUE}': expected an array of up to {TAGS_MAX} "
-        "different delivery tags"
+        f"invalid arg '{TAGS_ARGUMENT}' for queue '{ACK_QUEUE}': expected an array of up to "
+        f"{TAGS_MAX} different delivery tags"
     )

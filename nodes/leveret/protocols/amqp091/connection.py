@@ -18,10 +18,10 @@ from leveret.amqp.frames import HEARTBEAT
 from leveret.amqp.method import Method
 from leveret.amqp.states import ConnectionState
 from leveret.broker.channels.confirms import Confirm
-from leveret.broker.connections.connection import CLOSE_WITHIN_S, ConnectionActor
-from leveret.broker.connections.dialect import Dialect
-from leveret.broker.connections.messages import Call
-from leveret.broker.publishing.numbering import parse_numbering
+from leveret.broker.connections.connection import CLOSE_TIMEOUT_S, ConnectionActor
+from leveret.broker.connections.messages import CallInActor
+from leveret.broker.connections.protocol_handler import ProtocolHandler
+from leveret.broker.publishing.publisher_sequence import parse_publisher_sequence
 
 from .channel import Amqp091Channel, with_cause
 from .handshake import Handshake
@@ -44,10 +44,10 @@ class Amqp091Connection(ConnectionActor[Amqp091Channel]):
             case Publish() | Ack():
                 request = event
             case MethodReceived(channel=0):
-                self._connection_method(event.method)
+                self._handle_connection_method(event.method)
                 return
             case MethodReceived(method=spec.ChannelOpen() as method):
-                self._open(event.channel, method)
+                self._on_channel_open(event.channel, method)
                 return
             case MethodReceived(method=spec.ChannelClose()):
                 self._close_channel(event.channel)
@@ -63,8 +63,8 @@ class Amqp091Connection(ConnectionActor[Amqp091Channel]):
             case _:
                 return
         channel = self._channels.get(event.channel)
-        if channel is not None and not self._is_over:
-            self._touched[event.channel] = channel
+        if channel is not None and not self._is_closed:
+            self._channels_to_flush[event.channel] = channel
             try:
                 channel.receive(request)
             except errors.AmqpError as error:
@@ -77,41 +77,43 @@ class Amqp091Connection(ConnectionActor[Amqp091Channel]):
                 for event in of_kind:
                     self.on_event(event)
                 continue
-            for _, alike in groupby(cast("Iterable[Publish]", of_kind), _destination_of):
-                first, *others = alike
+            for _, same_destination in groupby(cast("Iterable[Publish]", of_kind), _destination_of):
+                first, *others = same_destination
                 self.on_event(first)
                 channel = self._channels.get(first.channel) if others else None
-                if channel is None or not channel.takes_alike(others):
+                if channel is None or not channel.try_extend_batch(others):
                     for event in others:
                         self.on_event(event)
 
-    def _connection_method(self, method: Method) -> None:
+    def _handle_connection_method(self, method: Method) -> None:
         match method:
             case spec.ConnectionClose():
                 for channel in self._channels.values():
                     channel.flush()
-                self.beside(self._close_when_idle())
+                self.start_background(self._close_when_idle())
             case spec.ConnectionCloseOk():
-                self._end()
+                self._terminate()
             case spec.ConnectionUpdateSecret():
                 self.write(0, spec.ConnectionUpdateSecretOk())
 
-    def _open(self, number: int, method: spec.ChannelOpen) -> None:
+    def _on_channel_open(self, channel_number: int, method: spec.ChannelOpen) -> None:
         try:
-            self._open_channel(Amqp091Channel, number, parse_numbering(method.out_of_band))
+            self._open_channel(
+                Amqp091Channel, channel_number, parse_publisher_sequence(method.out_of_band)
+            )
         except errors.AmqpError as error:
             self._fail(with_cause(error, spec.ChannelOpen))
         else:
-            self.write(number, spec.ChannelOpenOk())
+            self.write(channel_number, spec.ChannelOpenOk())
 
     # Output
 
     def write(self, channel: int, method: Method) -> None:
         """Add a method to the output."""
-        self._heard_by.add(channel)
+        self._output_channels.add(channel)
         self.out.append(self._protocol.send_method(channel, method))
 
-    def encoder_of(self, channel: int, tag: str) -> DeliverEncoder:
+    def make_delivery_encoder(self, channel: int, tag: str) -> DeliverEncoder:
         """Return the encoder of a consumer's basic.deliver frames."""
         return DeliverEncoder(channel, tag)
 
@@ -122,17 +124,17 @@ class Amqp091Connection(ConnectionActor[Amqp091Channel]):
         if confirm.refused:
             self.write(channel, spec.BasicNack(delivery_tag=confirm.tag, multiple=confirm.multiple))
         else:
-            self._heard_by.add(channel)
+            self._output_channels.add(channel)
             self.out.append(encode_ack(channel, confirm.tag, confirm.multiple))
 
     def on_return(self, channel: int, record: bytes) -> None:
         """Write basic.return."""
-        self._heard_by.add(channel)
+        self._output_channels.add(channel)
         self.out.append(encode_return(channel, 312, "NO_ROUTE", record, frame_max=self.frame_max))
 
     def on_cancel(self, channel: int, tag: str) -> None:
         """Write basic.cancel, if the client supports it."""
-        if self.session.can_cancel:
+        if self.session.supports_cancel_notify:
             self.write(channel, spec.BasicCancel(consumer_tag=tag, nowait=True))
 
     def on_blocked(self, reason: str | None) -> None:
@@ -147,14 +149,14 @@ class Amqp091Connection(ConnectionActor[Amqp091Channel]):
     @property
     def _is_running(self) -> bool:
         # The parser sees a client's connection.close before this actor does.
-        return self._protocol.state is ConnectionState.RUNNING and not self._is_over
+        return self._protocol.state is ConnectionState.RUNNING and not self._is_closed
 
     def on_channel_error(self, channel: int, error: errors.AmqpError) -> None:
         """Close the channel or the connection, depending on the error's reply code."""
         if error.scope == "connection":
             self._fail(error)
             return
-        self._channels[channel].publishing.write_confirms()
+        self._channels[channel].publish_handler.write_confirms()
         close = spec.ChannelClose(
             reply_code=error.reply_code,
             reply_text=error.reply_text,
@@ -170,46 +172,46 @@ class Amqp091Connection(ConnectionActor[Amqp091Channel]):
     def _write_failure(self, channel: int, error: Exception, close_frame: bytes) -> None:
         """Close a channel because of `error`. Channel 0 stands for the connection."""
         self._log_failure(error, channel)
-        self._heard_by.add(channel)
+        self._output_channels.add(channel)
         self.out.append(close_frame)
         if channel:
             self._drop_channel(channel)
         else:
             self._close_after_reply()
 
-    def _close_channel(self, number: int) -> None:
-        channel = self._channels.get(number)
-        if channel is None:  # our own channel.close crossed the client's
-            self.write(number, spec.ChannelCloseOk())
+    def _close_channel(self, channel_number: int) -> None:
+        channel = self._channels.get(channel_number)
+        if channel is None:  # The broker and the client sent channel.close at the same time.
+            self.write(channel_number, spec.ChannelCloseOk())
         else:
             channel.flush()
-            self.beside(self._close_channel_when_idle(channel))
+            self.start_background(self._close_channel_when_idle(channel))
 
     async def _close_channel_when_idle(self, channel: Amqp091Channel) -> None:
-        with trio.move_on_after(CLOSE_WITHIN_S):
-            await channel.idle()
-        tell(self.ref, Call(partial(self._confirm_channel_close, channel)))
+        with trio.move_on_after(CLOSE_TIMEOUT_S):
+            await channel.wait_idle()
+        tell(self.ref, CallInActor(partial(self._send_channel_close_ok, channel)))
 
-    def _confirm_channel_close(self, channel: Amqp091Channel) -> None:
+    def _send_channel_close_ok(self, channel: Amqp091Channel) -> None:
         if self._channels.get(channel.number) is channel:
-            channel.publishing.write_confirms()
+            channel.publish_handler.write_confirms()
             self._drop_channel(channel.number)
             self.write(channel.number, spec.ChannelCloseOk())
 
     async def _close_when_idle(self) -> None:
         await self._finish_requests()
-        tell(self.ref, Call(self._confirm_close))
+        tell(self.ref, CallInActor(self._send_close_ok))
 
-    def _confirm_close(self) -> None:
+    def _send_close_ok(self) -> None:
         for channel in self._channels.values():
-            channel.publishing.write_confirms()
-        self._release()
+            channel.publish_handler.write_confirms()
+        self._release_resources()
         self.write(0, spec.ConnectionCloseOk())
         # If both sides have sent connection.close, the client's close-ok is still to come.
         self._hangs_up_after_send = self._protocol.state is ConnectionState.CLOSED
 
 
-AMQP: Final = Dialect(
+AMQP: Final = ProtocolHandler(
     "{0,9,1}",
     lambda size_max: ServerConnection(message_size_max=size_max),
     Handshake,

@@ -1,7 +1,8 @@
-"""The beginning of a client connection: greeting, login, limits, virtual host.
+"""The AMQP 0-9-1 handshake: start, login, tuning and opening a virtual host.
 
-A conversation in fixed order, so a coroutine under one deadline rather than an actor.  A peer
-that does not get through it gets at most one close; who is not logged in learns nothing else.
+The handshake is a fixed sequence of steps, so it is a coroutine with one deadline rather than an
+actor. A client whose handshake fails gets at most one connection.close, and no other details before
+it has logged in.
 
 Spec: AMQP 0-9-1, 2.2.4 and 1.4.2.
 """
@@ -19,18 +20,18 @@ from leveret.amqp.fields import Value
 from leveret.amqp.states import ConnectionState
 from leveret.broker.access import LoginRefused, VirtualHostRefused
 from leveret.broker.clients.session import Session
-from leveret.broker.connections.beginning import (
-    CHUNK_BYTES,
-    Beginning,
+from leveret.broker.connections.login import (
+    LOGIN_READ_BYTES,
     HandshakeFailed,
-    claimed_name,
-    credentials,
+    LoginBase,
+    claimed_user_name,
+    parse_credentials,
 )
-from leveret.broker.connections.sockets import GONE
+from leveret.broker.connections.sockets import DISCONNECT_ERRORS
 from leveret.catalog.model import User
 
-CLOSE_OK_WITHIN_S: Final = 3.0
-"""How long a refused client may take to answer the close; so long RabbitMQ keeps its socket."""
+CLOSE_OK_TIMEOUT_S: Final = 3.0
+"""The timeout for connection.close-ok from a refused client. RabbitMQ uses the same value."""
 
 CAPABILITIES: Final[dict[str, Value]] = {
     "publisher_confirms": True,
@@ -42,7 +43,7 @@ CAPABILITIES: Final[dict[str, Value]] = {
     "authentication_failure_close": True,
     "per_consumer_qos": True,
     "direct_reply_to": True,
-    # Ours: see docs/reference/amqp.md.
+    # Leveret's extensions: see docs/reference/amqp.md.
     "publisher_deduplication": True,
     "confirmed_acks": True,
 }
@@ -50,41 +51,45 @@ CAPABILITIES: Final[dict[str, Value]] = {
 M = TypeVar("M", bound="Method")
 
 
-class Handshake(Beginning[ServerConnection]):
-    """One connection's way to `connection.open-ok`."""
+class Handshake(LoginBase[ServerConnection]):
+    """The server side of an AMQP 0-9-1 handshake, up to `connection.open-ok`."""
 
     async def run(self, number: int) -> tuple[Session, list[Event]]:
-        """Shake hands; see `Beginning.run`."""
-        await self._greet()
+        """Perform the handshake, and return the session and any events that followed it."""
+        await self._send_start()
         start_ok = await self._expect(spec.ConnectionStartOk)
         user = await self._log_in(start_ok)
-        greeting = self._greeting
-        await self._say(
+        server_info = self._server_info
+        await self._send(
             spec.ConnectionTune(
-                channel_max=greeting.channel_max,
-                frame_max=greeting.frame_max,
-                heartbeat=greeting.heartbeat_s,
+                channel_max=server_info.channel_max,
+                frame_max=server_info.frame_max,
+                heartbeat=server_info.heartbeat_s,
             )
         )
         tune_ok = await self._expect(spec.ConnectionTuneOk)
-        opening = await self._expect(spec.ConnectionOpen)
-        vhost = opening.virtual_host
+        open_method = await self._expect(spec.ConnectionOpen)
+        vhost = open_method.virtual_host
         try:
-            with self._admit(number, user, vhost):
-                await self._say(spec.ConnectionOpenOk())
+            with self._admit_connection(number, user, vhost):
+                await self._send(spec.ConnectionOpenOk())
         except VirtualHostRefused as error:
-            await self._fail(errors.not_allowed(str(error), opening.CLASS_ID, opening.METHOD_ID))
+            await self._fail(
+                errors.not_allowed(str(error), open_method.CLASS_ID, open_method.METHOD_ID)
+            )
         properties = start_ok.client_properties
-        given = properties.get("connection_name")
+        connection_name = properties.get("connection_name")
         session = Session(
             number=number,
-            name=f"{self._name} ({given})" if isinstance(given, str) else self._name,
+            name=f"{self._name} ({connection_name})"
+            if isinstance(connection_name, str)
+            else self._name,
             user=user,
             vhost=vhost,
             heartbeat_s=tune_ok.heartbeat,
-            can_cancel=_capability(start_ok, "consumer_cancel_notify") is True,
-            can_block=_capability(start_ok, "connection.blocked") is True,
-            client_name=given if isinstance(given, str) else "",
+            can_cancel=_get_capability(start_ok, "consumer_cancel_notify") is True,
+            can_block=_get_capability(start_ok, "connection.blocked") is True,
+            client_name=connection_name if isinstance(connection_name, str) else "",
             client_properties=properties,
             mechanism=start_ok.mechanism,
             channel_max=tune_ok.channel_max,
@@ -93,17 +98,19 @@ class Handshake(Beginning[ServerConnection]):
         )
         return session, list(self._events)
 
-    async def _greet(self) -> None:
+    async def _send_start(self) -> None:
         while self._protocol.state is ConnectionState.NEW:
-            await self._read()
+            await self._read_events()
         if self._events:
-            await self._next()  # can only be a failure
-        await self._say(
+            await self._next_event()  # The only possible event at this point is a failure.
+        await self._send(
             spec.ConnectionStart(
                 version_major=0,
                 version_minor=9,
-                server_properties={"capabilities": CAPABILITIES, **self._greeting.properties},
-                mechanisms=" ".join(self._offered("EXTERNAL", "AMQPLAIN", "PLAIN")).encode(),
+                server_properties={"capabilities": CAPABILITIES, **self._server_info.properties},
+                mechanisms=" ".join(
+                    self._usable_mechanisms("EXTERNAL", "AMQPLAIN", "PLAIN")
+                ).encode(),
                 locales=b"en_US",
             )
         )
@@ -111,16 +118,16 @@ class Handshake(Beginning[ServerConnection]):
     async def _log_in(self, start_ok: spec.ConnectionStartOk) -> str:
         with suppress(LoginRefused):
             return await self._log_in_as(
-                claimed_name(start_ok.mechanism, start_ok.response),
+                claimed_user_name(start_ok.mechanism, start_ok.response),
                 start_ok.mechanism,
-                self._find(start_ok.mechanism, start_ok.response),
+                self._authenticate_response(start_ok.mechanism, start_ok.response),
             )
-        if _capability(start_ok, "authentication_failure_close"):
+        if _get_capability(start_ok, "authentication_failure_close"):
             refusal = errors.access_refused(
                 "Login was refused using authentication mechanism "
                 f"{start_ok.mechanism}. For details see the broker logfile."
             )
-            await self._say(
+            await self._send(
                 spec.ConnectionClose(
                     reply_code=refusal.reply_code,
                     reply_text=refusal.reply_text,
@@ -128,64 +135,64 @@ class Handshake(Beginning[ServerConnection]):
                     method_id=0,
                 )
             )
-            await self._part()
+            await self._wait_for_close_ok()
         raise HandshakeFailed
 
-    async def _find(self, mechanism: str, response: bytes) -> User:
-        """Return who it is.
+    async def _authenticate_response(self, mechanism: str, response: bytes) -> User:
+        """Return the user that a SASL response authenticates.
 
         Raises:
-            LoginRefused: nobody, for the reason that the text says.
+            LoginRefused: the text gives the reason.
         """
-        if mechanism == "EXTERNAL" and self._certified is not None:
-            # The response would name another user to act for: RabbitMQ takes no notice of it.
-            return await self._identify()
-        name, password = credentials(mechanism, response)
-        return await self._check(name, password)
+        if mechanism == "EXTERNAL" and self._certificate_user is not None:
+            # The response may name another user to act as. Like RabbitMQ, ignore it.
+            return await self._authenticate_without_name()
+        name, password = parse_credentials(mechanism, response)
+        return await self._check_password(name, password)
 
     async def _fail(self, error: errors.AmqpError) -> None:
         self._log_refusal(error)
         await self._stream.send_all(self._protocol.fail(error))
-        await self._part()
+        await self._wait_for_close_ok()
         raise HandshakeFailed
 
-    async def _part(self) -> None:
-        """Wait until the client answers the close, or hangs up, `CLOSE_OK_WITHIN_S` at most.
+    async def _wait_for_close_ok(self) -> None:
+        """Wait until the client sends close-ok or disconnects, or a timeout passes.
 
-        A client that finds the stream at its end, too, may tell its user of that instead.
+        If we closed the socket first, the client might report that instead of our error.
         """
-        with trio.move_on_after(CLOSE_OK_WITHIN_S), suppress(*GONE):
+        with trio.move_on_after(CLOSE_OK_TIMEOUT_S), suppress(*DISCONNECT_ERRORS):
             while self._protocol.state is not ConnectionState.CLOSED:
-                data = await self._stream.receive(CHUNK_BYTES)
+                data = await self._stream.receive(LOGIN_READ_BYTES)
                 if not data:
                     return
                 await self._decode(data)
 
-    async def _say(self, method: Method) -> None:
+    async def _send(self, method: Method) -> None:
         await self._stream.send_all(self._protocol.send_method(0, method))
         self._events.extend(self._protocol.receive_data(b""))
 
-    async def _expect(self, kind: type[M]) -> M:
-        event = await self._next()
-        if isinstance(event, MethodReceived) and isinstance(event.method, kind):
+    async def _expect(self, method_class: type[M]) -> M:
+        event = await self._next_event()
+        if isinstance(event, MethodReceived) and isinstance(event.method, method_class):
             return event.method
-        # The state tables let nothing else through but a close.
+        # The protocol's state machine allows only a close here.
         if isinstance(event, MethodReceived) and isinstance(event.method, spec.ConnectionClose):
             await self._stream.send_all(self._protocol.send_method(0, spec.ConnectionCloseOk()))
         raise HandshakeFailed
 
-    async def _next(self) -> Event:
-        event: Event = await self._peek()
+    async def _next_event(self) -> Event:
+        event: Event = await self._peek_event()
         self._events.popleft()
         if isinstance(event, ConnectionFailed):
-            self._log_invalid(event.error)
+            self._log_invalid_input(event.error)
             if event.reply:
                 await self._stream.send_all(event.reply)
-                await self._part()
+                await self._wait_for_close_ok()
             raise HandshakeFailed
         return event
 
 
-def _capability(start_ok: spec.ConnectionStartOk, name: str) -> Value:
+def _get_capability(start_ok: spec.ConnectionStartOk, name: str) -> Value:
     capabilities = start_ok.client_properties.get("capabilities")
     return capabilities.get(name) if isinstance(capabilities, dict) else None

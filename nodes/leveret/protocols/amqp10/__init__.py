@@ -1,4 +1,5 @@
-"""AMQP 1.0, on the same queues and exchanges, and the same port, as AMQP 0-9-1.
+"""AMQP 1.0 on the broker's side.
 
-Addresses, conditions and conversions are RabbitMQ 4's.
+It shares its port, queues and exchanges with AMQP 0-9-1. Addresses, error conditions and message
+conversions are the same as in RabbitMQ 4.
 """

@@ -1,4 +1,4 @@
-"""Where an address leads: RabbitMQ's two versions of addresses. Pure.
+"""Parses and formats AMQP 1.0 addresses, in RabbitMQ's formats v1 and v2. No I/O.
 
 | Address | A message goes to | Messages come from |
 |---|---|---|
@@ -6,7 +6,7 @@
 | `/exchanges/NAME/KEY` | the exchange NAME with the routing key KEY | |
 | `/exchanges/NAME` | the same with an empty key | |
 
-For the first version, see `parse_old`.
+The table shows v2. For v1, see `parse_v1_address`.
 """
 
 from __future__ import annotations
@@ -19,16 +19,18 @@ from urllib.parse import quote, unquote_to_bytes
 
 from leveret.amqp.fields import SHORTSTR_MAX
 
-from .errors import INVALID_FIELD, NOT_FOUND, Failure
+from .errors import INVALID_FIELD, NOT_FOUND, Amqp10Error
 
-QUEUES: Final = "/queues/"
-EXCHANGES: Final = "/exchanges/"
-_PLAIN: Final = "!$&'()*+,-.:;=@_~"
-_ENCODED: Final = re.compile(rf"(?:[A-Za-z0-9{re.escape(_PLAIN)}]|%[0-9A-Fa-f]{{2}})*")
+QUEUES_PREFIX: Final = "/queues/"
+EXCHANGES_PREFIX: Final = "/exchanges/"
+_UNRESERVED_CHARS: Final = "!$&'()*+,-.:;=@_~"
+_PERCENT_ENCODED: Final = re.compile(
+    rf"(?:[A-Za-z0-9{re.escape(_UNRESERVED_CHARS)}]|%[0-9A-Fa-f]{{2}})*"
+)
 
 
 class Route(NamedTuple):
-    """Where a message goes: to a queue by the default exchange, whose name is empty."""
+    """An exchange and routing key. A queue is addressed through the default exchange, ""."""
 
     exchange: str
     key: str
@@ -36,125 +38,131 @@ class Route(NamedTuple):
 
 @lru_cache(maxsize=4096)
 def parse_target(address: str) -> Route:
-    """Return where messages for `address` go.
+    """Parse a v2 target address into a route.
 
     Raises:
-        Failure: it leads nowhere.
+        Amqp10Error: the address is invalid.
     """
-    if address.startswith(QUEUES):
+    if address.startswith(QUEUES_PREFIX):
         return Route("", parse_source(address))
-    if address.startswith(EXCHANGES):
-        name, _, key = address.removeprefix(EXCHANGES).partition("/")
-        exchange = _name(name, address)
-        # The default exchange would let a client in to all queues, whatever it may write to.
+    if address.startswith(EXCHANGES_PREFIX):
+        name, _, key = address.removeprefix(EXCHANGES_PREFIX).partition("/")
+        exchange = _unescape_name(name, address)
+        # The default exchange would let a client reach every queue, bypassing its permissions.
         if exchange and exchange != "amq.default":
-            return Route(exchange, _name(key, address))
-    raise _invalid(address)
+            return Route(exchange, _unescape_name(key, address))
+    raise _invalid_address_error(address)
 
 
 def parse_source(address: str) -> str:
-    """Return the queue whose messages come from `address`.
+    """Parse a v2 source address into a queue name.
 
     Raises:
-        Failure: it is none.
+        Amqp10Error: the address isn't that of a queue.
     """
-    name = _name(address.removeprefix(QUEUES), address) if address.startswith(QUEUES) else ""
+    name = (
+        _unescape_name(address.removeprefix(QUEUES_PREFIX), address)
+        if address.startswith(QUEUES_PREFIX)
+        else ""
+    )
     if not name:
-        raise _invalid(address)
+        raise _invalid_address_error(address)
     return name
 
 
-class OldAddress(NamedTuple):
-    """An address of the first version."""
+class V1Address(NamedTuple):
+    """An address in RabbitMQ's older format, v1."""
 
     route: Route
     has_key: bool = True
-    """False: the subject of each message is its routing key."""
-    makes_queue: bool = False
-    """The queue is declared if it is missing."""
+    """Whether the address includes a routing key. If not, each message's subject is used as the
+    key."""
+    declares_queue: bool = False
+    """Whether the queue is declared if it is missing."""
 
 
-def parse_old(address: str) -> OldAddress | None:
-    """Return what an address of the first version means; None if it is of the second.
+def parse_v1_address(address: str) -> V1Address | None:
+    """Parse a v1 address. Return None if it is a v2 address.
 
     Raises:
-        Failure: it leads nowhere.
+        Amqp10Error: the address is invalid.
     """
-    if address.startswith((QUEUES, EXCHANGES)):
+    if address.startswith((QUEUES_PREFIX, EXCHANGES_PREFIX)):
         return None
     if address.startswith("$"):
-        # Such as Azure's `$cbs`: a queue of that name would swallow the requests.
-        raise Failure(NOT_FOUND, f"the address '{address[:300]}' does not exist")
+        # Refuse special addresses such as Azure's `$cbs`. If we declared a queue of that name, the
+        # client's requests would go unanswered.
+        raise Amqp10Error(NOT_FOUND, f"the address '{address[:300]}' does not exist")
     parts = [part.replace("%2F", "/") for part in address.split("/")]
     if not address.startswith("/"):
         parts = ["", "queue", address.replace("%2F", "/")]
     if all(len(part.encode()) <= SHORTSTR_MAX for part in parts):
         match parts[1:]:
             case ["queue"]:
-                return OldAddress(Route("", ""), has_key=False)
+                return V1Address(Route("", ""), has_key=False)
             case ["queue", name] if name:
-                return OldAddress(Route("", name), makes_queue=True)
+                return V1Address(Route("", name), declares_queue=True)
             case ["amq", "queue", name] if name:
-                return OldAddress(Route("", name))
+                return V1Address(Route("", name))
             case ["topic", key]:
-                return OldAddress(Route("amq.topic", key))
+                return V1Address(Route("amq.topic", key))
             case ["exchange", name] if name:
-                return OldAddress(Route(name, ""), has_key=False)
+                return V1Address(Route(name, ""), has_key=False)
             case ["exchange", name, key] if name:
-                return OldAddress(Route(name, key))
-    raise _invalid(address)
+                return V1Address(Route(name, key))
+    raise _invalid_address_error(address)
 
 
 def queue_of_address(address: str) -> str | None:
-    """Return the queue that an address names; None if it names none."""
+    """Return the name of the queue in a v2 address, or None if it isn't a queue's address."""
     try:
         return parse_source(address)
-    except Failure:
+    except Amqp10Error:
         return None
 
 
 def queue_address(name: str) -> str:
     """Return the address of a queue."""
-    return QUEUES + escape(name)
+    return QUEUES_PREFIX + escape(name)
 
 
 def exchange_address(name: str, key: str) -> str:
     """Return the address of an exchange with a routing key."""
-    return f"{EXCHANGES}{escape(name)}/{escape(key)}"
+    return f"{EXCHANGES_PREFIX}{escape(name)}/{escape(key)}"
 
 
 def escape(name: str) -> str:
-    """Return a name as a part of an address."""
+    """Percent-encode a name for use in an address."""
     return quote(name.encode("utf-8", "surrogateescape"), safe="")
 
 
 def unescape(part: str) -> str:
-    """Return the name in a part of an address.
+    """Decode a percent-encoded name from an address.
 
     Raises:
-        Failure: it is not encoded as it has to be, or too long.
+        Amqp10Error: the encoding is invalid, or the name is too long.
     """
-    if _ENCODED.fullmatch(part) is not None:
-        octets = unquote_to_bytes(part)
+    if _PERCENT_ENCODED.fullmatch(part) is not None:
+        data = unquote_to_bytes(part)
         with suppress(UnicodeDecodeError):
-            if len(octets) <= SHORTSTR_MAX:
-                return octets.decode()
-    raise Failure(
+            if len(data) <= SHORTSTR_MAX:
+                return data.decode()
+    raise Amqp10Error(
         INVALID_FIELD,
         f"'{part[:300]}' is not a valid name: a name must be percent-encoded UTF-8 of at most "
         f"{SHORTSTR_MAX} bytes",
     )
 
 
-def _name(part: str, address: str) -> str:
+def _unescape_name(part: str, address: str) -> str:
     try:
         return unescape(part)
-    except Failure:
-        raise _invalid(address) from None
+    except Amqp10Error:
+        raise _invalid_address_error(address) from None
 
 
-def _invalid(address: str) -> Failure:
-    return Failure(
+def _invalid_address_error(address: str) -> Amqp10Error:
+    return Amqp10Error(
         INVALID_FIELD,
         f"bad address '{address[:300]}': write /queues/NAME for a queue, or /exchanges/NAME/KEY to"
         " publish to an exchange; percent-encode the names",

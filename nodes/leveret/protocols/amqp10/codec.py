@@ -1,6 +1,6 @@
-"""Frames in octets, and messages out of them. Pure.
+"""Decodes and encodes AMQP 1.0 frames. No I/O.
 
-Whole messages come out: parts of one are kept here, by the link that they came on.
+A message that spans several transfers is reassembled here, per link.
 
 Spec: AMQP 1.0, 2.3 and 2.6.14.
 """
@@ -10,206 +10,221 @@ from __future__ import annotations
 from struct import Struct
 from typing import Final, NamedTuple
 
-from .errors import FRAMING, INTERNAL, Failure
-from .performatives import Composite, Detach, End, Transfer, read
-from .states import TRANSITIONS, Heading, State
+from .errors import FRAMING_ERROR, INTERNAL_ERROR, Amqp10Error
+from .performatives import Composite, Detach, End, Transfer, decode_performative
+from .states import TRANSITIONS, DecoderState, ProtocolHeader
 
 FRAME_MIN: Final = 512
-"""What every party must take."""
+"""The frame size that every peer must accept."""
 FRAME_MAX: Final = 131_072
-"""What we take."""
-FRAME_MAX_AT_FIRST: Final = 8_192
-"""What we take before `open`."""
-HEADING_BYTES: Final = 8
-UNFINISHED_MAX: Final = 256
-"""Messages of which a part is here; each is of another link."""
+"""The largest frame that the broker accepts."""
+FRAME_MAX_BEFORE_OPEN: Final = 8_192
+"""The largest frame that the broker accepts before `open`."""
+PROTOCOL_HEADER_BYTES: Final = 8
+PARTIAL_MESSAGES_MAX: Final = 256
+"""The maximum number of incomplete messages per connection. A link can have only one at a time."""
 PART_BYTES_MIN: Final = 4_096
-"""Smaller parts of a message are joined at once: each part takes memory, even an empty one."""
+"""A message part smaller than this is merged with the next part, because each separate part takes
+memory, even if it is empty."""
 
-_HEAD: Final = Struct(">IBBH")
-_SASL: Final = 1
-EMPTY_FRAME: Final = _HEAD.pack(8, 2, 0, 0)
-"""Says that somebody is there."""
+_FRAME_HEADER: Final = Struct(">IBBH")
+_SASL_FRAME_TYPE: Final = 1
+EMPTY_FRAME: Final = _FRAME_HEADER.pack(8, 2, 0, 0)
+"""An empty frame, which serves as a heartbeat."""
 
 
-class Said(NamedTuple):
-    """What a client said on a channel."""
+class FrameReceived(NamedTuple):
+    """A performative that the client sent on a channel."""
 
     channel: int
-    what: Composite
+    performative: Composite
 
 
-class Message(NamedTuple):
-    """A message of a client, or the news that a part of one came (`payload` is None).
+class MessageReceived(NamedTuple):
+    """A transfer from the client. `payload` is the message, or None if more parts follow.
 
-    first: what its first transfer said. is_too_large: its octets are not kept.
+    is_too_large: the message exceeded the size limit, and its bytes were discarded.
     """
 
     channel: int
-    first: Transfer
+    first_transfer: Transfer
     payload: bytes | None
     is_too_large: bool = False
     is_aborted: bool = False
 
 
-class Failed(NamedTuple):
-    """Nothing more can be understood of this client."""
+class DecodeFailed(NamedTuple):
+    """The client violated the protocol. All later input is ignored."""
 
-    error: Failure
-
-
-Event = Heading | Said | Message | Failed
+    error: Amqp10Error
 
 
-class _Unfinished:
-    """A message of which a part is here."""
+Event = ProtocolHeader | FrameReceived | MessageReceived | DecodeFailed
 
-    __slots__ = ("first", "parts", "size_bytes")
+
+class _PartialMessage:
+    """A message whose remaining transfers haven't arrived yet."""
+
+    __slots__ = ("first_transfer", "parts", "size_bytes")
 
     def __init__(self, first: Transfer) -> None:
-        self.first = first
+        self.first_transfer = first
         self.parts: list[bytes] = []
         self.size_bytes = 0
 
 
 class Decoder:
-    """Makes a client's octets into events."""
+    """Decodes one client's bytes into events."""
 
     def __init__(self, message_size_max: int) -> None:
         self.message_size_max = message_size_max
-        self._data = bytearray()
-        self._unfinished: dict[tuple[int, int], _Unfinished] = {}
-        """By channel and handle."""
-        self._kept_bytes = 0
-        self.state = State.NEW
+        self._buffer = bytearray()
+        self._partial_messages: dict[tuple[int, int], _PartialMessage] = {}
+        """The incomplete messages, by channel and link handle."""
+        self._partial_bytes = 0
+        self.state = DecoderState.NEW
 
     @property
     def unfinished_bytes(self) -> int:
-        """What is here of frames and messages that are not whole yet."""
-        return len(self._data) + self._kept_bytes
+        """The number of bytes buffered for incomplete frames and messages."""
+        return len(self._buffer) + self._partial_bytes
 
     def receive(self, data: bytes) -> list[Event]:
-        """Return what `data` ends, in order; never raises."""
-        self._data += data
+        """Decode `data` and return the events that it completes. Never raises."""
+        self._buffer += data
         events: list[Event] = []
-        at = 0
+        offset = 0
         try:
-            while self.state is not State.CLOSED:
-                if self.state in {State.NEW, State.AGAIN}:
-                    size = HEADING_BYTES
-                    if len(self._data) - at < size:
+            while self.state is not DecoderState.CLOSED:
+                if self.state in {DecoderState.NEW, DecoderState.AUTHENTICATING}:
+                    size = PROTOCOL_HEADER_BYTES
+                    if len(self._buffer) - offset < size:
                         break
-                    events.append(self._heading(bytes(self._data[at : at + size])))
+                    events.append(
+                        self._decode_protocol_header(bytes(self._buffer[offset : offset + size]))
+                    )
                 else:
-                    if len(self._data) - at < 4:
+                    if len(self._buffer) - offset < 4:
                         break
-                    size = int.from_bytes(self._data[at : at + 4], "big")
-                    self._check_size(size)
-                    if len(self._data) - at < size:
+                    size = int.from_bytes(self._buffer[offset : offset + 4], "big")
+                    self._check_frame_size(size)
+                    if len(self._buffer) - offset < size:
                         break
-                    event = self._frame(bytes(self._data[at : at + size]))
+                    event = self._decode_frame(bytes(self._buffer[offset : offset + size]))
                     if event is not None:
                         events.append(event)
-                at += size
-        except Failure as error:
-            self.state = State.CLOSED
-            events.append(Failed(error.ending("connection")))
-        if self.state is State.CLOSED:
-            self._data.clear()
-            self._unfinished.clear()
-            self._kept_bytes = 0
+                offset += size
+        except Amqp10Error as error:
+            self.state = DecoderState.CLOSED
+            events.append(DecodeFailed(error.with_scope("connection")))
+        if self.state is DecoderState.CLOSED:
+            self._buffer.clear()
+            self._partial_messages.clear()
+            self._partial_bytes = 0
         else:
-            del self._data[:at]
+            del self._buffer[:offset]
         return events
 
-    def _move(self, said: object, name: str) -> None:
-        after = TRANSITIONS[self.state].get(said)
-        if after is None:
-            raise Failure(INTERNAL, f"unexpected {name}")
-        self.state = after
+    def _transition(self, performative: object, name: str) -> None:
+        next_state = TRANSITIONS[self.state].get(performative)
+        if next_state is None:
+            raise Amqp10Error(INTERNAL_ERROR, f"unexpected {name}")
+        self.state = next_state
 
-    def _heading(self, octets: bytes) -> Heading:
+    def _decode_protocol_header(self, raw: bytes) -> ProtocolHeader:
         try:
-            heading = Heading(octets)
+            header = ProtocolHeader(raw)
         except ValueError:
-            raise Failure(FRAMING, f"the protocol header {octets!r} is not supported") from None
-        self._move(heading, f"protocol header {octets!r}")
-        return heading
+            raise Amqp10Error(
+                FRAMING_ERROR, f"the protocol header {raw!r} is not supported"
+            ) from None
+        self._transition(header, f"protocol header {raw!r}")
+        return header
 
-    def _check_size(self, size: int) -> None:
-        size_max = FRAME_MAX if self.state is State.RUNNING else FRAME_MAX_AT_FIRST
+    def _check_frame_size(self, size: int) -> None:
+        size_max = FRAME_MAX if self.state is DecoderState.RUNNING else FRAME_MAX_BEFORE_OPEN
         if size > size_max:
-            raise Failure(
-                FRAMING, f"frame size ({size} bytes) > maximum frame size ({size_max} bytes)"
+            raise Amqp10Error(
+                FRAMING_ERROR, f"frame size ({size} bytes) > maximum frame size ({size_max} bytes)"
             )
-        if size < _HEAD.size:
-            raise Failure(FRAMING, f"frame size ({size} bytes) < 8 bytes")
+        if size < _FRAME_HEADER.size:
+            raise Amqp10Error(FRAMING_ERROR, f"frame size ({size} bytes) < 8 bytes")
 
-    def _frame(self, frame: bytes) -> Event | None:
-        size, offset, kind, channel = _HEAD.unpack_from(frame)
+    def _decode_frame(self, frame: bytes) -> Event | None:
+        size, offset, frame_type, channel = _FRAME_HEADER.unpack_from(frame)
         start = 4 * offset
-        if not _HEAD.size <= start <= size:
-            raise Failure(FRAMING, f"the frame's data offset {offset} lies outside the frame")
-        if kind != (_SASL if self.state is State.SASL else 0):
-            raise Failure(FRAMING, f"unexpected frame type {kind}")
+        if not _FRAME_HEADER.size <= start <= size:
+            raise Amqp10Error(
+                FRAMING_ERROR, f"the frame's data offset {offset} lies outside the frame"
+            )
+        if frame_type != (_SASL_FRAME_TYPE if self.state is DecoderState.SASL else 0):
+            raise Amqp10Error(FRAMING_ERROR, f"unexpected frame type {frame_type}")
         if start == size:
             return None
-        said, end = read(frame, start)
-        self._move(type(said), type(said).__name__.lower())
-        if type(said) is Transfer:
-            return self._transfer(channel, said, frame[end:])
-        if type(said) is Detach:
-            self._drop((channel, said.handle))
-        elif type(said) is End:
-            for place in [place for place in self._unfinished if place[0] == channel]:
-                self._drop(place)
-        return Said(channel, said)
+        performative, end = decode_performative(frame, start)
+        self._transition(type(performative), type(performative).__name__.lower())
+        if type(performative) is Transfer:
+            return self._on_transfer(channel, performative, frame[end:])
+        if type(performative) is Detach:
+            self._drop_partial_message((channel, performative.handle))
+        elif type(performative) is End:
+            for link_key in [
+                link_key for link_key in self._partial_messages if link_key[0] == channel
+            ]:
+                self._drop_partial_message(link_key)
+        return FrameReceived(channel, performative)
 
-    def _transfer(self, channel: int, said: Transfer, payload: bytes) -> Message:
-        place = channel, said.handle
-        message = self._unfinished.get(place)
+    def _on_transfer(self, channel: int, performative: Transfer, payload: bytes) -> MessageReceived:
+        link_key = channel, performative.handle
+        message = self._partial_messages.get(link_key)
         if message is None:
-            if not said.more and not said.aborted and len(payload) <= self.message_size_max:
-                return Message(channel, said, payload)
-            if len(self._unfinished) >= UNFINISHED_MAX:
-                raise Failure(
-                    FRAMING,
-                    f"the client has more than {UNFINISHED_MAX} unfinished message transfers at "
-                    "the same time",
+            if (
+                not performative.more
+                and not performative.aborted
+                and len(payload) <= self.message_size_max
+            ):
+                return MessageReceived(channel, performative, payload)
+            if len(self._partial_messages) >= PARTIAL_MESSAGES_MAX:
+                raise Amqp10Error(
+                    FRAMING_ERROR,
+                    f"the client has more than {PARTIAL_MESSAGES_MAX} unfinished message transfers "
+                    "at the same time",
                 )
-            message = self._unfinished[place] = _Unfinished(said)
-            self._kept_bytes += said.size_bytes
+            message = self._partial_messages[link_key] = _PartialMessage(performative)
+            self._partial_bytes += performative.size_bytes
         message.size_bytes += len(payload)
         if message.size_bytes <= self.message_size_max:
             if message.parts and len(message.parts[-1]) < PART_BYTES_MIN:
                 message.parts[-1] += payload
             else:
                 message.parts.append(payload)
-            self._kept_bytes += len(payload)
+            self._partial_bytes += len(payload)
         elif message.parts:
-            self._kept_bytes -= sum(map(len, message.parts))
+            self._partial_bytes -= sum(map(len, message.parts))
             message.parts.clear()
         is_too_large = message.size_bytes > self.message_size_max
-        if said.aborted:
-            self._drop(place)
-            return Message(channel, message.first, b"", is_aborted=True)
-        if said.more:
-            return Message(channel, message.first, None)
-        whole = b"".join(message.parts)
-        self._drop(place)
-        message.first.settled = message.first.settled or said.settled
-        return Message(channel, message.first, whole, is_too_large=is_too_large)
+        if performative.aborted:
+            self._drop_partial_message(link_key)
+            return MessageReceived(channel, message.first_transfer, b"", is_aborted=True)
+        if performative.more:
+            return MessageReceived(channel, message.first_transfer, None)
+        assembled = b"".join(message.parts)
+        self._drop_partial_message(link_key)
+        message.first_transfer.settled = message.first_transfer.settled or performative.settled
+        return MessageReceived(
+            channel, message.first_transfer, assembled, is_too_large=is_too_large
+        )
 
-    def _drop(self, place: tuple[int, int]) -> None:
-        message = self._unfinished.pop(place, None)
+    def _drop_partial_message(self, link_key: tuple[int, int]) -> None:
+        message = self._partial_messages.pop(link_key, None)
         if message is not None:
-            self._kept_bytes -= message.first.size_bytes + sum(map(len, message.parts))
+            self._partial_bytes -= message.first_transfer.size_bytes + sum(map(len, message.parts))
 
 
-def frame_of(
-    channel: int, said: Composite, payload: bytes = b"", *, is_sasl: bool = False
+def encode_frame(
+    channel: int, performative: Composite, payload: bytes = b"", *, is_sasl: bool = False
 ) -> bytes:
-    """Return the frame that says something."""
-    octets = said.encode()
-    head = _HEAD.pack(8 + len(octets) + len(payload), 2, is_sasl, channel)
-    return b"".join((head, octets, payload))
+    """Encode a frame with a performative and an optional payload."""
+    raw = performative.encode()
+    head = _FRAME_HEADER.pack(8 + len(raw) + len(payload), 2, is_sasl, channel)
+    return b"".join((head, raw, payload))

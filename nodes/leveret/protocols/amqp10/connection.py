@@ -1,7 +1,7 @@
-"""The actor of an AMQP 1.0 connection: what its client says, in terms of one channel.
+"""The actor of an AMQP 1.0 connection, which maps its links to one internal channel.
 
-Sessions and links are its own; all of their messages are published, delivered and settled on the
-channel.  What must wait (a queue that is looked for, a consumer) holds up what comes behind it.
+The actor keeps the sessions and links itself, and publishes, delivers and settles all their
+messages on that channel. A request that must wait, such as an attach, delays all later input.
 """
 
 from __future__ import annotations
@@ -13,30 +13,35 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from leveret.actors import tell
 from leveret.amqp import errors
 from leveret.amqp.errors import ProtocolError
-from leveret.broker.connections.descriptions import Describe
-from leveret.broker.connections.messages import HungUp
-from leveret.broker.connections.one_channel import CHANNEL, CONVERTED_BYTES, OneChannelConnection
-from leveret.broker.publishing.run import MESSAGE_BYTES
+from leveret.broker.connections.descriptions import DescribeConnection
+from leveret.broker.connections.messages import ClientDisconnected
+from leveret.broker.connections.one_channel import (
+    CONVERSION_SLICE_BYTES,
+    ONLY_CHANNEL,
+    OneChannelConnection,
+)
+from leveret.broker.direct_reply_to import ReplyDelivery
+from leveret.broker.publishing.batch import MESSAGE_OVERHEAD_BYTES
 from leveret.broker.queues.messages import ConsumerFailed, ConsumerTimedOut
-from leveret.broker.replies import Replies
 
-from .attaching import attach_incoming, attach_outgoing, delete_temporary
-from .codec import EMPTY_FRAME, Failed, Message, Said, frame_of
-from .consuming import Asked, Consuming
-from .credits import CreditSharing
+from .attach import attach_incoming, attach_outgoing, delete_temporary_queue
+from .codec import EMPTY_FRAME, DecodeFailed, FrameReceived, MessageReceived, encode_frame
 from .errors import (
-    FRAMING,
+    FRAMING_ERROR,
     HANDLE_IN_USE,
     ILLEGAL_STATE,
     RESOURCE_DELETED,
     RESOURCE_LIMIT,
-    UNATTACHED,
-    Failure,
-    failure_of,
+    UNATTACHED_HANDLE,
+    Amqp10Error,
+    to_amqp10_error,
 )
-from .filters import shown_filters
-from .management import Management, Respond, is_for_management
-from .outcomes import FAILED, RELEASED, Outcome, resume
+from .filters import describe_filters
+from .incoming import IncomingHandler
+from .link_credit import LinkCreditPrefetch
+from .management import ManagementLinks, RequestHandler, is_management_link
+from .outcomes import FAILED, RELEASED, Outcome, apply_resumed_outcomes
+from .outgoing import AvailableCounted, OutgoingHandler
 from .performatives import (
     Accepted,
     Attach,
@@ -52,18 +57,17 @@ from .performatives import (
     Released,
     Source,
     Target,
-    error_said,
+    to_error_field,
 )
-from .publishing import Publishing
 from .session import (
-    CREDIT,
+    LINK_CREDIT,
     LINKS_MAX,
-    Incoming,
+    Amqp10Session,
+    IncomingLink,
     Link,
-    Outgoing,
-    Requests,
-    Responses,
-    Session,
+    OutgoingLink,
+    RequestLink,
+    ResponseLink,
     TransferEncoder,
 )
 from .values import Array, Symbol
@@ -72,340 +76,384 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
     from leveret.broker.channels.confirms import Confirm
-    from leveret.broker.channels.seams import Encoder
-    from leveret.broker.connections.conversation import Conversation
-    from leveret.broker.connections.one_channel import Then
+    from leveret.broker.channels.interfaces import DeliveryEncoder
+    from leveret.broker.connections.context import ConnectionContext
+    from leveret.broker.connections.one_channel import WorkCallback
     from leveret.broker.queues.messages import Deliver
 
-    from .login import Codec
-    from .senders import Senders
+    from .login import Amqp10Codec
+    from .target_watcher import TargetQueueWatcher
 
 log = logging.getLogger(__name__)
 
-SILENT_LOOKS: Final = 2
-"""How often a heartbeat's time a client is looked at; `Flow` gives it up at the sixth."""
-READY_AFTER_S: Final = 0.02
-"""How long the first messages of a link wait. If they came with the answer to `attach`, Proton
-would call a program's handler before the program has its receiver."""
-LINKS_SHARES: Final = 4
-"""The links of a connection may take so many times `limits.in_flight_bytes`: enough for the
-16,384 ordinary links that its sessions allow."""
+CHECKS_PER_HEARTBEAT: Final = 2
+"""How many times per heartbeat interval to check whether the client has sent anything.
+`FlowControl` disconnects the client at the sixth silent check in a row."""
+FIRST_DELIVERY_DELAY_S: Final = 0.02
+"""The delay before a new link gets its first messages. If they arrived together with the reply to
+`attach`, the Qpid Proton client would call the application's handler before returning the
+receiver object."""
+LINK_MEMORY_FACTOR: Final = 4
+"""The memory limit for a connection's links, as a multiple of `limits.in_flight_bytes`. It is
+enough for 16,384 ordinary links, the maximum number per connection."""
 OUTCOMES: Final = ("accepted", "rejected", "released", "modified")
 
 
-class _Ready:
-    """From the timer: the client had the time to hear that a link is attached."""
+class _LinkReady:
+    """A timer message: the client has had time to process `attach`, so deliveries can start."""
 
-    def __init__(self, link: Outgoing) -> None:
+    def __init__(self, link: OutgoingLink) -> None:
         self.link = link
 
 
-class _Failed:
-    """From a link: it has to be detached."""
+class _LinkFailed:
+    """An actor message that asks the connection to detach a failed link."""
 
-    def __init__(self, link: Link, failure: Failure) -> None:
+    def __init__(self, link: Link, failure: Amqp10Error) -> None:
         self.link = link
         self.failure = failure
 
 
-class _GoOn(NamedTuple):
-    """From the actor itself: messages of a session are still waiting to be written."""
+class _ResumeSession(NamedTuple):
+    """A message from the actor to itself, to continue writing a session's buffered messages."""
 
-    session: Session
+    session: Amqp10Session
 
 
 class Amqp10Connection(OneChannelConnection[None]):
-    """See the module."""
+    """Serves one logged-in AMQP 1.0 client."""
 
-    finishes_work = True
+    finishes_work_on_disconnect = True
     heartbeat_frame = EMPTY_FRAME
 
     def __init__(
-        self, conversation: Conversation[Codec], *, respond: Respond, senders: Senders
+        self,
+        context: ConnectionContext[Amqp10Codec],
+        *,
+        respond: RequestHandler,
+        senders: TargetQueueWatcher,
     ) -> None:
-        super().__init__(conversation)
-        self._codec = conversation.protocol
-        self._senders = senders
-        self._sessions: dict[int, Session] = {}
+        super().__init__(context)
+        self._codec = context.protocol
+        self._target_watcher = senders
+        self._sessions: dict[int, Amqp10Session] = {}
         self._link_bytes = 0
-        """The memory that all links take."""
-        self._will_go_on: set[Session] = set()
-        self._links: dict[str, Outgoing] = {}
-        """By consumer tag."""
-        self._publishing = Publishing(self, self._codec.decoder.message_size_max)
-        self._consuming = Consuming(self)
-        self._management = Management(self, respond)
-        self._tell_refusal: Callable[[Failure], None] = self._close
-        """Takes why the work that is under way failed."""
+        """The estimated memory use of all links of this connection."""
+        self._sessions_to_resume: set[Amqp10Session] = set()
+        self._outgoing_links: dict[str, OutgoingLink] = {}
+        """The links on which the client receives, by consumer tag."""
+        self._incoming = IncomingHandler(self, self._codec.decoder.message_size_max)
+        self._outgoing = OutgoingHandler(self)
+        self._management = ManagementLinks(self, respond)
+        self._on_work_error: Callable[[Amqp10Error], None] = self._close_with_error
+        """The error callback of the background work that is currently running."""
 
     async def start(self) -> None:
-        """Beat from `open` on, which tells of it."""
+        """Do nothing, because heartbeats start only when the client's `open` is handled."""
 
     def receive(self, message: object) -> None:
-        """Handle one message."""
+        """Handle one actor message."""
         match message:
-            case _Ready():
-                if self._is_open and self._links.get(message.link.tag) is message.link:
-                    self._touched[CHANNEL] = self.channel
-                    self.channel.consuming.ready(message.link.tag, via_mailbox=True)
-            case _Failed():
+            case _LinkReady():
+                if (
+                    self._is_channel_open
+                    and self._outgoing_links.get(message.link.tag) is message.link
+                ):
+                    self._channels_to_flush[ONLY_CHANNEL] = self.channel
+                    self.channel.delivery_handler.start_deliveries(
+                        message.link.tag, via_mailbox=True
+                    )
+            case _LinkFailed():
                 failed = message.link
-                if self._is_open and failed.session.links.get(failed.handle) is failed:
-                    self._touched[CHANNEL] = self.channel
+                if self._is_channel_open and failed.session.links.get(failed.handle) is failed:
+                    self._channels_to_flush[ONLY_CHANNEL] = self.channel
                     self.detach(failed, message.failure)
-            case _GoOn():
-                self._will_go_on.discard(message.session)
-                if self._is_open:
-                    self._touched[CHANNEL] = self.channel
-                    with self._delivery_pacer.timing(CONVERTED_BYTES):
-                        self._consuming.go_on(message.session)
+            case _ResumeSession():
+                self._sessions_to_resume.discard(message.session)
+                if self._is_channel_open:
+                    self._channels_to_flush[ONLY_CHANNEL] = self.channel
+                    with self._delivery_pacer.time_slice(CONVERSION_SLICE_BYTES):
+                        self._outgoing.write_buffered(message.session)
             case ConsumerTimedOut():
-                link = self._links.get(message.consumer.tag or "")
-                if link is not None and self.channel.consuming.has(message.uid, message.consumer):
-                    self.channel.consuming.timed_out(message)
-                    self._touched[CHANNEL] = self.channel
+                link = self._outgoing_links.get(message.consumer.tag or "")
+                if link is not None and self.channel.delivery_handler.has_consumer(
+                    message.uid, message.consumer
+                ):
+                    self.channel.delivery_handler.on_timed_out(message)
+                    self._channels_to_flush[ONLY_CHANNEL] = self.channel
                     detail = f"a message of queue '{link.queue}' was not settled in time"
-                    self.detach(link, Failure(RESOURCE_LIMIT, detail))
-            case Describe():
+                    self.detach(link, Amqp10Error(RESOURCE_LIMIT, detail))
+            case DescribeConnection():
                 message.links = [
-                    one for known in self._sessions.values() for one in known.describe()
+                    description
+                    for session in self._sessions.values()
+                    for description in session.describe()
                 ]
                 super().receive(message)
-            case Asked():
-                if self._is_open:
-                    self._touched[CHANNEL] = self.channel
-                    self._take_offered()  # while the link still has its credit
-                    self._consuming.asked(message)
-            case Replies():
-                link = self._links.get(message.consumer.tag)
-                if link is not None and link.replies is message.consumer:
-                    self._consuming.take_replies(link, message)
+            case AvailableCounted():
+                if self._is_channel_open:
+                    self._channels_to_flush[ONLY_CHANNEL] = self.channel
+                    # Deliver these now, before a drain uses up the link's credit.
+                    self._flush_buffered_deliveries()
+                    self._outgoing.on_available_counted(message)
+            case ReplyDelivery():
+                link = self._outgoing_links.get(message.consumer.tag)
+                if link is not None and link.reply_consumer is message.consumer:
+                    self._outgoing.deliver_replies(link, message)
             case ConsumerFailed():
-                link = self._links.get(message.consumer.tag or "")
+                link = self._outgoing_links.get(message.consumer.tag or "")
                 if link is not None:
-                    self.detach(link, Failure(ILLEGAL_STATE, str(message.failure)))
+                    self.detach(link, Amqp10Error(ILLEGAL_STATE, str(message.failure)))
             case _:
                 super().receive(message)
 
     def flush(self) -> Coroutine[Any, Any, None] | None:
-        """Send what the batch wrote."""
-        if self._offered:
-            self._take_offered()
-        if self._consuming.read and self._is_open:
-            self._touched[CHANNEL] = self.channel
-            self._consuming.settle_read()
+        """Acknowledge consumed stream messages, then send the buffered output."""
+        if self._channels_with_buffered_deliveries:
+            self._flush_buffered_deliveries()
+        if self._outgoing.tags_to_ack and self._is_channel_open:
+            self._channels_to_flush[ONLY_CHANNEL] = self.channel
+            self._outgoing.ack_written_messages()
         return super().flush()
 
-    # What the client says
+    # Input from the client
 
     def on_event(self, event: object) -> None:
-        """Handle an event. Once the broker has sent `close`, only the client's `close` counts."""
+        """Handle an event from the decoder.
+
+        After the broker has sent `close`, everything except the client's `close` is ignored.
+        """
         if not self._is_closing:
             super().on_event(event)
         elif (
             not self._hangs_up_after_send
-            and isinstance(event, Said)
-            and isinstance(event.what, Close)
+            and isinstance(event, FrameReceived)
+            and isinstance(event.performative, Close)
         ):
-            self._end()
+            self._terminate()
 
     def _must_wait(self, event: object) -> bool:
         return True
 
-    def _kept_bytes(self, event: object) -> int:
-        if isinstance(event, Message):
-            return MESSAGE_BYTES + event.first.size_bytes + len(event.payload or b"")
-        return MESSAGE_BYTES + (event.what.size_bytes if isinstance(event, Said) else 0)
+    def _backlog_bytes(self, event: object) -> int:
+        if isinstance(event, MessageReceived):
+            return (
+                MESSAGE_OVERHEAD_BYTES + event.first_transfer.size_bytes + len(event.payload or b"")
+            )
+        return MESSAGE_OVERHEAD_BYTES + (
+            event.performative.size_bytes if isinstance(event, FrameReceived) else 0
+        )
 
     def _unsent_bytes(self) -> int:
-        kept = sum(size for link in self._links.values() for _, _, size in link.unreported)
+        unreported_bytes = sum(
+            size
+            for link in self._outgoing_links.values()
+            for _, _, size in link.unreported_deliveries
+        )
         links = (link for session in self._sessions.values() for link in session.links.values())
-        waiting = sum(link.waiting_bytes for link in links if isinstance(link, Outgoing))
-        return super()._unsent_bytes() + kept + waiting
+        waiting = sum(link.waiting_bytes for link in links if isinstance(link, OutgoingLink))
+        return super()._unsent_bytes() + unreported_bytes + waiting
 
-    def go_on_later(self, session: Session) -> None:
-        """See `Host`."""
-        if session not in self._will_go_on:
-            self._will_go_on.add(session)
-            self._delivery_pacer.defer(CONVERTED_BYTES, partial(tell, self.ref, _GoOn(session)))
+    def resume_later(self, session: Amqp10Session) -> None:
+        """Continue writing a session's messages after the event loop has served other clients."""
+        if session not in self._sessions_to_resume:
+            self._sessions_to_resume.add(session)
+            self._delivery_pacer.defer(
+                CONVERSION_SLICE_BYTES, partial(tell, self.ref, _ResumeSession(session))
+            )
 
-    def _take(self, event: object) -> None:
+    def _handle_input(self, event: object) -> None:
         match event:
-            case Failed():
-                self._close(event.error)
-            case HungUp():
-                self._end()
-            case Message():
-                self._on_session(event.channel, partial(self._transfer, event))
-            case Said(_, Open() as opening):
-                self._begin_connection(opening)
-            case Said(_, Close()):
+            case DecodeFailed():
+                self._close_with_error(event.error)
+            case ClientDisconnected():
+                self._terminate()
+            case MessageReceived():
+                self._run_in_session(event.channel, partial(self._on_transfer, event))
+            case FrameReceived(_, Open() as open_frame):
+                self._on_open(open_frame)
+            case FrameReceived(_, Close()):
                 self.channel.flush()
-                self.do(self._finish(), self._close)
-            case Said(channel, Begin() as begin):
-                self._begin(channel, begin)
-            case Said():
-                self._on_session(event.channel, partial(self._hear, event.what))
+                self.run_in_background(self._finish_requests_before_close(), self._close_with_error)
+            case FrameReceived(channel, Begin() as begin):
+                self._on_begin(channel, begin)
+            case FrameReceived():
+                self._run_in_session(
+                    event.channel, partial(self._on_performative, event.performative)
+                )
 
-    def _begin_connection(self, opening: Open) -> None:
-        if not self._open():
+    def _on_open(self, open_frame: Open) -> None:
+        if not self._open_only_channel():
             return
         channel = self.channel
-        channel.settling.sharing = CreditSharing(self, CHANNEL, channel.consumers, self._links)
-        if opening.idle_time_out:
-            self.beside(self._send_heartbeats(opening.idle_time_out / 2000))
+        channel.ack_handler.shared_prefetch = LinkCreditPrefetch(
+            self, ONLY_CHANNEL, channel.consumers, self._outgoing_links
+        )
+        if open_frame.idle_time_out:
+            self.start_background(self._send_heartbeats(open_frame.idle_time_out / 2000))
         if self.session.heartbeat_s:
-            self.beside(self._watch_silence(self.session.heartbeat_s / SILENT_LOOKS))
+            self.start_background(
+                self._monitor_heartbeats(self.session.heartbeat_s / CHECKS_PER_HEARTBEAT)
+            )
 
-    def _begin(self, channel: int, begin: Begin) -> None:
+    def _on_begin(self, channel: int, begin: Begin) -> None:
         if channel > self.session.channel_max:
             detail = f"channel number ({channel}) exceeds maximum ({self.session.channel_max})"
-            self._close(Failure(FRAMING, detail))
+            self._close_with_error(Amqp10Error(FRAMING_ERROR, detail))
             return
         if channel in self._sessions:
-            self._close(Failure(ILLEGAL_STATE, f"channel {channel} has a session already"))
+            self._close_with_error(
+                Amqp10Error(ILLEGAL_STATE, f"channel {channel} has a session already")
+            )
             return
-        session = self._sessions[channel] = Session(channel, begin, self.frame_max)
-        session.is_blocked = self._told_blocked
-        self.out.append(session.begin())
+        session = self._sessions[channel] = Amqp10Session(channel, begin, self.frame_max)
+        session.is_blocked = self._has_sent_blocked
+        self.out.append(session.encode_begin())
 
-    def _on_session(self, channel: int, do: Callable[[Session], None]) -> None:
-        """Do something in the session of a channel; what it may not do ends that."""
+    def _run_in_session(self, channel: int, handler: Callable[[Amqp10Session], None]) -> None:
+        """Run `handler` on a channel's session. An error ends the session or the connection."""
         session = self._sessions.get(channel)
         if session is None:
-            return  # as in RabbitMQ
-        self._touched[CHANNEL] = self.channel
+            return  # Like RabbitMQ, ignore frames for a channel that has no session.
+        self._channels_to_flush[ONLY_CHANNEL] = self.channel
         try:
-            do(session)
-        except Failure as failure:
+            handler(session)
+        except Amqp10Error as failure:
             if failure.scope == "connection":
-                self._close(failure)
+                self._close_with_error(failure)
             else:
                 self._end_session(session, failure)
 
-    def _hear(self, what: Composite, session: Session) -> None:
-        if isinstance(what, End):
+    def _on_performative(self, performative: Composite, session: Amqp10Session) -> None:
+        if isinstance(performative, End):
             self._release_session(session)
             del self._sessions[session.channel]
-            self.say(session, End())
+            self.send_frame(session, End())
             return
         if session.is_ended:
             return
-        match what:
+        match performative:
             case Attach():
-                self._attach(session, what)
+                self._on_attach(session, performative)
             case Flow():
-                self._take_flow(session, what)
+                self._on_flow(session, performative)
             case Disposition():
-                self._consuming.dispose(session, what)
+                self._outgoing.on_disposition(session, performative)
             case Detach():
-                link = session.links.pop(what.handle, None)
+                link = session.links.pop(performative.handle, None)
                 if link is None:
-                    raise unattached(what.handle)
+                    raise unattached_error(performative.handle)
                 self._link_bytes -= link.size_bytes
                 if not link.is_detached:
                     self._release_link(link)
-                    self.say(session, Detach(what.handle, what.closed))
+                    self.send_frame(session, Detach(performative.handle, performative.closed))
 
-    def _transfer(self, message: Message, session: Session) -> None:
+    def _on_transfer(self, message: MessageReceived, session: Amqp10Session) -> None:
         if session.is_ended:
             return
-        self.out.append(session.received())
+        self.out.append(session.on_transfer())
         if message.payload is None:
             return
-        link = session.links.get(message.first.handle)
-        if link is None or isinstance(link, Outgoing):
-            raise unattached(message.first.handle)
+        link = session.links.get(message.first_transfer.handle)
+        if link is None or isinstance(link, OutgoingLink):
+            raise unattached_error(message.first_transfer.handle)
         if link.is_detached:
             return
-        if isinstance(link, Incoming):
-            self._publishing.take(link, message)
-        elif isinstance(link, Requests):
+        if isinstance(link, IncomingLink):
+            self._incoming.on_message(link, message)
+        elif isinstance(link, RequestLink):
             try:
-                self._management.take(link, message)
-            except Failure as failure:
+                self._management.on_request(link, message)
+            except Amqp10Error as failure:
                 if failure.scope != "link":
                     raise
                 self.detach(link, failure)
 
-    def _take_flow(self, session: Session, flow: Flow) -> None:
-        self.out.extend(session.take_window(flow))
+    def _on_flow(self, session: Amqp10Session, flow: Flow) -> None:
+        self.out.extend(session.update_remote_window(flow))
         if flow.handle is not None:
             link = session.links.get(flow.handle)
             if link is None:
-                raise unattached(flow.handle)
+                raise unattached_error(flow.handle)
             if link.is_detached:
                 pass
-            elif isinstance(link, Outgoing):
-                self._consuming.take_credit(link, flow)
+            elif isinstance(link, OutgoingLink):
+                self._outgoing.on_flow(link, flow)
             elif flow.echo:
-                self.out.append(session.flow(link))
-        self._consuming.go_on(session)
+                self.out.append(session.encode_flow(link))
+        self._outgoing.write_buffered(session)
 
-    def say(self, session: Session, said: Composite) -> None:
-        """Say something in a session, unless that has ended."""
+    def send_frame(self, session: Amqp10Session, performative: Composite) -> None:
+        """Send a performative in a session, unless the session has ended."""
         if not session.is_ended:
-            self.out.append(frame_of(session.channel, said))
+            self.out.append(encode_frame(session.channel, performative))
 
-    def do(self, work: Coroutine[object, object, Then], refused: Callable[[Failure], None]) -> None:
-        """Do work beside this actor. refused: takes why it failed."""
-        self._tell_refusal = refused
-        self.work(work)
+    def run_in_background(
+        self, work: Coroutine[object, object, WorkCallback], on_error: Callable[[Amqp10Error], None]
+    ) -> None:
+        """Run `work` in the background, and call `on_error` if it fails."""
+        self._on_work_error = on_error
+        self.start_work(work)
 
-    def _refused(self, error: ProtocolError) -> None:
-        self._tell_refusal(failure_of(error))
+    def _on_work_failed(self, error: ProtocolError) -> None:
+        self._on_work_error(to_amqp10_error(error))
 
     # Links
 
-    def _attach(self, session: Session, attach: Attach) -> None:
+    def _on_attach(self, session: Amqp10Session, attach: Attach) -> None:
         if attach.handle >= LINKS_MAX:
             detail = f"handle {attach.handle} exceeds maximum ({LINKS_MAX - 1})"
-            raise Failure(FRAMING, detail, scope="connection")
+            raise Amqp10Error(FRAMING_ERROR, detail, scope="connection")
         if attach.handle in session.links:
             detail = f"handle {attach.handle} is in use"
-            raise Failure(HANDLE_IN_USE, detail, scope="session")
-        if self._link_bytes + attach.size_bytes > LINKS_SHARES * self.flow.in_flight_bytes_max:
+            raise Amqp10Error(HANDLE_IN_USE, detail, scope="session")
+        if (
+            self._link_bytes + attach.size_bytes
+            > LINK_MEMORY_FACTOR * self.flow.in_flight_bytes_max
+        ):
             detail = (
                 "the links of this connection take too much memory. Use shorter names and "
                 "filters, or raise limits.in_flight_bytes"
             )
-            raise Failure(RESOURCE_LIMIT, detail, scope="session")
+            raise Amqp10Error(RESOURCE_LIMIT, detail, scope="session")
         self._add_link(session, attach)
         session.links[attach.handle].size_bytes = attach.size_bytes
         self._link_bytes += attach.size_bytes
 
-    def _add_link(self, session: Session, attach: Attach) -> None:
-        refused = partial(self._refuse_link, session, attach)
-        if is_for_management(attach):
+    def _add_link(self, session: Amqp10Session, attach: Attach) -> None:
+        refuse = partial(self._refuse_link, session, attach)
+        if is_management_link(attach):
             try:
                 self._management.attach(session, attach)
-            except Failure as failure:
-                refused(failure)
+            except Amqp10Error as failure:
+                refuse(failure)
             return
         if attach.role:
             tag = f"{session.channel}.{attach.handle}"
-            link = Outgoing(session, attach.handle, attach.name, tag)
-            link.size_max = attach.max_message_size or 0
-            link.fail = lambda failure: tell(self.ref, _Failed(link, failure))
-            link.is_settled = attach.snd_settle_mode == 1
-            link.read = self._consuming.read
-            session.links[attach.handle] = self._links[tag] = link
-            self.do(self._attach_outgoing(link, attach), refused)
+            link = OutgoingLink(session, attach.handle, attach.name, tag)
+            link.message_size_max = attach.max_message_size or 0
+            link.fail = lambda failure: tell(self.ref, _LinkFailed(link, failure))
+            link.is_presettled = attach.snd_settle_mode == 1
+            link.tags_to_ack = self._outgoing.tags_to_ack
+            session.links[attach.handle] = self._outgoing_links[tag] = link
+            self.run_in_background(self._attach_outgoing(link, attach), refuse)
         else:
-            incoming = session.links[attach.handle] = Incoming(session, attach.handle, attach.name)
-            incoming.fail = lambda failure: tell(self.ref, _Failed(incoming, failure))
-            self.do(self._attach_incoming(incoming, attach), refused)
+            incoming = session.links[attach.handle] = IncomingLink(
+                session, attach.handle, attach.name
+            )
+            incoming.fail = lambda failure: tell(self.ref, _LinkFailed(incoming, failure))
+            self.run_in_background(self._attach_incoming(incoming, attach), refuse)
 
-    async def _attach_incoming(self, link: Incoming, attach: Attach) -> Then:
+    async def _attach_incoming(self, link: IncomingLink, attach: Attach) -> WorkCallback:
         await attach_incoming(self.channel, link, attach)
-        return partial(self._attached_incoming, link, attach)
+        return partial(self._reply_to_incoming_attach, link, attach)
 
-    def _attached_incoming(self, link: Incoming, attach: Attach) -> None:
+    def _reply_to_incoming_attach(self, link: IncomingLink, attach: Attach) -> None:
         session = link.session
         assert isinstance(attach.target, Target), "`attach_incoming` has seen to it"
         link.address = None if attach.target.address is None else str(attach.target.address)
-        link.delivery_count, link.credit = attach.initial_delivery_count or 0, CREDIT
-        self.say(
+        link.delivery_count, link.credit = attach.initial_delivery_count or 0, LINK_CREDIT
+        self.send_frame(
             session,
             Attach(
                 attach.name,
@@ -418,27 +466,27 @@ class Amqp10Connection(OneChannelConnection[None]):
                 max_message_size=self._codec.decoder.message_size_max,
             ),
         )
-        self.out.append(session.flow(link))
-        self._senders.add(link)
+        self.out.append(session.encode_flow(link))
+        self._target_watcher.add(link)
 
-    async def _attach_outgoing(self, link: Outgoing, attach: Attach) -> Then:
+    async def _attach_outgoing(self, link: OutgoingLink, attach: Attach) -> WorkCallback:
         await attach_outgoing(self.channel, link, attach)
-        return partial(self._attached_outgoing, link, attach)
+        return partial(self._reply_to_outgoing_attach, link, attach)
 
-    def _attached_outgoing(self, link: Outgoing, attach: Attach) -> None:
+    def _reply_to_outgoing_attach(self, link: OutgoingLink, attach: Attach) -> None:
         source = attach.source
         assert isinstance(source, Source), "`attach_outgoing` has seen to it"
-        link.address, link.filters = str(source.address), shown_filters(source.filter or {})
+        link.address, link.filters = str(source.address), describe_filters(source.filter or {})
         source.default_outcome = Released()
         if source.outcomes is None:
             source.outcomes = Array(Symbol(f"amqp:{name}:list") for name in OUTCOMES)
-        self.say(
+        self.send_frame(
             link.session,
             Attach(
                 attach.name,
                 attach.handle,
                 role=False,
-                snd_settle_mode=1 if link.is_settled else 0,
+                snd_settle_mode=1 if link.is_presettled else 0,
                 rcv_settle_mode=attach.rcv_settle_mode,
                 source=source,
                 target=attach.target,
@@ -448,17 +496,17 @@ class Amqp10Connection(OneChannelConnection[None]):
         )
         entry = self.channel.consumers.get(link.tag)
         if attach.unsettled and entry is not None and not link.is_stream:
-            resume(self, entry, attach.unsettled)
-        if link.replies is None:
-            self.services.timers.after(READY_AFTER_S, self.ref, _Ready(link))
+            apply_resumed_outcomes(self, entry, attach.unsettled)
+        if link.reply_consumer is None:
+            self.services.timers.send_after(FIRST_DELIVERY_DELAY_S, self.ref, _LinkReady(link))
 
-    def _refuse_link(self, session: Session, attach: Attach, failure: Failure) -> None:
-        """Tell the client that a link cannot be, which begins like one that can."""
+    def _refuse_link(self, session: Amqp10Session, attach: Attach, failure: Amqp10Error) -> None:
+        """Refuse a link: reply with an `attach` that has no terminus, then detach it."""
         link = session.links.pop(attach.handle, None) or Link(session, attach.handle, attach.name)
-        if isinstance(link, Outgoing):
-            self._links.pop(link.tag, None)
+        if isinstance(link, OutgoingLink):
+            self._outgoing_links.pop(link.tag, None)
         session.links[attach.handle] = link
-        self.say(
+        self.send_frame(
             session,
             Attach(
                 attach.name,
@@ -473,63 +521,65 @@ class Amqp10Connection(OneChannelConnection[None]):
         )
         self.detach(link, failure)
 
-    def detach(self, link: Link, failure: Failure) -> None:
-        """Detach a link for an error; its client answers."""
+    def detach(self, link: Link, failure: Amqp10Error) -> None:
+        """Detach a link with an error. It stays registered until the client's `detach`."""
         if link.is_detached or link.session.is_ended:
             return
-        self._log(failure)
+        self._log_error(failure)
         link.is_detached = True
         self._release_link(link)
-        self.say(link.session, Detach(link.handle, closed=True, error=error_said(failure)))
+        self.send_frame(
+            link.session, Detach(link.handle, closed=True, error=to_error_field(failure))
+        )
 
     def _release_link(self, link: Link, outcome: Outcome = RELEASED) -> None:
-        """Return what the client holds by a link."""
-        if link.temporary and self._is_open:
-            self.beside(delete_temporary(self.channel, link.temporary))
-            link.temporary = ""
-        if isinstance(link, Incoming):
-            self._senders.discard(link)
-        elif isinstance(link, Responses):
-            link.session.forget(link)
-        elif isinstance(link, Outgoing) and link.tag and self._is_open:
-            self._consuming.release(link, outcome)
-            if self._links.get(link.tag) is link:
-                del self._links[link.tag]
+        """Release a link's resources, and requeue its unsettled messages."""
+        if link.temporary_queue and self._is_channel_open:
+            self.start_background(delete_temporary_queue(self.channel, link.temporary_queue))
+            link.temporary_queue = ""
+        if isinstance(link, IncomingLink):
+            self._target_watcher.discard(link)
+        elif isinstance(link, ResponseLink):
+            link.session.discard_link(link)
+        elif isinstance(link, OutgoingLink) and link.tag and self._is_channel_open:
+            self._outgoing.release_link(link, outcome)
+            if self._outgoing_links.get(link.tag) is link:
+                del self._outgoing_links[link.tag]
 
-    def _release_session(self, session: Session) -> None:
+    def _release_session(self, session: Amqp10Session) -> None:
         for link in session.links.values():
             self._link_bytes -= link.size_bytes
             if not link.is_detached:
                 self._release_link(link, FAILED)
         session.links.clear()
 
-    def _end_session(self, session: Session, failure: Failure) -> None:
-        """End a session for an error; its client answers."""
+    def _end_session(self, session: Amqp10Session, failure: Amqp10Error) -> None:
+        """End a session with an error. It stays registered until the client's `end`."""
         if not session.is_ended:
-            self._log(failure)
+            self._log_error(failure)
             self._release_session(session)
-            self.say(session, End(error_said(failure)))
+            self.send_frame(session, End(to_error_field(failure)))
             session.is_ended = True
 
     def on_cancel(self, channel: int, tag: str) -> None:
-        """Tell the client that a link has ended with its queue."""
-        link = self._links.get(tag)
+        """Detach a link because its queue was deleted."""
+        link = self._outgoing_links.get(tag)
         if link is not None:
-            self.detach(link, Failure(RESOURCE_DELETED, f"queue '{link.queue}' is deleted"))
+            self.detach(link, Amqp10Error(RESOURCE_DELETED, f"queue '{link.queue}' is deleted"))
 
-    def written(self, message: Deliver, count: int, size_bytes: int) -> None:
-        """Note deliveries that leave with this batch, unless they wait for credit."""
-        link = self._links.get(message.consumer.tag or "")
-        if link is not None and (link.kept or link.waiting_bytes):
-            self._watch_unsent()
-        if link is not None and link.kept:
-            link.unreported.append((message, count, size_bytes))
+    def record_deliveries(self, message: Deliver, count: int, size_bytes: int) -> None:
+        """Record deliveries for the next flush, or later if they are waiting for credit."""
+        link = self._outgoing_links.get(message.consumer.tag or "")
+        if link is not None and (link.buffered_deliveries or link.waiting_bytes):
+            self._start_slow_reader_monitor()
+        if link is not None and link.buffered_deliveries:
+            link.unreported_deliveries.append((message, count, size_bytes))
         else:
-            super().written(message, count, size_bytes)
+            super().record_deliveries(message, count, size_bytes)
 
-    def encoder_of(self, channel: int, tag: str) -> Encoder:
-        """Return what writes the messages of a link."""
-        return TransferEncoder(self._links[tag])
+    def make_delivery_encoder(self, channel: int, tag: str) -> DeliveryEncoder:
+        """Return the encoder for a link's deliveries."""
+        return TransferEncoder(self._outgoing_links[tag])
 
     def on_confirm(self, channel: int, confirm: Confirm) -> None:
         """Tell the client that messages were stored, refused, or not routed to any queue."""
@@ -538,56 +588,56 @@ class Amqp10Connection(OneChannelConnection[None]):
             outcome = Rejected()
         else:
             outcome = Accepted() if confirm.returned is None else Released()
-        self._publishing.confirmed(confirm.tag, outcome, multiple=confirm.multiple)
+        self._incoming.on_confirm(confirm.tag, outcome, multiple=confirm.multiple)
 
     def on_blocked(self, reason: str | None) -> None:
         """Close or reopen the incoming window of each session."""
         for session in self._sessions.values():
-            self.out.append(session.block(blocked=reason is not None))
+            self.out.append(session.set_blocked(blocked=reason is not None))
 
-    # Ends
+    # Closing
 
-    async def _finish(self) -> Then:
-        """Wait until all that the client asked for is done."""
+    async def _finish_requests_before_close(self) -> WorkCallback:
+        """Wait until the client's earlier requests have finished, or a timeout passes."""
         await self._finish_requests()
-        return self._leave
+        return self._send_close
 
-    def _leave(self) -> None:
-        """End the connection behind all that the client said."""
-        self.channel.publishing.write_confirms()
-        self.out.append(frame_of(0, Close()))
+    def _send_close(self) -> None:
+        """Send the remaining dispositions, then reply to the client's `close`."""
+        self.channel.publish_handler.write_confirms()
+        self.out.append(encode_frame(0, Close()))
         self._close_after_send()
 
-    def _close(self, failure: Failure) -> None:
-        """End the connection for an error; its client answers."""
+    def _close_with_error(self, failure: Amqp10Error) -> None:
+        """Send `close` with an error, and wait briefly for the client's reply."""
         if self._is_running:
-            self._log(failure)
-            self.out.append(frame_of(0, Close(error_said(failure))))
+            self._log_error(failure)
+            self.out.append(encode_frame(0, Close(to_error_field(failure))))
             self._close_after_reply()
 
     def on_connection_error(self, error: errors.AmqpError) -> None:
         """Send `close` with the matching error condition."""
-        self._close(failure_of(error))
+        self._close_with_error(to_amqp10_error(error))
 
-    def _release(self) -> None:
-        for link in self._links.values():
-            if link.replies is not None:
-                self.services.directory.replies.forget(link.replies)
+    def _release_resources(self) -> None:
+        for link in self._outgoing_links.values():
+            if link.reply_consumer is not None:
+                self.services.directory.reply_router.remove_consumer(link.reply_consumer)
         for session in self._sessions.values():
-            for one in session.links.values():
-                if isinstance(one, Incoming):
-                    self._senders.discard(one)
-        super()._release()
+            for session_link in session.links.values():
+                if isinstance(session_link, IncomingLink):
+                    self._target_watcher.discard(session_link)
+        super()._release_resources()
         self._sessions.clear()
-        self._links.clear()
+        self._outgoing_links.clear()
 
-    def _log(self, failure: Failure) -> None:
+    def _log_error(self, failure: Amqp10Error) -> None:
         log.info(
             "sent an error to a client",
             extra={"connection": self.session.name, "error": str(failure)},
         )
 
 
-def unattached(handle: int) -> Failure:
-    """Return the error for a link that is not there."""
-    return Failure(UNATTACHED, f"unattached link handle: {handle}", scope="session")
+def unattached_error(handle: int) -> Amqp10Error:
+    """Return the error for a link handle that isn't attached."""
+    return Amqp10Error(UNATTACHED_HANDLE, f"unattached link handle: {handle}", scope="session")

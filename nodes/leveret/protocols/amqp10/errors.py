@@ -1,4 +1,4 @@
-"""What goes wrong, in AMQP 1.0's conditions with RabbitMQ's texts."""
+"""AMQP 1.0's error conditions, with RabbitMQ's texts."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ if TYPE_CHECKING:
 
 Scope = Literal["link", "session", "connection"]
 
-DECODE: Final = "amqp:decode-error"
-FRAMING: Final = "amqp:connection:framing-error"
+DECODE_ERROR: Final = "amqp:decode-error"
+FRAMING_ERROR: Final = "amqp:connection:framing-error"
 HANDLE_IN_USE: Final = "amqp:session:handle-in-use"
 ILLEGAL_STATE: Final = "amqp:illegal-state"
-INTERNAL: Final = "amqp:internal-error"
+INTERNAL_ERROR: Final = "amqp:internal-error"
 INVALID_FIELD: Final = "amqp:invalid-field"
 NOT_ALLOWED: Final = "amqp:not-allowed"
 NOT_FOUND: Final = "amqp:not-found"
@@ -26,9 +26,9 @@ RESOURCE_LIMIT: Final = "amqp:resource-limit-exceeded"
 RESOURCE_LOCKED: Final = "amqp:resource-locked"
 TOO_LARGE: Final = "amqp:link:message-size-exceeded"
 TRANSFER_LIMIT: Final = "amqp:link:transfer-limit-exceeded"
-UNATTACHED: Final = "amqp:session:unattached-handle"
+UNATTACHED_HANDLE: Final = "amqp:session:unattached-handle"
 UNAUTHORIZED: Final = "amqp:unauthorized-access"
-WINDOW: Final = "amqp:session:window-violation"
+WINDOW_VIOLATION: Final = "amqp:session:window-violation"
 
 _CONDITIONS: Final = {
     311: TOO_LARGE,
@@ -42,8 +42,8 @@ _CONDITIONS: Final = {
 }
 
 
-class Failure(ProtocolError):
-    """Ends a link, a session or the connection, as `scope` says."""
+class Amqp10Error(ProtocolError):
+    """An error that closes a link, a session or the connection, depending on `scope`."""
 
     def __init__(
         self,
@@ -62,18 +62,18 @@ class Failure(ProtocolError):
     def __str__(self) -> str:
         return f"{self.condition}: {self.description}"
 
-    def ending(self, scope: Scope) -> Failure:
+    def with_scope(self, scope: Scope) -> Amqp10Error:
         """Return the same error with another scope."""
-        return Failure(self.condition, self.description, scope=scope, info=self.info)
+        return Amqp10Error(self.condition, self.description, scope=scope, info=self.info)
 
 
-def failure_of(error: ProtocolError) -> Failure:
-    """Return what a client hears of an error of the broker's."""
-    if isinstance(error, Failure):
+def to_amqp10_error(error: ProtocolError) -> Amqp10Error:
+    """Convert a broker error into an AMQP 1.0 error."""
+    if isinstance(error, Amqp10Error):
         return error
     if not isinstance(error, AmqpError):
-        return Failure(INTERNAL, "")
+        return Amqp10Error(INTERNAL_ERROR, "")
     text = error.reply_text.partition(" - ")[2]  # without the name of the reply code
     if error.reply_code == 320:
-        return Failure(INTERNAL, f'Connection forced: "{text}"', scope="connection")
-    return Failure(_CONDITIONS.get(error.reply_code, INTERNAL), text)
+        return Amqp10Error(INTERNAL_ERROR, f'Connection forced: "{text}"', scope="connection")
+    return Amqp10Error(_CONDITIONS.get(error.reply_code, INTERNAL_ERROR), text)

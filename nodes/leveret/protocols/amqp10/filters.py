@@ -1,7 +1,8 @@
-"""The filters in the source of a link, which say what messages its client wants.
+"""The filters in a link's source, which select the messages that its client wants.
 
-Filters by properties and in SQL become the consumer's *selector*. A queue's leader applies it, so
-that other consumers get the remaining messages. For a stream, the consumer's own node applies it.
+Property filters and SQL filters become the consumer's *selector*. For a queue, the leader applies
+the selector, so that other consumers get the remaining messages. For a stream, the consumer's own
+node applies it.
 """
 
 from __future__ import annotations
@@ -10,138 +11,161 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
-from leveret.broker.stream_arguments import FILTER, MATCH_UNFILTERED, OFFSET
+from leveret.broker.stream_arguments import (
+    FILTER_ARGUMENT,
+    MATCH_UNFILTERED_ARGUMENT,
+    OFFSET_ARGUMENT,
+)
 
-from .errors import INVALID_FIELD, RESOURCE_LIMIT, Failure
-from .messages import fields_of
+from .errors import INVALID_FIELD, RESOURCE_LIMIT, Amqp10Error
+from .messages import get_filterable_fields
 from .sql import SqlError, compile_sql
-from .tables import put
+from .tables import set_header
 from .values import Described, decode, encode
 
 if TYPE_CHECKING:
     from leveret.amqp.fields import Value
-    from leveret.broker.queues.seams import Selector
+    from leveret.broker.queues.interfaces import Selector
 
     from .sql import Fields
 
-    Wants = Callable[[Fields], bool]
+    Predicate = Callable[[Fields], bool]
 
 FIELDS_MAX: Final = 16
-"""Of one filter by properties."""
-_ARGUMENTS: Final = {
-    "rabbitmq:stream-offset-spec": OFFSET,
-    "rabbitmq:stream-filter": FILTER,
-    "rabbitmq:stream-match-unfiltered": MATCH_UNFILTERED,
+"""The maximum number of fields in one property filter."""
+_STREAM_FILTER_ARGUMENTS: Final = {
+    "rabbitmq:stream-offset-spec": OFFSET_ARGUMENT,
+    "rabbitmq:stream-filter": FILTER_ARGUMENT,
+    "rabbitmq:stream-match-unfiltered": MATCH_UNFILTERED_ARGUMENT,
 }
-_BY_FIELDS: Final[dict[object, str]] = {
+_FIELD_FILTER_SECTIONS: Final[dict[object, str]] = {
     "amqp:properties-filter": "p",
     0x173: "p",
     "amqp:application-properties-filter": "a",
     0x174: "a",
 }
-"""The sections whose fields are compared, by descriptor."""
-_SQL: Final[tuple[object, ...]] = ("amqp:sql-filter", 0x120)
-_JMS: Final[tuple[object, ...]] = ("apache.org:selector-filter:string", 0x0000468C_00000004)
+"""The message section that each property filter compares, by the filter's descriptor."""
+_SQL_DESCRIPTORS: Final[tuple[object, ...]] = ("amqp:sql-filter", 0x120)
+_JMS_DESCRIPTORS: Final[tuple[object, ...]] = (
+    "apache.org:selector-filter:string",
+    0x0000468C_00000004,
+)
 _SELECTOR_KEYS: Final = ("jms-selector", "selector", "sql-filter")
 """The keys under which clients send a selector."""
-_OF_EVENT_HUBS: Final = "amqp.annotation.x-opt-"
-"""Azure's client always sends such a selector, to say where it wants to begin in a stream."""
-SHOWN_MAX: Final = 500
-"""Characters of a filter that operators see."""
+_EVENT_HUBS_PREFIX: Final = "amqp.annotation.x-opt-"
+"""The prefix of a selector that Azure's Event Hubs client always sends to give its start position
+in a stream."""
+DISPLAY_LENGTH_MAX: Final = 500
+"""Filters are truncated to this many characters when they are shown to operators."""
 FILTERS_MAX: Final = 8
-"""Of one link: the leader of a queue has to apply all of them to each message."""
+"""The maximum number of filters per link. It is low because the queue's leader applies every filter
+to every message."""
 
 
-def take_stream_filters(
-    given: Mapping[object, object], arguments: dict[str, Value]
+def extract_stream_filters(
+    filters: Mapping[object, object], arguments: dict[str, Value]
 ) -> dict[object, object]:
-    """Add the filters that only streams have to the consumer's `arguments`, and return them."""
-    taken: dict[object, object] = {}
-    for name, wanted in given.items():
-        if isinstance(name, str) and name in _ARGUMENTS:
-            put(
+    """Copy the stream-specific filters into the consumer's `arguments`, and return them."""
+    accepted: dict[object, object] = {}
+    for name, filter_value in filters.items():
+        if isinstance(name, str) and name in _STREAM_FILTER_ARGUMENTS:
+            set_header(
                 arguments,
-                _ARGUMENTS[name],
-                wanted.value if isinstance(wanted, Described) else wanted,
+                _STREAM_FILTER_ARGUMENTS[name],
+                filter_value.value if isinstance(filter_value, Described) else filter_value,
             )
-            taken[name] = wanted
-    return taken
+            accepted[name] = filter_value
+    return accepted
 
 
-def take_selector(
-    given: Mapping[object, object], now_ms: Callable[[], int], *, is_stream: bool = False
+def extract_selector(
+    filters: Mapping[object, object], now_ms: Callable[[], int], *, is_stream: bool = False
 ) -> tuple[dict[object, object], bytes | None]:
-    """Return the filters by properties and in SQL, and their selector if there are any.
+    """Return the property and SQL filters, and a selector that encodes them (or None).
 
     Raises:
-        Failure: there are too many filters, or one is invalid. Without it, the link would take
-            messages that are meant for other consumers.
+        Amqp10Error: there are too many filters, or one is invalid. Ignoring it would let the link
+            take messages meant for other consumers.
     """
-    if len(given) > FILTERS_MAX:
-        raise Failure(RESOURCE_LIMIT, f"a link can have at most {FILTERS_MAX} filters")
-    taken: dict[object, Described] = {}
-    for name, wanted in given.items():
-        descriptor, value = wanted if isinstance(wanted, Described) else (None, wanted)
-        if value is None or (is_stream and str(value).startswith(_OF_EVENT_HUBS)):
+    if len(filters) > FILTERS_MAX:
+        raise Amqp10Error(RESOURCE_LIMIT, f"a link can have at most {FILTERS_MAX} filters")
+    accepted: dict[object, Described] = {}
+    for name, filter_value in filters.items():
+        descriptor, value = (
+            filter_value if isinstance(filter_value, Described) else (None, filter_value)
+        )
+        if value is None or (is_stream and str(value).startswith(_EVENT_HUBS_PREFIX)):
             continue
         try:
-            if _part(descriptor, value, now_ms) is not None:
-                taken[name] = Described(descriptor, value)
+            if _compile_filter(descriptor, value, now_ms) is not None:
+                accepted[name] = Described(descriptor, value)
         except SqlError as error:
-            raise _invalid(name, str(error)) from None
-        if name in _SELECTOR_KEYS and name not in taken:
-            raise _invalid(name, f"its descriptor must be {_JMS[0]} or {_SQL[0]}")
-    if not taken:
+            raise _invalid_filter_error(name, str(error)) from None
+        if name in _SELECTOR_KEYS and name not in accepted:
+            raise _invalid_filter_error(
+                name, f"its descriptor must be {_JMS_DESCRIPTORS[0]} or {_SQL_DESCRIPTORS[0]}"
+            )
+    if not accepted:
         return {}, None
-    # A queue remembers what didn't match a selector. If time matters, each link starts afresh.
-    is_timed = any(isinstance(one.value, str) and "UTC" in one.value for one in taken.values())
-    return {**taken}, encode([list(taken.values()), now_ms() if is_timed else None])
+    # A queue remembers which messages didn't match a selector. Make a time-dependent selector
+    # unique, so that each link searches again.
+    is_time_dependent = any(
+        isinstance(one.value, str) and "UTC" in one.value for one in accepted.values()
+    )
+    return {**accepted}, encode([list(accepted.values()), now_ms() if is_time_dependent else None])
 
 
 def compile_selector(source: bytes, now_ms: Callable[[], int]) -> Selector:
-    """Return the test for stored messages that `take_selector` has described as `source`."""
+    """Compile a selector from `extract_selector` into a predicate on stored messages."""
     filters, *_ = decode(source)[0]
-    # A node of another release may send a filter that is unknown here. It matches nothing.
-    parts: list[Wants] = [_nothing]
+    # A node that runs another release may send a filter that this node doesn't know. Such a filter
+    # matches no message.
+    parts: list[Predicate] = [_match_nothing]
     with suppress(SqlError):
-        parts = [_part(one.descriptor, one.value, now_ms) or _nothing for one in filters]
+        parts = [
+            _compile_filter(one.descriptor, one.value, now_ms) or _match_nothing for one in filters
+        ]
 
-    def wants(record: memoryview) -> bool:
-        fields = fields_of(record)
+    def matches(record: memoryview) -> bool:
+        fields = get_filterable_fields(record)
         return all(part(fields) for part in parts)
 
-    return wants
+    return matches
 
 
-def shown_filters(taken: Mapping[object, object]) -> dict[str, str]:
+def describe_filters(accepted: Mapping[object, object]) -> dict[str, str]:
     """Return the filters of a link as texts for operators."""
     return {
-        str(name)[:SHOWN_MAX]: str(one.value if isinstance(one, Described) else one)[:SHOWN_MAX]
-        for name, one in taken.items()
+        str(name)[:DISPLAY_LENGTH_MAX]: str(one.value if isinstance(one, Described) else one)[
+            :DISPLAY_LENGTH_MAX
+        ]
+        for name, one in accepted.items()
     }
 
 
-def _invalid(name: object, reason: str) -> Failure:
-    return Failure(INVALID_FIELD, f"the filter '{name!s:.100}' is invalid: {reason:.300}")
+def _invalid_filter_error(name: object, reason: str) -> Amqp10Error:
+    return Amqp10Error(INVALID_FIELD, f"the filter '{name!s:.100}' is invalid: {reason:.300}")
 
 
-def _nothing(_: Fields) -> bool:
+def _match_nothing(_: Fields) -> bool:
     return False
 
 
-def _part(descriptor: object, value: object, now_ms: Callable[[], int]) -> Wants | None:
-    """Return what one filter means; None if its descriptor is unknown.
+def _compile_filter(
+    descriptor: object, value: object, now_ms: Callable[[], int]
+) -> Predicate | None:
+    """Compile one filter. Return None if its descriptor is unknown.
 
     Raises:
-        SqlError: it is invalid.
+        SqlError: the filter is invalid.
     """
     if not isinstance(descriptor, int | str):
         return None
-    if descriptor in _SQL + _JMS:
+    if descriptor in _SQL_DESCRIPTORS + _JMS_DESCRIPTORS:
         if not isinstance(value, str):
             raise SqlError("its value must be a string")
-        return compile_sql(value, now_ms, is_jms=descriptor in _JMS)
-    section = _BY_FIELDS.get(descriptor)
+        return compile_sql(value, now_ms, is_jms=descriptor in _JMS_DESCRIPTORS)
+    section = _FIELD_FILTER_SECTIONS.get(descriptor)
     if section is None:
         return None
     if not isinstance(value, dict) or not 0 < len(value) <= FIELDS_MAX:
@@ -150,23 +174,28 @@ def _part(descriptor: object, value: object, now_ms: Callable[[], int]) -> Wants
         raise SqlError("the names of its fields must be strings or symbols")
     if any(isinstance(one, list | dict | Described) for one in value.values()):
         raise SqlError("the values of its fields must not be lists, maps or described values")
-    wanted = {
+    expected_fields = {
         (section, name.replace("-", "_") if section == "p" else str(name)): one
         for name, one in value.items()
     }
-    return lambda fields: all(_fits(one, fields.get(place)) for place, one in wanted.items())
+    return lambda fields: all(
+        _field_matches(one, fields.get(field_key)) for field_key, one in expected_fields.items()
+    )
 
 
-def _fits(wanted: Any, found: object) -> bool:  # noqa: ANN401 - whatever AMQP has
-    """Say whether a field is as wanted: equal, or a text that begins (`&p:`) or ends (`&s:`) so."""
-    if wanted is None:
+def _field_matches(expected: Any, actual: object) -> bool:  # noqa: ANN401 - whatever AMQP has
+    """Return whether a field's value matches a property filter's `expected` value.
+
+    `&p:` at the start of `expected` matches a prefix, and `&s:` a suffix. None matches any value.
+    """
+    if expected is None:
         return True
-    if isinstance(wanted, str) and wanted.startswith("&"):
-        if not isinstance(found, str):
+    if isinstance(expected, str) and expected.startswith("&"):
+        if not isinstance(actual, str):
             return False
-        if wanted.startswith("&p:"):
-            return found.startswith(wanted[3:])
-        if wanted.startswith("&s:"):
-            return found.endswith(wanted[3:])
-        wanted = wanted[1:] if wanted.startswith("&&") else wanted
-    return isinstance(found, bool) is isinstance(wanted, bool) and bool(found == wanted)
+        if expected.startswith("&p:"):
+            return actual.startswith(expected[3:])
+        if expected.startswith("&s:"):
+            return actual.endswith(expected[3:])
+        expected = expected[1:] if expected.startswith("&&") else expected
+    return isinstance(actual, bool) is isinstance(expected, bool) and bool(actual == expected)

@@ -12,28 +12,28 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from leveret.broker.channels.state import ChannelState
 
-from .errors import INVALID_FIELD, PRECONDITION_FAILED, RESOURCE_LIMIT, TOO_LARGE, Failure
-from .messages import PROPERTIES, VALUE, section, sections
+from .errors import INVALID_FIELD, PRECONDITION_FAILED, RESOURCE_LIMIT, TOO_LARGE, Amqp10Error
+from .messages import PROPERTIES_SECTION, VALUE_SECTION, encode_section, iter_sections
 from .performatives import Accepted, Attach, Disposition, Source, Target
-from .session import Requests, Responses
-from .values import SERIAL, Reader, Symbol, broken
+from .session import RequestLink, ResponseLink
+from .values import SERIAL_MASK, Symbol, ValueReader, decode_error
 
 if TYPE_CHECKING:
-    from leveret.broker.connections.one_channel import Then
+    from leveret.broker.connections.one_channel import WorkCallback
 
-    from .codec import Message
-    from .seams import Host
-    from .session import Session
+    from .codec import MessageReceived
+    from .interfaces import ConnectionHost
+    from .session import Amqp10Session
 
-ADDRESS: Final = "/management"
-CREDIT: Final = 8
-"""Requests that a client may send before it has a response, as in RabbitMQ."""
+MANAGEMENT_ADDRESS: Final = "/management"
+REQUEST_CREDIT: Final = 8
+"""The number of requests that a client may send without waiting for a response, as in RabbitMQ."""
 REQUEST_BYTES_MAX: Final = 128 * 1024
-"""A request is read at once, while others wait."""
-_APPLICATION: Final = 0x74
+"""The maximum size of a request. It is small because parsing a request blocks the event loop."""
+_APPLICATION_PROPERTIES_SECTION: Final = 0x74
 
 
-class Request(NamedTuple):
+class ManagementRequest(NamedTuple):
     """A client's request to the management node."""
 
     method: str
@@ -41,40 +41,42 @@ class Request(NamedTuple):
     body: object
 
 
-class Response(NamedTuple):
-    """The answer to a request. The body of an error is its text."""
+class ManagementResponse(NamedTuple):
+    """The response to a management request. For an error, `body` is the error message."""
 
     status: int
     body: object = None
 
 
-Respond = Callable[[ChannelState, Request], Awaitable[Response]]
+RequestHandler = Callable[[ChannelState, ManagementRequest], Awaitable[ManagementResponse]]
 
 
-def is_for_management(attach: Attach) -> bool:
-    """Say whether a link leads to the management node."""
-    end = attach.source if attach.role else attach.target
-    return isinstance(end, Source | Target) and end.address == ADDRESS
+def is_management_link(attach: Attach) -> bool:
+    """Return whether a link is attached to the management node."""
+    terminus = attach.source if attach.role else attach.target
+    return isinstance(terminus, Source | Target) and terminus.address == MANAGEMENT_ADDRESS
 
 
-class Management:
-    """See the module."""
+class ManagementLinks:
+    """Handles one connection's link pairs to the management node."""
 
-    def __init__(self, host: Host, respond: Respond) -> None:
+    def __init__(self, host: ConnectionHost, respond: RequestHandler) -> None:
         self._host = host
-        self._carry_out = respond
-        self._unread: set[Responses] = set()
-        """The links whose responses may be waiting for the client's window."""
+        self._handle_request = respond
+        self._links_with_unsent_responses: set[ResponseLink] = set()
+        """The links that may have responses waiting for room in the client's session window."""
 
-    def attach(self, session: Session, attach: Attach) -> None:
-        """Attach one of a pair of links.
+    def attach(self, session: Amqp10Session, attach: Attach) -> None:
+        """Attach either the request link or the response link of a link pair.
 
         Raises:
-            Failure: it is none.
+            Amqp10Error: the link isn't marked as paired.
         """
         if (attach.properties or {}).get("paired") is not True:
-            raise Failure(INVALID_FIELD, f"a link to {ADDRESS} must have the property 'paired'")
-        answer = Attach(
+            raise Amqp10Error(
+                INVALID_FIELD, f"a link to {MANAGEMENT_ADDRESS} must have the property 'paired'"
+            )
+        reply = Attach(
             attach.name,
             attach.handle,
             role=not attach.role,
@@ -85,94 +87,107 @@ class Management:
             properties={Symbol("paired"): True},
         )
         if attach.role:
-            session.links[attach.handle] = Responses(session, attach.handle, attach.name)
-            session.links[attach.handle].address = ADDRESS
-            answer.initial_delivery_count = 0
-            self._host.say(session, answer)
+            session.links[attach.handle] = ResponseLink(session, attach.handle, attach.name)
+            session.links[attach.handle].address = MANAGEMENT_ADDRESS
+            reply.initial_delivery_count = 0
+            self._host.send_frame(session, reply)
         else:
-            link = Requests(session, attach.handle, attach.name)
+            link = RequestLink(session, attach.handle, attach.name)
             session.links[attach.handle] = link
-            answer.max_message_size = REQUEST_BYTES_MAX
-            link.address, link.credit = ADDRESS, CREDIT
+            reply.max_message_size = REQUEST_BYTES_MAX
+            link.address, link.credit = MANAGEMENT_ADDRESS, REQUEST_CREDIT
             link.delivery_count = attach.initial_delivery_count or 0
-            self._host.say(session, answer)
-            self._host.out.append(session.flow(link))
+            self._host.send_frame(session, reply)
+            self._host.out.append(session.encode_flow(link))
 
-    def take(self, link: Requests, message: Message) -> None:
-        """Take a request.
+    def on_request(self, link: RequestLink, message: MessageReceived) -> None:
+        """Start handling a request.
 
         Raises:
-            Failure: it cannot be answered, which ends the session.
+            Amqp10Error: the request is invalid, or no response can be sent.
         """
-        session, first = link.session, message.first
-        link.delivery_count = (link.delivery_count + 1) & SERIAL
+        session, first = link.session, message.first_transfer
+        link.delivery_count = (link.delivery_count + 1) & SERIAL_MASK
         link.credit -= 1
         if message.is_aborted:
             return
         if message.is_too_large or len(message.payload or b"") > REQUEST_BYTES_MAX:
-            raise Failure(TOO_LARGE, f"a request has more than {REQUEST_BYTES_MAX} bytes")
-        answers = [
+            raise Amqp10Error(TOO_LARGE, f"a request has more than {REQUEST_BYTES_MAX} bytes")
+        response_link = [
             one
             for one in session.links.values()
-            if isinstance(one, Responses) and one.name == link.name
+            if isinstance(one, ResponseLink) and one.name == link.name
         ]
-        if not answers or not answers[0].credit:
+        if not response_link or not response_link[0].credit:
             detail = "there is no link with credit for the response to a request"
-            raise Failure(PRECONDITION_FAILED, detail, scope="session")
-        self._unread = {one for one in self._unread if one.waiting_bytes}
-        if sum(one.waiting_bytes for one in self._unread) > self._host.flow.in_flight_bytes_max:
+            raise Amqp10Error(PRECONDITION_FAILED, detail, scope="session")
+        self._links_with_unsent_responses = {
+            one for one in self._links_with_unsent_responses if one.waiting_bytes
+        }
+        if (
+            sum(one.waiting_bytes for one in self._links_with_unsent_responses)
+            > self._host.flow.in_flight_bytes_max
+        ):
             detail = (
                 "the responses that the client has not read exceed limits.in_flight_bytes. Open "
                 "the session's incoming window before you send more requests"
             )
-            raise Failure(RESOURCE_LIMIT, detail, scope="session")
-        number, request = _request_of(message.payload or b"")
+            raise Amqp10Error(RESOURCE_LIMIT, detail, scope="session")
+        message_id, request = _parse_request(message.payload or b"")
         if not first.settled:
             delivery_id = first.delivery_id or 0
-            said = Disposition(True, delivery_id, delivery_id, True, Accepted())
-            self._host.say(session, said)
-        work = self._respond(link, answers[0], number, request)
-        self._host.do(work, partial(self._host.detach, link))
+            disposition = Disposition(True, delivery_id, delivery_id, True, Accepted())
+            self._host.send_frame(session, disposition)
+        work = self._respond(link, response_link[0], message_id, request)
+        self._host.run_in_background(work, partial(self._host.detach, link))
 
     async def _respond(
-        self, link: Requests, answers: Responses, number: object, request: Request
-    ) -> Then:
-        response = await self._carry_out(self._host.channel, request)
-        return partial(self._responded, link, answers, number, response)
+        self,
+        link: RequestLink,
+        response_link: ResponseLink,
+        message_id: object,
+        request: ManagementRequest,
+    ) -> WorkCallback:
+        response = await self._handle_request(self._host.channel, request)
+        return partial(self._send_response, link, response_link, message_id, response)
 
-    def _responded(
-        self, link: Requests, answers: Responses, number: object, response: Response
+    def _send_response(
+        self,
+        link: RequestLink,
+        response_link: ResponseLink,
+        message_id: object,
+        response: ManagementResponse,
     ) -> None:
         session = link.session
-        if session.is_ended or session.links.get(answers.handle) is not answers:
+        if session.is_ended or session.links.get(response_link.handle) is not response_link:
             return
-        properties = [None, None, None, str(response.status), None, number]
+        properties = [None, None, None, str(response.status), None, message_id]
         payload = (
-            section(PROPERTIES, properties)
-            + section(_APPLICATION, {"http:response": "1.1"})
-            + section(VALUE, response.body)
+            encode_section(PROPERTIES_SECTION, properties)
+            + encode_section(_APPLICATION_PROPERTIES_SECTION, {"http:response": "1.1"})
+            + encode_section(VALUE_SECTION, response.body)
         )
-        session.transfer(self._host.out, answers, answers.delivery_count, payload)
-        self._unread.add(answers)
-        if link.credit <= CREDIT // 2:
-            link.credit = CREDIT
-            self._host.out.append(session.flow(link))
+        session.transfer(self._host.out, response_link, response_link.delivery_count, payload)
+        self._links_with_unsent_responses.add(response_link)
+        if link.credit <= REQUEST_CREDIT // 2:
+            link.credit = REQUEST_CREDIT
+            self._host.out.append(session.encode_flow(link))
 
 
-def _request_of(payload: bytes) -> tuple[object, Request]:
-    """Return a request and its identifier.
+def _parse_request(payload: bytes) -> tuple[object, ManagementRequest]:
+    """Parse a request, and return its message ID and contents.
 
     Raises:
-        Failure: it is none.
+        Amqp10Error: the message isn't a valid request.
     """
-    found: dict[int, Any] = {}
-    reader = Reader(payload)
-    for code, _, start, _ in sections(payload):
-        found[code] = reader.decode(start)[0]
-    properties = found.get(PROPERTIES)
+    sections: dict[int, Any] = {}
+    reader = ValueReader(payload)
+    for code, _, start, _ in iter_sections(payload):
+        sections[code] = reader.decode(start)[0]
+    properties = sections.get(PROPERTIES_SECTION)
     match properties:
-        case [number, _, str(path), str(method), *_] if VALUE in found:
-            return number, Request(method, path, found[VALUE])
-    raise broken(
+        case [message_id, _, str(path), str(method), *_] if VALUE_SECTION in sections:
+            return message_id, ManagementRequest(method, path, sections[VALUE_SECTION])
+    raise decode_error(
         "a request needs the properties `to` and `subject`, and an amqp-value section as its body"
     )

@@ -1,4 +1,4 @@
-"""A message's sections as AMQP 0-9-1's header and body have them, and back. Pure.
+"""Converts between AMQP 1.0 sections and AMQP 0-9-1's header and body. No I/O.
 
 | AMQP 1.0 | AMQP 0-9-1 |
 |---|---|
@@ -7,10 +7,10 @@
 | application-properties | headers |
 | message-annotations (`x-…`) | headers `x-…` |
 | a body of data | the body |
-| another body | its octets, with the `type` `amqp-1.0` |
+| another body | its encoded bytes, with the `type` `amqp-1.0` |
 
-What AMQP 0-9-1 has no place for, such as `subject`, is kept in headers whose names start with
-`SECTIONS`, so that clients of AMQP 1.0 get what was sent.
+Fields that AMQP 0-9-1 lacks, such as `subject`, are kept in headers whose names start with
+`SECTIONS_HEADER`, so that clients of AMQP 1.0 get what was sent.
 """
 
 from __future__ import annotations
@@ -23,71 +23,75 @@ from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 from leveret.amqp import definitions, fields
-from leveret.amqp.delivery import places_of
-from leveret.amqp.editing import CONVERSION_ERROR, HEADER_BYTES_MAX
+from leveret.amqp.delivery import record_offsets
+from leveret.amqp.editing import CONVERSION_ERROR_HEADER, HEADER_BYTES_MAX
 from leveret.amqp.errors import AmqpError
 from leveret.amqp.events import split_route
 from leveret.amqp.properties import Properties
-from leveret.broker.queues.leader.annotations import COUNT_OFFSET
+from leveret.broker.queues.leader.annotations import DELIVERY_COUNT_OFFSET_HEADER
 
 from .addresses import exchange_address, queue_of_address
-from .errors import INVALID_FIELD, TOO_LARGE, Failure
-from .tables import OMITTED, TEXT_MAX, from_table, has_too_many_values, put, to_table
+from .errors import INVALID_FIELD, TOO_LARGE, Amqp10Error
+from .tables import OMITTED, TEXT_BYTES_MAX, from_table, has_too_many_values, set_header, to_table
 from .values import (
-    SERIAL,
+    SERIAL_MASK,
     VALUES_MAX,
     Array,
-    Reader,
     Symbol,
     Timestamp,
     UByte,
     UInt,
     ULong,
-    broken,
+    ValueReader,
     decode,
+    decode_error,
     encode,
-    end_of,
+    skip_value,
 )
 
-SECTIONS: Final = "x-amqp-1.0"
-"""The header that has properties and application-properties as they came, if they need it."""
-_EXACT: Final = SECTIONS + ":"
-"""Followed by the name of an annotation that a table can't hold exactly: its encoded value."""
-_SIZES: Final = SECTIONS + "-sizes"
-"""The sizes of the data sections as an encoded array, if there are several."""
-_KEPT_FOOTER: Final = SECTIONS + "-footer"
-_COMPACT: Final = SECTIONS + "-compact"
-"""There was no room to keep values twice: `SECTIONS` lacks what the headers hold exactly."""
+SECTIONS_HEADER: Final = "x-amqp-1.0"
+"""The header that stores a message's original properties and application-properties sections, if
+converting them to AMQP 0-9-1 would lose information."""
+_EXACT_VALUE_PREFIX: Final = SECTIONS_HEADER + ":"
+"""The prefix of headers that store an annotation's original AMQP 1.0 encoding. It is used when an
+AMQP 0-9-1 table can't represent the value exactly."""
+_SIZES_HEADER: Final = SECTIONS_HEADER + "-sizes"
+"""The header that lists the sizes of the data sections, if there are several."""
+_FOOTER_HEADER: Final = SECTIONS_HEADER + "-footer"
+_COMPACT_HEADER: Final = SECTIONS_HEADER + "-compact"
+"""The header that marks a message whose headers were too large to store values twice. In such a
+message, `SECTIONS_HEADER` omits the values that ordinary headers already represent exactly."""
 DEATHS_MAX: Final = 256
-"""Entries of `x-death` that are converted."""
-ENCODED: Final = "amqp-1.0"
-"""`type` of a message whose body is not data."""
+"""The maximum number of `x-death` entries to convert."""
+ENCODED_BODY_TYPE: Final = "amqp-1.0"
+"""The `type` property of a message whose body isn't made of data sections."""
 
 SECTIONS_MAX: Final = 10_000
-"""Sections of one message: a body may have as many as there are octets."""
+"""The maximum number of sections per message. Without a limit, a body could consist of a huge
+number of tiny sections."""
 
-_HEADER: Final = 0x70
-_DELIVERY_ANNOTATIONS: Final = 0x71
-_ANNOTATIONS: Final = 0x72
-PROPERTIES: Final = 0x73
-_APPLICATION: Final = 0x74
-_DATA: Final = 0x75
-VALUE: Final = 0x77
-_FOOTER: Final = 0x78
-_BINARIES: Final = {0xA0: 2, 0xB0: 5}
-"""Where the bytes of a binary begin, by its type code."""
+_HEADER_SECTION: Final = 0x70
+_DELIVERY_ANNOTATIONS_SECTION: Final = 0x71
+_ANNOTATIONS_SECTION: Final = 0x72
+PROPERTIES_SECTION: Final = 0x73
+_APPLICATION_PROPERTIES_SECTION: Final = 0x74
+_DATA_SECTION: Final = 0x75
+VALUE_SECTION: Final = 0x77
+_FOOTER_SECTION: Final = 0x78
+_BINARY_OFFSETS: Final = {0xA0: 2, 0xB0: 5}
+"""For each type code of a binary value, the number of bytes that precede its data."""
 
-_SIZE_END: Final = 12
-"""Where a content header goes on behind the size of the body."""
-_SHORT_MAX: Final = 255
+_BODY_SIZE_END: Final = 12
+"""The offset of the first byte after the body size field in a content header."""
+_SHORTSTR_MAX: Final = 255
 _DESCRIPTOR_BYTES: Final = 64
-_DURABLE: Final = 2
-_DEAD: Final = 0x80
-"""In the second octet of a stored message: it is a dead letter."""
-REMEMBERED_BYTES_MAX: Final = 1_024
-"""Headers that are larger are read and written anew each time."""
+_DELIVERY_MODE_PERSISTENT: Final = 2
+_DEAD_LETTER_FLAG: Final = 0x80
+"""The flag in a stored message's second byte that marks a dead letter."""
+CACHED_HEADER_BYTES_MAX: Final = 1_024
+"""The maximum size of a header whose conversion is cached."""
 
-_OF_THE_BROKER: Final = frozenset(
+_BROKER_HEADERS: Final = frozenset(
     {
         "x-death",
         "x-delivery-count",
@@ -98,20 +102,20 @@ _OF_THE_BROKER: Final = frozenset(
     }
 )
 """Annotations and headers that only the broker writes."""
-_ORDERS: Final = frozenset({"CC", "BCC", "x-delay"})
-"""Headers that have the broker do something: an application-property is no order."""
-_MQTT: Final = "x-mqtt-"
-_OF_MQTT: Final = "x-mqtt-publish-qos"
-"""A header of each message that was published in MQTT."""
-_IDENTIFIERS: Final = frozenset({"x-message-id", "x-correlation-id"})
-_RESPONSE_TOPIC: Final = "x-reply-to-topic"
+_CONTROL_HEADERS: Final = frozenset({"CC", "BCC", "x-delay"})
+"""Headers that control routing or delay. Application properties aren't allowed to set them."""
+_MQTT_PREFIX: Final = "x-mqtt-"
+_MQTT_QOS_HEADER: Final = "x-mqtt-publish-qos"
+"""Every message published with MQTT has this header."""
+_ID_HEADERS: Final = frozenset({"x-message-id", "x-correlation-id"})
+_RESPONSE_TOPIC_HEADER: Final = "x-reply-to-topic"
 
-_Bare = tuple[list[object], dict[str, object]]
+_BareMessageValues = tuple[list[object], dict[str, object]]
 """The properties and the application-properties of a message."""
 
 
-class Converted(NamedTuple):
-    """A message of a client of AMQP 1.0, as it is published."""
+class ConvertedMessage(NamedTuple):
+    """An AMQP 1.0 message converted to the form in which it is published."""
 
     header: bytes
     """The content header payload."""
@@ -120,138 +124,152 @@ class Converted(NamedTuple):
     user_id: bytes | None
     subject: str | None = None
     route: tuple[str, str] | None = None
-    """The exchange and routing key that its annotations name."""
+    """The exchange and routing key from the annotations `x-exchange` and `x-routing-key`, if both
+    are set."""
 
 
-def converted(payload: bytes) -> Converted:
-    """Return a message that came in `payload`.
+def convert_from_amqp10(payload: bytes) -> ConvertedMessage:
+    """Convert an encoded AMQP 1.0 message for publishing.
 
     Raises:
-        Failure: it is malformed, or has more than other clients could be given.
+        Amqp10Error: it is malformed, or its headers are too large for other protocols.
     """
     body: list[bytes] = []
     head_end, is_encoded, footer = 0, False, b""
-    for code, at, start, end in sections(payload):
-        if code < _DATA:
+    for code, at, start, end in iter_sections(payload):
+        if code < _DATA_SECTION:
             if body:
-                raise broken("the sections of a message are in the wrong order")
+                raise decode_error("the sections of a message are in the wrong order")
             head_end = end
-        elif code == _DATA and not is_encoded:
-            if payload[start] not in _BINARIES:
-                raise broken("the data section of a message is not binary")
-            body.append(payload[start + _BINARIES[payload[start]] : end])
-        elif code != _FOOTER or is_encoded:
+        elif code == _DATA_SECTION and not is_encoded:
+            if payload[start] not in _BINARY_OFFSETS:
+                raise decode_error("the data section of a message is not binary")
+            body.append(payload[start + _BINARY_OFFSETS[payload[start]] : end])
+        elif code != _FOOTER_SECTION or is_encoded:
             is_encoded = True
             body.append(payload[at:end])
         else:
             footer = payload[at:end]
     if not body:
-        raise broken("a message has no body")
+        raise decode_error("a message has no body")
     if head_end > HEADER_BYTES_MAX:
-        raise Failure(
+        raise Amqp10Error(
             TOO_LARGE,
             f"the message's properties and annotations are larger than {HEADER_BYTES_MAX} bytes",
         )
     head = payload[:head_end]
     sizes = b"" if is_encoded or len(body) == 1 else encode(Array(UInt(len(one)) for one in body))
-    is_small = len(head) + len(sizes) + len(footer) <= REMEMBERED_BYTES_MAX
-    tail, named = (_tail if is_small else _tail.__wrapped__)(head, is_encoded, sizes, footer)
-    octets = b"".join(body)
-    header = b"\0\x3c\0\0" + len(octets).to_bytes(8, "big") + tail
-    return Converted(header, octets, *named)
+    is_small = len(head) + len(sizes) + len(footer) <= CACHED_HEADER_BYTES_MAX
+    encoded_properties, named = (_convert_head if is_small else _convert_head.__wrapped__)(
+        head, is_encoded, sizes, footer
+    )
+    data = b"".join(body)
+    header = b"\0\x3c\0\0" + len(data).to_bytes(8, "big") + encoded_properties
+    return ConvertedMessage(header, data, *named)
 
 
-def sections(payload: bytes) -> Iterator[tuple[int, int, int, int]]:
-    """Yield the code of each section, where it begins, and where its value begins and ends."""
+def iter_sections(payload: bytes) -> Iterator[tuple[int, int, int, int]]:
+    """Yield (code, section start, value start, value end) for each section of a message."""
     at = count = 0
     while at < len(payload):
         count += 1
         if count > SECTIONS_MAX:
-            raise broken(f"a message has more than {SECTIONS_MAX} sections")
+            raise decode_error(f"a message has more than {SECTIONS_MAX} sections")
         if payload[at] or len(payload) < at + 3:
-            raise broken("a message contains data that is not a valid section")
+            raise decode_error("a message contains data that is not a valid section")
         if payload[at + 1] == 0x53:
             code, start = payload[at + 2], at + 3
         else:
-            start = end_of(payload, at + 1)
+            start = skip_value(payload, at + 1)
             descriptor = decode(payload[at + 1 : min(start, at + _DESCRIPTOR_BYTES)])[0]
             if not isinstance(descriptor, int | str):
-                raise broken("a message contains data that is not a valid section")
-            code = descriptor if isinstance(descriptor, int) else _NAMES.get(descriptor, 0)
-        if code not in _KNOWN:
-            raise broken(f"a message has an unknown section {code:#04x}")
-        end = end_of(payload, start)
+                raise decode_error("a message contains data that is not a valid section")
+            code = descriptor if isinstance(descriptor, int) else _SECTION_CODES.get(descriptor, 0)
+        if code not in _KNOWN_SECTIONS:
+            raise decode_error(f"a message has an unknown section {code:#04x}")
+        end = skip_value(payload, start)
         yield code, at, start, end
         at = end
 
 
-_NAMES: Final[dict[object, int]] = {
-    "amqp:header:list": _HEADER,
-    "amqp:delivery-annotations:map": _DELIVERY_ANNOTATIONS,
-    "amqp:message-annotations:map": _ANNOTATIONS,
-    "amqp:properties:list": PROPERTIES,
-    "amqp:application-properties:map": _APPLICATION,
-    "amqp:data:binary": _DATA,
+_SECTION_CODES: Final[dict[object, int]] = {
+    "amqp:header:list": _HEADER_SECTION,
+    "amqp:delivery-annotations:map": _DELIVERY_ANNOTATIONS_SECTION,
+    "amqp:message-annotations:map": _ANNOTATIONS_SECTION,
+    "amqp:properties:list": PROPERTIES_SECTION,
+    "amqp:application-properties:map": _APPLICATION_PROPERTIES_SECTION,
+    "amqp:data:binary": _DATA_SECTION,
     "amqp:amqp-sequence:list": 0x76,
-    "amqp:amqp-value:*": VALUE,
-    "amqp:footer:map": _FOOTER,
+    "amqp:amqp-value:*": VALUE_SECTION,
+    "amqp:footer:map": _FOOTER_SECTION,
 }
-_KNOWN: Final = frozenset(_NAMES.values())
-_BODIES: Final = frozenset({_DATA, 0x76, VALUE, _FOOTER})
+_KNOWN_SECTIONS: Final = frozenset(_SECTION_CODES.values())
+_BODY_SECTIONS: Final = frozenset({_DATA_SECTION, 0x76, VALUE_SECTION, _FOOTER_SECTION})
 
 
 @lru_cache(maxsize=1024)
-def _tail(
+def _convert_head(
     head: bytes,
     is_encoded: bool,  # noqa: FBT001
     sizes: bytes,
     footer: bytes,
 ) -> tuple[bytes, tuple[Any, ...]]:
-    """Return what follows the size of the body, and the fields of `Converted` from `to` on."""
-    found: dict[int, Any] = {}
-    kept, reader = b"", Reader(head)
-    for code, at, start, end in sections(head):
-        found[code] = value = reader.decode(start)[0]
-        wanted = list if code in {_HEADER, PROPERTIES} else dict
-        if not isinstance(value, wanted):
-            raise broken("a section of a message has the wrong type")
-        if code in {PROPERTIES, _APPLICATION}:
-            kept += head[at:end]
+    """Convert the sections before the body.
+
+    Return the encoded AMQP 0-9-1 properties, and the tuple (to, user_id, subject, route).
+    """
+    sections: dict[int, Any] = {}
+    encoded, reader = b"", ValueReader(head)
+    for code, at, start, end in iter_sections(head):
+        sections[code] = value = reader.decode(start)[0]
+        expected_type = list if code in {_HEADER_SECTION, PROPERTIES_SECTION} else dict
+        if not isinstance(value, expected_type):
+            raise decode_error("a section of a message has the wrong type")
+        if code in {PROPERTIES_SECTION, _APPLICATION_PROPERTIES_SECTION}:
+            encoded += head[at:end]
     values: dict[str, Any] = {}
     headers: dict[str, fields.Value] = {}
-    _read_header(found.get(_HEADER, []), values)
-    given = [*found.get(PROPERTIES, []), *[None] * 13]
-    if not isinstance(given[1], bytes | None):
-        raise Failure(INVALID_FIELD, "the user-id of a message must be binary")
-    _read_properties(given, values, headers)
-    for name, value in found.get(_APPLICATION, {}).items():
+    _convert_header_section(sections.get(_HEADER_SECTION, []), values)
+    property_values = [*sections.get(PROPERTIES_SECTION, []), *[None] * 13]
+    if not isinstance(property_values[1], bytes | None):
+        raise Amqp10Error(INVALID_FIELD, "the user-id of a message must be binary")
+    _convert_properties(property_values, values, headers)
+    for name, value in sections.get(_APPLICATION_PROPERTIES_SECTION, {}).items():
         if not isinstance(name, str):
-            raise broken("the name of an application property must be a string")
-        if name not in _ORDERS and not _is_reserved(name) and len(name.encode()) <= _SHORT_MAX:
-            put(headers, name, value)
-    _read_annotations(found.get(_ANNOTATIONS, {}), values, headers)
+            raise decode_error("the name of an application property must be a string")
+        if (
+            name not in _CONTROL_HEADERS
+            and not _is_reserved_header(name)
+            and len(name.encode()) <= _SHORTSTR_MAX
+        ):
+            set_header(headers, name, value)
+    _convert_annotations(sections.get(_ANNOTATIONS_SECTION, {}), values, headers)
     if is_encoded:
-        values["type"] = ENCODED
-    if kept:
-        again = _bare(Properties(**values), headers)
-        if again != _canonical(found):
-            headers[SECTIONS] = kept
-    headers |= {name: one for name, one in ((_SIZES, sizes), (_KEPT_FOOTER, footer)) if one}
+        values["type"] = ENCODED_BODY_TYPE
+    if encoded:
+        round_trip = _encode_bare(Properties(**values), headers)
+        if round_trip != _encode_canonical(sections):
+            headers[SECTIONS_HEADER] = encoded
+    headers |= {
+        name: one for name, one in ((_SIZES_HEADER, sizes), (_FOOTER_HEADER, footer)) if one
+    }
     try:
-        tail = Properties(headers=headers or None, **values).encode(0)[_SIZE_END:]
-        if len(tail) > HEADER_BYTES_MAX:
-            _compact(headers, found)
-            tail = Properties(headers=headers, **values).encode(0)[_SIZE_END:]
+        encoded_properties = Properties(headers=headers or None, **values).encode(0)[
+            _BODY_SIZE_END:
+        ]
+        if len(encoded_properties) > HEADER_BYTES_MAX:
+            _compact_headers(headers, sections)
+            encoded_properties = Properties(headers=headers, **values).encode(0)[_BODY_SIZE_END:]
     except (TypeError, ValueError) as error:
-        raise Failure(INVALID_FIELD, str(error)) from None
-    if len(tail) > HEADER_BYTES_MAX:
-        raise Failure(
+        raise Amqp10Error(INVALID_FIELD, str(error)) from None
+    if len(encoded_properties) > HEADER_BYTES_MAX:
+        raise Amqp10Error(
             TOO_LARGE,
             f"the message's properties and annotations are larger than {HEADER_BYTES_MAX} bytes",
         )
-    _, user_id, to, subject = given[:4]
-    exchange, key = map(found.get(_ANNOTATIONS, {}).get, ("x-exchange", "x-routing-key"))
-    return tail, (
+    _, user_id, to, subject = property_values[:4]
+    exchange, key = map(sections.get(_ANNOTATIONS_SECTION, {}).get, ("x-exchange", "x-routing-key"))
+    return encoded_properties, (
         to if isinstance(to, str) else None,
         user_id if isinstance(user_id, bytes) else None,
         subject if isinstance(subject, str) else None,
@@ -259,179 +277,207 @@ def _tail(
     )
 
 
-def _compact(headers: dict[str, fields.Value], found: Mapping[int, Any]) -> None:
-    """Change `headers` so that they hold each large value only once."""
-    application = dict(found.get(_APPLICATION, {}))
+def _compact_headers(headers: dict[str, fields.Value], sections: Mapping[int, Any]) -> None:
+    """Shrink `headers` in place, so that each large value is stored only once."""
+    application = dict(sections.get(_APPLICATION_PROPERTIES_SECTION, {}))
     for name, value in list(application.items()):
         if name in headers and not name.startswith("x-") and not isinstance(value, list | dict):
             if type(value) is bytes:
                 headers[name] = value
             if encode(_from_header(headers[name], is_compact=True)) == encode(value):
                 del application[name]
-    for name, value in found.get(_ANNOTATIONS, {}).items():
-        is_long = type(value) in {str, bytes} and len(value) > TEXT_MAX
-        if is_long and name not in application and headers.pop(_EXACT + name, None):
+    for name, value in sections.get(_ANNOTATIONS_SECTION, {}).items():
+        is_long = type(value) in {str, bytes} and len(value) > TEXT_BYTES_MAX
+        if is_long and name not in application and headers.pop(_EXACT_VALUE_PREFIX + name, None):
             headers[name] = value
-    for name in _IDENTIFIERS:
+    for name in _ID_HEADERS:
         headers.pop(name, None)
-    kept = section(PROPERTIES, found[PROPERTIES]) if found.get(PROPERTIES) else b""
-    headers[SECTIONS] = kept + section(_APPLICATION, application)
-    headers[_COMPACT] = True
+    encoded = (
+        encode_section(PROPERTIES_SECTION, sections[PROPERTIES_SECTION])
+        if sections.get(PROPERTIES_SECTION)
+        else b""
+    )
+    headers[SECTIONS_HEADER] = encoded + encode_section(
+        _APPLICATION_PROPERTIES_SECTION, application
+    )
+    headers[_COMPACT_HEADER] = True
 
 
 def _from_header(value: object, *, is_compact: bool) -> Any:  # noqa: ANN401 - whatever AMQP has
-    """As `from_table`; but in a compact message, a long string is a string."""
+    """Convert a header value to AMQP 1.0. In a compact message, long strings stay strings."""
     return value if is_compact and type(value) is str else from_table(value)
 
 
-def _canonical(found: Mapping[int, Any]) -> bytes:
-    """Return properties and application-properties as `_bare` would write them."""
-    octets = b""
-    for code in (PROPERTIES, _APPLICATION):
-        value = found.get(code)
+def _encode_canonical(sections: Mapping[int, Any]) -> bytes:
+    """Encode the properties and application-properties sections in canonical form.
+
+    The result can be compared with that of `_encode_bare`.
+    """
+    data = b""
+    for code in (PROPERTIES_SECTION, _APPLICATION_PROPERTIES_SECTION):
+        value = sections.get(code)
         while isinstance(value, list) and value and value[-1] is None:
             value.pop()
         if value:
-            octets += section(code, value)
-    return octets
+            data += encode_section(code, value)
+    return data
 
 
-def _read_header(given: list[object], values: dict[str, Any]) -> None:
-    durable, priority, ttl = (*given[:3], None, None, None)[:3]
+def _convert_header_section(header_fields: list[object], values: dict[str, Any]) -> None:
+    durable, priority, ttl = (*header_fields[:3], None, None, None)[:3]
     if durable is not False:
-        values["delivery_mode"] = _DURABLE
+        values["delivery_mode"] = _DELIVERY_MODE_PERSISTENT
     if isinstance(priority, int):
         values["priority"] = priority & 0xFF
     if isinstance(ttl, int):
         values["expiration"] = str(int(ttl))
 
 
-def _read_properties(
-    given: list[Any], values: dict[str, Any], headers: dict[str, fields.Value]
+def _convert_properties(
+    property_values: list[Any], values: dict[str, Any], headers: dict[str, fields.Value]
 ) -> None:
-    for place, name in ((0, "message_id"), (5, "correlation_id")):
-        value = given[place]
+    for index, name in ((0, "message_id"), (5, "correlation_id")):
+        value = property_values[index]
         if isinstance(value, UUID):
             value = f"urn:uuid:{value}"
         elif isinstance(value, int):
             value = str(int(value))
-        if isinstance(value, str) and len(value.encode()) <= _SHORT_MAX:
+        if isinstance(value, str) and len(value.encode()) <= _SHORTSTR_MAX:
             values[name] = value
         elif isinstance(value, str | bytes):
             headers[f"x-{name.replace('_', '-')}"] = value
-    if isinstance(given[1], bytes):
-        values["user_id"] = given[1].decode("utf-8", "surrogateescape")
-    if isinstance(given[4], str):
-        # The name of a queue is where programs of AMQP 0-9-1 send their answers.
-        values["reply_to"] = queue_of_address(given[4]) or given[4]
-    for place, name in ((6, "content_type"), (7, "content_encoding"), (10, "app_id")):
-        if isinstance(given[place], str):
-            values[name] = str(given[place])
-    if isinstance(given[9], int) and given[9] >= 0:
-        values["timestamp"] = given[9] // 1000
+    if isinstance(property_values[1], bytes):
+        values["user_id"] = property_values[1].decode("utf-8", "surrogateescape")
+    if isinstance(property_values[4], str):
+        # AMQP 0-9-1 programs expect a plain queue name to reply to.
+        values["reply_to"] = queue_of_address(property_values[4]) or property_values[4]
+    for index, name in ((6, "content_type"), (7, "content_encoding"), (10, "app_id")):
+        if isinstance(property_values[index], str):
+            values[name] = str(property_values[index])
+    if isinstance(property_values[9], int) and property_values[9] >= 0:
+        values["timestamp"] = property_values[9] // 1000
     for name in ("reply_to", "content_type", "content_encoding", "app_id"):
-        if len(values.get(name, "").encode()) > _SHORT_MAX:
+        if len(values.get(name, "").encode()) > _SHORTSTR_MAX:
             del values[name]
 
 
-def _read_annotations(
-    given: Mapping[object, Any], values: dict[str, Any], headers: dict[str, fields.Value]
+def _convert_annotations(
+    annotations: Mapping[object, Any], values: dict[str, Any], headers: dict[str, fields.Value]
 ) -> None:
-    for name, value in given.items():
-        if not isinstance(name, Symbol) or not name.startswith("x-") or len(name) > _SHORT_MAX:
-            raise Failure(
+    for name, value in annotations.items():
+        if not isinstance(name, Symbol) or not name.startswith("x-") or len(name) > _SHORTSTR_MAX:
+            raise Amqp10Error(
                 INVALID_FIELD,
                 "the name of a message annotation must be a symbol that starts with 'x-', not "
                 f"{name!r:.300}",
             )
-        if name == "x-basic-type" and isinstance(value, str) and len(value.encode()) <= _SHORT_MAX:
+        if (
+            name == "x-basic-type"
+            and isinstance(value, str)
+            and len(value.encode()) <= _SHORTSTR_MAX
+        ):
             values["type"] = str(value)
         elif name == "x-cc":
-            put(headers, "CC", value)
-        elif not _is_reserved(name):
+            set_header(headers, "CC", value)
+        elif not _is_reserved_header(name):
             is_property_too = name in headers
-            put(headers, str(name), value)
+            set_header(headers, str(name), value)
             exact = encode(value)
-            back = from_table(headers.get(name, OMITTED))
-            is_needed = is_property_too or back is OMITTED or encode(back) != exact
-            if is_needed and len(_EXACT + name) <= _SHORT_MAX:
-                headers[_EXACT + name] = exact
+            round_trip = from_table(headers.get(name, OMITTED))
+            is_needed = is_property_too or round_trip is OMITTED or encode(round_trip) != exact
+            if is_needed and len(_EXACT_VALUE_PREFIX + name) <= _SHORTSTR_MAX:
+                headers[_EXACT_VALUE_PREFIX + name] = exact
 
 
-def headers_of_annotations(given: Mapping[object, Any]) -> dict[str, fields.Value]:
-    """Return the headers for annotations that a consumer adds.
+def annotations_to_headers(annotations: Mapping[object, Any]) -> dict[str, fields.Value]:
+    """Convert the annotations of a consumer's `modified` outcome into headers.
 
     Raises:
-        Failure: a name is invalid.
+        Amqp10Error: an annotation's name is invalid.
     """
     headers: dict[str, fields.Value] = {}
-    _read_annotations(given, {}, headers)
-    # A reader mustn't publish to more queues by means of a dead letter.
-    return {name: value for name, value in headers.items() if name not in _ORDERS}
+    _convert_annotations(annotations, {}, headers)
+    # A consumer must not be able to route a dead letter to more queues.
+    return {name: value for name, value in headers.items() if name not in _CONTROL_HEADERS}
 
 
-def _is_reserved(name: str) -> bool:
-    return name in _OF_THE_BROKER or name.startswith(SECTIONS)
+def _is_reserved_header(name: str) -> bool:
+    return name in _BROKER_HEADERS or name.startswith(SECTIONS_HEADER)
 
 
-# And back
+# From stored messages to AMQP 1.0
 
 
-def octets_of(record: bytes, *, redelivered: bool) -> bytes:
-    """Return the sections of a stored message, whoever published it."""
-    header_at, body_at = places_of(record)
-    tail = record[header_at + _SIZE_END : body_at]
-    make = _head if len(tail) <= REMEMBERED_BYTES_MAX else _head.__wrapped__
-    is_known = redelivered or record[1] & _DEAD > 0
+def convert_to_amqp10(record: bytes, *, redelivered: bool) -> bytes:
+    """Encode a stored message as AMQP 1.0 sections, whichever protocol published it."""
+    header_at, body_at = record_offsets(record)
+    encoded_properties = record[header_at + _BODY_SIZE_END : body_at]
+    encode_head = (
+        _encode_head
+        if len(encoded_properties) <= CACHED_HEADER_BYTES_MAX
+        else _encode_head.__wrapped__
+    )
+    may_be_redelivered = redelivered or record[1] & _DEAD_LETTER_FLAG > 0
     route = record[2 : header_at - 4]
     try:
-        head, is_encoded, ends, footer = make(route, tail, is_known)
-    except _UNCONVERTIBLE as error:
-        head, is_encoded, ends, footer = _head(route, _without_headers(tail, error), is_known)
+        head, is_encoded, ends, footer = encode_head(route, encoded_properties, may_be_redelivered)
+    except _CONVERSION_ERRORS as error:
+        head, is_encoded, ends, footer = _encode_head(
+            route, _without_headers(encoded_properties, error), may_be_redelivered
+        )
     body = record[body_at:]
-    if is_encoded and _is_sound(body, _BODIES):
+    if is_encoded and _is_valid_sections(body, _BODY_SECTIONS):
         return head + body
     if ends and ends[-1] == len(body):
-        parts = (section(_DATA, body[start:end]) for start, end in pairwise(ends))
+        parts = (encode_section(_DATA_SECTION, body[start:end]) for start, end in pairwise(ends))
         return b"".join((head, *parts, footer))
-    return head + section(_DATA, body) + footer
+    return head + encode_section(_DATA_SECTION, body) + footer
 
 
-def fields_of(record: bytes | memoryview) -> Mapping[tuple[str, str], object]:
-    """Return what filters look at: the fields of a stored message, by section and name."""
-    header_at, body_at = places_of(record)
-    tail = bytes(record[header_at + _SIZE_END : body_at])
+def get_filterable_fields(record: bytes | memoryview) -> Mapping[tuple[str, str], object]:
+    """Return the fields of a stored message that filters can test, by section and name."""
+    header_at, body_at = record_offsets(record)
+    encoded_properties = bytes(record[header_at + _BODY_SIZE_END : body_at])
     try:
-        return (_fields if len(tail) <= REMEMBERED_BYTES_MAX else _fields.__wrapped__)(tail)
-    except _UNCONVERTIBLE as error:
-        return _fields(_without_headers(tail, error))
+        return (
+            _parse_fields
+            if len(encoded_properties) <= CACHED_HEADER_BYTES_MAX
+            else _parse_fields.__wrapped__
+        )(encoded_properties)
+    except _CONVERSION_ERRORS as error:
+        return _parse_fields(_without_headers(encoded_properties, error))
 
 
-_UNCONVERTIBLE: Final = (ValueError, TypeError, ArithmeticError, RecursionError)
+_CONVERSION_ERRORS: Final = (ValueError, TypeError, ArithmeticError, RecursionError)
 
 
-def _without_headers(tail: bytes, error: Exception) -> bytes:
-    """Return the fallback for properties that can't be converted: `error` replaces the headers."""
-    stored = Properties.decode(bytes(_SIZE_END) + tail)
+def _without_headers(encoded_properties: bytes, error: Exception) -> bytes:
+    """Return the encoded properties with their headers replaced by one that reports `error`.
+
+    This is the fallback for headers that can't be converted.
+    """
+    stored = Properties.decode(bytes(_BODY_SIZE_END) + encoded_properties)
     values = {
         name: getattr(stored, name) for name, _ in definitions.PROPERTIES if name != "headers"
     }
-    headers: fields.Table = {CONVERSION_ERROR: f"the headers were left out: {error!s:.200}"}
-    return Properties(headers=headers, **values).encode(0)[_SIZE_END:]
+    headers: fields.Table = {CONVERSION_ERROR_HEADER: f"the headers were left out: {error!s:.200}"}
+    return Properties(headers=headers, **values).encode(0)[_BODY_SIZE_END:]
 
 
 @lru_cache(maxsize=1024)
-def _fields(tail: bytes) -> dict[tuple[str, str], object]:
-    properties, headers = _stored(tail)
-    given, application = _kept(properties, headers) or _bare_values(properties, headers)
-    found: dict[tuple[str, str], object] = {("h", "priority"): 4}
-    for short, values in (("h", _header_values(properties)), ("p", given)):
-        pairs = zip(_NAMES_OF[short], values, strict=False)
-        found |= {(short, name): one for name, one in pairs if one is not None}
-    return found | {("a", str(name)): one for name, one in application.items()}
+def _parse_fields(encoded_properties: bytes) -> dict[tuple[str, str], object]:
+    properties, headers = _decode_stored(encoded_properties)
+    property_values, application = _original_values(properties, headers) or _bare_message_values(
+        properties, headers
+    )
+    field_values: dict[tuple[str, str], object] = {("h", "priority"): 4}
+    for short, values in (("h", _header_values(properties)), ("p", property_values)):
+        pairs = zip(_FIELD_NAMES[short], values, strict=False)
+        field_values |= {(short, name): one for name, one in pairs if one is not None}
+    return field_values | {("a", str(name)): one for name, one in application.items()}
 
 
-_NAMES_OF: Final = {
+_FIELD_NAMES: Final = {
     "h": ("durable", "priority", "ttl"),
     "p": (
         "message_id",
@@ -451,101 +497,128 @@ _NAMES_OF: Final = {
 }
 
 
-def _is_sound(octets: bytes, codes: frozenset[int]) -> bool:
-    """Say whether these are sections of these kinds: any client can write what is kept."""
+def _is_valid_sections(data: bytes, codes: frozenset[int]) -> bool:
+    """Return whether `data` consists only of well-formed sections with the given codes.
+
+    The check is needed because clients of other protocols can store any bytes.
+    """
     try:
-        return bool(octets) and all(section[0] in codes for section in sections(octets))
-    except Failure:
+        return bool(data) and all(section[0] in codes for section in iter_sections(data))
+    except Amqp10Error:
         return False
 
 
 @lru_cache(maxsize=1024)
-def _head(route: bytes, tail: bytes, is_known: bool) -> tuple[bytes, bool, list[int], bytes]:  # noqa: FBT001
-    """Return the sections before the body, whether it is encoded, its bounds, and the footer.
+def _encode_head(
+    route: bytes,
+    encoded_properties: bytes,
+    may_be_redelivered: bool,  # noqa: FBT001
+) -> tuple[bytes, bool, list[int], bytes]:
+    """Convert a stored message's route and properties to AMQP 1.0.
 
-    is_known: somebody may have seen the message before.
+    Return the encoded sections that precede the body, whether the body is already AMQP 1.0 encoded,
+    the boundaries of its data sections (if there are several), and the footer.
+
+    may_be_redelivered: a consumer may have received the message before.
     """
-    properties, headers = _stored(tail)
-    counts = headers.get("x-delivery-count"), headers.get(COUNT_OFFSET)
+    properties, headers = _decode_stored(encoded_properties)
+    counts = headers.get("x-delivery-count"), headers.get(DELIVERY_COUNT_OFFSET_HEADER)
     count = sum(one for one in counts if isinstance(one, int))
     header = [
         *_header_values(properties),
-        not is_known,
-        UInt(min(max(count, 0), SERIAL)),
+        not may_be_redelivered,
+        UInt(min(max(count, 0), SERIAL_MASK)),
     ]
     exchange, key = split_route(route)
     annotations: dict[object, object] = {}
-    bare = _kept(properties, headers)
+    bare = _original_values(properties, headers)
     for name, value in headers.items():
         if bare is not None and name in bare[1] and to_table(bare[1][name]) == value:
             continue  # it is an application property
         if name == "CC":
             annotations[Symbol("x-cc")] = from_table(value)
         elif name == "x-death":
-            annotations[Symbol("x-opt-deaths")] = _deaths(value)
-        elif name.startswith("x-") and name.isascii() and not _is_hidden(name, headers):
-            found = _from_header(value, is_compact=_COMPACT in headers)
+            annotations[Symbol("x-opt-deaths")] = _convert_deaths(value)
+        elif name.startswith("x-") and name.isascii() and not _is_internal_header(name, headers):
+            found = _from_header(value, is_compact=_COMPACT_HEADER in headers)
             if found is not OMITTED:
                 annotations[Symbol(name)] = found
     values_left = VALUES_MAX
     for name, value in headers.items():
-        if name.startswith(_EXACT + "x-") and name.isascii() and values_left > 0:
-            plain, (exact, count) = Symbol(name.removeprefix(_EXACT)), _decoded(value)
+        if name.startswith(_EXACT_VALUE_PREFIX + "x-") and name.isascii() and values_left > 0:
+            plain, (exact, count) = (
+                Symbol(name.removeprefix(_EXACT_VALUE_PREFIX)),
+                _decode_header_value(value),
+            )
             values_left -= count
-            # Somebody may have changed the header since.
+            # Use the exact value only if the ordinary header hasn't been changed since it was
+            # stored.
             if exact is not OMITTED and to_table(exact) == headers.get(plain, OMITTED):
                 annotations[plain] = exact
-    if properties.type not in {None, ENCODED}:
+    if properties.type not in {None, ENCODED_BODY_TYPE}:
         annotations[Symbol("x-basic-type")] = properties.type
     annotations[Symbol("x-exchange")] = exchange
     annotations[Symbol("x-routing-key")] = key
-    kept = headers.get(SECTIONS)
-    if not isinstance(kept, bytes) or bare is None:
-        kept = _bare(properties, headers)
-    elif _COMPACT in headers:
-        kept = _canonical({PROPERTIES: bare[0], _APPLICATION: bare[1]})
-    octets = section(_HEADER, header) + section(_ANNOTATIONS, annotations) + kept
-    sizes, footer = _decoded(headers.get(_SIZES))[0], headers.get(_KEPT_FOOTER)
-    is_cut = isinstance(sizes, Array) and sizes and all(isinstance(one, UInt) for one in sizes)
+    encoded = headers.get(SECTIONS_HEADER)
+    if not isinstance(encoded, bytes) or bare is None:
+        encoded = _encode_bare(properties, headers)
+    elif _COMPACT_HEADER in headers:
+        encoded = _encode_canonical(
+            {PROPERTIES_SECTION: bare[0], _APPLICATION_PROPERTIES_SECTION: bare[1]}
+        )
+    data = (
+        encode_section(_HEADER_SECTION, header)
+        + encode_section(_ANNOTATIONS_SECTION, annotations)
+        + encoded
+    )
+    sizes, footer = _decode_header_value(headers.get(_SIZES_HEADER))[0], headers.get(_FOOTER_HEADER)
+    has_several_sections = (
+        isinstance(sizes, Array) and sizes and all(isinstance(one, UInt) for one in sizes)
+    )
     return (
-        octets,
-        properties.type == ENCODED,
-        list(accumulate(sizes, initial=0)) if is_cut else [],
-        footer if isinstance(footer, bytes) and _is_sound(footer, frozenset({_FOOTER})) else b"",
+        data,
+        properties.type == ENCODED_BODY_TYPE,
+        list(accumulate(sizes, initial=0)) if has_several_sections else [],
+        footer
+        if isinstance(footer, bytes) and _is_valid_sections(footer, frozenset({_FOOTER_SECTION}))
+        else b"",
     )
 
 
-def _decoded(kept: object) -> tuple[Any, int]:
-    """Return the value in a header and how many parts it has. Any client can write the header."""
-    if not isinstance(kept, bytes):
+def _decode_header_value(encoded: object) -> tuple[Any, int]:
+    """Decode the AMQP 1.0 value stored in a header. Return it and its number of nested values.
+
+    If the header is malformed, which any client can cause, the value is `OMITTED`.
+    """
+    if not isinstance(encoded, bytes):
         return OMITTED, 0
-    reader = Reader(kept)
+    reader = ValueReader(encoded)
     try:
         return reader.decode(0)[0], reader.count
-    except Failure:
+    except Amqp10Error:
         return OMITTED, reader.count
 
 
-def _is_hidden(name: str, headers: Mapping[str, fields.Value]) -> bool:
-    """Say whether a header only stands in for something that AMQP 1.0 has a field for."""
-    if name in _IDENTIFIERS:
-        return SECTIONS in headers or _OF_MQTT in headers
+def _is_internal_header(name: str, headers: Mapping[str, fields.Value]) -> bool:
+    """Return whether a header is internal, and so must not become a message annotation."""
+    if name in _ID_HEADERS:
+        return SECTIONS_HEADER in headers or _MQTT_QOS_HEADER in headers
     if name == "x-delivery-count":
         return not headers[name]
-    return name == _RESPONSE_TOPIC or name.startswith((SECTIONS, _MQTT))
+    return name == _RESPONSE_TOPIC_HEADER or name.startswith((SECTIONS_HEADER, _MQTT_PREFIX))
 
 
-def _stored(tail: bytes) -> tuple[Properties, Mapping[str, fields.Value]]:
-    """Return the properties and headers of a stored message, without what is malformed.
+def _decode_stored(encoded_properties: bytes) -> tuple[Properties, Mapping[str, fields.Value]]:
+    """Decode a stored message's properties and headers. Malformed ones come back empty.
 
     Raises:
         ValueError: it would take too long to convert the headers.
     """
     properties = Properties()
     with suppress(AmqpError):
-        properties = Properties.decode(bytes(_SIZE_END) + tail)
+        properties = Properties.decode(bytes(_BODY_SIZE_END) + encoded_properties)
         headers = properties.headers or {}
-        if len(tail) > VALUES_MAX and has_too_many_values(headers):
+        if len(encoded_properties) > VALUES_MAX and has_too_many_values(headers):
             raise ValueError(f"they have more than {VALUES_MAX} values")
         return properties, headers
     return properties, {}
@@ -555,69 +628,86 @@ def _header_values(properties: Properties) -> list[object]:
     """Return the fields `durable`, `priority` and `ttl`."""
     ttl = properties.expiration
     return [
-        properties.delivery_mode == _DURABLE,
+        properties.delivery_mode == _DELIVERY_MODE_PERSISTENT,
         None if properties.priority is None else UByte(properties.priority),
         UInt(min(int(ttl), 0xFFFFFFFF)) if ttl and ttl.isdecimal() else None,
     ]
 
 
-def _kept(properties: Properties, headers: Mapping[str, fields.Value]) -> _Bare | None:
-    """Return the values in the header `SECTIONS`; None if it is missing or forged."""
-    kept = headers.get(SECTIONS)
-    if not isinstance(kept, bytes):
+def _original_values(
+    properties: Properties, headers: Mapping[str, fields.Value]
+) -> _BareMessageValues | None:
+    """Return the original properties and application-properties from `SECTIONS_HEADER`.
+
+    Return None if that header is missing, malformed or forged.
+    """
+    encoded = headers.get(SECTIONS_HEADER)
+    if not isinstance(encoded, bytes):
         return None
-    reader = Reader(kept)
+    reader = ValueReader(encoded)
     try:
-        found = {code: reader.decode(start)[0] for code, _, start, _ in sections(kept)}
-    except Failure:
+        sections = {code: reader.decode(start)[0] for code, _, start, _ in iter_sections(encoded)}
+    except Amqp10Error:
         return None
-    given, application = found.pop(PROPERTIES, []), found.pop(_APPLICATION, {})
-    if found or not kept or not isinstance(given, list) or not isinstance(application, dict):
+    property_values, application = (
+        sections.pop(PROPERTIES_SECTION, []),
+        sections.pop(_APPLICATION_PROPERTIES_SECTION, {}),
+    )
+    if (
+        sections
+        or not encoded
+        or not isinstance(property_values, list)
+        or not isinstance(application, dict)
+    ):
         return None
-    if _COMPACT in headers:
+    if _COMPACT_HEADER in headers:
         application = _application_values(headers) | application
     # The broker has checked only the property `user_id`, so the header must agree with it.
     checked = properties.user_id
     user_id = None if checked is None else checked.encode(errors="surrogateescape")
-    codes = [code for code, *_ in sections(kept)]
-    if (*given, None, None)[1] != user_id or codes.count(PROPERTIES) > 1:
+    codes = [code for code, *_ in iter_sections(encoded)]
+    if (*property_values, None, None)[1] != user_id or codes.count(PROPERTIES_SECTION) > 1:
         return None
-    return given, application
+    return property_values, application
 
 
-def _bare(properties: Properties, headers: Mapping[str, fields.Value]) -> bytes:
+def _encode_bare(properties: Properties, headers: Mapping[str, fields.Value]) -> bytes:
     """Return the sections for the properties and application-properties of a message."""
-    given, application = _bare_values(properties, headers)
-    octets = section(PROPERTIES, given) if given else b""
-    return octets + section(_APPLICATION, application) if application else octets
+    property_values, application = _bare_message_values(properties, headers)
+    data = encode_section(PROPERTIES_SECTION, property_values) if property_values else b""
+    return (
+        data + encode_section(_APPLICATION_PROPERTIES_SECTION, application) if application else data
+    )
 
 
-def _bare_values(properties: Properties, headers: Mapping[str, fields.Value]) -> _Bare:
-    reply_to, topic = properties.reply_to, headers.get(_RESPONSE_TOPIC)
+def _bare_message_values(
+    properties: Properties, headers: Mapping[str, fields.Value]
+) -> _BareMessageValues:
+    reply_to, topic = properties.reply_to, headers.get(_RESPONSE_TOPIC_HEADER)
     if isinstance(topic, str):
         reply_to = exchange_address("amq.topic", topic)
-    seconds, correlation = properties.timestamp, _identifier(properties.correlation_id)
-    if _OF_MQTT in headers:  # its correlation data is binary
+    seconds, correlation = properties.timestamp, _to_message_id(properties.correlation_id)
+    if _MQTT_QOS_HEADER in headers:  # MQTT's correlation data is binary.
         if properties.correlation_id is not None:
             correlation = properties.correlation_id.encode(errors="surrogateescape")
         elif isinstance(long := headers.get("x-correlation-id"), bytes):
             correlation = long
-    found: list[object] = [
-        _identifier(properties.message_id),
+    property_values: list[object] = [
+        _to_message_id(properties.message_id),
         None if properties.user_id is None else properties.user_id.encode(errors="surrogateescape"),
         None,
         None,
         reply_to,
         correlation,
-        _symbol(properties.content_type),
-        _symbol(properties.content_encoding),
+        _to_symbol(properties.content_type),
+        _to_symbol(properties.content_encoding),
         None,
         None if seconds is None or seconds >= 1 << 53 else Timestamp(seconds * 1000),
         properties.app_id,
     ]
-    while found and found[-1] is None:
-        found.pop()
-    return found, _application_values(headers)
+    while property_values and property_values[-1] is None:
+        property_values.pop()
+    return property_values, _application_values(headers)
 
 
 def _application_values(headers: Mapping[str, fields.Value]) -> dict[str, object]:
@@ -625,53 +715,54 @@ def _application_values(headers: Mapping[str, fields.Value]) -> dict[str, object
     for name, value in headers.items():
         is_simple = not isinstance(value, list | dict)
         if is_simple and name not in {"CC", "BCC"} and not name.startswith("x-"):
-            one = _from_header(value, is_compact=_COMPACT in headers)
+            one = _from_header(value, is_compact=_COMPACT_HEADER in headers)
             if one is not OMITTED:
                 application[name] = one
     return application
 
 
-def section(code: int, value: object) -> bytes:
-    """Return a section of a message."""
+def encode_section(code: int, value: object) -> bytes:
+    """Encode one section of a message."""
     return b"\0\x53" + bytes((code,)) + encode(value)
 
 
-def _identifier(text: str | None) -> str | bytes | UUID | None:
+def _to_message_id(text: str | None) -> str | bytes | UUID | None:
     if text is not None and text.startswith("urn:uuid:"):
         try:
             return UUID(text.removeprefix("urn:uuid:"))
         except ValueError:
             pass
-    found: str | bytes | None = from_table(text)  # binary if it is no valid text
+    # The result is binary if the ID isn't valid text.
+    found: str | bytes | None = from_table(text)
     return found
 
 
-def _symbol(text: str | None) -> Symbol | None:
+def _to_symbol(text: str | None) -> Symbol | None:
     return Symbol(text) if text is not None and text.isascii() else None
 
 
-def _deaths(value: object) -> Array:
-    """Return `x-death` as RabbitMQ tells it to clients of AMQP 1.0."""
+def _convert_deaths(value: object) -> Array:
+    """Convert `x-death` into RabbitMQ's `x-opt-deaths` annotation."""
     deaths = Array()
     for death in value[:DEATHS_MAX] if isinstance(value, list) else ():
         if not isinstance(death, dict):
             continue
         time, count, keys = death.get("time"), death.get("count"), death.get("routing-keys")
-        told: dict[object, object] = {}
+        entry: dict[object, object] = {}
         expiration = death.get("original-expiration")
         if isinstance(expiration, str) and expiration.isdecimal():
-            told[Symbol("ttl")] = UInt(min(int(expiration), 0xFFFFFFFF))
-        moment, reason = from_table(time), str(death.get("reason", ""))
-        if not isinstance(moment, Timestamp):
-            moment = Timestamp(0)
-        told |= {
+            entry[Symbol("ttl")] = UInt(min(int(expiration), 0xFFFFFFFF))
+        timestamp, reason = from_table(time), str(death.get("reason", ""))
+        if not isinstance(timestamp, Timestamp):
+            timestamp = Timestamp(0)
+        entry |= {
             Symbol("queue"): str(death.get("queue", "")),
-            Symbol("reason"): _symbol(reason) or reason or Symbol(),
+            Symbol("reason"): _to_symbol(reason) or reason or Symbol(),
             Symbol("count"): ULong(count if isinstance(count, int) and count > 0 else 1),
-            Symbol("first-time"): moment,
-            Symbol("last-time"): moment,
+            Symbol("first-time"): timestamp,
+            Symbol("last-time"): timestamp,
             Symbol("exchange"): str(death.get("exchange", "")),
             Symbol("routing-keys"): Array(map(str, keys if isinstance(keys, list) else ())),
         }
-        deaths.append(told)
+        deaths.append(entry)
     return deaths

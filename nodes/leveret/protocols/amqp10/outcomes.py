@@ -1,4 +1,4 @@
-"""What a consumer's outcome means for a message, also when it comes with a resumed link."""
+"""Translates the outcomes that a consumer reports into operations on its queue."""
 
 from __future__ import annotations
 
@@ -6,45 +6,46 @@ from struct import Struct
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from leveret.amqp.fields import encode_table
-from leveret.broker.channels.telling import tell_queue
+from leveret.broker.channels.notifications import send_to_queue
 from leveret.broker.queues.leader.annotations import ANNOTATIONS_BYTES_MAX
 from leveret.broker.queues.messages import Attach, Reject, Settle
 
-from .errors import INVALID_FIELD, RESOURCE_LIMIT, Failure
-from .messages import headers_of_annotations
-from .performatives import Accepted, Modified, Rejected, Released, known
+from .errors import INVALID_FIELD, RESOURCE_LIMIT, Amqp10Error
+from .messages import annotations_to_headers
+from .performatives import Accepted, Modified, Rejected, Released, from_described
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from leveret.broker.channels.entries import ConsumerEntry
-    from leveret.broker.channels.seams import Connection
-    from leveret.broker.channels.transaction import End
+    from leveret.broker.channels.consumer_entry import ConsumerEntry
+    from leveret.broker.channels.interfaces import Connection
+    from leveret.broker.channels.transaction import AckOutcome
 
 DELIVERY_TAG: Final = Struct(">IQQ")
-"""The channel's delivery tag, which makes it unique; the uid of the queue; the message's number
-there. So any node can tell which message a tag means, even after the connection has ended."""
+"""A delivery tag holds the channel's tag (for uniqueness), the queue's uid and the message's
+sequence number. So any node can identify the message, even after the connection has closed."""
 
 
 class Outcome(NamedTuple):
-    """What a queue does with a message."""
+    """How a queue settles a message, and how it changes the message first."""
 
-    end: End
+    ack_outcome: AckOutcome
     count_offset: int = 0
-    """Corrects the delivery count, to which a queue adds each return and no rejection."""
+    """The adjustment to the delivery count. It is needed because a queue itself adds 1 for every
+    requeue, and nothing for a rejection."""
     headers: bytes = encode_table({})
-    """The annotations to add, as a table."""
+    """The annotations to add to the message, encoded as an AMQP 0-9-1 table."""
 
 
 RELEASED: Final = Outcome("requeue", -1)
 FAILED: Final = Outcome("requeue")
 
 
-def outcome_of(state: object) -> Outcome:
-    """Return what the state of a delivery means.
+def parse_outcome(state: object) -> Outcome:
+    """Translate a delivery state into an `Outcome`.
 
     Raises:
-        Failure: it is no outcome, or its annotations are invalid. This ends the session.
+        Amqp10Error: it isn't an outcome, or its annotations are invalid. This ends the session.
     """
     match state:
         case Accepted():
@@ -55,36 +56,36 @@ def outcome_of(state: object) -> Outcome:
             return RELEASED
         case Modified():
             headers, failures = (
-                _table(state.message_annotations or {}),
+                _encode_annotations(state.message_annotations or {}),
                 int(bool(state.delivery_failed)),
             )
             if state.undeliverable_here:
                 return Outcome("reject", failures, headers)
             return Outcome("requeue", failures - 1, headers)
-    raise Failure(
+    raise Amqp10Error(
         INVALID_FIELD, f"Unrecognised state in DISPOSITION: {state!r:.300}", scope="session"
     )
 
 
-def _table(annotations: Mapping[object, object]) -> bytes:
+def _encode_annotations(annotations: Mapping[object, object]) -> bytes:
     try:
-        table = encode_table(headers_of_annotations(annotations))
-    except Failure as failure:
-        raise failure.ending("session") from None
+        table = encode_table(annotations_to_headers(annotations))
+    except Amqp10Error as failure:
+        raise failure.with_scope("session") from None
     except (TypeError, ValueError) as error:
-        raise Failure(INVALID_FIELD, str(error), scope="session") from None
+        raise Amqp10Error(INVALID_FIELD, str(error), scope="session") from None
     if len(table) > ANNOTATIONS_BYTES_MAX:
         detail = f"the annotations of an outcome have more than {ANNOTATIONS_BYTES_MAX} bytes"
-        raise Failure(RESOURCE_LIMIT, detail, scope="session")
+        raise Amqp10Error(RESOURCE_LIMIT, detail, scope="session")
     return table
 
 
-def resume(
+def apply_resumed_outcomes(
     connection: Connection, entry: ConsumerEntry, unsettled: Mapping[object, object]
 ) -> None:
-    """Carry out the outcomes that a client couldn't report before its link broke.
+    """Apply the outcomes that a client couldn't report before its link broke.
 
-    The queue has taken these messages back. Without a final outcome, they are delivered again.
+    The queue has requeued these messages. Without a final outcome, they are delivered again.
     """
     accepted: list[int] = []
     rejected: list[int] = []
@@ -92,16 +93,19 @@ def resume(
         if isinstance(tag, bytes) and len(tag) == DELIVERY_TAG.size:
             _, uid, sequence = DELIVERY_TAG.unpack(tag)
             try:
-                final = known(state) if uid == entry.uid else None
-            except Failure:
-                continue  # a malformed state is no outcome
+                final = from_described(state) if uid == entry.uid else None
+            except Amqp10Error:
+                continue  # ignore a malformed state
             match final:
                 case Accepted():
                     accepted.append(sequence)
                 case Rejected() | Modified(undeliverable_here=True):
                     rejected.append(sequence)
     if accepted or rejected:
-        # The consumer claims them first, so that nobody gets them while the log is being written.
-        tell_queue(connection, entry.uid, Attach(entry.consumer, accepted + rejected, again=True))
-        tell_queue(connection, entry.uid, Settle(accepted))
-        tell_queue(connection, entry.uid, Reject(entry.consumer, rejected))
+        # Assign the messages to this consumer first, so that no other consumer receives them while
+        # the outcomes are being written to the log.
+        send_to_queue(
+            connection, entry.uid, Attach(entry.consumer, accepted + rejected, is_reattach=True)
+        )
+        send_to_queue(connection, entry.uid, Settle(accepted))
+        send_to_queue(connection, entry.uid, Reject(entry.consumer, rejected))

@@ -1,4 +1,4 @@
-"""What the parties say: the performatives, the frames of SASL, and what is in them. Pure.
+"""AMQP 1.0's performatives, SASL frames and the composite types in them. No I/O.
 
 Spec: AMQP 1.0, 2.7, 2.8, 3.4, 3.5 and 5.3.
 """
@@ -8,105 +8,112 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar, Final, TypeAlias, TypeVar
 
-from .errors import INVALID_FIELD, Failure
-from .values import Described, Reader, Symbol, UByte, UInt, ULong, UShort, broken, encode
+from .errors import INVALID_FIELD, Amqp10Error
+from .values import Described, Symbol, UByte, UInt, ULong, UShort, ValueReader, decode_error, encode
 
-Kind: TypeAlias = type | None
-"""What a field is; None: anything, or one of several."""
-VALUE_BYTES: Final = 64
+FieldType: TypeAlias = type | None
+"""The type of a field. None means that several types are allowed."""
+VALUE_OVERHEAD_BYTES: Final = 64
 """The memory that a decoded value takes in addition to its encoded size."""
 
 
 class Composite:
-    """A list whose places have names."""
+    """Base class of AMQP's composite types, which are lists with named fields."""
 
     CODE: ClassVar[int]
-    KINDS: ClassVar[tuple[Kind, ...]]
-    NEEDED: ClassVar[tuple[int, ...]] = ()
-    """Places of the fields that may not be missing."""
-    _names: ClassVar[tuple[str, ...]]
+    FIELD_TYPES: ClassVar[tuple[FieldType, ...]]
+    MANDATORY_FIELDS: ClassVar[tuple[int, ...]] = ()
+    """The indexes of the fields that must be present."""
+    _field_names: ClassVar[tuple[str, ...]]
     size_bytes = 0
-    """The memory that it takes, if a client has sent it."""
+    """The estimated memory use, if this value was decoded from a client's frame."""
 
-    def described(self) -> Described:
-        """Return it as a value, to be a part of another one."""
+    def to_described(self) -> Described:
+        """Return this composite as a described list, for encoding."""
         fields = []
-        for kind, name in zip(self.KINDS, self._names, strict=True):
+        for field_type, name in zip(self.FIELD_TYPES, self._field_names, strict=True):
             value = getattr(self, name)
-            if value is not None and kind in _WRITTEN:
-                fields.append(kind(value))
+            if value is not None and field_type in _WRAPPED_TYPES:
+                fields.append(field_type(value))
             else:
-                fields.append(value.described() if isinstance(value, Composite) else value)
-        # Empty fields at the end could be left out, but Azure's client for Event Hubs needs them.
+                fields.append(value.to_described() if isinstance(value, Composite) else value)
+        # The specification allows omitting empty trailing fields, but Azure's Event Hubs client
+        # needs them.
         return Described(ULong(self.CODE), fields)
 
     def encode(self) -> bytes:
-        """Return its octets."""
-        return encode(self.described())
+        """Encode this composite."""
+        return encode(self.to_described())
 
 
-_WRITTEN: Final = {UByte, UShort, UInt, ULong, Symbol}
-"""Types of fields that are given as Python's plain values."""
+_WRAPPED_TYPES: Final = {UByte, UShort, UInt, ULong, Symbol}
+"""The field types whose plain Python values must be wrapped in that type before encoding."""
 
 _C = TypeVar("_C", bound=type[Composite])
-_BY_CODE: Final[dict[object, type[Composite]]] = {}
+_COMPOSITES_BY_DESCRIPTOR: Final[dict[object, type[Composite]]] = {}
 
 
-def _known(cls: _C) -> _C:
-    """Have a class read, by its number and its name."""
-    cls._names = tuple(cls.__annotations__)
-    assert len(cls._names) == len(cls.KINDS)
+def _register_composite(cls: _C) -> _C:
+    """Register a composite class for decoding, under its numeric and symbolic descriptors."""
+    cls._field_names = tuple(cls.__annotations__)
+    assert len(cls._field_names) == len(cls.FIELD_TYPES)
     name = "".join(f"-{c.lower()}" if c.isupper() else c for c in cls.__name__)[1:]
-    _BY_CODE[cls.CODE] = _BY_CODE[f"amqp:{name}:list"] = cls
+    _COMPOSITES_BY_DESCRIPTOR[cls.CODE] = _COMPOSITES_BY_DESCRIPTOR[f"amqp:{name}:list"] = cls
     return cls
 
 
-def read(data: bytes, at: int = 0) -> tuple[Composite, int]:
-    """Return what begins at `at`, and where it ends.
+def decode_performative(data: bytes, at: int = 0) -> tuple[Composite, int]:
+    """Decode the performative at offset `at`, and return it with its end offset.
 
     Raises:
-        Failure: it is malformed, or nothing that a client may say.
+        Amqp10Error: it is malformed or isn't a known performative.
     """
-    reader = Reader(data)
+    reader = ValueReader(data)
     value, end = reader.decode(at)
-    said = known(value)
-    if not isinstance(said, Composite):
-        raise broken(
+    performative = from_described(value)
+    if not isinstance(performative, Composite):
+        raise decode_error(
             "the body of a frame does not begin with a performative, such as open or transfer"
         )
-    said.size_bytes = end - at + VALUE_BYTES * reader.count
-    return said, end
+    performative.size_bytes = end - at + VALUE_OVERHEAD_BYTES * reader.count
+    return performative, end
 
 
-def known(value: object) -> object:
-    """Return a described value as what it means, if that is known; else as it is.
+def from_described(value: object) -> object:
+    """Convert a described value into its composite class. Return other values unchanged.
 
     Raises:
-        Failure: a field has another type, or is missing.
+        Amqp10Error: a field is missing or has the wrong type.
     """
     if not isinstance(value, Described):
         return value
     descriptor = value.descriptor
-    cls = _BY_CODE.get(descriptor) if isinstance(descriptor, int | str) else None
+    cls = _COMPOSITES_BY_DESCRIPTOR.get(descriptor) if isinstance(descriptor, int | str) else None
     if cls is None:
         return value
-    given = value.value
-    if not isinstance(given, list) or len(given) > len(cls.KINDS):
-        raise Failure(INVALID_FIELD, f"malformed {cls.__name__}", scope="connection")
+    field_values = value.value
+    if not isinstance(field_values, list) or len(field_values) > len(cls.FIELD_TYPES):
+        raise Amqp10Error(INVALID_FIELD, f"malformed {cls.__name__}", scope="connection")
     fields = []
-    for place, (kind, one) in enumerate(zip(cls.KINDS, given, strict=False)):
-        if one is not None and kind is not None and not isinstance(one, kind):
-            raise Failure(
+    for index, (field_type, field_value) in enumerate(
+        zip(cls.FIELD_TYPES, field_values, strict=False)
+    ):
+        if (
+            field_value is not None
+            and field_type is not None
+            and not isinstance(field_value, field_type)
+        ):
+            raise Amqp10Error(
                 INVALID_FIELD,
-                f"field number {place + 1} of the structure {cls.__name__} has the wrong type",
+                f"field number {index + 1} of the structure {cls.__name__} has the wrong type",
                 scope="connection",
             )
-        fields.append(known(one))
-    for place in cls.NEEDED:
-        if place >= len(fields) or fields[place] is None:
-            raise Failure(
+        fields.append(from_described(field_value))
+    for index in cls.MANDATORY_FIELDS:
+        if index >= len(fields) or fields[index] is None:
+            raise Amqp10Error(
                 INVALID_FIELD,
-                f"field number {place + 1} of the structure {cls.__name__} is missing",
+                f"field number {index + 1} of the structure {cls.__name__} is missing",
                 scope="connection",
             )
     return cls(*fields)
@@ -115,14 +122,14 @@ def known(value: object) -> object:
 # The connection, its sessions and links
 
 
-@_known
+@_register_composite
 @dataclass(slots=True)
 class Open(Composite):
-    """Begins a connection."""
+    """The `open` performative, which starts a connection."""
 
     CODE = 0x10
-    KINDS = (str, str, UInt, UShort, UInt, None, None, None, None, dict)
-    NEEDED = (0,)
+    FIELD_TYPES = (str, str, UInt, UShort, UInt, None, None, None, None, dict)
+    MANDATORY_FIELDS = (0,)
 
     container_id: str = ""
     hostname: str | None = None
@@ -136,14 +143,14 @@ class Open(Composite):
     properties: dict[str, object] | None = None
 
 
-@_known
+@_register_composite
 @dataclass(slots=True)
 class Begin(Composite):
-    """Begins a session."""
+    """The `begin` performative, which starts a session."""
 
     CODE = 0x11
-    KINDS = (UShort, UInt, UInt, UInt, UInt, None, None, dict)
-    NEEDED = (1, 2, 3)
+    FIELD_TYPES = (UShort, UInt, UInt, UInt, UInt, None, None, dict)
+    MANDATORY_FIELDS = (1, 2, 3)
 
     remote_channel: int | None = None
     next_outgoing_id: int = 0
@@ -155,14 +162,29 @@ class Begin(Composite):
     properties: dict[str, object] | None = None
 
 
-@_known
+@_register_composite
 @dataclass(slots=True)
 class Attach(Composite):
-    """Attaches a link. role: True for who receives."""
+    """The `attach` performative, which attaches a link. `role` is True for the receiver."""
 
     CODE = 0x12
-    KINDS = (str, UInt, bool, UByte, UByte, None, None, dict, bool, UInt, ULong, None, None, dict)
-    NEEDED = (0, 1, 2)
+    FIELD_TYPES = (
+        str,
+        UInt,
+        bool,
+        UByte,
+        UByte,
+        None,
+        None,
+        dict,
+        bool,
+        UInt,
+        ULong,
+        None,
+        None,
+        dict,
+    )
+    MANDATORY_FIELDS = (0, 1, 2)
 
     name: str
     handle: int
@@ -180,14 +202,14 @@ class Attach(Composite):
     properties: dict[str, object] | None = None
 
 
-@_known
+@_register_composite
 @dataclass(slots=True)
 class Flow(Composite):
-    """Tells of the windows of a session, and of the credit of a link."""
+    """The `flow` performative, which updates a session's windows and a link's credit."""
 
     CODE = 0x13
-    KINDS = (UInt, UInt, UInt, UInt, UInt, UInt, UInt, UInt, bool, bool, dict)
-    NEEDED = (1, 2, 3)
+    FIELD_TYPES = (UInt, UInt, UInt, UInt, UInt, UInt, UInt, UInt, bool, bool, dict)
+    MANDATORY_FIELDS = (1, 2, 3)
 
     next_incoming_id: int | None = None
     incoming_window: int = 0
@@ -202,14 +224,14 @@ class Flow(Composite):
     properties: dict[str, object] | None = None
 
 
-@_known
+@_register_composite
 @dataclass(slots=True)
 class Transfer(Composite):
-    """A message, or a part of one; what follows it in its frame is `payload`."""
+    """The `transfer` performative. A message, or part of one, follows it in the frame."""
 
     CODE = 0x14
-    KINDS = (UInt, UInt, bytes, UInt, bool, bool, UByte, None, bool, bool, bool)
-    NEEDED = (0,)
+    FIELD_TYPES = (UInt, UInt, bytes, UInt, bool, bool, UByte, None, bool, bool, bool)
+    MANDATORY_FIELDS = (0,)
 
     handle: int
     delivery_id: int | None = None
@@ -224,14 +246,14 @@ class Transfer(Composite):
     batchable: bool | None = None
 
 
-@_known
+@_register_composite
 @dataclass(slots=True)
 class Disposition(Composite):
-    """Tells what became of deliveries. role: True for who received them."""
+    """The `disposition` performative, with delivery outcomes. `role` is True for the receiver."""
 
     CODE = 0x15
-    KINDS = (bool, UInt, UInt, bool, None, bool)
-    NEEDED = (0, 1)
+    FIELD_TYPES = (bool, UInt, UInt, bool, None, bool)
+    MANDATORY_FIELDS = (0, 1)
 
     role: bool
     first: int
@@ -241,116 +263,116 @@ class Disposition(Composite):
     batchable: bool | None = None
 
 
-@_known
+@_register_composite
 @dataclass(slots=True)
 class Detach(Composite):
-    """Detaches a link."""
+    """The `detach` performative, which detaches a link."""
 
     CODE = 0x16
-    KINDS = (UInt, bool, None)
-    NEEDED = (0,)
+    FIELD_TYPES = (UInt, bool, None)
+    MANDATORY_FIELDS = (0,)
 
     handle: int
     closed: bool | None = None
     error: object = None
 
 
-@_known
+@_register_composite
 @dataclass(slots=True)
 class End(Composite):
-    """Ends a session."""
+    """The `end` performative, which ends a session."""
 
     CODE = 0x17
-    KINDS = (None,)
+    FIELD_TYPES = (None,)
 
     error: object = None
 
 
-@_known
+@_register_composite
 @dataclass(slots=True)
 class Close(Composite):
-    """Ends the connection."""
+    """The `close` performative, which closes the connection."""
 
     CODE = 0x18
-    KINDS = (None,)
+    FIELD_TYPES = (None,)
 
     error: object = None
 
 
-@_known
+@_register_composite
 @dataclass(slots=True)
 class Error(Composite):
-    """Why something ends."""
+    """The error in a `detach`, `end`, `close` or `rejected`."""
 
     CODE = 0x1D
-    KINDS = (Symbol, str, dict)
-    NEEDED = (0,)
+    FIELD_TYPES = (Symbol, str, dict)
+    MANDATORY_FIELDS = (0,)
 
     condition: str
     description: str | None = None
     info: dict[str, object] | None = None
 
 
-def error_said(failure: Failure) -> Error:
-    """Return what a client is told of a failure."""
+def to_error_field(failure: Amqp10Error) -> Error:
+    """Convert an exception into the `Error` that is sent to the client."""
     return Error(failure.condition, failure.description, dict(failure.info) or None)
 
 
-# What becomes of messages
+# Delivery outcomes
 
 
-@_known
+@_register_composite
 @dataclass(slots=True)
 class Accepted(Composite):
-    """It is done with."""
+    """The outcome for a message that was processed successfully."""
 
     CODE = 0x24
-    KINDS = ()
+    FIELD_TYPES = ()
 
 
-@_known
+@_register_composite
 @dataclass(slots=True)
 class Rejected(Composite):
-    """It is not valid."""
+    """The outcome for a message that is invalid and can't be processed."""
 
     CODE = 0x25
-    KINDS = (None,)
+    FIELD_TYPES = (None,)
 
     error: object = None
 
 
-@_known
+@_register_composite
 @dataclass(slots=True)
 class Released(Composite):
-    """It was not looked at."""
+    """The outcome for a message that wasn't processed and may be redelivered."""
 
     CODE = 0x26
-    KINDS = ()
+    FIELD_TYPES = ()
 
 
-@_known
+@_register_composite
 @dataclass(slots=True)
 class Modified(Composite):
-    """It was looked at, and is given back."""
+    """The outcome for a message that is returned with changes, such as a failure count."""
 
     CODE = 0x27
-    KINDS = (bool, bool, dict)
+    FIELD_TYPES = (bool, bool, dict)
 
     delivery_failed: bool | None = None
     undeliverable_here: bool | None = None
     message_annotations: dict[object, object] | None = None
 
 
-# The ends of a link
+# The termini of a link
 
 
-@_known
+@_register_composite
 @dataclass(slots=True)
 class Source(Composite):
-    """Where messages come from."""
+    """The source of a link, where its messages come from."""
 
     CODE = 0x28
-    KINDS = (None, UInt, Symbol, UInt, bool, dict, Symbol, dict, None, None, None)
+    FIELD_TYPES = (None, UInt, Symbol, UInt, bool, dict, Symbol, dict, None, None, None)
 
     address: object = None
     durable: int | None = None
@@ -365,13 +387,13 @@ class Source(Composite):
     capabilities: object = None
 
 
-@_known
+@_register_composite
 @dataclass(slots=True)
 class Target(Composite):
-    """Where messages go."""
+    """The target of a link, where its messages go."""
 
     CODE = 0x29
-    KINDS = (None, UInt, Symbol, UInt, bool, dict, None)
+    FIELD_TYPES = (None, UInt, Symbol, UInt, bool, dict, None)
 
     address: object = None
     durable: int | None = None
@@ -385,40 +407,40 @@ class Target(Composite):
 # SASL
 
 
-@_known
+@_register_composite
 @dataclass(slots=True)
 class SaslMechanisms(Composite):
-    """How a client may log in."""
+    """The SASL mechanisms that the server offers."""
 
     CODE = 0x40
-    KINDS = (None,)
-    NEEDED = (0,)
+    FIELD_TYPES = (None,)
+    MANDATORY_FIELDS = (0,)
 
     mechanisms: object
 
 
-@_known
+@_register_composite
 @dataclass(slots=True)
 class SaslInit(Composite):
-    """How the client does."""
+    """The client's chosen SASL mechanism and its credentials."""
 
     CODE = 0x41
-    KINDS = (Symbol, bytes, str)
-    NEEDED = (0,)
+    FIELD_TYPES = (Symbol, bytes, str)
+    MANDATORY_FIELDS = (0,)
 
     mechanism: str
     initial_response: bytes | None = None
     hostname: str | None = None
 
 
-@_known
+@_register_composite
 @dataclass(slots=True)
 class SaslOutcome(Composite):
-    """Whether it is logged in: 0."""
+    """The result of SASL authentication. Code 0 means success."""
 
     CODE = 0x44
-    KINDS = (UByte, bytes)
-    NEEDED = (0,)
+    FIELD_TYPES = (UByte, bytes)
+    MANDATORY_FIELDS = (0,)
 
     code: int
     additional_data: bytes | None = None

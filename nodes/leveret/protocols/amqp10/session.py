@@ -1,4 +1,4 @@
-"""Sessions with their windows and links, and what their client has not settled.
+"""AMQP 1.0 sessions and links, with their windows, credit and unsettled deliveries.
 
 Spec: AMQP 1.0, 2.5 and 2.6.
 """
@@ -11,379 +11,415 @@ from typing import TYPE_CHECKING, Final
 
 from leveret.broker.connections.descriptions import LinkDescription
 
-from .codec import frame_of
-from .errors import TOO_LARGE, WINDOW, Failure
-from .filters import SHOWN_MAX
-from .messages import octets_of
+from .codec import encode_frame
+from .errors import TOO_LARGE, WINDOW_VIOLATION, Amqp10Error
+from .filters import DISPLAY_LENGTH_MAX
+from .messages import convert_to_amqp10
 from .outcomes import DELIVERY_TAG
 from .performatives import Begin, Flow
-from .values import SERIAL
+from .values import SERIAL_MASK
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from leveret.amqp.delivery import Record
+    from leveret.broker.direct_reply_to import ReplyConsumer
+    from leveret.broker.queues.interfaces import Selector
     from leveret.broker.queues.messages import Deliver
-    from leveret.broker.queues.seams import Selector
-    from leveret.broker.replies import ReplyConsumer
 
     from .addresses import Route
 
-CREDIT: Final = 170
-"""Messages that a client may send before it hears of the first, as in RabbitMQ."""
+LINK_CREDIT: Final = 170
+"""The credit granted to a publishing client's link, as in RabbitMQ."""
 SESSIONS_MAX: Final = 64
-"""Of one connection."""
+"""The maximum number of sessions per connection."""
 LINKS_MAX: Final = 256
-"""Of one session."""
-WINDOW_MAX: Final = 400
-"""Transfers that a client may send before it hears from us."""
-_FIRST_ID: Final = 0
+"""The maximum number of links per session."""
+INCOMING_WINDOW: Final = 400
+"""The number of transfers that a client may send before the session's next `flow`."""
+_FIRST_TRANSFER_ID: Final = 0
 
-_TRANSFER: Final = Struct(f">IBBH3sBBBBIBIBB{DELIVERY_TAG.size}sBBB5s")
-"""The frame's head, and a transfer; Azure's client for Event Hubs needs all of its fields."""
-_TRANSFER_BYTES: Final = _TRANSFER.size
-_HEAD: Final = b"\0\x53\x14"
+_TRANSFER_LAYOUT: Final = Struct(f">IBBH3sBBBBIBIBB{DELIVERY_TAG.size}sBBB5s")
+"""The layout of a frame header and a transfer. Azure's Event Hubs client needs all fields to be
+present."""
+_TRANSFER_BYTES: Final = _TRANSFER_LAYOUT.size
+_TRANSFER_DESCRIPTOR: Final = b"\0\x53\x14"
 
 
-class Session:
-    """A session."""
+class Amqp10Session:
+    """An AMQP 1.0 session: its flow-control windows, links and unsettled deliveries."""
 
     def __init__(self, channel: int, begin: Begin, frame_max: int) -> None:
         self.channel = channel
         self.links: dict[int, Link] = {}
-        """By handle; each party calls a link by the same one."""
+        """The links by handle. The broker uses the same handle as the client."""
         self.is_ended = False
-        """By us; its client has not answered."""
-        self.unsettled: dict[int, tuple[int, Outgoing]] = {}
-        """By delivery-id: the delivery tag on the broker's channel, and the link."""
+        """Whether the broker has sent `end` and is waiting for the client's."""
+        self.unsettled: dict[int, tuple[int, OutgoingLink]] = {}
+        """The internal delivery tag and the link of each unsettled delivery, by delivery ID."""
         self._frame_max = frame_max
-        self._next_delivery = 0
-        self._next_incoming = begin.next_outgoing_id
-        self._incoming_window = WINDOW_MAX
-        self._next_outgoing = _FIRST_ID
+        self._next_delivery_id = 0
+        self._next_incoming_id = begin.next_outgoing_id
+        self._incoming_window = INCOMING_WINDOW
+        self._next_outgoing_id = _FIRST_TRANSFER_ID
         self._remote_window = begin.incoming_window
-        self._waiting: deque[tuple[Outgoing, bytes]] = deque()
-        """Frames for which the client's window has no room, with their links."""
+        self._pending_frames: deque[tuple[OutgoingLink, bytes]] = deque()
+        """Frames that wait for room in the client's window, each with its link."""
         self.is_blocked = False
-        """By an alarm."""
+        """Whether a resource alarm has closed the incoming window."""
 
     @property
-    def is_held(self) -> bool:
-        """Whether the client's window has no room."""
-        return bool(self._waiting) or not self._remote_window
+    def is_window_full(self) -> bool:
+        """Whether the client's incoming window is full."""
+        return bool(self._pending_frames) or not self._remote_window
 
-    def begin(self) -> bytes:
-        """Return the answer to `begin`."""
-        window = 0 if self.is_blocked else WINDOW_MAX
-        said = Begin(self.channel, _FIRST_ID, window, SERIAL, LINKS_MAX - 1)
-        return frame_of(self.channel, said)
+    def encode_begin(self) -> bytes:
+        """Encode the reply to the client's `begin`."""
+        window = 0 if self.is_blocked else INCOMING_WINDOW
+        performative = Begin(self.channel, _FIRST_TRANSFER_ID, window, SERIAL_MASK, LINKS_MAX - 1)
+        return encode_frame(self.channel, performative)
 
-    def flow(self, link: Link | None = None, *, drained: bool = False, available: int = 0) -> bytes:
-        """Return what tells the client of the session's windows, and of a link if one is given."""
-        said = Flow(
-            self._next_incoming,
+    def encode_flow(
+        self, link: Link | None = None, *, drained: bool = False, available: int = 0
+    ) -> bytes:
+        """Encode a `flow` with the session's windows, and the state of `link` if given."""
+        performative = Flow(
+            self._next_incoming_id,
             0 if self.is_blocked else self._incoming_window,
-            self._next_outgoing,
-            SERIAL,
+            self._next_outgoing_id,
+            SERIAL_MASK,
         )
         if link is not None:
-            said.handle, said.delivery_count = link.handle, link.delivery_count
-            said.link_credit, said.available = link.credit, available
-            said.drain = drained or None
-        return frame_of(self.channel, said)
+            performative.handle, performative.delivery_count = link.handle, link.delivery_count
+            performative.link_credit, performative.available = link.credit, available
+            performative.drain = drained or None
+        return encode_frame(self.channel, performative)
 
     def describe(self) -> Iterator[LinkDescription]:
-        """Yield what operators see of the links that are attached."""
+        """Yield a description of each attached link, for operators."""
         unsettled = Counter(link.handle for _, link in self.unsettled.values())
         for handle, link in self.links.items():
             if not link.is_detached:
                 yield LinkDescription(
                     channel_number=self.channel,
                     handle=int(handle),
-                    link_name=str(link.name)[:SHOWN_MAX],
-                    is_outgoing=isinstance(link, Outgoing),
+                    link_name=str(link.name)[:DISPLAY_LENGTH_MAX],
+                    is_outgoing=isinstance(link, OutgoingLink),
                     address=link.address,
                     credit=int(link.credit),
                     delivery_count=int(link.delivery_count),
-                    unsettled=link.unconfirmed if isinstance(link, Incoming) else unsettled[handle],
+                    unsettled=link.unconfirmed_count
+                    if isinstance(link, IncomingLink)
+                    else unsettled[handle],
                     filter=link.filters,
                 )
 
-    # What comes
+    # Incoming transfers
 
-    def received(self) -> bytes:
-        """Count a transfer; return what is to be said of that.
+    def on_transfer(self) -> bytes:
+        """Count an incoming transfer. Return a `flow` frame if the window needs reopening.
 
         Raises:
-            Failure: the client sends more than it may.
+            Amqp10Error: the client has exceeded the window.
         """
-        self._next_incoming = (self._next_incoming + 1) & SERIAL
+        self._next_incoming_id = (self._next_incoming_id + 1) & SERIAL_MASK
         self._incoming_window -= 1
-        if self._incoming_window < (-WINDOW_MAX if self.is_blocked else 0):
-            raise Failure(WINDOW, "incoming window violated by remote end", scope="session")
-        if self._incoming_window > WINDOW_MAX // 2 or self.is_blocked:
+        if self._incoming_window < (-INCOMING_WINDOW if self.is_blocked else 0):
+            raise Amqp10Error(
+                WINDOW_VIOLATION, "incoming window violated by remote end", scope="session"
+            )
+        if self._incoming_window > INCOMING_WINDOW // 2 or self.is_blocked:
             return b""
-        self._incoming_window = WINDOW_MAX
-        return self.flow()
+        self._incoming_window = INCOMING_WINDOW
+        return self.encode_flow()
 
-    def block(self, *, blocked: bool) -> bytes:
-        """Have the client wait with its messages, or go on; return what tells it."""
+    def set_blocked(self, *, blocked: bool) -> bytes:
+        """Close or reopen the incoming window, and return the `flow` frame that says so."""
         self.is_blocked = blocked
-        self._incoming_window = WINDOW_MAX
-        return self.flow()
+        self._incoming_window = INCOMING_WINDOW
+        return self.encode_flow()
 
-    # What goes
+    # Outgoing transfers
 
-    def take_window(self, flow: Flow) -> Iterator[bytes]:
-        """Take the client's window, and yield what there is room for by now.
+    def update_remote_window(self, flow: Flow) -> Iterator[bytes]:
+        """Update the client's window, and yield the pending frames that now fit.
 
         Raises:
-            Failure: it tells of transfers that it was not sent.
+            Amqp10Error: the client acknowledges transfers that were never sent.
         """
-        known = _FIRST_ID if flow.next_incoming_id is None else flow.next_incoming_id
-        ahead = (self._next_outgoing - known) & SERIAL
-        if ahead > SERIAL >> 1:
-            raise Failure(
-                WINDOW,
+        next_incoming_id = (
+            _FIRST_TRANSFER_ID if flow.next_incoming_id is None else flow.next_incoming_id
+        )
+        in_flight = (self._next_outgoing_id - next_incoming_id) & SERIAL_MASK
+        if in_flight > SERIAL_MASK >> 1:
+            raise Amqp10Error(
+                WINDOW_VIOLATION,
                 "the client claims to have received transfers that the broker never sent. It sent "
-                f"next-incoming-id {known}, but the highest possible value is "
-                f"{self._next_outgoing}",
+                f"next-incoming-id {next_incoming_id}, but the highest possible value is "
+                f"{self._next_outgoing_id}",
                 scope="session",
             )
-        self._remote_window = max(flow.incoming_window - ahead, 0)
-        while self._waiting and self._remote_window:
-            self._sent()
-            link, frame = self._waiting.popleft()
+        self._remote_window = max(flow.incoming_window - in_flight, 0)
+        while self._pending_frames and self._remote_window:
+            self._count_sent_transfer()
+            link, frame = self._pending_frames.popleft()
             link.waiting_bytes -= len(frame)
             yield frame
 
-    def _sent(self) -> None:
-        self._next_outgoing = (self._next_outgoing + 1) & SERIAL
+    def _count_sent_transfer(self) -> None:
+        self._next_outgoing_id = (self._next_outgoing_id + 1) & SERIAL_MASK
         self._remote_window -= 1
 
     def deliver(
         self,
         out: list[bytes | memoryview],
-        link: Outgoing,
+        link: OutgoingLink,
         tag: int,
         record: bytes,
         *,
         redelivered: bool,
     ) -> None:
-        """Append the frames that deliver `record`, as far as the window has room."""
-        payload = octets_of(record, redelivered=redelivered)
+        """Convert a stored message to AMQP 1.0, and append its transfer frames to `out`.
+
+        A message that is too large for the link is held back instead.
+        """
+        payload = convert_to_amqp10(record, redelivered=redelivered)
         sequence = link.sequences.popleft() if link.sequences else 0
-        if link.refused or 0 < link.size_max < len(payload):
-            link.refuse(tag, len(payload))
+        if link.oversized_tags or 0 < link.message_size_max < len(payload):
+            link.hold_oversized(tag, len(payload))
         else:
             self.transfer(out, link, tag, payload, sequence)
 
     def transfer(
         self,
         out: list[bytes | memoryview],
-        link: Outgoing,
+        link: OutgoingLink,
         tag: int,
         payload: bytes,
         sequence: int = 0,
     ) -> None:
-        """Append the frames of a message, as far as the window has room."""
-        delivery_id, self._next_delivery = self._next_delivery, (self._next_delivery + 1) & SERIAL
-        if not link.is_settled:
+        """Append a message's transfer frames to `out`.
+
+        Frames that don't fit into the client's window are queued.
+        """
+        delivery_id, self._next_delivery_id = (
+            self._next_delivery_id,
+            (self._next_delivery_id + 1) & SERIAL_MASK,
+        )
+        if not link.is_presettled:
             self.unsettled[delivery_id] = tag, link
-        if link.acks_itself:
-            link.read.append(tag)
+        if link.acks_on_write:
+            link.tags_to_ack.append(tag)
         link.credit -= 1
-        link.delivery_count = (link.delivery_count + 1) & SERIAL
+        link.delivery_count = (link.delivery_count + 1) & SERIAL_MASK
         size_max = self._frame_max - _TRANSFER_BYTES
         for start in range(0, len(payload), size_max):
             part = payload if len(payload) <= size_max else payload[start : start + size_max]
             has_more = start + size_max < len(payload)
-            head = _TRANSFER.pack(
-                *(_TRANSFER_BYTES + len(part), 2, 0, self.channel, _HEAD),
+            head = _TRANSFER_LAYOUT.pack(
+                *(_TRANSFER_BYTES + len(part), 2, 0, self.channel, _TRANSFER_DESCRIPTOR),
                 *(0xC0, 21 + DELIVERY_TAG.size, 11),
                 *(0x70, link.handle, 0x70, delivery_id),
                 *(
                     0xA0,
                     DELIVERY_TAG.size,
-                    DELIVERY_TAG.pack(tag & SERIAL, link.uid, sequence),
+                    DELIVERY_TAG.pack(tag & SERIAL_MASK, link.queue_uid, sequence),
                     0x43,
                 ),
-                *(0x41 if link.is_settled else 0x42, 0x41 if has_more else 0x42, b"\x40" * 5),
+                *(0x41 if link.is_presettled else 0x42, 0x41 if has_more else 0x42, b"\x40" * 5),
             )
-            if self.is_held:
-                self._waiting.append((link, head + part))
+            if self.is_window_full:
+                self._pending_frames.append((link, head + part))
                 link.waiting_bytes += len(head) + len(part)
             else:
-                self._sent()
+                self._count_sent_transfer()
                 out += (head, part)
 
-    def take_unsettled(self, first: int, last: int) -> Iterator[tuple[int, Outgoing]]:
-        """Take out, and yield, what a disposition of `first` to `last` is about."""
-        count = ((last - first) & SERIAL) + 1
-        oldest = next(iter(self.unsettled), self._next_delivery)
-        if (first - oldest) & SERIAL >= (self._next_delivery - oldest) & SERIAL and (
-            (oldest - first) & SERIAL >= count
+    def take_unsettled(self, first: int, last: int) -> Iterator[tuple[int, OutgoingLink]]:
+        """Remove and yield the unsettled deliveries with IDs from `first` to `last`."""
+        count = ((last - first) & SERIAL_MASK) + 1
+        oldest = next(iter(self.unsettled), self._next_delivery_id)
+        if (first - oldest) & SERIAL_MASK >= (self._next_delivery_id - oldest) & SERIAL_MASK and (
+            (oldest - first) & SERIAL_MASK >= count
         ):
             return  # none of them is unsettled
         if count > len(self.unsettled):
-            found = [one for one in self.unsettled if (one - first) & SERIAL < count]
+            delivery_ids = [
+                delivery_id
+                for delivery_id in self.unsettled
+                if (delivery_id - first) & SERIAL_MASK < count
+            ]
         else:
-            found = [(first + step) & SERIAL for step in range(count)]
-        for one in found:
-            known = self.unsettled.pop(one, None)
-            if known is not None:
-                yield known
+            delivery_ids = [(first + step) & SERIAL_MASK for step in range(count)]
+        for delivery_id in delivery_ids:
+            delivery = self.unsettled.pop(delivery_id, None)
+            if delivery is not None:
+                yield delivery
 
-    def forget(self, link: Outgoing) -> list[int]:
-        """Take out, and return, the delivery tags that the client of a link holds."""
+    def discard_link(self, link: OutgoingLink) -> list[int]:
+        """Drop a link's pending frames, and return the tags of its unsettled deliveries."""
         if link.waiting_bytes:
-            self._waiting = deque(one for one in self._waiting if one[0] is not link)
+            self._pending_frames = deque(one for one in self._pending_frames if one[0] is not link)
             link.waiting_bytes = 0
-        found = [one for one, (_, known) in self.unsettled.items() if known is link]
-        return [self.unsettled.pop(one)[0] for one in found]
+        delivery_ids = [one for one, (_, owner) in self.unsettled.items() if owner is link]
+        return [self.unsettled.pop(one)[0] for one in delivery_ids]
 
 
 class Link:
-    """What both kinds have."""
+    """The state that incoming and outgoing links have in common."""
 
-    def __init__(self, session: Session, handle: int, name: str) -> None:
+    def __init__(self, session: Amqp10Session, handle: int, name: str) -> None:
         self.name = name
         self.address: str | None = None
         self.filters: dict[str, str] = {}
-        """Both as operators see them."""
+        """The link's filters, as shown to operators."""
         self.session = session
         self.handle = handle
         self.delivery_count = 0
         self.credit = 0
         self.is_detached = False
-        """By us; its client has not answered."""
-        self.uid = 0
-        """Of its queue; 0 if it has none."""
+        """Whether the broker has sent `detach` and is waiting for the client's."""
+        self.queue_uid = 0
+        """The uid of the link's queue, or 0 if it has none."""
         self.size_bytes = 0
-        """The memory that it takes, judging by its `attach` frame."""
-        self.fail: Callable[[Failure], object] = _nothing
-        """Has the link detached for an error."""
-        self.temporary = ""
-        """The queue that was made for this link and ends with it, if there is one."""
+        """The link's memory use, estimated from its `attach` frame."""
+        self.fail: Callable[[Amqp10Error], object] = _ignore_error
+        """Call this to detach the link with an error."""
+        self.temporary_queue = ""
+        """The name of the queue that was created for this link and is deleted with it, or ""."""
 
 
-class Incoming(Link):
-    """On which a client publishes."""
+class IncomingLink(Link):
+    """A link on which the client publishes."""
 
-    def __init__(self, session: Session, handle: int, name: str) -> None:
+    def __init__(self, session: Amqp10Session, handle: int, name: str) -> None:
         super().__init__(session, handle, name)
         self.route: Route | None = None
-        """Where all messages go; None: each says it itself."""
+        """The destination of all messages, or None if each names its own."""
         self.has_key = True
-        """False: the subject of each message is its routing key."""
-        self.unconfirmed = 0
-        """Messages whose client has not heard of them."""
+        """Whether the link's address includes a routing key. If not, each message's subject is used
+        as the key."""
+        self.unconfirmed_count = 0
+        """The number of messages whose outcome hasn't been sent to the client."""
 
 
-class Outgoing(Link):
-    """On which a client consumes."""
+class OutgoingLink(Link):
+    """A link on which the client consumes."""
 
-    def __init__(self, session: Session, handle: int, name: str, tag: str) -> None:
-        """tag: of its consumer."""
+    def __init__(self, session: Amqp10Session, handle: int, name: str, tag: str) -> None:
+        """tag: the tag of the link's consumer."""
         super().__init__(session, handle, name)
         self.tag = tag
         self.queue = ""
         self.waiting_bytes = 0
-        """Of its frames that wait for the client's window."""
+        """The size of this link's frames that wait for the client's window."""
         self.sequences: deque[int] = deque()
-        """The numbers that the next messages have in their queue."""
-        self.size_max = 0
-        """The largest message that its client takes; 0: any."""
-        self.refused: list[int] = []
+        """The queue sequence numbers of the messages that are about to be written."""
+        self.message_size_max = 0
+        """The largest message that the client accepts. 0 means no limit."""
+        self.oversized_tags: list[int] = []
         """The delivery tags of the first message that was too large, and of all later ones."""
-        self.acks_itself = False
-        """Its messages are acknowledged when they are written."""
-        self.is_settled = False
-        """Its client settles nothing."""
+        self.acks_on_write = False
+        """Whether the broker acknowledges each message as soon as it is written."""
+        self.is_presettled = False
+        """Whether messages are sent pre-settled, so that the client sends no outcomes."""
         self.is_stream = False
-        self.is_asking = False
-        """Its queue is being asked what it has, to answer a drain or an echo."""
+        self.is_counting_available = False
+        """Whether the link is waiting for its queue's message count, to answer a drain or echo
+        request."""
         self.is_draining = False
-        self.next_flow: Flow | None = None
-        """The client's latest `flow` since the queue was asked; it is handled after the answer."""
-        self.is_drain_held = False
-        """Its client asked for a drain, which goes on when the session's window has room."""
-        self.wants: Selector | None = None
-        """Says which messages of a stream its client wants; None: all."""
-        self.skipped = 0
-        """How many messages it didn't want."""
-        self.kept: deque[tuple[int, bytes, bool]] = deque()
-        """Messages of a stream, or replies, that wait for credit: delivery tag, record, whether it
-        came before. Other queues keep theirs, for other consumers."""
-        self.replies: ReplyConsumer | None = None
-        """If it is for the replies to requests, which go past all queues."""
+        self.deferred_flow: Flow | None = None
+        """The latest `flow` that arrived while the link was waiting for its queue's message count.
+        It is handled once the count arrives."""
+        self.is_drain_deferred = False
+        """Whether a drain is waiting for room in the session's window."""
+        self.selector: Selector | None = None
+        """The predicate that filters a stream's messages, or None."""
+        self.skipped_count = 0
+        """The number of messages that the selector has filtered out."""
+        self.buffered_deliveries: deque[tuple[int, bytes, bool]] = deque()
+        """Stream messages or direct replies that are waiting for credit, as (delivery tag, record,
+        redelivered). Messages of ordinary queues aren't buffered: they stay in the queue for
+        other consumers."""
+        self.reply_consumer: ReplyConsumer | None = None
+        """Set if this link receives direct replies instead of a queue's messages."""
         self.reply_bytes = 0
-        """Of the replies that are not all written yet."""
-        self.unreported: list[tuple[Deliver, int, int]] = []
-        """What its queue does not hear of before that is written: it would send more."""
-        self.read: list[int] = []
-        """Takes the delivery tags of those that are written."""
+        """The total size of the direct replies received since the link's buffer was last empty."""
+        self.unreported_deliveries: list[tuple[Deliver, int, int]] = []
+        """The buffered deliveries that haven't been reported to the queue as written. Delaying the
+        report stops the queue from sending more."""
+        self.tags_to_ack: list[int] = []
+        """Collects the delivery tags that the broker acknowledges itself."""
 
     @property
-    def room(self) -> int:
-        """How many more messages it may be sent now."""
-        return 0 if self.session.is_held else self.credit
+    def usable_credit(self) -> int:
+        """The link's credit, or 0 while the session's window is full."""
+        return 0 if self.session.is_window_full else self.credit
 
-    def refuse(self, tag: int, size_bytes: int) -> None:
-        """Hold back a message: it is too large for the client, or an earlier one was."""
-        if not self.refused:
+    def hold_oversized(self, tag: int, size_bytes: int) -> None:
+        """Hold back a message because it, or an earlier message, is too large for the client.
+
+        The first such message makes the link fail.
+        """
+        if not self.oversized_tags:
             detail = (
-                f"message size ({size_bytes} bytes) > maximum message size ({self.size_max} bytes)"
+                f"message size ({size_bytes} bytes) > maximum message size "
+                f"({self.message_size_max} bytes)"
             )
-            self.fail(Failure(TOO_LARGE, detail))
-        self.refused.append(tag)
+            self.fail(Amqp10Error(TOO_LARGE, detail))
+        self.oversized_tags.append(tag)
 
-    def take_credit(self, delivery_count: int | None, credit: int) -> None:
-        """Take what `flow` says: so many messages from the client's own count on."""
+    def update_credit(self, delivery_count: int | None, credit: int) -> None:
+        """Update the credit from a `flow`, relative to the client's `delivery_count`."""
         if delivery_count is None:
             delivery_count = 0
-        left = (delivery_count + credit - self.delivery_count) & SERIAL
-        self.credit = left if left <= SERIAL >> 1 else 0
+        left = (delivery_count + credit - self.delivery_count) & SERIAL_MASK
+        self.credit = left if left <= SERIAL_MASK >> 1 else 0
 
 
-class Requests(Link):
-    """On which a client sends requests to the management node; `name` pairs it with `Responses`."""
+class RequestLink(Link):
+    """A link on which a client sends management requests.
+
+    Its name pairs it with a `ResponseLink`.
+    """
 
 
-class Responses(Outgoing):
-    """On which it gets the responses."""
+class ResponseLink(OutgoingLink):
+    """A link on which a client receives management responses."""
 
-    def __init__(self, session: Session, handle: int, name: str) -> None:
-        """name: as of the link for the requests."""
+    def __init__(self, session: Amqp10Session, handle: int, name: str) -> None:
+        """name: the same as that of the request link."""
         super().__init__(session, handle, name, "")
-        self.is_settled = True
+        self.is_presettled = True
 
 
-def _nothing(_: Failure) -> None:
+def _ignore_error(_: Amqp10Error) -> None:
     pass
 
 
 class TransferEncoder:
-    """Writes the messages of one link; in the place of AMQP 0-9-1's `DeliverEncoder`."""
+    """Encodes one link's deliveries as `transfer` frames."""
 
-    def __init__(self, link: Outgoing) -> None:
+    def __init__(self, link: OutgoingLink) -> None:
         self._link = link
 
     def append(
         self,
         out: list[bytes | memoryview],
         delivery_tag: int,
-        redelivered: bool,  # noqa: FBT001 - positional for speed: called once a delivery
+        redelivered: bool,  # noqa: FBT001 - positional for speed: called once per delivery
         record: bytes | memoryview,
         frame_max: int,
     ) -> None:
-        """Append the frames that deliver `record` to `out`, or keep it until there is credit."""
+        """Append the frames that deliver `record` to `out`, or buffer it until there is credit."""
         link = self._link
-        if link.wants is not None and not link.wants(memoryview(record)):
-            link.skipped += 1
-            link.read.append(delivery_tag)
-        elif (link.is_stream or link.replies) and (link.kept or not link.room):
-            link.kept.append((delivery_tag, bytes(record), redelivered))
+        if link.selector is not None and not link.selector(memoryview(record)):
+            link.skipped_count += 1
+            link.tags_to_ack.append(delivery_tag)
+        elif (link.is_stream or link.reply_consumer) and (
+            link.buffered_deliveries or not link.usable_credit
+        ):
+            link.buffered_deliveries.append((delivery_tag, bytes(record), redelivered))
         else:
             link.session.deliver(out, link, delivery_tag, bytes(record), redelivered=redelivered)
 
@@ -395,5 +431,5 @@ class TransferEncoder:
         header: bytes,
         frame_max: int,
     ) -> None:
-        """As `append`, with another content header payload."""
+        """Append the frames that deliver `record` with `header` as its content header."""
         self.append(out, delivery_tag, False, record.with_other(header), frame_max)

@@ -1,7 +1,7 @@
-"""Filters in SQL: whether a message is wanted. Pure.
+"""Compiles SQL filter expressions and JMS selectors. No I/O.
 
-A condition is compiled once, to functions that take the fields of a message.  As in SQL, what is
-computed from a field that is missing is unknown (None), and only what is true is wanted.
+A condition is compiled once, to functions that take the fields of a message.  As in SQL, an
+expression with a missing field is unknown (None), and only a true condition matches.
 
 | Precedence | Operators |
 |---|---|
@@ -20,24 +20,27 @@ from itertools import groupby
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
-SQL_MAX: Final = 4_096
-"""Characters."""
+SQL_LENGTH_MAX: Final = 4_096
+"""The maximum length of a filter, in characters."""
 TOKENS_MAX: Final = 200
 DEPTH_MAX: Final = 20
-"""Parentheses inside one another."""
+"""The maximum nesting depth of parentheses."""
 LIKE_TEXT_MAX: Final = 4_096
-"""Characters of a text that is compared with a pattern: that takes long, while others wait."""
-LIKE_SEARCHED_MAX: Final = 256
-"""Other characters in the parts of a filter's patterns that have a `_` and stand between two `%`.
-Each of them may be compared with each character of a text."""
+"""The maximum length of a string that can match LIKE. Matching longer strings would stall other
+clients."""
+LIKE_SEARCH_COST_MAX: Final = 256
+"""The maximum number of literal characters in a filter's expensive LIKE segments. A segment is
+expensive if it contains `_` and lies between two `%`, because each of its characters may be
+compared with every character of the text."""
 
 Fields = Mapping[tuple[str, str], object]
-"""The values of a message by section (`h`, `p` or `a`) and name."""
-Part = Callable[[Fields], Any]
+"""A message's field values, keyed by (section, name). The sections are `h` for header, `p` for
+properties and `a` for application-properties."""
+Expression = Callable[[Fields], Any]
 
 
 class SqlError(Exception):
-    """It is no condition."""
+    """The filter isn't a valid SQL condition."""
 
 
 class _Token(NamedTuple):
@@ -45,7 +48,7 @@ class _Token(NamedTuple):
     text: str
 
 
-_TOKENS: Final = re.compile(
+_TOKEN_PATTERN: Final = re.compile(
     r"""\s*(?:
     (?P<binary>0x[0-9A-Fa-f]+)
   | (?P<number>(?:\d+\.\d*|\.\d+|\d+)(?:[eE][+-]?\d+)?)
@@ -55,7 +58,7 @@ _TOKENS: Final = re.compile(
 )""",
     re.VERBOSE,
 )
-_WORDS: Final = frozenset(
+_KEYWORDS: Final = frozenset(
     {"AND", "OR", "NOT", "LIKE", "ESCAPE", "IN", "BETWEEN", "IS", "NULL", "TRUE", "FALSE", "UTC"}
 )
 _SECTIONS: Final = {
@@ -66,11 +69,11 @@ _SECTIONS: Final = {
     "a": "a",
     "application_properties": "a",
 }
-_AFTER_A_NAME: Final = frozenset(
+_TOKENS_AFTER_FIELD_NAME: Final = frozenset(
     {*"=<>+-*/%", "<>", "!=", "<=", ">=", "IS", "NOT", "LIKE", "IN", "BETWEEN"}
 )
-_JMS_NUMBER: Final = re.compile(r"[lLfFdD]\b")
-_OF_JMS: Final[dict[str, tuple[tuple[str, str], Callable[[Any], object]]]] = {
+_JMS_NUMBER_SUFFIX: Final = re.compile(r"[lLfFdD]\b")
+_JMS_FIELDS: Final[dict[str, tuple[tuple[str, str], Callable[[Any], object]]]] = {
     "JMSCorrelationID": (("p", "correlation_id"), lambda value: value),
     "JMSDeliveryMode": (("h", "durable"), lambda on: "PERSISTENT" if on else "NON_PERSISTENT"),
     "JMSDestination": (("p", "to"), lambda value: value),
@@ -87,57 +90,62 @@ _OF_JMS: Final[dict[str, tuple[tuple[str, str], Callable[[Any], object]]]] = {
         lambda value: value.decode(errors="replace") if isinstance(value, bytes) else value,
     ),
 }
-"""The fields of JMS: where each is in a message, and how JMS shows its value."""
+"""For each JMS field, its location in a message and the conversion of its value."""
 
 
 def compile_sql(
     text: str, now_ms: Callable[[], int], *, is_jms: bool = False
 ) -> Callable[[Fields], bool]:
-    """Return what says whether a message with these fields is wanted.
+    """Compile a SQL condition into a predicate on a message's fields.
 
-    now_ms: what `UTC()` means. is_jms: it is a selector of JMS.
+    now_ms: the clock for `UTC()`.
+    is_jms: use the syntax of JMS selectors.
 
     Raises:
-        SqlError: `text` is no condition, or too long.
+        SqlError: `text` is invalid or too long.
     """
-    if len(text) > SQL_MAX:
-        raise SqlError(f"the SQL filter is longer than {SQL_MAX} characters")
+    if len(text) > SQL_LENGTH_MAX:
+        raise SqlError(f"the SQL filter is longer than {SQL_LENGTH_MAX} characters")
     if is_jms and not text.strip():
-        return lambda _: True  # JMS takes an empty selector for none
-    tokens = _tokens(text, is_jms=is_jms)
+        return lambda _: True  # in JMS, an empty selector matches everything
+    tokens = _tokenize(text, is_jms=is_jms)
     if is_jms:
         tokens = list(map(_from_jms, tokens, [*tokens[1:], _Token("end", "")]))
     parser = _Parser(tokens, now_ms, is_jms=is_jms)
-    condition = parser.condition()
-    parser.end()
+    condition = parser.parse_or()
+    parser.expect_end()
     return lambda fields: condition(fields) is True
 
 
-def _tokens(text: str, *, is_jms: bool) -> list[_Token]:
-    found: list[_Token] = []
+def _tokenize(text: str, *, is_jms: bool) -> list[_Token]:
+    tokens: list[_Token] = []
     at, text = 0, text.rstrip()
     while at < len(text):
-        match = _TOKENS.match(text, at)
+        match = _TOKEN_PATTERN.match(text, at)
         if match is None or match.lastgroup is None:
             raise SqlError(f"the SQL filter has a syntax error at {text[at : at + 20]!r}")
         kind, word = match.lastgroup, match[match.lastgroup]
-        found.append(_Token("word" if kind == "name" and word in _WORDS else kind, word))
+        tokens.append(_Token("word" if kind == "name" and word in _KEYWORDS else kind, word))
         at = match.end()
-        if is_jms and kind in {"number", "binary"} and _JMS_NUMBER.match(text, at):
+        if is_jms and kind in {"number", "binary"} and _JMS_NUMBER_SUFFIX.match(text, at):
             at += 1  # Java's suffix for the type
             if text[at - 1] not in "lL":
-                found[-1] = _Token(kind, repr(float(word)))
-        if len(found) > TOKENS_MAX:
+                tokens[-1] = _Token(kind, repr(float(word)))
+        if len(tokens) > TOKENS_MAX:
             raise SqlError(f"the SQL filter has more than {TOKENS_MAX} tokens")
-    return found
+    return tokens
 
 
-def _from_jms(token: _Token, following: _Token) -> _Token:
-    """Translate a token of JMS, which has keywords in any case and its own names for fields."""
+def _from_jms(token: _Token, next_token: _Token) -> _Token:
+    """Convert a token of a JMS selector to the SQL filter syntax.
+
+    JMS has case-insensitive keywords and its own field names.
+    """
     kind, text = token
-    if text.startswith('"') and following.text.upper() in _AFTER_A_NAME:
-        # Qpid and Artemis quote names like this. As a string, `"a-b" <> 'c'` would always be true.
-        kind, text = "name", _unquoted(text)
+    if text.startswith('"') and next_token.text.upper() in _TOKENS_AFTER_FIELD_NAME:
+        # Qpid and Artemis put field names in double quotes. If we read the name as a string, `"a-b"
+        # <> 'c'` would always be true.
+        kind, text = "name", _unquote(text)
         if not text.startswith("JMS"):
             return _Token(kind, f"[{text}]")
     if kind == "binary":
@@ -146,9 +154,9 @@ def _from_jms(token: _Token, following: _Token) -> _Token:
         return _Token(kind, str(int(text, 8)))
     if kind != "name":
         return token
-    if text.upper() in _WORDS - {"UTC"}:
+    if text.upper() in _KEYWORDS - {"UTC"}:
         return _Token("word", text.upper())
-    if text in _OF_JMS:
+    if text in _JMS_FIELDS:
         return _Token("jms", text)
     if text.startswith(("JMS", "amqp.annotation.")):
         raise SqlError(f"the field {text} is not supported")
@@ -156,165 +164,167 @@ def _from_jms(token: _Token, following: _Token) -> _Token:
 
 
 class _Parser:
-    """Goes through the tokens once; each method takes what it is named after."""
+    """A recursive-descent parser that compiles tokens into an `Expression`."""
 
     def __init__(self, tokens: list[_Token], now_ms: Callable[[], int], *, is_jms: bool) -> None:
         self._tokens = [*tokens, _Token("end", "")]
-        self._at = self._depth = self._searched = 0
+        self._position = self._depth = self._like_search_cost = 0
         self._is_jms = is_jms
         self._now_ms = now_ms
 
-    def _take(self, *texts: str) -> str | None:
-        """Take one of these words or signs, if it comes next."""
-        token = self._tokens[self._at]
+    def _accept(self, *texts: str) -> str | None:
+        """Consume and return the next token if it is one of these keywords or operators."""
+        token = self._tokens[self._position]
         if token.kind in {"word", "sign"} and token.text in texts:
-            self._at += 1
+            self._position += 1
             return token.text
         return None
 
-    def _need(self, text: str) -> None:
-        if not self._take(text):
+    def _expect(self, text: str) -> None:
+        if not self._accept(text):
             raise SqlError(
                 f"the SQL filter has a syntax error: {text!r} is missing before "
-                f"{self._tokens[self._at].text!r}"
+                f"{self._tokens[self._position].text!r}"
             )
 
-    def end(self) -> None:
-        """Take the end.
+    def expect_end(self) -> None:
+        """Check that all tokens were consumed.
 
         Raises:
-            SqlError: there is more.
+            SqlError: there are more.
         """
-        token = self._tokens[self._at]
+        token = self._tokens[self._position]
         if token.kind != "end":
             raise SqlError(f"unexpected {token.text!r}")
 
-    def condition(self) -> Part:
-        """OR."""
-        left = self._both()
-        while self._take("OR"):
-            left = _either(left, self._both())
+    def parse_or(self) -> Expression:
+        """Parse a complete condition, starting with OR, which has the lowest precedence."""
+        left = self._parse_and()
+        while self._accept("OR"):
+            left = _logical_or(left, self._parse_and())
         return left
 
-    def _both(self) -> Part:
-        left = self._negated()
-        while self._take("AND"):
-            left = _both(left, self._negated())
+    def _parse_and(self) -> Expression:
+        left = self._parse_not()
+        while self._accept("AND"):
+            left = _logical_and(left, self._parse_not())
         return left
 
-    def _negated(self) -> Part:
-        if self._take("NOT"):
-            return _negated(self._negated())
-        return self._comparison()
+    def _parse_not(self) -> Expression:
+        if self._accept("NOT"):
+            return _logical_not(self._parse_not())
+        return self._parse_comparison()
 
-    def _comparison(self) -> Part:
-        left = self._sum()
-        sign = self._take("=", "<>", "!=", "<", ">", "<=", ">=")
-        if sign:
-            return _compared(sign, left, self._sum())
-        if self._take("IS"):
-            is_negated = self._take("NOT")
-            self._need("NULL")
+    def _parse_comparison(self) -> Expression:
+        left = self._parse_sum()
+        symbol = self._accept("=", "<>", "!=", "<", ">", "<=", ">=")
+        if symbol:
+            return _compile_comparison(symbol, left, self._parse_sum())
+        if self._accept("IS"):
+            is_negated = self._accept("NOT")
+            self._expect("NULL")
             return lambda fields: (left(fields) is None) is not bool(is_negated)
-        is_negated = self._take("NOT")
-        if self._take("LIKE"):
-            pattern, escape = self._text(), ""
-            if self._take("ESCAPE"):
-                escape = self._text()
+        is_negated = self._accept("NOT")
+        if self._accept("LIKE"):
+            pattern, escape = self._parse_string(), ""
+            if self._accept("ESCAPE"):
+                escape = self._parse_string()
                 if len(escape) != 1:
                     raise SqlError("ESCAPE must be followed by a single character")
-            pieces = _pieces(pattern, escape)
-            self._searched += sum(one.searched for one in pieces[1:-1])
-            if self._searched > LIKE_SEARCHED_MAX:
+            segments = _split_like_pattern(pattern, escape)
+            self._like_search_cost += sum(one.search_cost for one in segments[1:-1])
+            if self._like_search_cost > LIKE_SEARCH_COST_MAX:
                 raise SqlError(
                     "the LIKE patterns take too long to match: the parts that contain `_` and "
-                    f"stand between two `%` may have {LIKE_SEARCHED_MAX} other characters in all"
+                    f"stand between two `%` may have {LIKE_SEARCH_COST_MAX} other characters in all"
                 )
-            found = _like(left, pieces)
-        elif self._take("IN"):
-            self._need("(")
-            wanted = [self._sum()]
-            while self._take(","):
-                wanted.append(self._sum())
-            self._need(")")
-            found = _compared("=", left, wanted[0])
-            for one in wanted[1:]:
-                found = _either(found, _compared("=", left, one))
-        elif self._take("BETWEEN"):
-            low = _compared(">=", left, self._sum())
-            self._need("AND")
-            found = _both(low, _compared("<=", left, self._sum()))
+            condition = _compile_like(left, segments)
+        elif self._accept("IN"):
+            self._expect("(")
+            candidates = [self._parse_sum()]
+            while self._accept(","):
+                candidates.append(self._parse_sum())
+            self._expect(")")
+            condition = _compile_comparison("=", left, candidates[0])
+            for one in candidates[1:]:
+                condition = _logical_or(condition, _compile_comparison("=", left, one))
+        elif self._accept("BETWEEN"):
+            low = _compile_comparison(">=", left, self._parse_sum())
+            self._expect("AND")
+            condition = _logical_and(low, _compile_comparison("<=", left, self._parse_sum()))
         elif is_negated:
             raise SqlError(
                 "in this position, the keyword NOT must be followed by LIKE, IN or BETWEEN"
             )
         else:
             return left
-        return _negated(found) if is_negated else found
+        return _logical_not(condition) if is_negated else condition
 
-    def _text(self) -> str:
-        token = self._tokens[self._at]
+    def _parse_string(self) -> str:
+        token = self._tokens[self._position]
         if token.kind != "text":
             raise SqlError(
                 "the SQL filter has a syntax error: expected a quoted string, but found "
                 f"{token.text!r}"
             )
-        self._at += 1
-        return _unquoted(token.text)
+        self._position += 1
+        return _unquote(token.text)
 
-    def _sum(self) -> Part:
-        left = self._product()
-        while sign := self._take("+", "-"):
-            left = _computed(sign, left, self._product())
+    def _parse_sum(self) -> Expression:
+        left = self._parse_product()
+        while symbol := self._accept("+", "-"):
+            left = _compile_arithmetic(symbol, left, self._parse_product())
         return left
 
-    def _product(self) -> Part:
-        left = self._signed()
-        while sign := self._take("*", "/", "%"):
-            left = _computed("//" if sign == "/" and self._is_jms else sign, left, self._signed())
+    def _parse_product(self) -> Expression:
+        left = self._parse_unary()
+        while symbol := self._accept("*", "/", "%"):
+            left = _compile_arithmetic(
+                "//" if symbol == "/" and self._is_jms else symbol, left, self._parse_unary()
+            )
         return left
 
-    def _signed(self) -> Part:
-        if self._take("-"):
-            return _computed("-", lambda _: 0, self._signed())
-        if self._take("+"):
-            return _computed("+", lambda _: 0, self._signed())
-        return self._value()
+    def _parse_unary(self) -> Expression:
+        if self._accept("-"):
+            return _compile_arithmetic("-", lambda _: 0, self._parse_unary())
+        if self._accept("+"):
+            return _compile_arithmetic("+", lambda _: 0, self._parse_unary())
+        return self._parse_primary()
 
-    def _value(self) -> Part:
-        if self._take("("):
+    def _parse_primary(self) -> Expression:
+        if self._accept("("):
             self._depth += 1
             if self._depth > DEPTH_MAX:
                 raise SqlError(
                     f"the SQL filter has more than {DEPTH_MAX} levels of nested parentheses"
                 )
-            inner = self.condition()
-            self._need(")")
+            inner = self.parse_or()
+            self._expect(")")
             self._depth -= 1
             return inner
-        if self._take("UTC"):
-            self._need("(")
-            self._need(")")
+        if self._accept("UTC"):
+            self._expect("(")
+            self._expect(")")
             now_ms = self._now_ms
             return lambda _: now_ms()
-        word = self._take("TRUE", "FALSE")
+        word = self._accept("TRUE", "FALSE")
         if word:
             return lambda _: word == "TRUE"
-        kind, text = self._tokens[self._at]
-        self._at += 1
+        kind, text = self._tokens[self._position]
+        self._position += 1
         value: object
         match kind:
             case "name":
-                return _field(text)
+                return _compile_field(text)
             case "jms":
-                place, show = _OF_JMS[text]
-                return lambda fields: show(fields.get(place))
+                field_key, convert = _JMS_FIELDS[text]
+                return lambda fields: convert(fields.get(field_key))
             case "hex":
                 value = int(text, 16)
             case "number":
                 value = int(text) if text.isdecimal() else float(text)
             case "text":
-                value = _unquoted(text)
+                value = _unquote(text)
             case "binary":
                 value = bytes.fromhex(text[2:].rjust(len(text) - 2 + len(text) % 2, "0"))
             case _:
@@ -322,22 +332,22 @@ class _Parser:
         return lambda _: value
 
 
-def _unquoted(text: str) -> str:
+def _unquote(text: str) -> str:
     return text[1:-1].replace(text[0] * 2, text[0])
 
 
-def _field(text: str) -> Part:
-    """Return what looks a field up: without a section it is an application-property."""
+def _compile_field(text: str) -> Expression:
+    """Return an expression that reads a field. The default section is application-properties."""
     if text.startswith("["):
-        place = "a", text[1:-1]
+        field_key = "a", text[1:-1]
     else:
         section, dot, name = text.partition(".")
-        place = (_SECTIONS[section], name) if dot and section in _SECTIONS else ("a", text)
-    return lambda fields: fields.get(place)
+        field_key = (_SECTIONS[section], name) if dot and section in _SECTIONS else ("a", text)
+    return lambda fields: fields.get(field_key)
 
 
-def _either(left: Part, right: Part) -> Part:
-    def value(fields: Fields) -> bool | None:
+def _logical_or(left: Expression, right: Expression) -> Expression:
+    def evaluate(fields: Fields) -> bool | None:
         one = left(fields)
         if one is True:
             return True
@@ -346,11 +356,11 @@ def _either(left: Part, right: Part) -> Part:
             return True
         return False if one is False and other is False else None
 
-    return value
+    return evaluate
 
 
-def _both(left: Part, right: Part) -> Part:
-    def value(fields: Fields) -> bool | None:
+def _logical_and(left: Expression, right: Expression) -> Expression:
+    def evaluate(fields: Fields) -> bool | None:
         one = left(fields)
         if one is False:
             return False
@@ -359,18 +369,18 @@ def _both(left: Part, right: Part) -> Part:
             return False
         return True if one is True and other is True else None
 
-    return value
+    return evaluate
 
 
-def _negated(inner: Part) -> Part:
-    def value(fields: Fields) -> bool | None:
+def _logical_not(inner: Expression) -> Expression:
+    def evaluate(fields: Fields) -> bool | None:
         one = inner(fields)
         return not one if isinstance(one, bool) else None
 
-    return value
+    return evaluate
 
 
-_COMPARE: Final[dict[str, Callable[[Any, Any], bool]]] = {
+_COMPARISON_OPERATORS: Final[dict[str, Callable[[Any, Any], bool]]] = {
     "=": operator.eq,
     "<>": operator.ne,
     "!=": operator.ne,
@@ -381,49 +391,50 @@ _COMPARE: Final[dict[str, Callable[[Any, Any], bool]]] = {
 }
 
 
-def _compared(sign: str, left: Part, right: Part) -> Part:
-    compare = _COMPARE[sign]
+def _compile_comparison(symbol: str, left: Expression, right: Expression) -> Expression:
+    compare = _COMPARISON_OPERATORS[symbol]
 
-    def value(fields: Fields) -> bool | None:
+    def evaluate(fields: Fields) -> bool | None:
         one, other = left(fields), right(fields)
         if one is None or other is None:
             return None
-        kind = _kind(one)
-        if kind is None or kind is not _kind(other):
-            return False  # values without a kind, such as lists, can't be ordered
+        kind = _comparable_type(one)
+        if kind is None or kind is not _comparable_type(other):
+            # Values of different types, or of types such as lists, can't be compared.
+            return False
         return compare(one, other)
 
-    return value
+    return evaluate
 
 
-def _kind(value: object) -> type | None:
-    """Return with what a value can be compared."""
+def _comparable_type(value: object) -> type | None:
+    """Return the type as which a value is compared, or None if it can't be compared."""
     for kind in (bool, str, bytes, UUID):
         if isinstance(value, kind):
             return kind
     return float if isinstance(value, int | float) else None
 
 
-def _divide(one: float, other: float) -> float:
-    """Divide; whole numbers without a remainder give an exact result."""
-    is_whole = isinstance(one, int) and isinstance(other, int) and not one % other
-    return one // other if is_whole else one / other
+def _divide(dividend: float, divisor: float) -> float:
+    """Divide two numbers. Integers that divide evenly give an exact integer."""
+    is_whole = isinstance(dividend, int) and isinstance(divisor, int) and not dividend % divisor
+    return dividend // divisor if is_whole else dividend / divisor
 
 
-def _remainder(one: float, other: float) -> float:
-    """Return the remainder with the sign of `one`, as SQL and Java do."""
-    if isinstance(one, int) and isinstance(other, int):
-        return one % abs(other) if one >= 0 else -(-one % abs(other))
-    return math.fmod(one, other)
+def _remainder(dividend: float, divisor: float) -> float:
+    """Return the remainder with the sign of the dividend, as SQL and Java do."""
+    if isinstance(dividend, int) and isinstance(divisor, int):
+        return dividend % abs(divisor) if dividend >= 0 else -(-dividend % abs(divisor))
+    return math.fmod(dividend, divisor)
 
 
-def _divide_as_java(one: float, other: float) -> float:
-    if isinstance(one, int) and isinstance(other, int):
-        return (one - _remainder(one, other)) // other
-    return one / other
+def _divide_as_java(dividend: float, divisor: float) -> float:
+    if isinstance(dividend, int) and isinstance(divisor, int):
+        return (dividend - _remainder(dividend, divisor)) // divisor
+    return dividend / divisor
 
 
-_COMPUTE: Final[dict[str, Callable[[Any, Any], Any]]] = {
+_ARITHMETIC_OPERATORS: Final[dict[str, Callable[[Any, Any], Any]]] = {
     "+": operator.add,
     "-": operator.sub,
     "*": operator.mul,
@@ -433,32 +444,32 @@ _COMPUTE: Final[dict[str, Callable[[Any, Any], Any]]] = {
 }
 
 
-def _computed(sign: str, left: Part, right: Part) -> Part:
-    compute = _COMPUTE[sign]
+def _compile_arithmetic(symbol: str, left: Expression, right: Expression) -> Expression:
+    compute = _ARITHMETIC_OPERATORS[symbol]
 
-    def value(fields: Fields) -> object:
+    def evaluate(fields: Fields) -> object:
         one, other = left(fields), right(fields)
-        if _kind(one) is not float or _kind(other) is not float:
+        if _comparable_type(one) is not float or _comparable_type(other) is not float:
             return None
         try:
             return compute(one, other)
         except (ArithmeticError, ValueError):
             return None
 
-    return value
+    return evaluate
 
 
-class _Piece:
-    """A part of a LIKE pattern without `%`; None stands for `_`."""
+class _LikeSegment:
+    """A part of a LIKE pattern between `%` signs. In `chars`, None stands for `_`."""
 
     def __init__(self, chars: list[str | None]) -> None:
         self.size = len(chars)
-        self._plain = "".join(filter(None, chars))
-        self.searched = 0
+        self._literal_chars = "".join(filter(None, chars))
+        self.search_cost = 0
         """How many characters a search may compare at each position of a text."""
         self._pattern: re.Pattern[str] | None = None
-        if len(self._plain) < self.size:
-            self.searched = len(self._plain)
+        if len(self._literal_chars) < self.size:
+            self.search_cost = len(self._literal_chars)
             runs = ((is_any, list(run)) for is_any, run in groupby(chars, operator.not_))
             parts = (
                 f".{{{len(run)}}}" if is_any else re.escape("".join(filter(None, run)))
@@ -466,49 +477,49 @@ class _Piece:
             )
             self._pattern = re.compile("".join(parts), re.DOTALL)
 
-    def is_at(self, text: str, at: int) -> bool:
+    def matches_at(self, text: str, at: int) -> bool:
         if self._pattern is None:
-            return text.startswith(self._plain, at)
+            return text.startswith(self._literal_chars, at)
         return self._pattern.match(text, at) is not None
 
     def find(self, text: str, start: int, stop: int) -> int:
-        """As `str.find`."""
+        """Return the segment's first position in the range, or -1, like `str.find`."""
         if self._pattern is None:
-            return text.find(self._plain, start, stop)
+            return text.find(self._literal_chars, start, stop)
         match = self._pattern.search(text, start, stop)
         return -1 if match is None else match.start()
 
 
-def _pieces(pattern: str, escape: str) -> list[_Piece]:
-    """Cut a pattern at each `%`: one expression for all pieces would try all combinations."""
-    pieces: list[list[str | None]] = [[]]
+def _split_like_pattern(pattern: str, escape: str) -> list[_LikeSegment]:
+    """Split a LIKE pattern at each `%`. A single regular expression could backtrack badly."""
+    segments: list[list[str | None]] = [[]]
     chars = iter(pattern)
     for char in chars:
         if char == escape:
             escaped = next(chars, None)
             if escaped is None:
                 raise SqlError("a LIKE pattern must not end with its ESCAPE character")
-            pieces[-1].append(escaped)
+            segments[-1].append(escaped)
         elif char != "%":
-            pieces[-1].append(None if char == "_" else char)
-        elif pieces[-1] or len(pieces) == 1:
-            pieces.append([])
-    return list(map(_Piece, pieces))
+            segments[-1].append(None if char == "_" else char)
+        elif segments[-1] or len(segments) == 1:
+            segments.append([])
+    return list(map(_LikeSegment, segments))
 
 
-def _like(left: Part, pieces: list[_Piece]) -> Part:
-    first, inner, last = pieces[0], pieces[1:-1], pieces[-1]
+def _compile_like(left: Expression, segments: list[_LikeSegment]) -> Expression:
+    first, inner, last = segments[0], segments[1:-1], segments[-1]
 
-    def value(fields: Fields) -> bool | None:
+    def evaluate(fields: Fields) -> bool | None:
         text = left(fields)
         if text is None:
             return None
         if not isinstance(text, str) or len(text) > LIKE_TEXT_MAX:
             return False
         if first is last:
-            return len(text) == first.size and first.is_at(text, 0)
+            return len(text) == first.size and first.matches_at(text, 0)
         at, stop = first.size, len(text) - last.size
-        if at > stop or not first.is_at(text, 0) or not last.is_at(text, stop):
+        if at > stop or not first.matches_at(text, 0) or not last.matches_at(text, stop):
             return False
         for piece in inner:
             at = piece.find(text, at, stop)
@@ -517,4 +528,4 @@ def _like(left: Part, pieces: list[_Piece]) -> Part:
             at += piece.size
         return True
 
-    return value
+    return evaluate

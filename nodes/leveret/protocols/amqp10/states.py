@@ -1,8 +1,7 @@
-"""Where a client's conversation stands, and what it may say there. Pure.
+"""The states of an AMQP 1.0 connection, and the input allowed in each. No I/O.
 
-Rule: every transition is an entry of the table in this file.  What is not there ends the
-connection.  Sessions and links come and go in `RUNNING`; those that are there are known by their
-numbers, so that they need no states.
+Every transition is an entry in `TRANSITIONS`, and any other input closes the connection. Sessions
+and links need no states of their own: they exist only in `RUNNING`, and are tracked by number.
 
 Spec: AMQP 1.0, 2.2, 2.4.7 and 5.3.2.
 """
@@ -26,38 +25,38 @@ from .performatives import (
 )
 
 
-class Heading(Enum):
-    """The eight octets with which a protocol begins."""
+class ProtocolHeader(Enum):
+    """The eight bytes that start the SASL layer or AMQP itself."""
 
     SASL = b"AMQP\x03\x01\x00\x00"
     AMQP = b"AMQP\x00\x01\x00\x00"
 
 
-class State(Enum):
-    """What the client is to say next."""
+class DecoderState(Enum):
+    """The state of a connection, which determines what the client may send next."""
 
-    NEW = auto()  # the heading of SASL
-    SASL = auto()  # how it logs in
-    AGAIN = auto()  # the heading of AMQP
-    OPENING = auto()  # open
+    NEW = auto()  # expects the SASL protocol header
+    SASL = auto()  # expects sasl-init
+    AUTHENTICATING = auto()  # expects the AMQP protocol header
+    OPENING = auto()  # expects open
     RUNNING = auto()
-    CLOSED = auto()  # nothing more
+    CLOSED = auto()  # accepts nothing more
 
 
-TRANSITIONS: Final[dict[State, dict[object, State]]] = {
-    State.NEW: {Heading.SASL: State.SASL},
-    State.SASL: {SaslInit: State.AGAIN},
-    State.AGAIN: {Heading.AMQP: State.OPENING},
-    State.OPENING: {Open: State.RUNNING, Close: State.CLOSED},
-    State.RUNNING: {
-        Begin: State.RUNNING,
-        Attach: State.RUNNING,
-        Flow: State.RUNNING,
-        Transfer: State.RUNNING,
-        Disposition: State.RUNNING,
-        Detach: State.RUNNING,
-        End: State.RUNNING,
-        Close: State.CLOSED,
+TRANSITIONS: Final[dict[DecoderState, dict[object, DecoderState]]] = {
+    DecoderState.NEW: {ProtocolHeader.SASL: DecoderState.SASL},
+    DecoderState.SASL: {SaslInit: DecoderState.AUTHENTICATING},
+    DecoderState.AUTHENTICATING: {ProtocolHeader.AMQP: DecoderState.OPENING},
+    DecoderState.OPENING: {Open: DecoderState.RUNNING, Close: DecoderState.CLOSED},
+    DecoderState.RUNNING: {
+        Begin: DecoderState.RUNNING,
+        Attach: DecoderState.RUNNING,
+        Flow: DecoderState.RUNNING,
+        Transfer: DecoderState.RUNNING,
+        Disposition: DecoderState.RUNNING,
+        Detach: DecoderState.RUNNING,
+        End: DecoderState.RUNNING,
+        Close: DecoderState.CLOSED,
     },
-    State.CLOSED: {},
+    DecoderState.CLOSED: {},
 }

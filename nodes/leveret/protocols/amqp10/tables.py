@@ -1,4 +1,4 @@
-"""Values of AMQP 1.0 as those of AMQP 0-9-1's tables, and back. Pure."""
+"""Converts between AMQP 1.0 values and AMQP 0-9-1 table values. No I/O."""
 
 from __future__ import annotations
 
@@ -24,13 +24,14 @@ from .values import (
     UShort,
 )
 
-_SHORT_MAX: Final = fields.SHORTSTR_MAX
-TEXT_MAX: Final = 4_096
-"""A longer value of a header is taken for octets, as in RabbitMQ."""
+_SHORTSTR_MAX: Final = fields.SHORTSTR_MAX
+TEXT_BYTES_MAX: Final = 4_096
+"""The maximum size of a header string that stays a string in AMQP 1.0. As in RabbitMQ, longer
+strings become binary."""
 
 OMITTED: Final = object()
-"""In the place of a value that the other protocol does not have."""
-_SAME_IN_BOTH: Final = frozenset({type(None), bool, float})
+"""The result of converting a value that the other protocol can't represent."""
+_UNCONVERTED_TYPES: Final = frozenset({type(None), bool, float})
 _TO_TABLE: Final[dict[type, type]] = {
     UByte: fields.UnsignedByte,
     UShort: fields.UnsignedShort,
@@ -45,17 +46,17 @@ _TO_TABLE: Final[dict[type, type]] = {
 }
 
 
-def put(headers: dict[str, fields.Value], name: str, value: object) -> None:
-    """Add a header, if AMQP 0-9-1 has such a value."""
-    found = to_table(value)
-    if found is not OMITTED:
-        headers[name] = found  # type: ignore[assignment]
+def set_header(headers: dict[str, fields.Value], name: str, value: object) -> None:
+    """Add a header, unless AMQP 0-9-1 can't represent its value."""
+    converted = to_table(value)
+    if converted is not OMITTED:
+        headers[name] = converted  # type: ignore[assignment]
 
 
 def to_table(value: object) -> object:
-    """Return a value as AMQP 0-9-1 has it, or `OMITTED`."""
+    """Convert an AMQP 1.0 value for an AMQP 0-9-1 table, or return `OMITTED`."""
     kind = type(value)
-    if kind in _SAME_IN_BOTH or kind is str:
+    if kind in _UNCONVERTED_TYPES or kind is str:
         return value
     if kind in _TO_TABLE:
         return _TO_TABLE[kind](value)
@@ -66,7 +67,7 @@ def to_table(value: object) -> object:
         table = {}
         for key, item in value.items():
             name, one = str(key), to_table(item)
-            if one is not OMITTED and len(name.encode()) <= _SHORT_MAX:
+            if one is not OMITTED and len(name.encode()) <= _SHORTSTR_MAX:
                 table[name] = one
         return table
     if isinstance(value, bytes):
@@ -91,15 +92,15 @@ _FROM_TABLE: Final[dict[type, type]] = {
 
 
 def from_table(value: object) -> Any:  # noqa: ANN401 - whatever AMQP has
-    """Return a value of a table as AMQP 1.0 has it, or `OMITTED`."""
+    """Convert an AMQP 0-9-1 table value for AMQP 1.0, or return `OMITTED`."""
     kind = type(value)
-    if kind in _SAME_IN_BOTH:
+    if kind in _UNCONVERTED_TYPES:
         return value
     if kind in _FROM_TABLE:
         return _FROM_TABLE[kind](value)
     if isinstance(value, str):
         data = value.encode("utf-8", "surrogateescape")
-        is_text = len(data) <= TEXT_MAX and "\0" not in value
+        is_text = len(data) <= TEXT_BYTES_MAX and "\0" not in value
         return value if is_text and (value.isascii() or _is_utf8(value)) else data
     if isinstance(value, list):
         return [one for one in map(from_table, value) if one is not OMITTED] if value else []
@@ -119,7 +120,7 @@ def from_table(value: object) -> Any:  # noqa: ANN401 - whatever AMQP has
 
 
 def has_too_many_values(table: Mapping[str, object]) -> bool:
-    """Say whether a table would have more than `VALUES_MAX` values in AMQP 1.0."""
+    """Return whether a table would have more than `VALUES_MAX` values in AMQP 1.0."""
     pending: list[object] = [table]
     for value in pending:
         if isinstance(value, dict):

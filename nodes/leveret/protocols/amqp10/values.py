@@ -1,10 +1,11 @@
-"""Values of AMQP 1.0, in octets and in Python. Pure.
+"""Decodes and encodes the values of AMQP 1.0's type system. No I/O.
 
-Plain Python values are written as the types that they mean to most programs: int as long, float
-as double, str as string, bytes as binary, list and dict as list and map. What came as another type
-is of a class of its own, and is written as that again.
+Plain Python values get their usual types: int is long, float is double, str is string, bytes is
+binary, and list and dict are list and map. Every other AMQP type has its own class, so it survives
+a round trip.
 
-Deliberate losses: a map with equal keys keeps the last, and a symbol equals a string.
+Decoding deliberately loses information in two cases: a map with duplicate keys keeps only the last
+value, and a symbol compares equal to a string with the same text.
 
 Spec: AMQP 1.0, part 1.
 """
@@ -19,48 +20,51 @@ from struct import Struct
 from typing import Any, Final, NamedTuple, TypeAlias
 from uuid import UUID
 
-from .errors import DECODE, Failure
+from .errors import DECODE_ERROR, Amqp10Error
 
 DEPTH_MAX: Final = 32
-"""Values inside one another."""
-SERIAL: Final = 0xFFFFFFFF
-"""Numbers that identify and count what is sent begin anew behind this one."""
-EMPTY_MAX: Final = 32
-"""Elements of an array that take no octets: otherwise one frame could contain millions."""
+"""The maximum nesting depth of values."""
+SERIAL_MASK: Final = 0xFFFFFFFF
+"""Serial numbers, such as delivery IDs and counts, wrap around after this value."""
+EMPTY_ELEMENTS_MAX: Final = 32
+"""The maximum number of zero-width elements in an array. Without a limit, one frame could contain
+millions."""
 VALUES_MAX: Final = 16_384
-"""Values in one frame, or in the sections before a message's body. Each costs microseconds."""
-DESCRIPTOR_MAX: Final = 255
-"""Bytes of an array's descriptor, which is repeated for each element."""
+"""The maximum number of values in one frame, or in the sections before a message's body. Decoding
+each value takes microseconds."""
+DESCRIPTOR_BYTES_MAX: Final = 255
+"""The size limit for an array's descriptor, which is repeated for each element."""
 UNUSUAL_KEYS_MAX: Final = 32
-"""Keys of one map that aren't strings, binaries or integers: a client can make them collide."""
+"""The maximum number of keys in a map that are neither strings, binaries nor integers. A client
+could choose such keys so that their hashes collide."""
 
 
 class Byte(int):
-    """Signed, 8 bits."""
+    """A signed 8-bit integer."""
 
 
 class UByte(int):
-    """Unsigned, 8 bits."""
+    """An unsigned 8-bit integer."""
 
 
 class Short(int):
-    """Signed, 16 bits."""
+    """A signed 16-bit integer."""
 
 
 class UShort(int):
-    """Unsigned, 16 bits."""
+    """An unsigned 16-bit integer."""
 
 
 class Int(int):
-    """Signed, 32 bits."""
+    """A signed 32-bit integer."""
 
 
 class UInt(int):
-    """Unsigned, 32 bits."""
+    """An unsigned 32-bit integer."""
 
 
 class ULong(int):
-    """Unsigned, 64 bits."""
+    """An unsigned 64-bit integer."""
 
 
 class Timestamp(int):
@@ -68,7 +72,7 @@ class Timestamp(int):
 
 
 class Float(float):
-    """32 bits."""
+    """A 32-bit floating-point number."""
 
 
 class Char(str):
@@ -78,30 +82,30 @@ class Char(str):
 
 
 class Symbol(str):
-    """A name out of ASCII."""
+    """An ASCII symbol."""
 
     __slots__ = ()
 
 
 class Array(list[Any]):
-    """Elements of one type."""
+    """An AMQP array, whose elements all have the same type."""
 
 
 class Encoded(bytes):
-    """A value that is encoded already."""
+    """A value that is already encoded."""
 
     __slots__ = ()
 
 
 class Decimal(NamedTuple):
-    """A decimal number, which is passed on and not understood."""
+    """A decimal number, which is passed through without being interpreted."""
 
     code: int
-    octets: bytes
+    data: bytes
 
 
 class Described(NamedTuple):
-    """A value, and what it means."""
+    """A value with a descriptor that says what it represents."""
 
     descriptor: object
     value: object
@@ -113,24 +117,24 @@ Value: TypeAlias = (
 )
 
 _LENGTH: Final = Struct(">I")
-_COMPOUND: Final = Struct(">II")
+_COMPOUND_HEADER: Final = Struct(">II")
 _WIDTHS: Final = {4: 0, 5: 1, 6: 2, 7: 4, 8: 8, 9: 16}
-"""Octets of a value, by the upper half of its code."""
+"""The size of a fixed-width value, by the high four bits of its type code."""
 
 
-def _char(octets: bytes) -> Char:
-    return Char(octets.decode("utf-32-be"))
+def _decode_char(raw: bytes) -> Char:
+    return Char(raw.decode("utf-32-be"))
 
 
-def _uuid(octets: bytes) -> UUID:
-    return UUID(bytes=octets)
+def _decode_uuid(raw: bytes) -> UUID:
+    return UUID(bytes=raw)
 
 
-def _decimal(code: int) -> Callable[[bytes], Decimal]:
-    return lambda octets: Decimal(code, octets)
+def _make_decimal_decoder(code: int) -> Callable[[bytes], Decimal]:
+    return lambda raw: Decimal(code, raw)
 
 
-_FIXED: Final[dict[int, tuple[Struct, Callable[[Any], object]]]] = {
+_FIXED_WIDTH_DECODERS: Final[dict[int, tuple[Struct, Callable[[Any], object]]]] = {
     0x50: (Struct(">B"), UByte),
     0x51: (Struct(">b"), Byte),
     0x52: (Struct(">B"), UInt),
@@ -143,58 +147,60 @@ _FIXED: Final[dict[int, tuple[Struct, Callable[[Any], object]]]] = {
     0x70: (Struct(">I"), UInt),
     0x71: (Struct(">i"), Int),
     0x72: (Struct(">f"), Float),
-    0x73: (Struct(">4s"), _char),
-    0x74: (Struct(">4s"), _decimal(0x74)),
+    0x73: (Struct(">4s"), _decode_char),
+    0x74: (Struct(">4s"), _make_decimal_decoder(0x74)),
     0x80: (Struct(">Q"), ULong),
     0x81: (Struct(">q"), int),
     0x82: (Struct(">d"), float),
     0x83: (Struct(">q"), Timestamp),
-    0x84: (Struct(">8s"), _decimal(0x84)),
-    0x94: (Struct(">16s"), _decimal(0x94)),
-    0x98: (Struct(">16s"), _uuid),
+    0x84: (Struct(">8s"), _make_decimal_decoder(0x84)),
+    0x94: (Struct(">16s"), _make_decimal_decoder(0x94)),
+    0x98: (Struct(">16s"), _decode_uuid),
 }
-_EMPTY: Final[dict[int, object]] = {
+_ZERO_WIDTH_VALUES: Final[dict[int, object]] = {
     0x40: None,
     0x41: True,
     0x42: False,
     0x43: UInt(0),
     0x44: ULong(0),
 }
-_TEXTS: Final[dict[int, Callable[[bytes], object]]] = {
+_VARIABLE_WIDTH_DECODERS: Final[dict[int, Callable[[bytes], object]]] = {
     0xA0: bytes,
     0xB0: bytes,
-    0xA1: lambda octets: octets.decode(),
-    0xB1: lambda octets: octets.decode(),
-    0xA3: lambda octets: Symbol(octets.decode("ascii")),
-    0xB3: lambda octets: Symbol(octets.decode("ascii")),
+    0xA1: lambda raw: raw.decode(),
+    0xB1: lambda raw: raw.decode(),
+    0xA3: lambda raw: Symbol(raw.decode("ascii")),
+    0xB3: lambda raw: Symbol(raw.decode("ascii")),
 }
 
 
-def broken(detail: str) -> Failure:
-    """Return the error for octets that mean nothing."""
-    return Failure(DECODE, detail)
+def decode_error(detail: str) -> Amqp10Error:
+    """Return the error for malformed data."""
+    return Amqp10Error(DECODE_ERROR, detail)
 
 
 def decode(data: bytes, at: int = 0) -> tuple[Any, int]:
-    """Return the value that begins at `at`, and where it ends; raises as `Reader.decode`."""
-    return Reader(data).decode(at)
+    """Decode the value at offset `at`, and return it with its end offset."""
+    return ValueReader(data).decode(at)
 
 
-def end_of(data: bytes, at: int) -> int:
-    """Return where the value that begins at `at` ends; what is in it is not looked at.
+def skip_value(data: bytes, at: int) -> int:
+    """Return the end offset of the value at `at`, without decoding its contents.
 
     Raises:
-        Failure: it is malformed.
+        Amqp10Error: it is malformed.
     """
     try:
         code, depth = data[at], 0
         while code == 0:
             depth += 1
             if depth > DEPTH_MAX:
-                raise broken("values are nested too deeply")
+                raise decode_error("values are nested too deeply")
             if data[at + 1] == 0:
-                raise broken("the descriptor of a value must not have a descriptor of its own")
-            at = end_of(data, at + 1)
+                raise decode_error(
+                    "the descriptor of a value must not have a descriptor of its own"
+                )
+            at = skip_value(data, at + 1)
             code = data[at]
         kind = code >> 4
         if kind in _WIDTHS:
@@ -204,46 +210,49 @@ def end_of(data: bytes, at: int) -> int:
         elif kind in {0xB, 0xD, 0xF}:
             end = at + 5 + _LENGTH.unpack_from(data, at + 1)[0]
         else:
-            raise broken(f"a value has the unknown type code {code:#04x}")
+            raise decode_error(f"a value has the unknown type code {code:#04x}")
     except (IndexError, struct.error):
-        raise broken("the data ends in the middle of a value") from None
+        raise decode_error("the data ends in the middle of a value") from None
     if end > len(data):
-        raise broken("the data ends in the middle of a value")
+        raise decode_error("the data ends in the middle of a value")
     return end
 
 
-class Reader:
-    """Decodes values of one frame or message. Together, they may have one part for each byte."""
+class ValueReader:
+    """Decodes the values of one frame or message, and limits how many there may be.
+
+    The limit is about one value per byte of input, and at most `VALUES_MAX`.
+    """
 
     __slots__ = ("_data", "_limit", "count")
 
     def __init__(self, data: bytes) -> None:
         self._data = data
-        self._limit = min(len(data) + 2 * EMPTY_MAX, VALUES_MAX)
+        self._limit = min(len(data) + 2 * EMPTY_ELEMENTS_MAX, VALUES_MAX)
         self.count = 0
-        """The values that were decoded inside other values."""
+        """The number of nested values decoded so far."""
 
     def decode(self, at: int) -> tuple[Any, int]:
-        """Return the value that begins at `at`, and where it ends.
+        """Decode the value at offset `at`, and return it with its end offset.
 
         Raises:
-            Failure: it is malformed, ends too late, or has too many or too deeply nested parts.
+            Amqp10Error: it is malformed, truncated, or has too many or too deeply nested parts.
         """
         try:
             return self._read(at, DEPTH_MAX)
         except (IndexError, struct.error):
-            raise broken("the data ends in the middle of a value") from None
+            raise decode_error("the data ends in the middle of a value") from None
         except (UnicodeError, OverflowError):
-            raise broken("a string or symbol is not correctly encoded") from None
+            raise decode_error("a string or symbol is not correctly encoded") from None
         except TypeError:
-            raise broken("a list or map cannot be used as a key in a map") from None
+            raise decode_error("a list or map cannot be used as a key in a map") from None
 
-    def _enter(self, count: int, depth: int) -> None:
+    def _count_nested_values(self, count: int, depth: int) -> None:
         if not depth:
-            raise broken("values are nested too deeply")
+            raise decode_error("values are nested too deeply")
         self.count += count
         if self.count > self._limit:
-            raise broken(
+            raise decode_error(
                 f"a frame or message has too many values: at most {VALUES_MAX} are allowed, and "
                 "no more than it has bytes"
             )
@@ -252,19 +261,19 @@ class Reader:
         code = self._data[at]
         if code:
             return self._read_as(code, at + 1, depth)
-        self._enter(2, depth)
+        self._count_nested_values(2, depth)
         descriptor, at = self._read(at + 1, depth - 1)
         value, at = self._read(at, depth - 1)
         return Described(descriptor, value), at
 
     def _read_as(self, code: int, at: int, depth: int) -> tuple[Any, int]:
-        """Return the value with the type `code` whose bytes begin at `at`, and where it ends."""
+        """Decode a value of type `code` at offset `at`. Return it with its end offset."""
         data = self._data
-        fixed = _FIXED.get(code)
+        fixed = _FIXED_WIDTH_DECODERS.get(code)
         if fixed is not None:
             return fixed[1](fixed[0].unpack_from(data, at)[0]), at + fixed[0].size
-        if code in _EMPTY:
-            return _EMPTY[code], at
+        if code in _ZERO_WIDTH_VALUES:
+            return _ZERO_WIDTH_VALUES[code], at
         if code == 0x45:
             return [], at
         is_wide = bool(code & 0x10)
@@ -273,21 +282,21 @@ class Reader:
         at += width
         end = at + size
         if end > len(data):
-            raise broken("the data ends in the middle of a value")
-        text = _TEXTS.get(code)
+            raise decode_error("the data ends in the middle of a value")
+        text = _VARIABLE_WIDTH_DECODERS.get(code)
         if text is not None:
             return text(data[at:end]), end
-        if code not in _COMPOUNDS:
-            raise broken(f"a value has the unknown type code {code:#04x}")
+        if code not in _COMPOUND_DECODERS:
+            raise decode_error(f"a value has the unknown type code {code:#04x}")
         count = _LENGTH.unpack_from(data, at)[0] if is_wide else data[at]
-        self._enter(count, depth)
-        value, at = _COMPOUNDS[code](self, at + width, count, depth - 1)
+        self._count_nested_values(count, depth)
+        value, at = _COMPOUND_DECODERS[code](self, at + width, count, depth - 1)
         if at != end:
-            raise broken("the size field of a list, map or array does not match its contents")
+            raise decode_error("the size field of a list, map or array does not match its contents")
         return value, end
 
     def read_list(self, at: int, count: int, depth: int) -> tuple[Any, int]:
-        """Return the list of `count` values at `at`, and where it ends."""
+        """Decode a list of `count` values at offset `at`. Return it with its end offset."""
         items = []
         for _ in range(count):
             value, at = self._read(at, depth)
@@ -295,35 +304,37 @@ class Reader:
         return items, at
 
     def read_map(self, at: int, count: int, depth: int) -> tuple[Any, int]:
-        """As `read_list`, for a map."""
+        """Decode a map of `count` items (keys plus values). Return it with its end offset."""
         if not count:
             return {}, at
         items, at = self.read_list(at, count, depth)
         if count % 2:
-            raise broken("a map has a key without a value")
+            raise decode_error("a map has a key without a value")
         keys = items[::2]
         if len(keys) > UNUSUAL_KEYS_MAX and (
             sum(not isinstance(key, str | bytes | int) for key in keys) > UNUSUAL_KEYS_MAX
         ):
-            raise broken(
+            raise decode_error(
                 f"a map has more than {UNUSUAL_KEYS_MAX} keys that are not strings, symbols, "
                 "binaries or integers"
             )
         return dict(zip(keys, items[1::2], strict=True)), at
 
     def read_array(self, at: int, count: int, depth: int) -> tuple[Any, int]:
-        """As `read_list`, for an array."""
+        """Decode an array of `count` elements at offset `at`. Return it with its end offset."""
         descriptor, is_described = None, self._data[at] == 0
         if is_described:
-            self._enter(count, depth)
+            self._count_nested_values(count, depth)
             descriptor, end = self._read(at + 1, depth - 1)
-            if end - at > DESCRIPTOR_MAX or not isinstance(descriptor, int | str):
-                raise broken("the descriptor of an array must be a number or a short symbol")
+            if end - at > DESCRIPTOR_BYTES_MAX or not isinstance(descriptor, int | str):
+                raise decode_error("the descriptor of an array must be a number or a short symbol")
             at = end
         code = self._data[at]
         at += 1
-        if code >> 4 == 4 and count > EMPTY_MAX:
-            raise broken(f"an array has more than {EMPTY_MAX} elements of zero length")
+        if code >> 4 == 4 and count > EMPTY_ELEMENTS_MAX:
+            raise decode_error(
+                f"an array has more than {EMPTY_ELEMENTS_MAX} elements of zero length"
+            )
         items = Array()
         for _ in range(count):
             value, at = self._read_as(code, at, depth)
@@ -331,13 +342,13 @@ class Reader:
         return items, at
 
 
-_COMPOUNDS: Final = {
-    0xC0: Reader.read_list,
-    0xD0: Reader.read_list,
-    0xC1: Reader.read_map,
-    0xD1: Reader.read_map,
-    0xE0: Reader.read_array,
-    0xF0: Reader.read_array,
+_COMPOUND_DECODERS: Final = {
+    0xC0: ValueReader.read_list,
+    0xD0: ValueReader.read_list,
+    0xC1: ValueReader.read_map,
+    0xD1: ValueReader.read_map,
+    0xE0: ValueReader.read_array,
+    0xF0: ValueReader.read_array,
 }
 
 
@@ -345,10 +356,10 @@ _COMPOUNDS: Final = {
 
 
 def encode(value: object) -> bytes:
-    """Return the octets of a value.
+    """Encode a value.
 
     Raises:
-        TypeError, ValueError: AMQP has no such value.
+        TypeError, ValueError: AMQP can't represent it.
     """
     if value is None:
         return b"\x40"
@@ -356,8 +367,8 @@ def encode(value: object) -> bytes:
 
 
 def _encode_wide(value: object) -> bytes:
-    code, data = _wide(value)
-    return _BYTE[code] + data
+    code, data = _wide_code_and_data(value)
+    return _SINGLE_BYTES[code] + data
 
 
 def _encode_other(value: object) -> bytes:
@@ -369,29 +380,33 @@ def _encode_other(value: object) -> bytes:
 
 
 def _encode_integer(code: int, low: int, high: int, value: int) -> bytes:
-    """Use the one-byte form `code` if the value is between `low` and `high`."""
-    return _BYTE[code] + _BYTE[value & 0xFF] if low <= value <= high else _encode_wide(value)
+    """Encode an integer, in one byte with type `code` if it is between `low` and `high`."""
+    return (
+        _SINGLE_BYTES[code] + _SINGLE_BYTES[value & 0xFF]
+        if low <= value <= high
+        else _encode_wide(value)
+    )
 
 
 def _encode_variable(code: int, data: bytes) -> bytes:
-    """Encode a binary, string or symbol. `code` is that of the form with a one-byte size."""
+    """Encode a binary, string or symbol. `code` is the type code of its short form."""
     size = len(data)
     if size <= 0xFF:
-        return _BYTE[code] + _BYTE[size] + data
-    return _BYTE[code + 0x10] + _LENGTH.pack(size) + data
+        return _SINGLE_BYTES[code] + _SINGLE_BYTES[size] + data
+    return _SINGLE_BYTES[code + 0x10] + _LENGTH.pack(size) + data
 
 
 def _encode_compound(code: int, items: Sequence[object]) -> bytes:
-    """Encode a list or map. `code` is that of the form with a one-byte size."""
+    """Encode a list or map. `code` is the type code of its short form."""
     data = b"".join(map(encode, items)) if items else b""
     if len(data) < 0xFF:
-        return _SHORT_COMPOUND.pack(code, len(data) + 1, len(items)) + data
-    return _BYTE[code + 0x10] + _counted(len(items), data)
+        return _SHORT_COMPOUND_HEADER.pack(code, len(data) + 1, len(items)) + data
+    return _SINGLE_BYTES[code + 0x10] + _with_size_and_count(len(items), data)
 
 
-_BYTE: Final = [bytes((number,)) for number in range(256)]
-_SHORT_COMPOUND: Final = Struct(">BBB")
-_NUMBERS: Final[dict[type, tuple[int, Struct]]] = {
+_SINGLE_BYTES: Final = [bytes((number,)) for number in range(256)]
+_SHORT_COMPOUND_HEADER: Final = Struct(">BBB")
+_NUMBER_FORMATS: Final[dict[type, tuple[int, Struct]]] = {
     bool: (0x56, Struct(">?")),
     UByte: (0x50, Struct(">B")),
     UShort: (0x60, Struct(">H")),
@@ -407,7 +422,7 @@ _NUMBERS: Final[dict[type, tuple[int, Struct]]] = {
 }
 # One lookup by exact type is several times as fast as a chain of `isinstance` checks.
 _ENCODERS: Final[dict[type, Callable[[Any], bytes]]] = {
-    **dict.fromkeys((*_NUMBERS, Char, UUID, Decimal, Array), _encode_wide),
+    **dict.fromkeys((*_NUMBER_FORMATS, Char, UUID, Decimal, Array), _encode_wide),
     bool: lambda value: b"\x41" if value else b"\x42",
     int: partial(_encode_integer, 0x55, -128, 127),
     Int: partial(_encode_integer, 0x54, -128, 127),
@@ -424,9 +439,9 @@ _ENCODERS: Final[dict[type, Callable[[Any], bytes]]] = {
 }
 
 
-def _wide(value: object) -> tuple[int, bytes]:
-    """Return the type and the octets of a value, in the form that has room for all of its type."""
-    number = _NUMBERS.get(type(value))
+def _wide_code_and_data(value: object) -> tuple[int, bytes]:
+    """Return a value's type code and bytes, in the widest encoding of its type."""
+    number = _NUMBER_FORMATS.get(type(value))
     if number is not None:
         try:
             return number[0], number[1].pack(value)
@@ -434,47 +449,49 @@ def _wide(value: object) -> tuple[int, bytes]:
             raise ValueError(f"{value!r}: {error}") from None
     match value:
         case Symbol():
-            return 0xB3, _sized(value.encode("ascii"))
+            return 0xB3, _with_size(value.encode("ascii"))
         case Char():
             return 0x73, value.encode("utf-32-be")
         case str():
-            return 0xB1, _sized(value.encode("utf-8", "replace"))
+            return 0xB1, _with_size(value.encode("utf-8", "replace"))
         case bytes():
-            return 0xB0, _sized(value)
+            return 0xB0, _with_size(value)
         case UUID():
             return 0x98, value.bytes
         case Decimal():
-            return value.code, value.octets
+            return value.code, value.data
         case Array():
-            return 0xF0, _array(value)
+            return 0xF0, _encode_array(value)
         case list() | tuple():
-            return 0xD0, _counted(len(value), b"".join(map(encode, value)))
+            return 0xD0, _with_size_and_count(len(value), b"".join(map(encode, value)))
         case dict():
             items = b"".join(encode(item) for pair in value.items() for item in pair)
-            return 0xD1, _counted(2 * len(value), items)
+            return 0xD1, _with_size_and_count(2 * len(value), items)
     raise TypeError(f"AMQP 1.0 has no type for {type(value).__name__}")
 
 
-def _array(items: Array) -> bytes:
+def _encode_array(items: Array) -> bytes:
     if not items:
-        return _counted(0, b"\x40")
+        return _with_size_and_count(0, b"\x40")
     first = items[0]
     descriptor = b""
     values: list[object] = items
     if isinstance(first, Described):
         descriptor = b"\0" + encode(first.descriptor)
         values = [item.value for item in items]
-    found = [(0x40, b"") if value is None else _wide(value) for value in values]
-    code = found[0][0]
-    if any(one[0] != code for one in found):
+    encoded_items = [
+        (0x40, b"") if value is None else _wide_code_and_data(value) for value in values
+    ]
+    code = encoded_items[0][0]
+    if any(one[0] != code for one in encoded_items):
         raise ValueError("the elements of an array are of different types")
-    octets = b"".join(octets for _, octets in found)
-    return _counted(len(items), descriptor + bytes((code,)) + octets)
+    raw = b"".join(raw for _, raw in encoded_items)
+    return _with_size_and_count(len(items), descriptor + bytes((code,)) + raw)
 
 
-def _sized(octets: bytes) -> bytes:
-    return _LENGTH.pack(len(octets)) + octets
+def _with_size(raw: bytes) -> bytes:
+    return _LENGTH.pack(len(raw)) + raw
 
 
-def _counted(count: int, octets: bytes) -> bytes:
-    return _COMPOUND.pack(len(octets) + 4, count) + octets
+def _with_size_and_count(count: int, raw: bytes) -> bytes:
+    return _COMPOUND_HEADER.pack(len(raw) + 4, count) + raw

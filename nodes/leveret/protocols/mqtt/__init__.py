@@ -1,4 +1,4 @@
-"""MQTT: versions 3.1 to 5.0, on the same queues and exchanges as AMQP.
+"""MQTT 3.1 to 5.0, on the same queues and exchanges as AMQP.
 
-Topics are routing keys of `amq.topic`, a client's session is a queue.
+Topics are routing keys of the exchange `amq.topic`, and each client's session is a queue.
 """

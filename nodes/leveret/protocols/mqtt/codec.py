@@ -1,7 +1,7 @@
-"""MQTT without I/O: octets become packets, and packets octets. Pure.
+"""Decodes and encodes MQTT packets. No I/O.
 
-One packet is kept until it is whole, and none that is larger than allowed; so the memory of a
-connection is bounded by that.
+At most one incomplete packet is buffered, and oversized ones are rejected first, so a connection's
+memory is bounded.
 
 Spec: MQTT 5.0, 2 and 3; MQTT 3.1.1, 2 and 3.
 """
@@ -11,7 +11,15 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from .fields import Properties, Property, Reader, malformed, properties, text_of, variable
+from .fields import (
+    FieldReader,
+    Properties,
+    Property,
+    decode_string,
+    encode_properties,
+    encode_varint,
+    malformed_error,
+)
 from .packets import (
     V5,
     Acknowledgement,
@@ -25,20 +33,21 @@ from .packets import (
     PubRec,
     PubRel,
     Subscribe,
+    SubscriptionRequest,
     Unsubscribe,
     Will,
-    Wish,
 )
-from .reasons import MqttError, Reason, return_code
+from .reasons import MqttError, ReasonCode, connack_return_code
 
 CONNECT_BYTES_MAX: Final = 128 * 1024
-"""Of whom nobody knows yet."""
-OTHER_BYTES_MAX: Final = 1 << 20
-"""Of a packet that has no message."""
+"""The size limit for CONNECT, which comes from an unauthenticated client."""
+CONTROL_PACKET_BYTES_MAX: Final = 1 << 20
+"""The size limit for packets other than CONNECT and PUBLISH."""
 ENVELOPE_BYTES_MAX: Final = 128 * 1024
-"""What a PUBLISH may have beside its message."""
+"""The number of bytes by which a PUBLISH packet may exceed the maximum message size."""
 FILTERS_MAX: Final = 16_384
-"""In one SUBSCRIBE or UNSUBSCRIBE: more than a client may have subscriptions."""
+"""The maximum number of topic filters per SUBSCRIBE or UNSUBSCRIBE packet. It is higher than the
+maximum number of subscriptions."""
 
 _PUBLISH: Final = 3
 _PING: Final = PingReq()
@@ -48,11 +57,16 @@ _ACKNOWLEDGEMENTS: Final[dict[int, type[PubAck | PubRec | PubRel | PubComp]]] = 
     6: PubRel,
     7: PubComp,
 }
-_KINDS: Final[dict[type[Acknowledgement], int]] = {PubAck: 4, PubRec: 5, PubRel: 6, PubComp: 7}
-_FLAGS: Final = {1: 0, 4: 0, 5: 0, 6: 2, 7: 0, 8: 2, 10: 2, 12: 0, 14: 0}
-"""What the low bits of the first octet must be."""
+_PACKET_TYPES: Final[dict[type[Acknowledgement], int]] = {
+    PubAck: 4,
+    PubRec: 5,
+    PubRel: 6,
+    PubComp: 7,
+}
+_REQUIRED_FLAGS: Final = {1: 0, 4: 0, 5: 0, 6: 2, 7: 0, 8: 2, 10: 2, 12: 0, 14: 0}
+"""The required low four bits of the first byte, by packet type."""
 
-_OF_CONNECT: Final = frozenset(
+_CONNECT_PROPERTIES: Final = frozenset(
     {
         Property.SESSION_EXPIRY,
         Property.RECEIVE_MAXIMUM,
@@ -65,7 +79,7 @@ _OF_CONNECT: Final = frozenset(
         Property.AUTHENTICATION_DATA,
     }
 )
-_OF_MESSAGE: Final = frozenset(
+_MESSAGE_PROPERTIES: Final = frozenset(
     {
         Property.PAYLOAD_FORMAT,
         Property.MESSAGE_EXPIRY,
@@ -75,291 +89,308 @@ _OF_MESSAGE: Final = frozenset(
         Property.USER,
     }
 )
-_OF_WILL: Final = _OF_MESSAGE | {Property.WILL_DELAY}
-_OF_PUBLISH: Final = _OF_MESSAGE | {Property.TOPIC_ALIAS}
-_OF_ACKNOWLEDGEMENT: Final = frozenset({Property.REASON_STRING, Property.USER})
-_OF_SUBSCRIBE: Final = frozenset({Property.SUBSCRIPTION_IDENTIFIER, Property.USER})
-_OF_UNSUBSCRIBE: Final = frozenset({Property.USER})
-_OF_DISCONNECT: Final = frozenset({Property.SESSION_EXPIRY, Property.REASON_STRING, Property.USER})
+_WILL_PROPERTIES: Final = _MESSAGE_PROPERTIES | {Property.WILL_DELAY}
+_PUBLISH_PROPERTIES: Final = _MESSAGE_PROPERTIES | {Property.TOPIC_ALIAS}
+_ACK_PROPERTIES: Final = frozenset({Property.REASON_STRING, Property.USER})
+_SUBSCRIBE_PROPERTIES: Final = frozenset({Property.SUBSCRIPTION_IDENTIFIER, Property.USER})
+_UNSUBSCRIBE_PROPERTIES: Final = frozenset({Property.USER})
+_DISCONNECT_PROPERTIES: Final = frozenset(
+    {Property.SESSION_EXPIRY, Property.REASON_STRING, Property.USER}
+)
 
 
-class Failed:
-    """The client broke a rule; nothing that comes after it is looked at."""
+class DecodeFailed:
+    """The client violated the protocol. All later input is ignored."""
 
     def __init__(self, error: MqttError) -> None:
         self.error = error
 
 
 class Decoder:
-    """The packets of one client."""
+    """Decodes one client's bytes into packets."""
 
     def __init__(self, message_size_max: int) -> None:
-        self.level = 0
-        """The protocol's, as CONNECT says; 0 before that."""
+        self.protocol_level = 0
+        """The protocol level from CONNECT, or 0 before that."""
         self._publish_size_max = message_size_max + ENVELOPE_BYTES_MAX
-        self._kept: list[bytes] = []
+        self._buffered_chunks: list[bytes] = []
         self.unfinished_bytes = 0
-        """What is here of a packet that is not whole yet."""
-        self._needed = 2
-        self._is_deaf = False
+        """The number of bytes buffered for an incomplete packet."""
+        self._needed_bytes = 2
+        self._has_failed = False
 
-    def receive(self, data: bytes) -> list[Packet | Failed]:
-        """Return what `data` ends, in order; never raises."""
-        if self._is_deaf:
+    def receive(self, data: bytes) -> list[Packet | DecodeFailed]:
+        """Decode `data` and return the packets that it completes. Never raises."""
+        if self._has_failed:
             return []
-        if self._kept:
-            self._kept.append(data)
+        if self._buffered_chunks:
+            self._buffered_chunks.append(data)
             self.unfinished_bytes += len(data)
-            if self.unfinished_bytes < self._needed:
+            if self.unfinished_bytes < self._needed_bytes:
                 return []
-            data = b"".join(self._kept)
-            self._kept = []
-        packets: list[Packet | Failed] = []
+            data = b"".join(self._buffered_chunks)
+            self._buffered_chunks = []
+        packets: list[Packet | DecodeFailed] = []
         try:
-            at = self._read(data, packets)
+            at = self._decode_packets(data, packets)
         except MqttError as error:
-            packets.append(Failed(error))
-            self._is_deaf = True
+            packets.append(DecodeFailed(error))
+            self._has_failed = True
             self.unfinished_bytes = 0
             return packets
         self.unfinished_bytes = len(data) - at
         if self.unfinished_bytes:
-            self._kept = [data[at:]]
+            self._buffered_chunks = [data[at:]]
         return packets
 
-    def _read(self, data: bytes, packets: list[Packet | Failed]) -> int:
-        """Read whole packets, and return where the next one begins."""
+    def _decode_packets(self, data: bytes, packets: list[Packet | DecodeFailed]) -> int:
+        """Append the complete packets in `data` to `packets`. Return the number of bytes used."""
         at, end = 0, len(data)
         while end - at >= 2:
-            first = data[at]
+            first_byte = data[at]
             size = data[at + 1]
             begin = at + 2
             if size & 0x80:
                 size &= 0x7F
                 for shift in (7, 14, 21):
                     if begin == end:
-                        self._needed = begin - at + 1
-                        self._check(first, size)
+                        self._needed_bytes = begin - at + 1
+                        self._check_fixed_header(first_byte, size)
                         return at
-                    octet = data[begin]
+                    byte = data[begin]
                     begin += 1
-                    size |= (octet & 0x7F) << shift
-                    if octet < 0x80:
+                    size |= (byte & 0x7F) << shift
+                    if byte < 0x80:
                         break
                 else:
-                    raise malformed("the length field of a packet is longer than four bytes")
-            self._check(first, size)
+                    raise malformed_error("the length field of a packet is longer than four bytes")
+            self._check_fixed_header(first_byte, size)
             stop = begin + size
             if stop > end:
-                self._needed = stop - at
+                self._needed_bytes = stop - at
                 return at
-            if first >> 4 == _PUBLISH:
-                packets.append(self._publish(first, data, begin, stop))
-            elif first == 0xC0 and not size:
+            if first_byte >> 4 == _PUBLISH:
+                packets.append(self._decode_publish(first_byte, data, begin, stop))
+            elif first_byte == 0xC0 and not size:
                 packets.append(_PING)  # one read can contain 32,768 of them
             else:
-                packets.append(self._packet(first >> 4, Reader(data, begin, stop)))
+                packets.append(self._decode_packet(first_byte >> 4, FieldReader(data, begin, stop)))
             at = stop
-        self._needed = 2
+        self._needed_bytes = 2
         return at
 
-    def _check(self, first: int, size: int) -> None:
-        """Refuse what is no packet, or too large, before it is kept."""
-        kind = first >> 4
-        if not self.level:
-            if kind != 1:
-                raise MqttError(Reason.PROTOCOL_ERROR, "the first packet is not CONNECT")
+    def _check_fixed_header(self, first_byte: int, size: int) -> None:
+        """Reject an invalid or oversized packet before it is buffered."""
+        packet_type = first_byte >> 4
+        if not self.protocol_level:
+            if packet_type != 1:
+                raise MqttError(ReasonCode.PROTOCOL_ERROR, "the first packet is not CONNECT")
             size_max = CONNECT_BYTES_MAX
-        elif kind == _PUBLISH:
+        elif packet_type == _PUBLISH:
             size_max = self._publish_size_max
         else:
-            size_max = OTHER_BYTES_MAX
-        if kind != _PUBLISH and _FLAGS.get(kind) != first & 0x0F:
-            raise malformed(f"unknown packet type 0x{first:02x}")
+            size_max = CONTROL_PACKET_BYTES_MAX
+        if packet_type != _PUBLISH and _REQUIRED_FLAGS.get(packet_type) != first_byte & 0x0F:
+            raise malformed_error(f"unknown packet type 0x{first_byte:02x}")
         if size > size_max:
             raise MqttError(
-                Reason.PACKET_TOO_LARGE, f"a packet has {size} bytes, but the limit is {size_max}"
+                ReasonCode.PACKET_TOO_LARGE,
+                f"a packet has {size} bytes, but the limit is {size_max}",
             )
 
-    def _publish(self, first: int, data: bytes, at: int, stop: int) -> Publish:
-        qos = first >> 1 & 3
+    def _decode_publish(self, first_byte: int, data: bytes, at: int, stop: int) -> Publish:
+        qos = first_byte >> 1 & 3
         if qos == 3:
-            raise malformed("a packet has QoS 3, but the highest QoS is 2")
+            raise malformed_error("a packet has QoS 3, but the highest QoS is 2")
         if stop - at < 2:
-            raise malformed("the packet ends in the middle of a field")
+            raise malformed_error("the packet ends in the middle of a field")
         end = at + 2 + (data[at] << 8 | data[at + 1])
         packet_id = 0
         if qos:
             packet_id = int.from_bytes(data[end : end + 2], "big")
             body_at = end + 2
         else:
-            if first & 8:
-                raise malformed("DUP must not be set with QoS 0")
+            if first_byte & 8:
+                raise malformed_error("DUP must not be set with QoS 0")
             body_at = end
         if body_at > stop:
-            raise malformed("the packet ends in the middle of a field")
+            raise malformed_error("the packet ends in the middle of a field")
         if qos and not packet_id:
-            raise _no_packet_id()
-        topic = text_of(data[at + 2 : end])
-        if self.level < V5:
+            raise _zero_packet_id_error()
+        topic = decode_string(data[at + 2 : end])
+        if self.protocol_level < V5:
             return Publish(
-                topic, data[body_at:stop], qos, first & 1 == 1, first & 8 == 8, packet_id
+                topic, data[body_at:stop], qos, first_byte & 1 == 1, first_byte & 8 == 8, packet_id
             )
-        reader = Reader(data, body_at, stop)
-        found = reader.properties(_OF_PUBLISH)
-        return Publish(topic, reader.rest(), qos, first & 1 == 1, first & 8 == 8, packet_id, found)
+        reader = FieldReader(data, body_at, stop)
+        props = reader.read_properties(_PUBLISH_PROPERTIES)
+        return Publish(
+            topic,
+            reader.read_rest(),
+            qos,
+            first_byte & 1 == 1,
+            first_byte & 8 == 8,
+            packet_id,
+            props,
+        )
 
-    def _packet(self, kind: int, reader: Reader) -> Packet:
-        is_v5 = self.level >= V5
+    def _decode_packet(self, packet_type: int, reader: FieldReader) -> Packet:
+        is_v5 = self.protocol_level >= V5
         packet: Packet
-        if kind == 1:
-            packet = self._connect(reader)
-        elif kind in _ACKNOWLEDGEMENTS:
-            packet_id, reason = _packet_id(reader), 0
-            if is_v5 and reader.left:
-                reason = reader.number(1)
-                if reader.left:
-                    reader.properties(_OF_ACKNOWLEDGEMENT)
-            packet = _ACKNOWLEDGEMENTS[kind](packet_id, reason)
-        elif kind == 8:
-            packet_id = _packet_id(reader)
-            found = reader.properties(_OF_SUBSCRIBE) if is_v5 else {}
-            wishes: list[Wish] = []
-            while reader.left:
-                _check_filters(len(wishes))
-                wishes.append(_wish(reader.text(), reader.number(1), is_v5=is_v5))
-            if not wishes:
-                raise MqttError(Reason.PROTOCOL_ERROR, "SUBSCRIBE has no topic filter")
-            packet = Subscribe(packet_id, wishes, found)
-        elif kind == 10:
-            packet_id = _packet_id(reader)
+        if packet_type == 1:
+            packet = self._decode_connect(reader)
+        elif packet_type in _ACKNOWLEDGEMENTS:
+            packet_id, reason = _read_packet_id(reader), 0
+            if is_v5 and reader.remaining:
+                reason = reader.read_int(1)
+                if reader.remaining:
+                    reader.read_properties(_ACK_PROPERTIES)
+            packet = _ACKNOWLEDGEMENTS[packet_type](packet_id, reason)
+        elif packet_type == 8:
+            packet_id = _read_packet_id(reader)
+            props = reader.read_properties(_SUBSCRIBE_PROPERTIES) if is_v5 else {}
+            requests: list[SubscriptionRequest] = []
+            while reader.remaining:
+                _check_filter_count(len(requests))
+                requests.append(
+                    _parse_subscription_options(
+                        reader.read_string(), reader.read_int(1), is_v5=is_v5
+                    )
+                )
+            if not requests:
+                raise MqttError(ReasonCode.PROTOCOL_ERROR, "SUBSCRIBE has no topic filter")
+            packet = Subscribe(packet_id, requests, props)
+        elif packet_type == 10:
+            packet_id = _read_packet_id(reader)
             if is_v5:
-                reader.properties(_OF_UNSUBSCRIBE)
+                reader.read_properties(_UNSUBSCRIBE_PROPERTIES)
             filters: list[str] = []
-            while reader.left:
-                _check_filters(len(filters))
-                filters.append(reader.text())
+            while reader.remaining:
+                _check_filter_count(len(filters))
+                filters.append(reader.read_string())
             if not filters:
-                raise MqttError(Reason.PROTOCOL_ERROR, "UNSUBSCRIBE has no topic filter")
+                raise MqttError(ReasonCode.PROTOCOL_ERROR, "UNSUBSCRIBE has no topic filter")
             packet = Unsubscribe(packet_id, filters)
-        elif kind == 12:
+        elif packet_type == 12:
             packet = _PING
         else:
-            reason, found = 0, {}
-            if is_v5 and reader.left:
-                reason = reader.number(1)
-                if reader.left:
-                    found = reader.properties(_OF_DISCONNECT)
-            packet = Disconnect(reason, found)
-        reader.end()
+            reason, props = 0, {}
+            if is_v5 and reader.remaining:
+                reason = reader.read_int(1)
+                if reader.remaining:
+                    props = reader.read_properties(_DISCONNECT_PROPERTIES)
+            packet = Disconnect(reason, props)
+        reader.expect_end()
         return packet
 
-    def _connect(self, reader: Reader) -> Connect:
-        if self.level:
-            raise MqttError(Reason.PROTOCOL_ERROR, "the client sent CONNECT twice")
-        name, level = reader.binary(), reader.number(1)
+    def _decode_connect(self, reader: FieldReader) -> Connect:
+        if self.protocol_level:
+            raise MqttError(ReasonCode.PROTOCOL_ERROR, "the client sent CONNECT twice")
+        name, level = reader.read_binary(), reader.read_int(1)
         if (name, level) not in {(b"MQIsdp", 3), (b"MQTT", 4), (b"MQTT", V5)}:
             raise MqttError(
-                Reason.UNSUPPORTED_PROTOCOL_VERSION,
+                ReasonCode.UNSUPPORTED_PROTOCOL_VERSION,
                 "the client asked for an MQTT version that is not supported (protocol name "
                 f"{name[:16]!r}, version number {level}). Use MQTT 3.1, 3.1.1 or 5",
             )
-        self.level = level
-        flags, keep_alive_s = reader.number(1), reader.number(2)
+        self.protocol_level = level
+        flags, keep_alive_s = reader.read_int(1), reader.read_int(2)
         if flags & 1:
-            raise malformed("the reserved flag of CONNECT is set")
-        found = reader.properties(_OF_CONNECT) if level >= V5 else {}
-        client_id = reader.text()
+            raise malformed_error("the reserved flag of CONNECT is set")
+        props = reader.read_properties(_CONNECT_PROPERTIES) if level >= V5 else {}
+        client_id = reader.read_string()
         will = None
         qos = flags >> 3 & 3
         if flags & 0x04:
             if qos == 3:
-                raise malformed("a packet has QoS 3, but the highest QoS is 2")
-            of_will = reader.properties(_OF_WILL) if level >= V5 else {}
-            topic, payload = reader.text(), reader.binary()
-            will = Will(topic, payload, qos, flags & 0x20 != 0, of_will)
+                raise malformed_error("a packet has QoS 3, but the highest QoS is 2")
+            will_properties = reader.read_properties(_WILL_PROPERTIES) if level >= V5 else {}
+            topic, payload = reader.read_string(), reader.read_binary()
+            will = Will(topic, payload, qos, flags & 0x20 != 0, will_properties)
         elif flags & 0x38:
-            raise malformed("CONNECT sets Will QoS or Will Retain, but has no will message")
+            raise malformed_error("CONNECT sets Will QoS or Will Retain, but has no will message")
         if level < V5 and flags & 0xC0 == 0x40:
-            raise malformed("CONNECT has a password, but no user name")
+            raise malformed_error("CONNECT has a password, but no user name")
         return Connect(
             level,
             client_id,
             flags & 2 != 0,
             keep_alive_s,
-            reader.text() if flags & 0x80 else None,
-            reader.binary() if flags & 0x40 else None,
+            reader.read_string() if flags & 0x80 else None,
+            reader.read_binary() if flags & 0x40 else None,
             will,
-            found,
+            props,
         )
 
 
-def _check_filters(count: int) -> None:
+def _check_filter_count(count: int) -> None:
     if count >= FILTERS_MAX:
         raise MqttError(
-            Reason.PACKET_TOO_LARGE, f"a packet has more than {FILTERS_MAX} topic filters"
+            ReasonCode.PACKET_TOO_LARGE, f"a packet has more than {FILTERS_MAX} topic filters"
         )
 
 
-def _packet_id(reader: Reader) -> int:
-    packet_id = reader.number(2)
+def _read_packet_id(reader: FieldReader) -> int:
+    packet_id = reader.read_int(2)
     if not packet_id:
-        raise _no_packet_id()
+        raise _zero_packet_id_error()
     return packet_id
 
 
-def _no_packet_id() -> MqttError:
-    return MqttError(Reason.PROTOCOL_ERROR, "a packet identifier must not be 0")
+def _zero_packet_id_error() -> MqttError:
+    return MqttError(ReasonCode.PROTOCOL_ERROR, "a packet identifier must not be 0")
 
 
-def _wish(topic_filter: str, options: int, *, is_v5: bool) -> Wish:
+def _parse_subscription_options(
+    topic_filter: str, options: int, *, is_v5: bool
+) -> SubscriptionRequest:
     qos, handling = options & 3, options >> 4 & 3
     if qos == 3 or handling == 3 or options & (0xC0 if is_v5 else 0xFC):
-        raise malformed(f"SUBSCRIBE has the invalid subscription options 0x{options:02x}")
-    return Wish(topic_filter, qos, options & 4 != 0, options & 8 != 0, handling)
+        raise malformed_error(f"SUBSCRIBE has the invalid subscription options 0x{options:02x}")
+    return SubscriptionRequest(topic_filter, qos, options & 4 != 0, options & 8 != 0, handling)
 
 
 class Encoder:
-    """Writes packets for one client, in its version of the protocol."""
+    """Encodes packets for one client's protocol version."""
 
     def __init__(self, level: int) -> None:
         self.is_v5 = level >= V5
 
-    def connack(self, reason: Reason, *, is_present: bool, found: Properties) -> bytes:
-        """CONNACK; `is_present`: the session was there already."""
+    def connack(self, reason: ReasonCode, *, is_session_present: bool, props: Properties) -> bytes:
+        """Encode a CONNACK packet."""
         if not self.is_v5:
-            return bytes((0x20, 2, is_present, return_code(reason)))
-        return _packet(0x20, bytes((is_present, reason)) + properties(found))
+            return bytes((0x20, 2, is_session_present, connack_return_code(reason)))
+        return _encode_packet(0x20, bytes((is_session_present, reason)) + encode_properties(props))
 
     def acknowledge(self, packet: Acknowledgement) -> bytes:
-        """PUBACK, PUBREC, PUBREL or PUBCOMP."""
-        kind = _KINDS[type(packet)]
-        first, packet_id = kind << 4 | _FLAGS[kind], packet.packet_id
+        """Encode a PUBACK, PUBREC, PUBREL or PUBCOMP packet."""
+        packet_type = _PACKET_TYPES[type(packet)]
+        first_byte, packet_id = packet_type << 4 | _REQUIRED_FLAGS[packet_type], packet.packet_id
         if packet.reason and self.is_v5:
-            return bytes((first, 3, packet_id >> 8, packet_id & 0xFF, packet.reason))
-        return bytes((first, 2, packet_id >> 8, packet_id & 0xFF))
+            return bytes((first_byte, 3, packet_id >> 8, packet_id & 0xFF, packet.reason))
+        return bytes((first_byte, 2, packet_id >> 8, packet_id & 0xFF))
 
     def suback(self, packet_id: int, reasons: Sequence[int]) -> bytes:
-        """SUBACK, with the granted QoS or the refusal of each topic filter."""
+        """Encode a SUBACK packet, with the granted QoS or error for each topic filter."""
         if not self.is_v5:
-            reasons = [min(reason, Reason.UNSPECIFIED_ERROR) for reason in reasons]
-        return self._answer(0x90, packet_id, bytes(reasons))
+            reasons = [min(reason, ReasonCode.UNSPECIFIED_ERROR) for reason in reasons]
+        return self._encode_reply(0x90, packet_id, bytes(reasons))
 
     def unsuback(self, packet_id: int, reasons: Sequence[int]) -> bytes:
-        """UNSUBACK."""
-        return self._answer(0xB0, packet_id, bytes(reasons) if self.is_v5 else b"")
+        """Encode an UNSUBACK packet."""
+        return self._encode_reply(0xB0, packet_id, bytes(reasons) if self.is_v5 else b"")
 
-    def _answer(self, first: int, packet_id: int, payload: bytes) -> bytes:
-        none = b"\0" if self.is_v5 else b""
-        return _packet(first, packet_id.to_bytes(2, "big") + none + payload)
+    def _encode_reply(self, first_byte: int, packet_id: int, payload: bytes) -> bytes:
+        empty_properties = b"\0" if self.is_v5 else b""
+        return _encode_packet(first_byte, packet_id.to_bytes(2, "big") + empty_properties + payload)
 
-    def disconnect(self, reason: Reason) -> bytes:
-        """DISCONNECT; a server says nothing in 3.1.1."""
+    def disconnect(self, reason: ReasonCode) -> bytes:
+        """Encode a DISCONNECT packet. In MQTT 3.1.1 a server sends none, so return b""."""
         return bytes((0xE0, 1, reason)) if self.is_v5 else b""
 
 
 PINGRESP: Final = b"\xd0\x00"
 
 
-def _packet(first: int, content: bytes) -> bytes:
-    return bytes((first,)) + variable(len(content)) + content
+def _encode_packet(first_byte: int, content: bytes) -> bytes:
+    return bytes((first_byte,)) + encode_varint(len(content)) + content

@@ -1,7 +1,7 @@
-"""The actor of an MQTT connection: what its client says, in terms of one channel.
+"""The actor of an MQTT connection, which translates packets to one AMQP channel.
 
-What must wait (a session that is opened, a subscription) is work beside the actor; acknowledgements
-and pings do not wait behind it.
+Opening a session and subscribing run as background work. Acknowledgements and pings don't wait for
+that work.
 """
 
 from __future__ import annotations
@@ -16,18 +16,17 @@ import trio
 from leveret.actors import tell
 from leveret.amqp import errors
 from leveret.amqp.delivery import Record, encode_record, encode_route
-from leveret.broker.channels.operations import naming
-from leveret.broker.connections.messages import HungUp, Shutdown
-from leveret.broker.connections.one_channel import CHANNEL, OneChannelConnection
-from leveret.broker.publishing.run import MESSAGE_BYTES, PublishRun
-from leveret.broker.queues.replicated.message_life import has_life
+from leveret.broker.channels.operations import names
+from leveret.broker.connections.messages import ClientDisconnected, Shutdown
+from leveret.broker.connections.one_channel import ONLY_CHANNEL, OneChannelConnection
+from leveret.broker.publishing.batch import MESSAGE_OVERHEAD_BYTES, PublishBatch
+from leveret.broker.queues.replicated.message_attributes import has_ttl_or_delay
 
-from .clients import TakenOver
-from .codec import PINGRESP, Encoder, Failed
-from .deliveries import Deliveries
+from .client_registry import TakenOver
+from .codec import PINGRESP, DecodeFailed, Encoder
+from .deliveries import DeliveryState
 from .fields import Property
-from .messages import KEPT, header_of
-from .naming import EXCHANGE, RETAINED_TOPIC_OCTETS_MAX, retained_queue
+from .messages import RETAINED_COPY, encode_content_header
 from .packets import (
     V5,
     Connect,
@@ -41,236 +40,250 @@ from .packets import (
     Subscribe,
     Unsubscribe,
 )
-from .reasons import MqttError, Reason, reason_of
-from .retained import AT_ONCE, forget_retained, keep_retained
-from .session import ALIASES_MAX, MqttSession
-from .topics import key_of_topic
+from .queue_names import EXCHANGE, RETAINED_TOPIC_BYTES_MAX, retained_queue_name
+from .reasons import MqttError, ReasonCode, reason_code_for
+from .retained import ITEMS_PER_STEP, delete_retained_queue, ensure_retained_queue
+from .session import TOPIC_ALIASES_MAX, MqttSession
+from .topics import topic_to_routing_key
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine
 
-    from leveret.broker.channels.seams import Encoder as DeliveryEncoder
-    from leveret.broker.connections.conversation import Conversation
-    from leveret.broker.connections.one_channel import Then
+    from leveret.broker.channels.interfaces import DeliveryEncoder
+    from leveret.broker.connections.context import ConnectionContext
+    from leveret.broker.connections.one_channel import WorkCallback
 
-    from .clients import Clients
+    from .client_registry import ClientRegistry
     from .fields import Properties
-    from .login import Codec
+    from .login import MqttCodec
     from .packets import Will
     from .retained import RetainedTopics
-    from .wills import Wills
+    from .wills import WillRegistry
 
 
 log = logging.getLogger(__name__)
 
-SILENT_LOOKS: Final = 4
-"""How often a keep-alive interval a client is looked at; `Flow` gives it up at the sixth, which is
-the one and a half intervals of the standard."""
+CHECKS_PER_KEEP_ALIVE: Final = 4
+"""How many times per keep-alive interval to check whether the client has sent anything.
+`FlowControl` disconnects the client at the sixth silent check in a row, which gives the 1.5
+intervals that MQTT specifies."""
 
 
 class MqttConnection(OneChannelConnection[PubAck | PubRec]):
-    """See the module."""
+    """Serves one logged-in MQTT client."""
 
     def __init__(
         self,
-        conversation: Conversation[Codec],
+        context: ConnectionContext[MqttCodec],
         *,
-        clients: Clients,
-        wills: Wills,
+        clients: ClientRegistry,
+        wills: WillRegistry,
         retained: RetainedTopics,
         expiry_max_s: int,
     ) -> None:
-        """As `ConnectionActor`.
+        """Create the actor.
 
-        clients, wills, retained: of this node. expiry_max_s: how long a session may outlive its
-            connection.
+        clients, wills, retained: this node's shared MQTT state.
+        expiry_max_s: the maximum time for which a session is kept after its connection closes.
         """
-        super().__init__(conversation)
-        self._client = MqttSession(
+        super().__init__(context)
+        self._mqtt_session = MqttSession(
             self.session, self.services, clients, retained, lambda: self.channel
         )
         self._expiry_max_s = expiry_max_s
         self._clients = clients
         self._wills = wills
-        self._codec = conversation.protocol
-        self._encoder = Encoder(self._codec.decoder.level)
-        self._received: set[int] = set()
-        """Identifiers of messages of QoS 2 that the client may still send again."""
-        self._aliases: dict[int, str] = {}
+        self._codec = context.protocol
+        self._encoder = Encoder(self._codec.decoder.protocol_level)
+        self._unreleased_packet_ids: set[int] = set()
+        """The packet IDs of QoS 2 messages that the client may still resend."""
+        self._topic_aliases: dict[int, str] = {}
         self._will: Will | None = None
-        self._is_begun = False
-        """CONNACK is said."""
+        self._has_sent_connack = False
 
     async def start(self) -> None:
-        """Disconnect the client when it is silent for one and a half keep-alive intervals."""
+        """Start watching for a client that is silent for 1.5 keep-alive intervals."""
         if self.session.heartbeat_s:
-            self.beside(self._watch_silence(self.session.heartbeat_s / SILENT_LOOKS))
+            self.start_background(
+                self._monitor_heartbeats(self.session.heartbeat_s / CHECKS_PER_KEEP_ALIVE)
+            )
 
     def receive(self, message: object) -> None:
-        """Handle one message."""
+        """Handle one actor message."""
         try:
             if isinstance(message, TakenOver):
-                self._leave(Reason.SESSION_TAKEN_OVER)
+                self._disconnect(ReasonCode.SESSION_TAKEN_OVER)
             else:
                 super().receive(message)
         except MqttError as error:
-            self._broke_a_rule(error)
+            self._on_protocol_error(error)
 
     def flush(self) -> Coroutine[object, object, None] | None:
         """Settle the written messages that need no acknowledgement, and send the output."""
         try:
-            self._take_offered()
+            self._flush_buffered_deliveries()
         except MqttError as error:
-            self._broke_a_rule(error)
-        if self._is_open and self._client.deliveries.done:
-            done, self._client.deliveries.done = self._client.deliveries.done, []
-            for tag in done:
+            self._on_protocol_error(error)
+        if self._is_channel_open and self._mqtt_session.deliveries.tags_to_ack:
+            tags, self._mqtt_session.deliveries.tags_to_ack = (
+                self._mqtt_session.deliveries.tags_to_ack,
+                [],
+            )
+            for tag in tags:
                 self._settle_delivery(tag)
         return super().flush()
 
     @property
-    def _key(self) -> tuple[str, str]:
-        return self.vhost, self._client.client_id
+    def _client_key(self) -> tuple[str, str]:
+        return self.vhost, self._mqtt_session.client_id
 
-    # What the client says
+    # Input from the client
 
     def _must_wait(self, event: object) -> bool:
-        return not self._is_begun or isinstance(
-            event, Publish | Subscribe | Unsubscribe | Disconnect | Failed
+        return not self._has_sent_connack or isinstance(
+            event, Publish | Subscribe | Unsubscribe | Disconnect | DecodeFailed
         )
 
-    def _take(self, packet: object) -> None:
+    def _handle_input(self, packet: object) -> None:
         match packet:
             case Publish():
                 self._publish(packet)
             case PubAck():
-                self._settled(packet.packet_id, 1)
+                self._ack_delivery(packet.packet_id, 1)
             case PubRec():
-                sent = self._client.deliveries.sent.get(packet.packet_id)
-                if packet.reason >= Reason.UNSPECIFIED_ERROR:
-                    self._settled(packet.packet_id, 2)
+                sent = self._mqtt_session.deliveries.unacked.get(packet.packet_id)
+                if packet.reason >= ReasonCode.UNSPECIFIED_ERROR:
+                    self._ack_delivery(packet.packet_id, 2)
                 else:
-                    reason = Reason.SUCCESS if sent else Reason.PACKET_IDENTIFIER_NOT_FOUND
+                    reason = ReasonCode.SUCCESS if sent else ReasonCode.PACKET_IDENTIFIER_NOT_FOUND
                     self.out.append(self._encoder.acknowledge(PubRel(packet.packet_id, reason)))
             case PubRel():
-                reason = Reason.SUCCESS
-                if packet.packet_id not in self._received:
-                    reason = Reason.PACKET_IDENTIFIER_NOT_FOUND
-                self._received.discard(packet.packet_id)
+                reason = ReasonCode.SUCCESS
+                if packet.packet_id not in self._unreleased_packet_ids:
+                    reason = ReasonCode.PACKET_IDENTIFIER_NOT_FOUND
+                self._unreleased_packet_ids.discard(packet.packet_id)
                 self.out.append(self._encoder.acknowledge(PubComp(packet.packet_id, reason)))
             case PubComp():
-                self._settled(packet.packet_id, 2)
+                self._ack_delivery(packet.packet_id, 2)
             case PingReq():
                 self.out.append(PINGRESP)
             case Subscribe():
-                self.work(self._subscribe(packet))
+                self.start_work(self._subscribe(packet))
             case Unsubscribe():
-                self.work(self._unsubscribe(packet))
+                self.start_work(self._unsubscribe(packet))
             case Disconnect():
-                self._disconnected(packet)
+                self._on_disconnect(packet)
             case Connect():
-                self._connected(packet)
-            case Failed():
+                self._on_connect(packet)
+            case DecodeFailed():
                 raise packet.error
-            case HungUp():
-                self._end()
+            case ClientDisconnected():
+                self._terminate()
 
-    def _connected(self, packet: Connect) -> None:
-        found = packet.properties
+    def _on_connect(self, packet: Connect) -> None:
+        props = packet.properties
         if packet.level >= V5:
-            expiry = found.get(Property.SESSION_EXPIRY, 0)
+            expiry = props.get(Property.SESSION_EXPIRY, 0)
         else:
             expiry = 0 if packet.clean else self._expiry_max_s
         assert isinstance(expiry, int)
-        self._client.expiry_s = min(expiry, self._expiry_max_s)
-        size_max = found.get(Property.MAXIMUM_PACKET_SIZE, 1 << 30)
+        self._mqtt_session.expiry_s = min(expiry, self._expiry_max_s)
+        size_max = props.get(Property.MAXIMUM_PACKET_SIZE, 1 << 30)
         assert isinstance(size_max, int)
-        if not self._client.client_id:
-            self._client.client_id = f"auto-{naming.unique(self.services.random_bytes(12))}"
-        self.rights.client_id = self._client.client_id
-        self._client.deliveries = Deliveries(
-            self._client.subscriptions,
+        if not self._mqtt_session.client_id:
+            self._mqtt_session.client_id = (
+                f"auto-{names.encode_name_suffix(self.services.random_bytes(12))}"
+            )
+        self.permissions.client_id = self._mqtt_session.client_id
+        self._mqtt_session.deliveries = DeliveryState(
+            self._mqtt_session.subscriptions,
             level=packet.level,
             size_max=size_max,
             now_s=lambda: self.services.directory.now_ms() / 1000,
-            publisher=self._client.client_id,
+            publisher=self._mqtt_session.client_id,
         )
-        if self._open():
-            self.work(self._begin(packet))
+        if self._open_only_channel():
+            self.start_work(self._open_session(packet))
 
-    def _enter(self) -> None:
-        """Have the client's other connections end."""
-        self._clients.enter(*self._key, self.ref, self._sending.give_up)
+    def _register_client(self) -> None:
+        """Register this connection, which closes the client's other connections."""
+        self._clients.register(*self._client_key, self.ref, self._writer.abort)
 
-    async def _begin(self, packet: Connect) -> Then:
-        is_present = await self._client.begin(packet, self._enter)
+    async def _open_session(self, packet: Connect) -> WorkCallback:
+        is_session_present = await self._mqtt_session.open(packet, self._register_client)
         will = packet.will
-        if will is not None and not await self._client.may_leave(will):
+        if will is not None and not await self._mqtt_session.prepare_will(will):
             will = None
 
-        def then() -> None:
-            self._begun(packet, will, is_present=is_present)
-            self.make_ready()
+        def on_done() -> None:
+            self._on_session_opened(packet, will, is_session_present=is_session_present)
+            self.start_new_consumers()
 
-        return then
+        return on_done
 
-    def _begun(self, packet: Connect, will: Will | None, *, is_present: bool) -> None:
-        """Let the client go on: its session is as it was."""
-        self._will, self._is_begun = will, True
+    def _on_session_opened(
+        self, packet: Connect, will: Will | None, *, is_session_present: bool
+    ) -> None:
+        """Register the will and send CONNACK, now that the session is ready."""
+        self._will, self._has_sent_connack = will, True
         if will is not None:
-            self._wills.keep(self._key, will)
-        found: Properties = {}
+            self._wills.add(self._client_key, will)
+        props: Properties = {}
         if self._encoder.is_v5:
-            if self._client.expiry_s != packet.properties.get(Property.SESSION_EXPIRY, 0):
-                found[Property.SESSION_EXPIRY] = self._client.expiry_s
+            if self._mqtt_session.expiry_s != packet.properties.get(Property.SESSION_EXPIRY, 0):
+                props[Property.SESSION_EXPIRY] = self._mqtt_session.expiry_s
             if not packet.client_id:
-                found[Property.ASSIGNED_CLIENT_IDENTIFIER] = self._client.client_id
-            found[Property.TOPIC_ALIAS_MAXIMUM] = ALIASES_MAX
-            found[Property.MAXIMUM_PACKET_SIZE] = self._codec.message_size_max
-        self.out.append(self._encoder.connack(Reason.SUCCESS, is_present=is_present, found=found))
+                props[Property.ASSIGNED_CLIENT_IDENTIFIER] = self._mqtt_session.client_id
+            props[Property.TOPIC_ALIAS_MAXIMUM] = TOPIC_ALIASES_MAX
+            props[Property.MAXIMUM_PACKET_SIZE] = self._codec.message_size_max
+        self.out.append(
+            self._encoder.connack(
+                ReasonCode.SUCCESS, is_session_present=is_session_present, props=props
+            )
+        )
 
-    async def _subscribe(self, packet: Subscribe) -> Then:
-        reasons, retained = await self._client.subscribe(packet)
+    async def _subscribe(self, packet: Subscribe) -> WorkCallback:
+        reasons, retained = await self._mqtt_session.subscribe(packet)
 
-        def then() -> None:
+        def on_done() -> None:
             self.out.append(self._encoder.suback(packet.packet_id, reasons))
-            self.make_ready()
+            self.start_new_consumers()
             self._send_retained(retained)
 
-        return then
+        return on_done
 
-    async def _unsubscribe(self, packet: Unsubscribe) -> Then:
-        reasons = await self._client.unsubscribe(packet)
+    async def _unsubscribe(self, packet: Unsubscribe) -> WorkCallback:
+        reasons = await self._mqtt_session.unsubscribe(packet)
         return lambda: self.out.append(self._encoder.unsuback(packet.packet_id, reasons))
 
     def _send_retained(self, retained: list[tuple[str, bytes]]) -> None:
-        """Send retained messages to the client by its queues; others have turns between."""
-        for queue, record in retained[:AT_ONCE]:
-            self._send_to(queue, record)
-        rest = retained[AT_ONCE:]
+        """Send retained messages through the client's queues, in steps."""
+        for queue, record in retained[:ITEMS_PER_STEP]:
+            self._publish_to_queue(queue, record)
+        rest = retained[ITEMS_PER_STEP:]
 
-        async def wait() -> Then:
+        async def resume_after_yield() -> WorkCallback:
             await trio.lowlevel.checkpoint()
             return lambda: self._send_retained(rest)
 
         if rest:
-            self.work(wait())
+            self.start_work(resume_after_yield())
 
-    def _disconnected(self, packet: Disconnect) -> None:
+    def _on_disconnect(self, packet: Disconnect) -> None:
         expiry = packet.properties.get(Property.SESSION_EXPIRY)
-        if isinstance(expiry, int) and expiry != self._client.expiry_s:
-            if not self._client.expiry_s:
+        if isinstance(expiry, int) and expiry != self._mqtt_session.expiry_s:
+            if not self._mqtt_session.expiry_s:
                 raise MqttError(
-                    Reason.PROTOCOL_ERROR,
+                    ReasonCode.PROTOCOL_ERROR,
                     "the client set a session expiry interval in DISCONNECT. MQTT allows this "
                     "only if the client also set an interval above 0 in CONNECT",
                 )
             if expiry:
-                self._client.expire_after(min(expiry, self._expiry_max_s))
+                self._mqtt_session.set_expiry(min(expiry, self._expiry_max_s))
             else:
-                self._client.forget()
-        if packet.reason != Reason.DISCONNECT_WITH_WILL:
-            self._wills.forget(self._key)
+                self._mqtt_session.delete()
+        if packet.reason != ReasonCode.DISCONNECT_WITH_WILL:
+            self._wills.discard(self._client_key)
         self._close_after_send()
 
     # Publishing
@@ -278,218 +291,246 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
     def _publish(self, packet: Publish) -> None:
         packet_id, qos = packet.packet_id, packet.qos
         if packet.properties:
-            packet = self._without_alias(packet)
+            packet = self._resolve_topic_alias(packet)
         topic = packet.topic
-        key = key_of_topic(topic)
+        key = topic_to_routing_key(topic)
         if qos == 2:
-            if packet_id in self._received:  # sent again; its answer is on the way, or was lost
-                self._answers.wait_for(PubRec(packet_id), ())
-                self._write_answers()
+            if (
+                packet_id in self._unreleased_packet_ids
+            ):  # The client is resending, because the first PUBREC is pending or lost.
+                self._receipts.add(PubRec(packet_id), ())
+                self._write_receipts()
                 return
-            self._received.add(packet_id)
+            self._unreleased_packet_ids.add(packet_id)
         if packet.retain and not self._can_retain(key, packet):
-            self._received.discard(packet_id)
+            self._unreleased_packet_ids.discard(packet_id)
             return
         try:
-            tags = self._store(
-                key, packet.payload, qos=qos, retain=packet.retain, found=packet.properties
+            tags = self._publish_message(
+                key, packet.payload, qos=qos, retain=packet.retain, props=packet.properties
             )
         except errors.AmqpError as error:
-            self._received.discard(packet_id)
+            self._unreleased_packet_ids.discard(packet_id)
             if not qos or not self._encoder.is_v5:
-                raise MqttError(reason_of(error), str(error)) from None
-            self._log_failure(error, CHANNEL)
-            self._answers.wait_for(_answer(packet, reason_of(error)), ())
-            self._write_answers()
+                raise MqttError(reason_code_for(error), str(error)) from None
+            self._log_failure(error, ONLY_CHANNEL)
+            self._receipts.add(_make_publish_ack(packet, reason_code_for(error)), ())
+            self._write_receipts()
             return
         if qos:
-            self._answers.wait_for(_answer(packet), tags)
+            self._receipts.add(_make_publish_ack(packet), tags)
 
-    def _without_alias(self, packet: Publish) -> Publish:
-        """Return a message with its whole topic."""
+    def _resolve_topic_alias(self, packet: Publish) -> Publish:
+        """Replace a packet's topic alias with its topic, or record a new alias."""
         alias = packet.properties.pop(Property.TOPIC_ALIAS, None)
         if alias is None:
             return packet
         assert isinstance(alias, int)
-        if not 0 < alias <= ALIASES_MAX:
-            raise MqttError(Reason.TOPIC_ALIAS_INVALID, f"the topic alias {alias} is out of range")
+        if not 0 < alias <= TOPIC_ALIASES_MAX:
+            raise MqttError(
+                ReasonCode.TOPIC_ALIAS_INVALID, f"the topic alias {alias} is out of range"
+            )
         if packet.topic:
-            self._aliases[alias] = packet.topic
+            self._topic_aliases[alias] = packet.topic
             return packet
-        if alias not in self._aliases:
-            raise MqttError(Reason.PROTOCOL_ERROR, f"the topic alias {alias} was never defined")
-        return msgspec.structs.replace(packet, topic=self._aliases[alias])
+        if alias not in self._topic_aliases:
+            raise MqttError(ReasonCode.PROTOCOL_ERROR, f"the topic alias {alias} was never defined")
+        return msgspec.structs.replace(packet, topic=self._topic_aliases[alias])
 
-    def _store(
-        self, key: str, payload: bytes, *, qos: int, retain: bool, found: Properties
+    def _publish_message(
+        self, key: str, payload: bytes, *, qos: int, retain: bool, props: Properties
     ) -> list[int]:
-        """Publish a message; return the confirm numbers to wait for.
+        """Publish a message, and return the confirm numbers that its ack must wait for.
 
         Raises:
-            AmqpError: the client may not.
+            AmqpError: the client lacks the permission.
         """
         channel = self.channel
-        self._touched[CHANNEL] = channel
-        now_ms = self.services.directory.now_ms() if found else 0
-        publisher = self._client.client_id if self._client.subscriptions.no_local_count else ""
-        header = header_of(
-            len(payload), qos, int(retain), found, now_ms=now_ms, publisher=publisher
+        self._channels_to_flush[ONLY_CHANNEL] = channel
+        now_ms = self.services.directory.now_ms() if props else 0
+        publisher = (
+            self._mqtt_session.client_id if self._mqtt_session.subscriptions.no_local_count else ""
         )
-        # Who hears that nobody subscribed to a topic has it from the message that comes back.
+        header = encode_content_header(
+            len(payload), qos, int(retain), props, now_ms=now_ms, publisher=publisher
+        )
+        # Publish as mandatory, so that a return tells an MQTT 5 client that nobody subscribed.
         is_mandatory = qos > 0 and self._encoder.is_v5
-        channel.publish(_route(key), header, payload, mandatory=is_mandatory)
-        self._issued += 1
-        tags = [self._issued]
+        channel.publish(_encode_route(key), header, payload, mandatory=is_mandatory)
+        self._last_confirm_number += 1
+        tags = [self._last_confirm_number]
         if retain and payload:
-            header = header_of(len(payload), qos, KEPT, found, now_ms=now_ms)
+            header = encode_content_header(len(payload), qos, RETAINED_COPY, props, now_ms=now_ms)
             tags.append(
-                self._send_to(retained_queue(key), encode_record(_route(key), header, payload))
+                self._publish_to_queue(
+                    retained_queue_name(key), encode_record(_encode_route(key), header, payload)
+                )
             )
         return tags
 
     def _can_retain(self, key: str, packet: Publish) -> bool:
-        """Say whether a message can be kept now; else it comes again when it can."""
-        if len(key.encode()) > RETAINED_TOPIC_OCTETS_MAX:
+        """Return whether a PUBLISH with the retain flag can be handled right now.
+
+        If the topic's retained-message queue must first be created or deleted, start that work, put
+        the packet back into the backlog, and return False.
+        """
+        if len(key.encode()) > RETAINED_TOPIC_BYTES_MAX:
             raise MqttError(
-                Reason.TOPIC_NAME_INVALID,
-                f"the topic of a retained message may have at most {RETAINED_TOPIC_OCTETS_MAX} "
+                ReasonCode.TOPIC_NAME_INVALID,
+                f"the topic of a retained message may have at most {RETAINED_TOPIC_BYTES_MAX} "
                 "bytes",
             )
-        is_there = self.services.catalog.model.queue(self.vhost, retained_queue(key)) is not None
-        if is_there == bool(packet.payload):
+        queue_exists = (
+            self.services.catalog.model.queue(self.vhost, retained_queue_name(key)) is not None
+        )
+        if queue_exists == bool(packet.payload):
             return True
         try:
-            self.rights.publish_actor(EXCHANGE, key)
+            self.permissions.authorize_publish(EXCHANGE, key)
         except errors.AmqpError:
-            return True  # which `_store` finds, too
-        self._waiting.appendleft(packet)
-        self.flow.enqueue(_kept_bytes(packet))
-        self.work(self._look_after_retained(key, keeps=bool(packet.payload)))
+            return True  # `_publish_message` will report the error.
+        self._backlog.appendleft(packet)
+        self.flow.charge_queued_input(_packet_size(packet))
+        self.start_work(self._prepare_retained_queue(key, should_exist=bool(packet.payload)))
         return False
 
-    async def _look_after_retained(self, key: str, *, keeps: bool) -> Then:
-        await (keep_retained if keeps else forget_retained)(self.channel, key)
+    async def _prepare_retained_queue(self, key: str, *, should_exist: bool) -> WorkCallback:
+        await (ensure_retained_queue if should_exist else delete_retained_queue)(self.channel, key)
         return lambda: None
 
-    def _send_to(self, queue: str, record: bytes) -> int:
-        """Store a message in one queue, whatever the client may do; return its confirm number."""
+    def _publish_to_queue(self, queue: str, record: bytes) -> int:
+        """Publish straight to a queue, without permission checks. Return the confirm number."""
         channel = self.channel
-        channel.publishing.send_run()
-        confirms = channel.publishing.confirms
+        channel.publish_handler.flush_batch()
+        confirms = channel.publish_handler.confirms
         assert confirms is not None
-        confirms.issued += 1
-        self._issued += 1
-        run = PublishRun(
+        confirms.last_issued_tag += 1
+        self._last_confirm_number += 1
+        batch = PublishBatch(
             connection=self.ref,
-            channel=CHANNEL,
+            channel=ONLY_CHANNEL,
             epoch=channel.epoch,
             exchange="",
             routing_key=queue,
             mandatory=False,
-            first_confirm=confirms.issued,
+            first_confirm=confirms.last_issued_tag,
         )
-        run.records.append(record)
-        run.size_bytes = len(record)
-        run.has_lives = has_life(Record(record).header)
+        batch.records.append(record)
+        batch.size_bytes = len(record)
+        batch.has_attributes = has_ttl_or_delay(Record(record).header)
         actor = self.services.directory.exchange(self.vhost, "")
         assert actor is not None, "each virtual host has the default exchange"
-        channel.publishing.send(run, actor)
-        return self._issued
+        channel.publish_handler.send_batch(batch, actor)
+        return self._last_confirm_number
 
-    def _write_answers(self) -> None:
-        for answer in self._answers.take():
-            packet = answer.text
-            if answer.is_refused:
-                packet = msgspec.structs.replace(packet, reason=Reason.QUOTA_EXCEEDED)
-            elif answer.is_returned:
-                packet = msgspec.structs.replace(packet, reason=Reason.NO_MATCHING_SUBSCRIBERS)
-            if packet.reason >= Reason.UNSPECIFIED_ERROR:
-                self._received.discard(packet.packet_id)
+    def _write_receipts(self) -> None:
+        for receipt in self._receipts.take_ready():
+            packet = receipt.payload
+            if receipt.is_refused:
+                packet = msgspec.structs.replace(packet, reason=ReasonCode.QUOTA_EXCEEDED)
+            elif receipt.is_returned:
+                packet = msgspec.structs.replace(packet, reason=ReasonCode.NO_MATCHING_SUBSCRIBERS)
+            if packet.reason >= ReasonCode.UNSPECIFIED_ERROR:
+                self._unreleased_packet_ids.discard(packet.packet_id)
                 if not self._encoder.is_v5:
-                    # 3.1.1 has no word for it; its clients say it again at their next connection.
+                    # MQTT 3.1.1 has no negative ack. Disconnect, so that the client resends after
+                    # reconnecting.
                     tell(self.ref, Shutdown("a queue refused a message"))
                     continue
             self.out.append(self._encoder.acknowledge(packet))
 
     # Delivering
 
-    def encoder_of(self, channel: int, tag: str) -> DeliveryEncoder:
-        """Return what writes the messages of a consumer."""
-        return self._client.encoder_of(tag)
+    def make_delivery_encoder(self, channel: int, tag: str) -> DeliveryEncoder:
+        """Return the encoder for a new consumer's deliveries."""
+        return self._mqtt_session.make_encoder(tag)
 
     def on_cancel(self, channel: int, tag: str) -> None:
-        """End the connection: the client's session was deleted, and it would wait for ever."""
-        self._leave(Reason.ADMINISTRATIVE_ACTION)
+        """Disconnect the client, because its session's queue was deleted.
 
-    def _settled(self, packet_id: int, qos: int) -> None:
-        sent = self._client.deliveries.sent.get(packet_id)
+        Otherwise, the client would wait for messages forever.
+        """
+        self._disconnect(ReasonCode.ADMINISTRATIVE_ACTION)
+
+    def _ack_delivery(self, packet_id: int, qos: int) -> None:
+        sent = self._mqtt_session.deliveries.unacked.get(packet_id)
         if sent is not None and sent.qos == qos:
-            del self._client.deliveries.sent[packet_id]
+            del self._mqtt_session.deliveries.unacked[packet_id]
             self._settle_delivery(sent.tag)
 
-    # Ends
+    # Closing
 
-    def _leave(self, reason: Reason) -> None:
-        """Tell the client why, if its version can, and end the connection."""
+    def _disconnect(self, reason: ReasonCode) -> None:
+        """Close the connection, sending the reason if the protocol version allows that."""
         if self._is_running:
-            if self._is_begun:
+            if self._has_sent_connack:
                 self.out.append(self._encoder.disconnect(reason))
             else:
-                self.out.append(self._encoder.connack(reason, is_present=False, found={}))
+                self.out.append(self._encoder.connack(reason, is_session_present=False, props={}))
             self._close_after_send()
 
-    def _broke_a_rule(self, error: MqttError) -> None:
+    def _on_protocol_error(self, error: MqttError) -> None:
         self._log_failure(error, 0)
-        self._leave(error.reason)
+        self._disconnect(error.reason)
 
     def on_connection_error(self, error: errors.AmqpError) -> None:
         """Send DISCONNECT or CONNACK with the matching reason code."""
         self._log_failure(error, 0)
-        self._leave(reason_of(error))
+        self._disconnect(reason_code_for(error))
 
-    def _refused(self, error: Exception) -> None:
-        self._broke_a_rule(MqttError(reason_of(error), str(error)))
+    def _on_work_failed(self, error: Exception) -> None:
+        self._on_protocol_error(MqttError(reason_code_for(error), str(error)))
 
-    def _release(self) -> None:
-        is_last = self._clients.leave(self.vhost, self._client.client_id, self.ref)
-        if is_last and self._is_begun and self._client.is_kept and not self._client.expiry_s:
-            self._client.forget()
-        super()._release()
+    def _release_resources(self) -> None:
+        was_current_connection = self._clients.unregister(
+            self.vhost, self._mqtt_session.client_id, self.ref
+        )
+        if (
+            was_current_connection
+            and self._has_sent_connack
+            and self._mqtt_session.is_persistent
+            and not self._mqtt_session.expiry_s
+        ):
+            self._mqtt_session.delete()
+        super()._release_resources()
         will, self._will = self._will, None
-        self._wills.lost(self._key, will, expiry_s=self._client.expiry_s)
+        self._wills.on_connection_lost(self._client_key, will, expiry_s=self._mqtt_session.expiry_s)
 
-    def _kept_bytes(self, event: object) -> int:
-        return _kept_bytes(event)
+    def _backlog_bytes(self, event: object) -> int:
+        return _packet_size(event)
 
 
-def _answer(packet: Publish, reason: Reason = Reason.SUCCESS) -> PubAck | PubRec:
+def _make_publish_ack(packet: Publish, reason: ReasonCode = ReasonCode.SUCCESS) -> PubAck | PubRec:
     return (PubAck if packet.qos == 1 else PubRec)(packet.packet_id, reason)
 
 
 @lru_cache(maxsize=4096)
-def _route(routing_key: str) -> bytes:
+def _encode_route(routing_key: str) -> bytes:
     return encode_route(EXCHANGE, routing_key)
 
 
-def _kept_bytes(packet: object) -> int:
+def _packet_size(packet: object) -> int:
     match packet:
         case Publish():
             return (
-                MESSAGE_BYTES
+                MESSAGE_OVERHEAD_BYTES
                 + len(packet.payload)
                 + len(packet.topic)
-                + _size_of(packet.properties)
+                + _properties_size(packet.properties)
             )
         case Subscribe():
-            size_bytes = _size_of(packet.properties)
-            return sum((MESSAGE_BYTES + len(one.topic_filter) for one in packet.wishes), size_bytes)
+            size_bytes = _properties_size(packet.properties)
+            return sum(
+                (MESSAGE_OVERHEAD_BYTES + len(one.topic_filter) for one in packet.requests),
+                size_bytes,
+            )
         case Disconnect():
-            return MESSAGE_BYTES + _size_of(packet.properties)
+            return MESSAGE_OVERHEAD_BYTES + _properties_size(packet.properties)
         case Unsubscribe():
-            return sum((MESSAGE_BYTES + len(one) for one in packet.topic_filters), 0)
-    return MESSAGE_BYTES
+            return sum((MESSAGE_OVERHEAD_BYTES + len(one) for one in packet.topic_filters), 0)
+    return MESSAGE_OVERHEAD_BYTES
 
 
-def _size_of(found: Properties) -> int:
-    """Return roughly the memory that decoded properties take."""
-    return 4 * len(repr(found)) if found else 0
+def _properties_size(props: Properties) -> int:
+    """Estimate the memory use of decoded properties, in bytes."""
+    return 4 * len(repr(props)) if props else 0

@@ -1,33 +1,33 @@
-"""What is written of messages for one client, and which of them it has not acknowledged."""
+"""Encodes deliveries for an MQTT client, and tracks the unacknowledged ones."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from leveret.amqp.delivery import Record, places_of
+from leveret.amqp.delivery import Record, record_offsets
 from leveret.amqp.events import split_route
 
-from .fields import Property, properties, variable
-from .messages import EXPIRY_S_MAX, KEPT, facts_of
+from .fields import Property, encode_properties, encode_varint
+from .messages import EXPIRY_S_MAX, RETAINED_COPY, parse_content_header
 from .packets import V5
-from .reasons import MqttError, Reason
-from .subscriptions import TARGETS_MAX, Subscriptions, Target
+from .reasons import MqttError, ReasonCode
+from .subscriptions import CACHED_ROUTES_MAX, DeliveryOptions, Subscriptions
 
-IDS: Final = 65_535
-"""Packet identifiers, from 1 on."""
+PACKET_ID_MAX: Final = 65_535
+"""The highest packet identifier. Identifiers start at 1."""
 
 
-class Sent(NamedTuple):
+class UnackedDelivery(NamedTuple):
     """A message that the client has not acknowledged."""
 
     tag: int
-    """The delivery's on its channel."""
+    """The delivery tag on the internal channel."""
     qos: int
 
 
-class Deliveries:
-    """See the module."""
+class DeliveryState:
+    """A client's delivery settings and the packet IDs of its unacknowledged messages."""
 
     def __init__(
         self,
@@ -38,63 +38,68 @@ class Deliveries:
         now_s: Callable[[], float],
         publisher: str,
     ) -> None:
-        """Write for a client of protocol `level`.
+        """Track the deliveries to a client with protocol `level`.
 
-        size_max: the largest packet that it takes. publisher: the mark of what it published.
+        size_max: the largest packet that the client accepts.
+        publisher: the client ID that marks its own messages, for the No Local option.
         """
         self.subscriptions = subscriptions
         self.is_v5 = level >= V5
-        self.size_max = size_max
+        self.packet_size_max = size_max
         self.now_s = now_s
         self.publisher = publisher
-        self.sent: dict[int, Sent] = {}
-        """By packet identifier."""
+        self.unacked: dict[int, UnackedDelivery] = {}
+        """The unacknowledged deliveries, by packet identifier."""
         self.qos_max = 2
-        self.done: list[int] = []
-        """Tags of what was delivered and awaits no acknowledgement."""
-        self._last_id = 0
+        self.tags_to_ack: list[int] = []
+        """The delivery tags that the broker must acknowledge itself, because the client won't."""
+        self._last_packet_id = 0
 
-    def take_id(self, tag: int, qos: int) -> int:
+    def allocate_packet_id(self, tag: int, qos: int) -> int:
         """Return a free packet identifier for a delivery.
 
         Raises:
-            MqttError: there is none: the client acknowledges nothing.
+            MqttError: all identifiers are in use.
         """
-        if len(self.sent) >= IDS:
+        if len(self.unacked) >= PACKET_ID_MAX:
             raise MqttError(
-                Reason.QUOTA_EXCEEDED,
-                f"all {IDS} packet identifiers are in use, because the client has not "
+                ReasonCode.QUOTA_EXCEEDED,
+                f"all {PACKET_ID_MAX} packet identifiers are in use, because the client has not "
                 "acknowledged its messages",
             )
-        packet_id = self._last_id
+        packet_id = self._last_packet_id
         while True:
-            packet_id = packet_id % IDS + 1
-            if packet_id not in self.sent:
+            packet_id = packet_id % PACKET_ID_MAX + 1
+            if packet_id not in self.unacked:
                 break
-        self._last_id = packet_id
-        self.sent[packet_id] = Sent(tag, qos)
+        self._last_packet_id = packet_id
+        self.unacked[packet_id] = UnackedDelivery(tag, qos)
         return packet_id
 
 
 class PublishEncoder:
-    """Writes the messages of one consumer as PUBLISH; in the place of AMQP's `DeliverEncoder`."""
+    """Encodes one consumer's messages as PUBLISH packets."""
 
-    def __init__(self, deliveries: Deliveries, *, auto_ack: bool, shared: str | None) -> None:
-        """auto_ack: nothing of it is acknowledged. shared: as in `Subscriptions.target`."""
+    def __init__(self, deliveries: DeliveryState, *, auto_ack: bool, shared: str | None) -> None:
+        """Create the encoder.
+
+        auto_ack: the consumer is no-ack, so everything is sent at QoS 0.
+        shared: the topic filter, if this is a shared subscription.
+        """
         self._deliveries = deliveries
         self._auto_ack = auto_ack
-        self._shared = shared
-        self._targets: dict[bytes, Target] = {}
+        self._shared_filter = shared
+        self._options_by_route: dict[bytes, DeliveryOptions] = {}
 
-    def forget_targets(self) -> None:
-        """Look anew at who wants what: the subscriptions are others."""
-        self._targets.clear()
+    def clear_options_cache(self) -> None:
+        """Clear the cached delivery options, because the subscriptions have changed."""
+        self._options_by_route.clear()
 
     def append(
         self,
         out: list[bytes | memoryview],
         delivery_tag: int,
-        redelivered: bool,  # noqa: FBT001 - positional for speed: called once a delivery
+        redelivered: bool,  # noqa: FBT001 - positional for speed: called once per delivery
         record: bytes | memoryview,
         frame_max: int,
     ) -> None:
@@ -102,50 +107,59 @@ class PublishEncoder:
         if type(record) is not bytes:
             record = bytes(record)
         deliveries = self._deliveries
-        header_at, body_at = places_of(record)
+        header_at, body_at = record_offsets(record)
         route = record[2 : header_at - 4]
-        target = self._targets.get(route)
-        if target is None:
-            target = self._find(route)
-        facts = facts_of(record[header_at:body_at])
-        qos = 0 if self._auto_ack else min(facts.qos, target.qos)
-        first = 0x30 | qos << 1
-        if facts.retain and (facts.retain == KEPT or target.retain_as_published):
-            first |= 1
-        found = b""
+        options = self._options_by_route.get(route)
+        if options is None:
+            options = self._resolve_delivery_options(route)
+        attributes = parse_content_header(record[header_at:body_at])
+        qos = 0 if self._auto_ack else min(attributes.qos, options.qos)
+        first_byte = 0x30 | qos << 1
+        if attributes.retain and (
+            attributes.retain == RETAINED_COPY or options.retain_as_published
+        ):
+            first_byte |= 1
+        encoded_properties = b""
         if deliveries.is_v5:
-            found = b"\0"
-            if facts.properties or target.identifiers:
-                values = dict(facts.properties)
-                if facts.expires_s:
-                    left_s = int(facts.expires_s - deliveries.now_s())
-                    # The clock of who published it may be any.
+            encoded_properties = b"\0"
+            if attributes.properties or options.identifiers:
+                values = dict(attributes.properties)
+                if attributes.expires_s:
+                    left_s = int(attributes.expires_s - deliveries.now_s())
+                    # Clamp the remaining time, because the publisher's clock may be wrong.
                     values[Property.MESSAGE_EXPIRY] = min(max(left_s, 0), EXPIRY_S_MAX)
-                if target.identifiers:
-                    values[Property.SUBSCRIPTION_IDENTIFIER] = target.identifiers
-                found = properties(values)
-        size = len(target.topic) + len(found) + len(record) - body_at + (2 if qos else 0)
+                if options.identifiers:
+                    values[Property.SUBSCRIPTION_IDENTIFIER] = options.identifiers
+                encoded_properties = encode_properties(values)
+        size = (
+            len(options.topic) + len(encoded_properties) + len(record) - body_at + (2 if qos else 0)
+        )
         if (
-            not target.topic
-            or size + 5 > deliveries.size_max
-            or (target.no_local and facts.publisher == deliveries.publisher)
+            not options.topic
+            or size + 5 > deliveries.packet_size_max
+            or (options.no_local and attributes.publisher == deliveries.publisher)
         ):
             if not self._auto_ack:
-                deliveries.done.append(delivery_tag)
+                deliveries.tags_to_ack.append(delivery_tag)
             return
         if not qos:
             if not self._auto_ack:
-                deliveries.done.append(delivery_tag)
-            out += (bytes((first,)) + variable(size), target.topic, found, record[body_at:])
+                deliveries.tags_to_ack.append(delivery_tag)
+            out += (
+                bytes((first_byte,)) + encode_varint(size),
+                options.topic,
+                encoded_properties,
+                record[body_at:],
+            )
             return
         if redelivered:
-            first |= 8
-        packet_id = deliveries.take_id(delivery_tag, qos)
+            first_byte |= 8
+        packet_id = deliveries.allocate_packet_id(delivery_tag, qos)
         out += (
-            bytes((first,)) + variable(size),
-            target.topic,
+            bytes((first_byte,)) + encode_varint(size),
+            options.topic,
             packet_id.to_bytes(2, "big"),
-            found,
+            encoded_properties,
             record[body_at:],
         )
 
@@ -157,13 +171,18 @@ class PublishEncoder:
         header: bytes,
         frame_max: int,
     ) -> None:
-        """As `append`; streams, which have another header, are no sessions."""
+        """Append the packet that delivers `record` with `header` as its content header.
+
+        Only streams need this method, and MQTT sessions are never streams.
+        """
         self.append(out, delivery_tag, False, record.with_other(header), frame_max)
 
-    def _find(self, route: bytes) -> Target:
-        if len(self._targets) >= TARGETS_MAX:
-            self._targets.clear()
-        target = self._deliveries.subscriptions.target(split_route(route)[1], shared=self._shared)
-        target = target._replace(qos=min(target.qos, self._deliveries.qos_max))
-        self._targets[route] = target
-        return target
+    def _resolve_delivery_options(self, route: bytes) -> DeliveryOptions:
+        if len(self._options_by_route) >= CACHED_ROUTES_MAX:
+            self._options_by_route.clear()
+        options = self._deliveries.subscriptions.delivery_options(
+            split_route(route)[1], shared=self._shared_filter
+        )
+        options = options._replace(qos=min(options.qos, self._deliveries.qos_max))
+        self._options_by_route[route] = options
+        return options

@@ -1,4 +1,4 @@
-"""The types of MQTT's fields, and the properties of MQTT 5. Pure.
+"""Reads and encodes MQTT's field types and the properties of MQTT 5. No I/O.
 
 Spec: MQTT 5.0, 1.5 and 2.2.2.
 """
@@ -8,11 +8,11 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import Final
 
-from .reasons import MqttError, Reason
+from .reasons import MqttError, ReasonCode
 
 
 class Property(IntEnum):
-    """The identifiers of properties."""
+    """The identifiers of MQTT 5 properties."""
 
     PAYLOAD_FORMAT = 0x01
     MESSAGE_EXPIRY = 0x02
@@ -45,12 +45,14 @@ class Property(IntEnum):
 
 Value = int | str | bytes | list[int] | list[tuple[str, str]]
 Properties = dict[Property, Value]
-"""`USER` has a list of pairs, `SUBSCRIPTION_IDENTIFIER` of numbers; others stand there once."""
+"""A packet's properties. `USER` maps to a list of (name, value) pairs, `SUBSCRIPTION_IDENTIFIER` to
+a list of numbers, and every other property to a single value."""
 
 PROPERTIES_MAX: Final = 8_192
-"""In one packet. Each takes microseconds to decode, while other clients wait."""
+"""The maximum number of properties per packet. Decoding each one takes microseconds, and blocks
+other clients."""
 
-_TEXTS: Final = frozenset(
+_STRING_PROPERTIES: Final = frozenset(
     {
         Property.CONTENT_TYPE,
         Property.RESPONSE_TOPIC,
@@ -61,8 +63,8 @@ _TEXTS: Final = frozenset(
         Property.REASON_STRING,
     }
 )
-_BINARIES: Final = frozenset({Property.CORRELATION_DATA, Property.AUTHENTICATION_DATA})
-_SIZES: Final = {
+_BINARY_PROPERTIES: Final = frozenset({Property.CORRELATION_DATA, Property.AUTHENTICATION_DATA})
+_INTEGER_SIZES: Final = {
     Property.PAYLOAD_FORMAT: 1,
     Property.MESSAGE_EXPIRY: 4,
     Property.SESSION_EXPIRY: 4,
@@ -80,179 +82,181 @@ _SIZES: Final = {
     Property.SUBSCRIPTION_IDENTIFIERS_AVAILABLE: 1,
     Property.SHARED_AVAILABLE: 1,
 }
-"""Octets of those that are numbers."""
-_FLAGS: Final = frozenset(
+"""The size in bytes of each integer property."""
+_BOOLEAN_PROPERTIES: Final = frozenset(
     {
         Property.PAYLOAD_FORMAT,
         Property.REQUEST_PROBLEM_INFORMATION,
         Property.REQUEST_RESPONSE_INFORMATION,
     }
 )
-_NOT_ZERO: Final = frozenset({Property.RECEIVE_MAXIMUM, Property.MAXIMUM_PACKET_SIZE})
-_BY_NUMBER: Final = {int(one): one for one in Property}
+_NONZERO_PROPERTIES: Final = frozenset({Property.RECEIVE_MAXIMUM, Property.MAXIMUM_PACKET_SIZE})
+_PROPERTY_BY_ID: Final = {int(one): one for one in Property}
 
 
-def malformed(text: str) -> MqttError:
-    """Return the error of a packet that cannot be read."""
-    return MqttError(Reason.MALFORMED_PACKET, text)
+def malformed_error(text: str) -> MqttError:
+    """Return the error for a malformed packet."""
+    return MqttError(ReasonCode.MALFORMED_PACKET, text)
 
 
-class Reader:
-    """Reads fields one after the other out of one packet; raises `MqttError` behind its end."""
+class FieldReader:
+    """Reads the fields of one packet in order. Reading past the end raises `MqttError`."""
 
-    __slots__ = ("_at", "_data", "_stop")
+    __slots__ = ("_data", "_position", "_stop")
 
     def __init__(self, data: bytes, at: int, stop: int) -> None:
         self._data = data
-        self._at = at
+        self._position = at
         self._stop = stop
 
     @property
-    def left(self) -> int:
-        """How many octets are left."""
-        return self._stop - self._at
+    def remaining(self) -> int:
+        """The number of unread bytes."""
+        return self._stop - self._position
 
-    def octets(self, size: int) -> bytes:
-        """Read so many octets."""
-        begin = self._at
+    def read_bytes(self, size: int) -> bytes:
+        """Read `size` bytes."""
+        begin = self._position
         end = begin + size
         if end > self._stop:
-            raise malformed("the packet ends in the middle of a field")
-        self._at = end
+            raise malformed_error("the packet ends in the middle of a field")
+        self._position = end
         return self._data[begin:end]
 
-    def number(self, size: int) -> int:
-        """Read a number of so many octets."""
-        return int.from_bytes(self.octets(size), "big")
+    def read_int(self, size: int) -> int:
+        """Read a big-endian integer of `size` bytes."""
+        return int.from_bytes(self.read_bytes(size), "big")
 
-    def variable(self) -> int:
-        """Read a number in octets of seven bits."""
+    def read_varint(self) -> int:
+        """Read a Variable Byte Integer."""
         value = 0
         for shift in (0, 7, 14, 21):
-            octet = self.number(1)
-            value |= (octet & 0x7F) << shift
-            if octet < 0x80:
-                if shift and not octet:
-                    raise malformed(
+            byte = self.read_int(1)
+            value |= (byte & 0x7F) << shift
+            if byte < 0x80:
+                if shift and not byte:
+                    raise malformed_error(
                         "a number in the packet (a Variable Byte Integer) is encoded with too "
                         "many bytes. MQTT requires the shortest encoding"
                     )
                 return value
-        raise malformed("a Variable Byte Integer is longer than four bytes")
+        raise malformed_error("a Variable Byte Integer is longer than four bytes")
 
-    def binary(self) -> bytes:
-        """Read octets behind their length."""
-        return self.octets(self.number(2))
+    def read_binary(self) -> bytes:
+        """Read length-prefixed binary data."""
+        return self.read_bytes(self.read_int(2))
 
-    def text(self) -> str:
-        """Read a text behind its length."""
-        return text_of(self.binary())
+    def read_string(self) -> str:
+        """Read a length-prefixed UTF-8 string."""
+        return decode_string(self.read_binary())
 
-    def rest(self) -> bytes:
-        """Read all that is left."""
-        return self.octets(self.left)
+    def read_rest(self) -> bytes:
+        """Read all remaining bytes."""
+        return self.read_bytes(self.remaining)
 
-    def end(self) -> None:
-        """Refuse a packet that has more."""
-        if self.left:
-            raise malformed("a packet has extra bytes after its last field")
+    def expect_end(self) -> None:
+        """Raise an error if the packet has unread bytes."""
+        if self.remaining:
+            raise malformed_error("a packet has extra bytes after its last field")
 
-    def properties(self, allowed: frozenset[Property]) -> Properties:
-        """Read properties, of which each must be in `allowed`."""
-        size = self.variable()
-        if size > self.left:
-            raise malformed("the packet ends in the middle of its properties")
-        inner = Reader(self._data, self._at, self._at + size)
-        self._at += size
-        found: Properties = {}
-        users: list[tuple[str, str]] = []
-        numbers: list[int] = []
-        while inner.left:
-            if len(users) + len(numbers) >= PROPERTIES_MAX:
+    def read_properties(self, allowed: frozenset[Property]) -> Properties:
+        """Read a property list, which may contain only `allowed` properties."""
+        size = self.read_varint()
+        if size > self.remaining:
+            raise malformed_error("the packet ends in the middle of its properties")
+        inner = FieldReader(self._data, self._position, self._position + size)
+        self._position += size
+        properties: Properties = {}
+        user_properties: list[tuple[str, str]] = []
+        subscription_ids: list[int] = []
+        while inner.remaining:
+            if len(user_properties) + len(subscription_ids) >= PROPERTIES_MAX:
                 raise MqttError(
-                    Reason.PACKET_TOO_LARGE, f"a packet has more than {PROPERTIES_MAX} properties"
+                    ReasonCode.PACKET_TOO_LARGE,
+                    f"a packet has more than {PROPERTIES_MAX} properties",
                 )
-            identifier = inner.variable()
-            name = _BY_NUMBER.get(identifier)
+            identifier = inner.read_varint()
+            name = _PROPERTY_BY_ID.get(identifier)
             if name is None:
-                raise malformed(f"unknown property 0x{identifier:02x}")
+                raise malformed_error(f"unknown property 0x{identifier:02x}")
             if name not in allowed:
                 raise MqttError(
-                    Reason.PROTOCOL_ERROR, f"the property {name.name} is not allowed in this packet"
+                    ReasonCode.PROTOCOL_ERROR,
+                    f"the property {name.name} is not allowed in this packet",
                 )
             if name is Property.USER:
-                users.append((inner.text(), inner.text()))
+                user_properties.append((inner.read_string(), inner.read_string()))
                 continue
             if name is Property.SUBSCRIPTION_IDENTIFIER:
-                numbers.append(_not_zero(name, inner.variable()))
+                subscription_ids.append(_check_nonzero(name, inner.read_varint()))
                 continue
-            if name in found:
-                raise MqttError(Reason.PROTOCOL_ERROR, f"the property {name.name} occurs twice")
-            found[name] = _value(name, inner)
-        if users:
-            found[Property.USER] = users
-        if numbers:
-            found[Property.SUBSCRIPTION_IDENTIFIER] = numbers
-        return found
+            if name in properties:
+                raise MqttError(ReasonCode.PROTOCOL_ERROR, f"the property {name.name} occurs twice")
+            properties[name] = _read_property_value(name, inner)
+        if user_properties:
+            properties[Property.USER] = user_properties
+        if subscription_ids:
+            properties[Property.SUBSCRIPTION_IDENTIFIER] = subscription_ids
+        return properties
 
 
-def _value(name: Property, reader: Reader) -> int | str | bytes:
-    if name in _TEXTS:
-        return reader.text()
-    if name in _BINARIES:
-        return reader.binary()
-    value = reader.number(_SIZES[name])
-    if name in _FLAGS and value > 1:
+def _read_property_value(name: Property, reader: FieldReader) -> int | str | bytes:
+    if name in _STRING_PROPERTIES:
+        return reader.read_string()
+    if name in _BINARY_PROPERTIES:
+        return reader.read_binary()
+    value = reader.read_int(_INTEGER_SIZES[name])
+    if name in _BOOLEAN_PROPERTIES and value > 1:
         raise MqttError(
-            Reason.PROTOCOL_ERROR, f"the property {name.name} must be 0 or 1, not {value}"
+            ReasonCode.PROTOCOL_ERROR, f"the property {name.name} must be 0 or 1, not {value}"
         )
-    return _not_zero(name, value) if name in _NOT_ZERO else value
+    return _check_nonzero(name, value) if name in _NONZERO_PROPERTIES else value
 
 
-def _not_zero(name: Property, value: int) -> int:
+def _check_nonzero(name: Property, value: int) -> int:
     if not value:
-        raise MqttError(Reason.PROTOCOL_ERROR, f"the property {name.name} must not be 0")
+        raise MqttError(ReasonCode.PROTOCOL_ERROR, f"the property {name.name} must not be 0")
     return value
 
 
-def text_of(octets: bytes) -> str:
-    """Return the text that `octets` are.
+def decode_string(raw: bytes) -> str:
+    """Decode an MQTT string.
 
     Raises:
-        MqttError: they are no UTF-8, or have the character 0.
+        MqttError: it isn't valid UTF-8, or contains U+0000.
     """
     try:
-        text = octets.decode()
+        text = raw.decode()
     except UnicodeDecodeError:
-        raise malformed("a string in a packet is not valid UTF-8") from None
+        raise malformed_error("a string in a packet is not valid UTF-8") from None
     if "\0" in text:
-        raise malformed("a string in a packet contains the character U+0000")
+        raise malformed_error("a string in a packet contains the character U+0000")
     return text
 
 
-def variable(value: int) -> bytes:
-    """Return a number in octets of seven bits."""
+def encode_varint(value: int) -> bytes:
+    """Encode a Variable Byte Integer."""
     if value < 0x80:
         return bytes((value,))
-    octets = bytearray()
+    raw = bytearray()
     while value > 0x7F:
-        octets.append(value & 0x7F | 0x80)
+        raw.append(value & 0x7F | 0x80)
         value >>= 7
-    octets.append(value)
-    return bytes(octets)
+    raw.append(value)
+    return bytes(raw)
 
 
-OCTETS_MAX: Final = 0xFFFF
-"""Of a text, or of binary data."""
+FIELD_BYTES_MAX: Final = 0xFFFF
+"""The maximum length of a string or of binary data."""
 
 
-def binary(octets: bytes) -> bytes:
-    """Return `octets`, at most `OCTETS_MAX`, behind their length."""
-    return len(octets).to_bytes(2, "big") + octets
+def encode_binary(raw: bytes) -> bytes:
+    """Encode binary data of at most `FIELD_BYTES_MAX` bytes, with a length prefix."""
+    return len(raw).to_bytes(2, "big") + raw
 
 
-def properties(values: Properties) -> bytes:
-    """Return properties behind their length."""
+def encode_properties(values: Properties) -> bytes:
+    """Encode a property list, with a length prefix."""
     parts: list[bytes] = []
     for name, value in values.items():
         for one in value if isinstance(value, list) else (value,):
@@ -261,12 +265,12 @@ def properties(values: Properties) -> bytes:
                 key, text = one[0].encode(), one[1].encode()
                 parts += (len(key).to_bytes(2), key, len(text).to_bytes(2), text)
             elif isinstance(one, str):
-                parts.append(binary(one.encode()))
+                parts.append(encode_binary(one.encode()))
             elif isinstance(one, bytes):
-                parts.append(binary(one))
+                parts.append(encode_binary(one))
             elif name is Property.SUBSCRIPTION_IDENTIFIER:
-                parts.append(variable(one))
+                parts.append(encode_varint(one))
             else:
-                parts.append(one.to_bytes(_SIZES[name], "big"))
-    octets = b"".join(parts)
-    return variable(len(octets)) + octets
+                parts.append(one.to_bytes(_INTEGER_SIZES[name], "big"))
+    raw = b"".join(parts)
+    return encode_varint(len(raw)) + raw

@@ -1,15 +1,15 @@
-"""A message's QoS and properties as AMQP's header has them, and back. Pure.
+"""Converts between MQTT's QoS and properties and AMQP's content header. No I/O.
 
 | MQTT | AMQP |
 |---|---|
 | QoS | `x-mqtt-publish-qos`, and `delivery_mode` 2 from QoS 1 on |
-| RETAIN | `x-mqtt-retain`: 1 as published, 2 in what is kept for later subscribers |
+| RETAIN | `x-mqtt-retain`: 1 as published, 2 in the retained copy |
 | content type, correlation data | `content_type`, `correlation_id` |
 | response topic | `x-reply-to-topic`, as the routing key of `amq.topic` |
 | payload format | `x-mqtt-payload-format` |
-| message expiry | `expiration`, and `timestamp` to know what is left |
-| who published it, if that client wants nothing of its own back | `x-mqtt-publisher` |
-| user properties | headers; a name that comes again has a list |
+| message expiry | `expiration`, and `timestamp` for the remaining time |
+| the publisher's client ID, for No Local | `x-mqtt-publisher` |
+| user properties | headers; a repeated name becomes a list |
 """
 
 from __future__ import annotations
@@ -20,108 +20,111 @@ from typing import Final, NamedTuple
 from urllib.parse import unquote
 
 from leveret.amqp import properties as amqp
-from leveret.amqp.editing import CONVERSION_ERROR, HEADER_BYTES_MAX
+from leveret.amqp.editing import CONVERSION_ERROR_HEADER, HEADER_BYTES_MAX
 from leveret.amqp.errors import AmqpError
 from leveret.amqp.fields import Value
 
-from .fields import OCTETS_MAX, PROPERTIES_MAX, Properties, Property
-from .reasons import MqttError, Reason
-from .topics import topic_of_key
+from .fields import FIELD_BYTES_MAX, PROPERTIES_MAX, Properties, Property
+from .reasons import MqttError, ReasonCode
+from .topics import routing_key_to_topic
 
-QOS: Final = "x-mqtt-publish-qos"
-RETAIN: Final = "x-mqtt-retain"
-FORMAT: Final = "x-mqtt-payload-format"
-PUBLISHER: Final = "x-mqtt-publisher"
-RESPONSE_TOPIC: Final = "x-reply-to-topic"
-"""It has the routing key, by which services on AMQP can answer."""
-WHOLE_RESPONSE_TOPIC: Final = "x-mqtt-response-topic"
-"""The topic, where the routing key does not tell it: it has a dot."""
-CORRELATION: Final = "x-correlation-id"
+QOS_HEADER: Final = "x-mqtt-publish-qos"
+RETAIN_HEADER: Final = "x-mqtt-retain"
+PAYLOAD_FORMAT_HEADER: Final = "x-mqtt-payload-format"
+PUBLISHER_HEADER: Final = "x-mqtt-publisher"
+RESPONSE_KEY_HEADER: Final = "x-reply-to-topic"
+"""Holds the response topic as a routing key, so that AMQP services can reply."""
+RESPONSE_TOPIC_HEADER: Final = "x-mqtt-response-topic"
+"""Holds the original response topic if it contains a dot, which the routing key can't preserve."""
+CORRELATION_HEADER: Final = "x-correlation-id"
 
-KEPT: Final = 2
-"""Value of `RETAIN` in a message that is kept for later subscribers."""
+RETAINED_COPY: Final = 2
+"""The value of `RETAIN_HEADER` in the copy of a message that is kept for later subscribers."""
 
-REMEMBERED_BYTES_MAX: Final = 512
-"""Larger headers are parsed each time."""
-USERS_BYTES_MAX: Final = 2 * HEADER_BYTES_MAX
-"""Of the user properties of a delivery. Each value in a header's list repeats the header's name."""
+CACHED_HEADER_BYTES_MAX: Final = 512
+"""The maximum size of a content header whose parsed form is cached."""
+USER_PROPERTIES_BYTES_MAX: Final = 2 * HEADER_BYTES_MAX
+"""The maximum total size of a delivery's user properties. It exceeds the header limit because a
+list header becomes one property per value, each repeating the name."""
 
-_SIZE_AT: Final = 4
-_SIZE_END: Final = 12
-_EMPTY: Final[Properties] = {}
-_SHORT_MAX: Final = 255
-_TOPIC_ADDRESS: Final = "/exchanges/amq.topic/"
-"""How clients of AMQP 1.0 name a topic."""
+_BODY_SIZE_OFFSET: Final = 4
+_BODY_SIZE_END: Final = 12
+_NO_PROPERTIES: Final[Properties] = {}
+_SHORTSTR_MAX: Final = 255
+_TOPIC_ADDRESS_PREFIX: Final = "/exchanges/amq.topic/"
+"""The prefix with which AMQP 1.0 clients address a topic."""
 
 
-def header_of(
+def encode_content_header(
     size_bytes: int,
     qos: int,
     retain: int,
-    found: Properties = _EMPTY,
+    props: Properties = _NO_PROPERTIES,
     *,
     now_ms: int = 0,
     publisher: str = "",
 ) -> bytes:
-    """Return the content header of a message with a body of so many octets.
+    """Return the AMQP content header for an MQTT message with a body of `size_bytes`.
 
-    publisher: who wants nothing of its own back; empty: it does not mind.
+    publisher: the client ID, if the client has a No Local subscription.
 
     Raises:
-        MqttError: the properties are more than AMQP's clients could be given.
+        MqttError: the properties are too large for AMQP clients.
     """
-    if found or publisher:
-        tail = _tail(_properties(qos, retain, found, now_ms, publisher))
-        if len(tail) > HEADER_BYTES_MAX:
+    if props or publisher:
+        encoded_properties = _encode_properties(
+            _to_amqp_properties(qos, retain, props, now_ms, publisher)
+        )
+        if len(encoded_properties) > HEADER_BYTES_MAX:
             raise MqttError(
-                Reason.PACKET_TOO_LARGE,
+                ReasonCode.PACKET_TOO_LARGE,
                 f"the properties of a message are larger than {HEADER_BYTES_MAX} bytes",
             )
     else:
-        tail = _plain(qos, retain)
-    return b"\0\x3c\0\0" + size_bytes.to_bytes(8, "big") + tail
+        encoded_properties = _encode_plain_properties(qos, retain)
+    return b"\0\x3c\0\0" + size_bytes.to_bytes(8, "big") + encoded_properties
 
 
 @lru_cache(maxsize=16)
-def _plain(qos: int, retain: int) -> bytes:
-    return _tail(_properties(qos, retain, _EMPTY, 0, ""))
+def _encode_plain_properties(qos: int, retain: int) -> bytes:
+    return _encode_properties(_to_amqp_properties(qos, retain, _NO_PROPERTIES, 0, ""))
 
 
-def _tail(properties: amqp.Properties) -> bytes:
-    """Return what is behind the size of the body."""
-    return properties.encode(0)[_SIZE_END:]
+def _encode_properties(properties: amqp.Properties) -> bytes:
+    """Encode the part of a content header that follows the body size."""
+    return properties.encode(0)[_BODY_SIZE_END:]
 
 
-def _properties(
-    qos: int, retain: int, found: Properties, now_ms: int, publisher: str
+def _to_amqp_properties(
+    qos: int, retain: int, props: Properties, now_ms: int, publisher: str
 ) -> amqp.Properties:
     headers: dict[str, Value] = {}
     values: dict[str, object] = {}
-    for name, value in found.items():
+    for name, value in props.items():
         match name, value:
             case Property.USER, list(pairs):
-                _add_users(headers, pairs)
-            case Property.CONTENT_TYPE, str(text) if len(text.encode()) <= _SHORT_MAX:
+                _add_user_properties(headers, pairs)
+            case Property.CONTENT_TYPE, str(text) if len(text.encode()) <= _SHORTSTR_MAX:
                 values["content_type"] = text
-            case Property.CORRELATION_DATA, bytes(octets):
-                if len(octets) <= _SHORT_MAX:
-                    values["correlation_id"] = octets.decode("utf-8", "surrogateescape")
+            case Property.CORRELATION_DATA, bytes(data):
+                if len(data) <= _SHORTSTR_MAX:
+                    values["correlation_id"] = data.decode("utf-8", "surrogateescape")
                 else:
-                    headers[CORRELATION] = octets
+                    headers[CORRELATION_HEADER] = data
             case Property.RESPONSE_TOPIC, str(text):
-                headers[RESPONSE_TOPIC] = text.replace("/", ".")
+                headers[RESPONSE_KEY_HEADER] = text.replace("/", ".")
                 if "." in text:
-                    headers[WHOLE_RESPONSE_TOPIC] = text
+                    headers[RESPONSE_TOPIC_HEADER] = text
             case Property.PAYLOAD_FORMAT, int(number) if number:
-                headers[FORMAT] = number
+                headers[PAYLOAD_FORMAT_HEADER] = number
             case Property.MESSAGE_EXPIRY, int(seconds):
                 values["expiration"] = str(min(seconds * 1000, EXPIRY_MS_MAX))
                 values["timestamp"] = now_ms // 1000
-    headers[QOS] = qos
+    headers[QOS_HEADER] = qos
     if retain:
-        headers[RETAIN] = retain
+        headers[RETAIN_HEADER] = retain
     if publisher:
-        headers[PUBLISHER] = publisher
+        headers[PUBLISHER_HEADER] = publisher
     return amqp.Properties(
         headers=headers,
         delivery_mode=2 if qos else 1,
@@ -129,10 +132,10 @@ def _properties(
     )
 
 
-_TAKEN: Final = (
+_RESERVED_PREFIXES: Final = (
     "x-mqtt-",
-    RESPONSE_TOPIC,
-    CORRELATION,
+    RESPONSE_KEY_HEADER,
+    CORRELATION_HEADER,
     "x-death",
     "x-first-death-",
     "x-last-death-",
@@ -140,119 +143,139 @@ _TAKEN: Final = (
     "x-delivery-",
     "x-stream-",
 )
-"""Beginnings of headers that mean something to the broker."""
+"""The prefixes of headers that the broker interprets."""
 
 EXPIRY_S_MAX: Final = 0xFFFFFFFF
 EXPIRY_MS_MAX: Final = 10 * 365 * 24 * 3600 * 1000
-"""What the broker takes: ten years."""
+"""The longest expiry that the broker accepts: ten years."""
 
 
-def _add_users(headers: dict[str, Value], pairs: Sequence[object]) -> None:
+def _add_user_properties(headers: dict[str, Value], pairs: Sequence[object]) -> None:
     for pair in pairs:
         assert isinstance(pair, tuple)
         name, text = pair
-        if len(name.encode()) > _SHORT_MAX or name in {"CC", "BCC"} or name.startswith(_TAKEN):
-            continue  # AMQP has no room for it, or takes it as an order
-        before = headers.get(name)
-        if before is None:
+        if (
+            len(name.encode()) > _SHORTSTR_MAX
+            or name in {"CC", "BCC"}
+            or name.startswith(_RESERVED_PREFIXES)
+        ):
+            continue  # The name is too long for AMQP, or is reserved.
+        existing = headers.get(name)
+        if existing is None:
             headers[name] = text
-        elif isinstance(before, list):
-            before.append(text)
+        elif isinstance(existing, list):
+            existing.append(text)
         else:
-            headers[name] = [before, text]
+            headers[name] = [existing, text]
 
 
-class Facts(NamedTuple):
-    """What a content header says to a subscriber."""
+class MqttAttributes(NamedTuple):
+    """The MQTT attributes of a message, as extracted from its content header."""
 
     qos: int
     retain: int
     properties: Properties
     publisher: str
     expires_s: int
-    """When it expires, in seconds since 1970; 0: never, or nobody can tell."""
+    """When the message expires, in seconds since 1970. 0 means never or unknown."""
 
 
-def facts_of(header: bytes) -> Facts:
-    """Return what the content header of a message says; whoever published it."""
-    read = _facts_of if len(header) <= REMEMBERED_BYTES_MAX else _facts_of.__wrapped__
-    return read(header[_SIZE_END:])
+def parse_content_header(header: bytes) -> MqttAttributes:
+    """Extract the MQTT attributes from a content header, whichever protocol published it."""
+    read = (
+        _parse_properties
+        if len(header) <= CACHED_HEADER_BYTES_MAX
+        else _parse_properties.__wrapped__
+    )
+    return read(header[_BODY_SIZE_END:])
 
 
 @lru_cache(maxsize=1024)
-def _facts_of(tail: bytes) -> Facts:
-    properties = amqp.Properties.decode(bytes(_SIZE_END) + tail)
+def _parse_properties(encoded_properties: bytes) -> MqttAttributes:
+    properties = amqp.Properties.decode(bytes(_BODY_SIZE_END) + encoded_properties)
     try:
         headers = properties.headers or {}
     except AmqpError:
         headers = {}
-    qos = headers.get(QOS)
+    qos = headers.get(QOS_HEADER)
     if not isinstance(qos, int) or not 0 <= qos <= 2:
         qos = 1 if properties.delivery_mode == 2 else 0
-    retain, publisher = headers.get(RETAIN), headers.get(PUBLISHER)
-    found: Properties = {}
-    if properties.type == "amqp-1.0":  # the body is encoded in AMQP 1.0
-        found[Property.CONTENT_TYPE] = "message/vnd.rabbitmq.amqp"
+    retain, publisher = headers.get(RETAIN_HEADER), headers.get(PUBLISHER_HEADER)
+    props: Properties = {}
+    if properties.type == "amqp-1.0":  # The body is encoded in AMQP 1.0.
+        props[Property.CONTENT_TYPE] = "message/vnd.rabbitmq.amqp"
     elif properties.content_type:
-        found[Property.CONTENT_TYPE] = _clean(properties.content_type)
-    correlation = headers.get(CORRELATION)
+        props[Property.CONTENT_TYPE] = _sanitize_string(properties.content_type)
+    correlation = headers.get(CORRELATION_HEADER)
     if isinstance(correlation, str):
         correlation = correlation.encode("utf-8", "surrogateescape")
     if properties.correlation_id is not None:
-        found[Property.CORRELATION_DATA] = properties.correlation_id.encode(
+        props[Property.CORRELATION_DATA] = properties.correlation_id.encode(
             "utf-8", "surrogateescape"
         )
-    elif isinstance(correlation, bytes) and len(correlation) <= OCTETS_MAX:
-        found[Property.CORRELATION_DATA] = correlation
-    topic = headers.get(RESPONSE_TOPIC)
-    if topic is None and (reply_to := properties.reply_to or "").startswith(_TOPIC_ADDRESS):
-        topic = unquote(reply_to.removeprefix(_TOPIC_ADDRESS)) or None
-    if isinstance(topic, str) and _fits(topic):
-        whole = headers.get(WHOLE_RESPONSE_TOPIC)
-        whole = whole if isinstance(whole, str) and _fits(whole) else topic_of_key(topic)
-        found[Property.RESPONSE_TOPIC] = _clean(whole)
-    if headers.get(FORMAT) == 1:
-        found[Property.PAYLOAD_FORMAT] = 1
+    elif isinstance(correlation, bytes) and len(correlation) <= FIELD_BYTES_MAX:
+        props[Property.CORRELATION_DATA] = correlation
+    topic = headers.get(RESPONSE_KEY_HEADER)
+    if topic is None and (reply_to := properties.reply_to or "").startswith(_TOPIC_ADDRESS_PREFIX):
+        topic = unquote(reply_to.removeprefix(_TOPIC_ADDRESS_PREFIX)) or None
+    if isinstance(topic, str) and _fits_mqtt_string(topic):
+        exact_topic = headers.get(RESPONSE_TOPIC_HEADER)
+        exact_topic = (
+            exact_topic
+            if isinstance(exact_topic, str) and _fits_mqtt_string(exact_topic)
+            else routing_key_to_topic(topic)
+        )
+        props[Property.RESPONSE_TOPIC] = _sanitize_string(exact_topic)
+    if headers.get(PAYLOAD_FORMAT_HEADER) == 1:
+        props[Property.PAYLOAD_FORMAT] = 1
     expires_s = 0
     if properties.expiration is not None and properties.expiration.isdecimal():
         left_s = int(properties.expiration) // 1000
-        found[Property.MESSAGE_EXPIRY] = min(left_s, EXPIRY_S_MAX)
-        if properties.timestamp and QOS in headers:  # other publishers may set any time
+        props[Property.MESSAGE_EXPIRY] = min(left_s, EXPIRY_S_MAX)
+        # Only an MQTT publisher's timestamp is reliable. Others may set any time.
+        if properties.timestamp and QOS_HEADER in headers:
             expires_s = properties.timestamp + left_s
-    users = _users_of(headers)
-    if users:
-        found[Property.USER] = users
-    return Facts(
+    user_properties = _to_user_properties(headers)
+    if user_properties:
+        props[Property.USER] = user_properties
+    return MqttAttributes(
         qos,
         retain if isinstance(retain, int) else 0,
-        found,
+        props,
         publisher if isinstance(publisher, str) else "",
         expires_s,
     )
 
 
-def _users_of(headers: Mapping[str, Value]) -> list[tuple[str, str]]:
-    """Return headers as user properties; if they are too many, one property that says so."""
-    users: list[tuple[str, str]] = []
+def _to_user_properties(headers: Mapping[str, Value]) -> list[tuple[str, str]]:
+    """Convert headers to user properties. If there are too many, return one error property."""
+    user_properties: list[tuple[str, str]] = []
     count = size_bytes = 0
     for name, value in headers.items():
-        if name.startswith(_TAKEN):
+        if name.startswith(_RESERVED_PREFIXES):
             continue
-        clean_name, name_size = _clean(name), len(name)
+        clean_name, name_size = _sanitize_string(name), len(name)
         for one in value if isinstance(value, list) else [value]:
             count += 1
-            text = _text_of(one)
+            text = _header_value_to_text(one)
             # A character takes at most 4 bytes, so a short text always fits.
-            if text is not None and ((size := len(text)) <= OCTETS_MAX // 4 or _fits(text)):
-                users.append((clean_name, _clean(text)))
+            if text is not None and (
+                (size := len(text)) <= FIELD_BYTES_MAX // 4 or _fits_mqtt_string(text)
+            ):
+                user_properties.append((clean_name, _sanitize_string(text)))
                 size_bytes += name_size + size
-            if count > PROPERTIES_MAX or size_bytes > USERS_BYTES_MAX:
-                return [(CONVERSION_ERROR, "the headers were left out: they have too many values")]
-    return users
+            if count > PROPERTIES_MAX or size_bytes > USER_PROPERTIES_BYTES_MAX:
+                return [
+                    (
+                        CONVERSION_ERROR_HEADER,
+                        "the headers were left out: they have too many values",
+                    )
+                ]
+    return user_properties
 
 
-def _text_of(value: Value) -> str | None:
-    """Return a header's value as a user property; None if it has no form as a text."""
+def _header_value_to_text(value: Value) -> str | None:
+    """Return a header's value as a user property, or None if it has no text form."""
     match value:
         case None:
             return ""
@@ -265,12 +288,12 @@ def _text_of(value: Value) -> str | None:
     return value if isinstance(value, str) else None
 
 
-def _fits(text: str) -> bool:
-    return len(_clean(text).encode()) <= OCTETS_MAX
+def _fits_mqtt_string(text: str) -> bool:
+    return len(_sanitize_string(text).encode()) <= FIELD_BYTES_MAX
 
 
-def _clean(text: str) -> str:
-    """Return a text that MQTT can carry."""
+def _sanitize_string(text: str) -> str:
+    """Replace the characters that an MQTT string can't contain."""
     if text.isascii() and "\0" not in text:
         return text
     return (

@@ -1,6 +1,6 @@
-"""The packets of MQTT, as values. Pure.
+"""The decoded packets of MQTT. No I/O.
 
-Spec: MQTT 5.0, 3; what 3.1.1 does not have is as if it were not given.
+Spec: MQTT 5.0, 3. Fields that MQTT 3.1.1 lacks keep their defaults.
 """
 
 from __future__ import annotations
@@ -10,14 +10,14 @@ from typing import Final
 import msgspec
 
 from .fields import Properties
-from .reasons import Reason
+from .reasons import ReasonCode
 
 V5: Final = 5
-"""The protocol's level in CONNECT; 3.1.1 has 4, 3.1 has 3."""
+"""The protocol level of MQTT 5 in CONNECT. MQTT 3.1.1 has 4, and 3.1 has 3."""
 
 
 class Will(msgspec.Struct, frozen=True, gc=False):
-    """What is published when the client is lost."""
+    """The Will Message, which is published if the client disconnects unexpectedly."""
 
     topic: str
     payload: bytes
@@ -27,7 +27,7 @@ class Will(msgspec.Struct, frozen=True, gc=False):
 
 
 class Connect(msgspec.Struct, frozen=True, gc=False):
-    """CONNECT."""
+    """A CONNECT packet."""
 
     level: int
     client_id: str
@@ -39,26 +39,27 @@ class Connect(msgspec.Struct, frozen=True, gc=False):
     properties: Properties = {}
 
     def __repr__(self) -> str:
-        return f"Connect(client_id={self.client_id!r}, user={self.user!r})"  # not its password
+        # Leave out the password, so that it doesn't end up in logs.
+        return f"Connect(client_id={self.client_id!r}, user={self.user!r})"
 
 
 class Publish(msgspec.Struct, frozen=True, gc=False):
-    """PUBLISH; `packet_id` is 0 at QoS 0."""
+    """A PUBLISH packet. `packet_id` is 0 at QoS 0."""
 
     topic: str
     payload: bytes
     qos: int = 0
     retain: bool = False
-    is_repeated: bool = False
+    is_duplicate: bool = False
     packet_id: int = 0
     properties: Properties = {}
 
 
 class Acknowledgement(msgspec.Struct, frozen=True, gc=False):
-    """What PUBACK, PUBREC, PUBREL and PUBCOMP have."""
+    """The common fields of PUBACK, PUBREC, PUBREL and PUBCOMP."""
 
     packet_id: int
-    reason: int = Reason.SUCCESS
+    reason: int = ReasonCode.SUCCESS
 
 
 class PubAck(Acknowledgement, frozen=True, gc=False):
@@ -70,14 +71,14 @@ class PubRec(Acknowledgement, frozen=True, gc=False):
 
 
 class PubRel(Acknowledgement, frozen=True, gc=False):
-    """PUBREL: it will not be sent again."""
+    """PUBREL: the sender won't resend this QoS 2 message."""
 
 
 class PubComp(Acknowledgement, frozen=True, gc=False):
-    """PUBCOMP: its identifier is free."""
+    """PUBCOMP: a QoS 2 exchange is complete, so its packet identifier can be reused."""
 
 
-class Wish(msgspec.Struct, frozen=True, gc=False):
+class SubscriptionRequest(msgspec.Struct, frozen=True, gc=False):
     """One topic filter of SUBSCRIBE with its options."""
 
     topic_filter: str
@@ -85,32 +86,32 @@ class Wish(msgspec.Struct, frozen=True, gc=False):
     no_local: bool = False
     retain_as_published: bool = False
     retain_handling: int = 0
-    """0: retained messages are wanted; 1: if the subscription is new; 2: never."""
+    """When to send retained messages. 0: always; 1: only for a new subscription; 2: never."""
 
 
 class Subscribe(msgspec.Struct, frozen=True, gc=False):
-    """SUBSCRIBE."""
+    """A SUBSCRIBE packet."""
 
     packet_id: int
-    wishes: list[Wish]
+    requests: list[SubscriptionRequest]
     properties: Properties = {}
 
 
 class Unsubscribe(msgspec.Struct, frozen=True, gc=False):
-    """UNSUBSCRIBE."""
+    """An UNSUBSCRIBE packet."""
 
     packet_id: int
     topic_filters: list[str]
 
 
 class PingReq(msgspec.Struct, frozen=True, gc=False):
-    """PINGREQ."""
+    """A PINGREQ packet."""
 
 
 class Disconnect(msgspec.Struct, frozen=True, gc=False):
-    """DISCONNECT."""
+    """A DISCONNECT packet."""
 
-    reason: int = Reason.SUCCESS
+    reason: int = ReasonCode.SUCCESS
     properties: Properties = {}
 
 

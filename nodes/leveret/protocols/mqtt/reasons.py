@@ -1,4 +1,4 @@
-"""Reason codes of MQTT 5, with which all is said here; 3.1.1 has fewer of them. Pure.
+"""MQTT 5's reason codes, which are mapped to the fewer codes of 3.1.1 where needed.
 
 Spec: MQTT 5.0, 2.4; MQTT 3.1.1, 3.2.2.3.
 """
@@ -11,8 +11,8 @@ from typing import Final
 from leveret.amqp.errors import AmqpError, ProtocolError
 
 
-class Reason(IntEnum):
-    """See the module."""
+class ReasonCode(IntEnum):
+    """The reason codes of MQTT 5 that the broker uses."""
 
     SUCCESS = 0x00
     DISCONNECT_WITH_WILL = 0x04
@@ -44,39 +44,39 @@ class Reason(IntEnum):
 
 
 class MqttError(ProtocolError):
-    """The client is told `reason`, and hung up on; the text is for the log."""
+    """An error that is reported to the client as `reason`. The text is only logged."""
 
-    def __init__(self, reason: Reason, text: str) -> None:
+    def __init__(self, reason: ReasonCode, text: str) -> None:
         super().__init__(text)
         self.reason = reason
 
 
 _RETURN_CODES: Final = {
-    Reason.SUCCESS: 0,
-    Reason.UNSUPPORTED_PROTOCOL_VERSION: 1,
-    Reason.CLIENT_IDENTIFIER_NOT_VALID: 2,
-    Reason.BAD_USER_NAME_OR_PASSWORD: 4,
-    Reason.NOT_AUTHORIZED: 5,
+    ReasonCode.SUCCESS: 0,
+    ReasonCode.UNSUPPORTED_PROTOCOL_VERSION: 1,
+    ReasonCode.CLIENT_IDENTIFIER_NOT_VALID: 2,
+    ReasonCode.BAD_USER_NAME_OR_PASSWORD: 4,
+    ReasonCode.NOT_AUTHORIZED: 5,
 }
 
 
-def return_code(reason: Reason) -> int:
-    """Return what CONNACK of 3.1.1 has for `reason`; 3 is "server unavailable"."""
+def connack_return_code(reason: ReasonCode) -> int:
+    """Return the MQTT 3.1.1 CONNACK code for `reason`. The default is "server unavailable"."""
     return _RETURN_CODES.get(reason, 3)
 
 
-def reason_of(error: Exception) -> Reason:
-    """Return the reason code that says most of what `error` does."""
+def reason_code_for(error: Exception) -> ReasonCode:
+    """Return the reason code that best describes `error`."""
     match error:
         case MqttError():
             return error.reason
         case AmqpError(reply_code=403):
-            return Reason.NOT_AUTHORIZED
+            return ReasonCode.NOT_AUTHORIZED
         case AmqpError(reply_code=320):
-            return Reason.SERVER_SHUTTING_DOWN
+            return ReasonCode.SERVER_SHUTTING_DOWN
         case AmqpError(reply_code=406 | 530):
-            return Reason.QUOTA_EXCEEDED
+            return ReasonCode.QUOTA_EXCEEDED
         case AmqpError(reply_code=404 | 405 | 506):
-            return Reason.SERVER_UNAVAILABLE
+            return ReasonCode.SERVER_UNAVAILABLE
         case _:
-            return Reason.UNSPECIFIED_ERROR
+            return ReasonCode.UNSPECIFIED_ERROR

@@ -1,4 +1,4 @@
-"""Retained messages: a queue of one message for each topic."""
+"""Stores each topic's retained message in its own queue of length one."""
 
 from __future__ import annotations
 
@@ -8,73 +8,77 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from leveret.amqp.fields import encode_table
-from leveret.broker.channels.operations import asking, naming, queues
+from leveret.broker.channels.operations import names, queues, requests
 from leveret.catalog.commands import Created, DeclareQueue, Deleted, Restored
 from leveret.catalog.model import Queue
 
-from .naming import retained_key, retained_queue
-from .topics import TopicTree, is_plain, key_of_topic
+from .queue_names import retained_queue_name, retained_routing_key
+from .topics import TopicTree, has_no_wildcards, topic_to_routing_key
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from leveret.broker.channels.state import ChannelState
-    from leveret.broker.directory import Directory
+    from leveret.broker.directory import ActorDirectory
     from leveret.catalog.commands import Event
 
-AT_ONCE: Final = 256
-"""Queues of retained messages that are looked at, or sent from, before others have a turn."""
+ITEMS_PER_STEP: Final = 256
+"""The maximum number of retained messages or topic filters to handle before yielding to the event
+loop."""
 
 
 class RetainedTopics:
-    """Which topics have a retained message, as the catalog says; one for each node.
+    """A node's index of the topics that have a retained message, built from the catalog.
 
-    A new subscriber wants those that its filter takes, and there may be many thousand queues.
+    The index finds the topics that match a new subscription without scanning what may be many
+    thousands of queues.
     """
 
-    def __init__(self, directory: Directory) -> None:
+    def __init__(self, directory: ActorDirectory) -> None:
         self._directory = directory
         self._by_vhost: defaultdict[str, TopicTree] = defaultdict(TopicTree)
-        directory.catalog.on_change(self._changed)
-        self._read()
+        directory.catalog.on_change(self._on_catalog_changed)
+        self._rebuild()
 
-    def _read(self) -> None:
+    def _rebuild(self) -> None:
         self._by_vhost.clear()
         model = self._directory.catalog.model
         for vhost in model.vhosts():
             for queue in model.queues(vhost.name):
-                self._changed(Created(queue))
+                self._on_catalog_changed(Created(queue))
 
-    def _changed(self, event: Event) -> None:
+    def _on_catalog_changed(self, event: Event) -> None:
         match event:
-            case Created(Queue() as queue) if (key := retained_key(queue.name)) is not None:
+            case Created(Queue() as queue) if (key := retained_routing_key(queue.name)) is not None:
                 self._by_vhost[queue.vhost].add(key)
-            case Deleted(Queue() as queue) if (key := retained_key(queue.name)) is not None:
+            case Deleted(Queue() as queue) if (key := retained_routing_key(queue.name)) is not None:
                 self._by_vhost[queue.vhost].discard(key)
             case Restored():
-                self._read()
+                self._rebuild()
 
-    async def find(self, vhost: str, pattern: str) -> list[bytes]:
+    async def find_messages(self, vhost: str, pattern: str) -> list[bytes]:
         """Return the retained messages of the topics that `pattern` matches."""
         model = self._directory.catalog.model
-        keys: Iterable[str] = (key_of_topic(pattern),) if is_plain(pattern) else ()
-        found: list[Queue] = []
-        for number, key in enumerate(keys or self._by_vhost[vhost].taken_by(pattern), 1):
-            if not number % AT_ONCE:
+        keys: Iterable[str] = (topic_to_routing_key(pattern),) if has_no_wildcards(pattern) else ()
+        matching_queues: list[Queue] = []
+        for number, key in enumerate(keys or self._by_vhost[vhost].iter_matching(pattern), 1):
+            if not number % ITEMS_PER_STEP:
                 await trio.lowlevel.checkpoint()
-            queue = model.queue(vhost, retained_queue(key))
+            queue = model.queue(vhost, retained_queue_name(key))
             if queue is not None:
-                found.append(queue)
-        if not found:
+                matching_queues.append(queue)
+        if not matching_queues:
             return []
         last = self._directory.last_messages
-        return list((await last.of(found, within_s=asking.WITHIN_S)).values())
+        return list(
+            (await last.read(matching_queues, within_s=requests.REQUEST_TIMEOUT_S)).values()
+        )
 
 
-async def keep_retained(channel: ChannelState, key: str) -> None:
-    """Make room for the retained message of a topic."""
+async def ensure_retained_queue(channel: ChannelState, key: str) -> None:
+    """Create the queue for a topic's retained message, unless it exists."""
     services = channel.services
-    name = retained_queue(key)
+    name = retained_queue_name(key)
     if services.catalog.model.queue(channel.vhost, name) is None:
         command = DeclareQueue(
             channel.vhost,
@@ -82,18 +86,18 @@ async def keep_retained(channel: ChannelState, key: str) -> None:
             True,
             False,
             False,
-            # Policies for all queues may say otherwise.
+            # Set the overflow explicitly, because a catch-all policy may set another.
             encode_table({"x-max-length": 1, "x-overflow": "drop-head"}),
             services.directory.node,
             services.directory.boot,
             0,
         )
-        await asking.change(channel, command)
+        await requests.change_catalog(channel, command)
 
 
-async def forget_retained(channel: ChannelState, key: str) -> None:
-    """Keep no message for a topic any more."""
-    queue = naming.queue_named(channel, retained_queue(key))
+async def delete_retained_queue(channel: ChannelState, key: str) -> None:
+    """Delete a topic's retained message, along with its queue."""
+    queue = names.lookup_queue(channel, retained_queue_name(key))
     if queue is not None:
-        await channel.publishing.all_taken()
+        await channel.publish_handler.wait_stored()
         await queues.delete_queue(channel, queue)

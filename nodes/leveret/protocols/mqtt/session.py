@@ -1,9 +1,8 @@
-"""The session of an MQTT client: its subscriptions, and the queues behind them.
+"""An MQTT client's session: its subscriptions and their queues.
 
-A session that outlives its connection is a replicated queue and the queue's bindings, which have
-the options of its subscriptions: so any node can go on with it.  Whoever has the session consumes
-from the queue alone, which keeps two nodes from serving it at once.  It is made when there is
-something to keep in it, as RabbitMQ does.
+A persistent session is a replicated queue plus its bindings, which store the subscription options,
+so any node can resume it. The client consumes that queue exclusively, which keeps two nodes from
+serving it at once. As in RabbitMQ, the queue is created only when it is needed.
 """
 
 from __future__ import annotations
@@ -17,152 +16,157 @@ import trio
 
 from leveret.amqp import errors
 from leveret.amqp.fields import Value, encode_table
-from leveret.broker.access import Right
+from leveret.broker.access import AccessRight
 from leveret.broker.arguments import decode_arguments
-from leveret.broker.channels.operations import asking, bindings, consumers, naming, queues
+from leveret.broker.channels.operations import bindings, consumers, names, queues, requests
 from leveret.broker.channels.state import ChannelState
-from leveret.broker.clients.services import Services
+from leveret.broker.clients.services import BrokerServices
 from leveret.broker.clients.session import Session
-from leveret.broker.connections.one_channel import Ended
-from leveret.broker.queues.later_expiry import (
+from leveret.broker.connections.one_channel import ConnectionEnded
+from leveret.broker.queues.expiry_override import (
     EXPIRES,
+    effective_arguments,
     expiry_binding,
     is_expiry_binding,
-    present_arguments,
 )
 from leveret.catalog.catalog import ChangeRefused
 from leveret.catalog.commands import Bind, DeleteQueue, Unbind
 from leveret.catalog.model import Queue
 
-from .clients import Clients
-from .deliveries import Deliveries, PublishEncoder
+from .client_registry import ClientRegistry
+from .deliveries import DeliveryState, PublishEncoder
 from .fields import Property
-from .messages import header_of
-from .naming import EXCHANGE, passing_queue, session_queue, shared_queue
-from .packets import Connect, Subscribe, Unsubscribe, Will, Wish
-from .reasons import MqttError, Reason, reason_of
-from .retained import AT_ONCE, RetainedTopics, keep_retained
-from .subscriptions import Subscription, Subscriptions, subscription_of
-from .topics import key_of_topic, parse_filter
+from .messages import encode_content_header
+from .packets import Connect, Subscribe, SubscriptionRequest, Unsubscribe, Will
+from .queue_names import EXCHANGE, session_queue_name, shared_queue_name, transient_queue_name
+from .reasons import MqttError, ReasonCode, reason_code_for
+from .retained import ITEMS_PER_STEP, RetainedTopics, ensure_retained_queue
+from .subscriptions import Subscription, Subscriptions, subscription_from_binding
+from .topics import parse_filter, topic_to_routing_key
 
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-ALIASES_MAX: Final = 64
-"""Topic aliases that a client may use."""
+TOPIC_ALIASES_MAX: Final = 64
 
-UNACKNOWLEDGED: Final = "qos0"
-ACKNOWLEDGED: Final = "qos1"
-SHARED_TAG: Final = "share "
-"""Consumer tags; that of a shared subscription ends in its topic filter."""
+QOS0_TAG: Final = "qos0"
+QOS1_TAG: Final = "qos1"
+SHARED_TAG_PREFIX: Final = "share "
+"""The consumer tag of a shared subscription is this prefix plus its topic filter."""
 
-GROUPS: Final = "amq.direct"
-"""Where the bindings are that say to which groups a session belongs. Nobody publishes there with a
-topic filter as the key."""
+GROUP_MEMBERSHIP_EXCHANGE: Final = "amq.direct"
+"""The exchange whose bindings record a session's shared subscriptions. These bindings route
+nothing, because nobody publishes to it with a topic filter as the key."""
 
-QOS_MAX_KEPT: Final = 1
-"""Of a session that outlives its connection. Packet identifiers begin anew with each connection, so
-at QoS 2 its client could take a new message for one that it has."""
-WINDOW: Final = 100
-"""Messages that a client of 3.1.1 gets before it acknowledges one."""
-UNREAD_MAX: Final = 50_000
-"""Messages that wait for a client without a session that stays; then the oldest are dropped, or one
-that reads nothing would fill the node's memory. A limit of bytes would cost half as much again as
-the message."""
+PERSISTENT_QOS_MAX: Final = 1
+"""The highest QoS of a persistent session. Packet IDs restart with each connection, so at QoS 2 the
+client could mistake a new message for a duplicate."""
+RECEIVE_MAXIMUM: Final = 100
+"""The maximum number of unacknowledged messages per client. An MQTT 5 client may ask for fewer."""
+TRANSIENT_QUEUE_LENGTH_MAX: Final = 50_000
+"""The maximum number of messages in a non-persistent session's queue, so that a client that doesn't
+read can't fill the node's memory. We don't limit the bytes, because that would make each message
+50 % more expensive."""
 SUBSCRIPTIONS_MAX: Final = 10_000
-"""Of one client; each is a binding, which all nodes keep."""
+"""The maximum number of subscriptions per client. Each subscription is a binding that every node
+stores."""
 SHARED_EXPIRY_MIN_S: Final = 60
-"""How long the queue of a group stays without members, at the least."""
-SESSION_FREE_WITHIN_S: Final = 20.0
-"""How long a client waits for the end of its earlier connection, or of that one's node."""
-ASK_AGAIN_S: Final = 0.1
+"""The minimum time for which a shared subscription's queue is kept after its last member leaves."""
+TAKEOVER_TIMEOUT_S: Final = 20.0
+"""The timeout for a client's previous connection, or that connection's node, to release the
+session."""
+TAKEOVER_RETRY_DELAY_S: Final = 0.1
 
 
 class MqttSession:
-    """What one client has, for as long as it is connected or longer."""
+    """One MQTT client's subscriptions, queues and consumers."""
 
-    deliveries: Deliveries
-    """From CONNECT on."""
+    deliveries: DeliveryState
+    """The state of the deliveries to the client. It is set when CONNECT is handled."""
 
     def __init__(
         self,
         session: Session,
-        services: Services,
-        clients: Clients,
+        services: BrokerServices,
+        clients: ClientRegistry,
         retained: RetainedTopics,
         channel: Callable[[], ChannelState],
     ) -> None:
-        """channel: gives the connection's, and raises when that has ended."""
+        """channel: returns the connection's channel, or raises if it has closed."""
         self._name = session.name
         self._vhost = session.vhost
         self._services = services
         self._clients = clients
         self._retained = retained
-        self._channel = channel
+        self._get_channel = channel
         self.client_id = session.client_name
-        self._mark = naming.unique(services.random_bytes(6))
-        """In the names of the queues that go with the connection."""
+        self._connection_token = names.encode_name_suffix(services.random_bytes(6))
+        """A random string that makes the names of this connection's transient queues unique."""
         self.expiry_s = 0
-        """How long it outlives the connection; 0: not at all."""
-        self.is_kept = False
-        """Whether its subscriptions are those of the session's queue, which nodes share."""
+        """The time in seconds for which the session is kept after the connection closes. With 0, it
+        ends at once."""
+        self.is_persistent = False
+        """Whether the subscriptions use the replicated session queue."""
         self.subscriptions = Subscriptions()
-        self._opening = trio.Lock()
-        """For who declares a queue and begins to consume it."""
-        self._under_way = 0
-        """Subscriptions that are being added."""
+        self._declare_lock = trio.Lock()
+        """The lock that is held while declaring a queue and starting its consumer."""
+        self._pending_subscriptions = 0
+        """The number of subscriptions that are being added."""
         self._encoders: dict[str, PublishEncoder] = {}
-        """By consumer tag."""
+        """The delivery encoders, by consumer tag."""
 
-    def encoder_of(self, tag: str) -> PublishEncoder:
-        """Return what writes the messages of a consumer."""
+    def make_encoder(self, tag: str) -> PublishEncoder:
+        """Return the encoder for a new consumer's deliveries."""
         encoder = self._encoders[tag] = PublishEncoder(
             self.deliveries,
-            auto_ack=tag == UNACKNOWLEDGED,
-            shared=tag.removeprefix(SHARED_TAG) if tag.startswith(SHARED_TAG) else None,
+            auto_ack=tag == QOS0_TAG,
+            shared=tag.removeprefix(SHARED_TAG_PREFIX)
+            if tag.startswith(SHARED_TAG_PREFIX)
+            else None,
         )
         return encoder
 
-    async def begin(self, packet: Connect, enter: Callable[[], None]) -> bool:
-        """Take the client's session up where it is, or begin one; say whether it was there.
+    async def open(self, packet: Connect, register_client: Callable[[], None]) -> bool:
+        """Resume the client's session or start a new one. Return whether it existed.
 
-        enter: has the client's other connections end.
+        register_client: closes the client's other connections.
         """
-        channel = self._channel()
-        window = packet.properties.get(Property.RECEIVE_MAXIMUM, WINDOW)
+        channel = self._get_channel()
+        window = packet.properties.get(Property.RECEIVE_MAXIMUM, RECEIVE_MAXIMUM)
         assert isinstance(window, int)
-        channel.prefetch = min(window, WINDOW)
-        name = session_queue(self.client_id)
-        self._find(name, packet)  # before a stranger ends the client's connection
-        enter()
-        await asking.catch_up(channel)
-        queue = self._find(name, packet)
-        is_present = queue is not None and not packet.clean
-        self.is_kept = is_present or self.expiry_s > 0
-        if self.is_kept:
-            self.deliveries.qos_max = QOS_MAX_KEPT
+        channel.prefetch = min(window, RECEIVE_MAXIMUM)
+        name = session_queue_name(self.client_id)
+        # Check permissions before taking over another connection.
+        self._find_session_queue(name, packet)
+        register_client()
+        await requests.sync_catalog(channel)
+        queue = self._find_session_queue(name, packet)
+        is_session_present = queue is not None and not packet.clean
+        self.is_persistent = is_session_present or self.expiry_s > 0
+        if self.is_persistent:
+            self.deliveries.qos_max = PERSISTENT_QOS_MAX
         if queue is not None:
             if packet.clean:
                 await queues.delete_queue(channel, queue)
             else:
                 if self.expiry_s:
-                    self.expire_after(self.expiry_s)
-                self._restore(name)
-                await self._consume(name, ACKNOWLEDGED)
-                for topic_filter, known in self.subscriptions.items():
-                    if known.filter.group:
-                        await self._join(topic_filter, known)
-        return is_present
+                    self.set_expiry(self.expiry_s)
+                self._restore_subscriptions(name)
+                await self._consume(name, QOS1_TAG)
+                for topic_filter, subscription in self.subscriptions.items():
+                    if subscription.filter.group:
+                        await self._set_up_subscription(topic_filter, subscription)
+        return is_session_present
 
-    async def may_leave(self, will: Will) -> bool:
-        """Say whether the client may publish its will, and prepare for that.
+    async def prepare_will(self, will: Will) -> bool:
+        """Return whether the client may publish its will, and prepare its retained queue.
 
-        As in RabbitMQ, a client that may not is let in without its will.
+        As in RabbitMQ, a client without the permission is admitted without its will.
         """
-        channel, key = self._channel(), key_of_topic(will.topic)
+        channel, key = self._get_channel(), topic_to_routing_key(will.topic)
         try:
-            channel.connection.rights.publish_actor(EXCHANGE, key)
+            channel.connection.permissions.authorize_publish(EXCHANGE, key)
         except errors.AmqpError as error:
             log.warning(
                 "ignored a client's will message, because the client has no permission to publish "
@@ -170,30 +174,30 @@ class MqttSession:
                 extra={"connection": self._name, "reason": str(error)},
             )
             return False
-        header_of(len(will.payload), will.qos, 0, will.properties)
+        encode_content_header(len(will.payload), will.qos, 0, will.properties)
         if will.retain and will.payload:
-            await keep_retained(channel, key)
+            await ensure_retained_queue(channel, key)
         return True
 
-    def _find(self, name: str, packet: Connect) -> Queue | None:
+    def _find_session_queue(self, name: str, packet: Connect) -> Queue | None:
         """Return the queue of the client's session, if there is one.
 
         Raises:
-            AmqpError: 403, the user may not do with it what CONNECT asks for.
+            AmqpError: 403 if the user may not resume or clean the session.
         """
-        queue = naming.queue_named(self._channel(), name)
+        queue = names.lookup_queue(self._get_channel(), name)
         if queue is not None:
-            right: Right = "configure" if packet.clean else "read"
-            naming.check(self._channel(), "queue", name, right)
+            right: AccessRight = "configure" if packet.clean else "read"
+            names.check_permission(self._get_channel(), "queue", name, right)
         return queue
 
-    def expire_after(self, expiry_s: int) -> None:
-        """Let the session outlive its connection for so long, whatever was asked for before."""
+    def set_expiry(self, expiry_s: int) -> None:
+        """Set how long the session outlives its connection, overriding any earlier value."""
         self.expiry_s = expiry_s
-        catalog, name = self._services.catalog, session_queue(self.client_id)
+        catalog, name = self._services.catalog, session_queue_name(self.client_id)
         queue = catalog.model.queue(self._vhost, name)
         wanted_ms = expiry_s * 1000
-        if queue is None or present_arguments(catalog.model, queue).get(EXPIRES) == wanted_ms:
+        if queue is None or effective_arguments(catalog.model, queue).get(EXPIRES) == wanted_ms:
             return
         for binding in list(catalog.model.bindings_to(self._vhost, "queue", name)):
             if is_expiry_binding(binding):
@@ -202,43 +206,49 @@ class MqttSession:
             binding = expiry_binding(self._vhost, name, wanted_ms)
             catalog.submit(Bind(*msgspec.structs.astuple(binding)), lambda _: None)
 
-    def _restore(self, name: str) -> None:
+    def _restore_subscriptions(self, name: str) -> None:
         """Read the subscriptions of a session from the bindings of its queue."""
         model = self._services.catalog.model
         for binding in model.bindings_to(self._vhost, "queue", name):
-            found = subscription_of(binding.routing_key, decode_arguments(binding.arguments))
-            if found is None:
+            subscription = subscription_from_binding(
+                binding.routing_key, decode_arguments(binding.arguments)
+            )
+            if subscription is None:
                 continue
-            if binding.source == GROUPS:
-                found = found._replace(filter=parse_filter(binding.routing_key))
-                self.subscriptions[binding.routing_key] = found
+            if binding.source == GROUP_MEMBERSHIP_EXCHANGE:
+                subscription = subscription._replace(filter=parse_filter(binding.routing_key))
+                self.subscriptions[binding.routing_key] = subscription
             else:
-                self.subscriptions[found.filter.pattern] = found
+                self.subscriptions[subscription.filter.pattern] = subscription
 
-    def forget(self) -> None:
-        """Delete a session with its connection."""
+    def delete(self) -> None:
+        """Delete the persistent session's queue, without waiting."""
         model = self._services.catalog.model
-        queue = model.queue(self._vhost, session_queue(self.client_id))
+        queue = model.queue(self._vhost, session_queue_name(self.client_id))
         if queue is not None:
             command = DeleteQueue(queue.vhost, queue.name, queue.uid)
             self._services.catalog.submit(command, lambda _: None)
 
     async def _consume(self, name: str, tag: str) -> None:
-        """Have a queue's messages delivered, from `make_ready` on."""
-        channel = self._channel()
+        """Add a consumer to a queue, retrying while an earlier connection still holds it.
+
+        Deliveries begin only when `start_new_consumers` is called.
+        """
+        channel = self._get_channel()
         if tag in channel.consumers:
             return
         if (
-            channel.settling.sharing is None
-            and tag != UNACKNOWLEDGED
-            and channel.consumers.keys() - {UNACKNOWLEDGED}
+            channel.ack_handler.shared_prefetch is None
+            and tag != QOS0_TAG
+            and channel.consumers.keys() - {QOS0_TAG}
         ):
-            # From the second one on they share what the client takes before it acknowledges.
-            channel.settling.limit(channel.prefetch)
-        # What is refused below is refused because somebody else has the queue still.
-        naming.check(channel, "queue", name, "read")
-        no_ack, exclusive = tag == UNACKNOWLEDGED, tag == ACKNOWLEDGED
-        deadline_s = trio.current_time() + SESSION_FREE_WITHIN_S
+            # This is the second consumer that needs acks, so the consumers must now share the
+            # client's Receive Maximum.
+            channel.ack_handler.set_global_prefetch(channel.prefetch)
+        # Check this first, so that a 403 below can only mean that the queue is still in use.
+        names.check_permission(channel, "queue", name, "read")
+        no_ack, exclusive = tag == QOS0_TAG, tag == QOS1_TAG
+        deadline_s = trio.current_time() + TAKEOVER_TIMEOUT_S
         while True:
             try:
                 await consumers.consume(channel, name, tag, no_ack=no_ack, exclusive=exclusive)
@@ -247,57 +257,62 @@ class MqttSession:
                     raise
                 if trio.current_time() > deadline_s:
                     raise MqttError(
-                        Reason.SERVER_UNAVAILABLE,
+                        ReasonCode.SERVER_UNAVAILABLE,
                         "the client cannot resume its session yet, because an earlier connection "
                         "is still using it. The client should connect again later",
                     ) from None
-                await trio.sleep(ASK_AGAIN_S)
-                self._clients.tell_others(self._vhost, self.client_id)
+                await trio.sleep(TAKEOVER_RETRY_DELAY_S)
+                self._clients.announce(self._vhost, self.client_id)
             else:
                 return
 
     # Subscriptions
 
     async def subscribe(self, packet: Subscribe) -> tuple[list[int], list[tuple[str, bytes]]]:
-        """SUBSCRIBE: each topic filter is granted or refused by itself.
+        """Handle SUBSCRIBE, granting or refusing each topic filter separately.
 
-        Return what each one is answered with, and the retained messages that go to which queues.
+        Return the reason codes, and the retained messages to send as (queue, record) pairs.
         """
         retained: list[tuple[str, bytes]] = []
         identifiers = packet.properties.get(Property.SUBSCRIPTION_IDENTIFIER)
         identifier = identifiers[0] if isinstance(identifiers, list) else 0
         assert isinstance(identifier, int)
 
-        async def add(wish: Wish) -> int:
-            retained.extend(await self._add(wish, identifier))
-            return min(wish.qos, self.deliveries.qos_max)
+        async def add(request: SubscriptionRequest) -> int:
+            retained.extend(await self._add_subscription(request, identifier))
+            return min(request.qos, self.deliveries.qos_max)
 
-        return await self._each(packet.wishes, lambda wish: wish.topic_filter, add), retained
+        return await self._for_each_filter(
+            packet.requests, lambda request: request.topic_filter, add
+        ), retained
 
-    async def _each(
-        self, wanted: Sequence[T], filter_of: Callable[[T], str], do: Callable[[T], Awaitable[int]]
+    async def _for_each_filter(
+        self,
+        items: Sequence[T],
+        filter_of: Callable[[T], str],
+        handle: Callable[[T], Awaitable[int]],
     ) -> list[int]:
-        """Do something for each topic filter, many at a time; return the reason code of each."""
+        """Run `handle` for each topic filter concurrently, and return the reason codes."""
         reasons: list[int] = []
         refusals: list[Exception] = []
 
-        async def one(place: int, what: T) -> None:
+        async def handle_one(index: int, item: T) -> None:
             try:
-                reasons[place] = await do(what)
+                reasons[index] = await handle(item)
             except (MqttError, errors.AmqpError, ChangeRefused) as error:
-                reasons[place] = reason_of(error)
+                reasons[index] = reason_code_for(error)
                 refusals.append(error)
-            except Ended:
-                pass  # `_channel` raises it again, outside of the nursery
+            except ConnectionEnded:
+                pass  # The `_get_channel()` call below raises it again, outside the nursery.
 
-        for part in _parts(wanted, filter_of):
+        for part in _split_into_batches(items, filter_of):
             async with trio.open_nursery() as nursery:
-                for what in part:
-                    nursery.start_soon(one, len(reasons), what)
+                for item in part:
+                    nursery.start_soon(handle_one, len(reasons), item)
                     reasons.append(0)
-            self._channel()
+            self._get_channel()
         for encoder in self._encoders.values():
-            encoder.forget_targets()
+            encoder.clear_options_cache()
         if refusals:
             log.warning(
                 "refused some of a client's subscriptions",
@@ -309,147 +324,171 @@ class MqttSession:
             )
         return reasons
 
-    async def _add(self, wish: Wish, identifier: int) -> list[tuple[str, bytes]]:
-        """Add a subscription, or replace it; return the retained messages that it is to get."""
-        wanted = Subscription(
-            parse_filter(wish.topic_filter),
-            wish.qos,
-            wish.no_local,
-            wish.retain_as_published,
+    async def _add_subscription(
+        self, request: SubscriptionRequest, identifier: int
+    ) -> list[tuple[str, bytes]]:
+        """Add or replace a subscription. Return the retained messages that it should get."""
+        subscription = Subscription(
+            parse_filter(request.topic_filter),
+            request.qos,
+            request.no_local,
+            request.retain_as_published,
             identifier,
         )
-        if wanted.filter.group and wish.no_local:
+        if subscription.filter.group and request.no_local:
             raise MqttError(
-                Reason.PROTOCOL_ERROR, "a shared subscription cannot use the option 'No Local'"
+                ReasonCode.PROTOCOL_ERROR, "a shared subscription cannot use the option 'No Local'"
             )
-        channel = self._channel()
-        before = self.subscriptions.get(wish.topic_filter)
-        if before is None:
-            if len(self.subscriptions) + self._under_way >= SUBSCRIPTIONS_MAX:
+        channel = self._get_channel()
+        previous = self.subscriptions.get(request.topic_filter)
+        if previous is None:
+            if len(self.subscriptions) + self._pending_subscriptions >= SUBSCRIPTIONS_MAX:
                 raise MqttError(
-                    Reason.QUOTA_EXCEEDED,
+                    ReasonCode.QUOTA_EXCEEDED,
                     f"a client can have at most {SUBSCRIPTIONS_MAX} subscriptions",
                 )
-            self._under_way += 1
+            self._pending_subscriptions += 1
         try:
-            queue, _ = self._place(wish.topic_filter, wanted)
-            await self._join(wish.topic_filter, wanted)
-            if wanted.filter.group and self.is_kept:
-                await self._remember_group(wish.topic_filter, wanted)
-                if before is not None and before.arguments != wanted.arguments:
-                    await asking.change(channel, self._mark_of(Unbind, wish.topic_filter, before))
-            if before is not None and not wanted.filter.group:
-                old_queue, _ = self._place(wish.topic_filter, before)
-                if old_queue != queue or self._arguments(before) != self._arguments(wanted):
-                    await self._bind(old_queue, before, binds=False)
-            self.subscriptions[wish.topic_filter] = wanted
+            queue, _ = self._queue_and_tag(request.topic_filter, subscription)
+            await self._set_up_subscription(request.topic_filter, subscription)
+            if subscription.filter.group and self.is_persistent:
+                await self._record_group_membership(request.topic_filter, subscription)
+                if (
+                    previous is not None
+                    and previous.binding_arguments != subscription.binding_arguments
+                ):
+                    await requests.change_catalog(
+                        channel, self._membership_command(Unbind, request.topic_filter, previous)
+                    )
+            if previous is not None and not subscription.filter.group:
+                old_queue, _ = self._queue_and_tag(request.topic_filter, previous)
+                if old_queue != queue or self._binding_arguments(
+                    previous
+                ) != self._binding_arguments(subscription):
+                    await self._bind(old_queue, previous, is_bind=False)
+            self.subscriptions[request.topic_filter] = subscription
         finally:
-            self._under_way -= before is None
-        if wanted.filter.group or wish.retain_handling == 2 or (wish.retain_handling and before):
+            self._pending_subscriptions -= previous is None
+        if (
+            subscription.filter.group
+            or request.retain_handling == 2
+            or (request.retain_handling and previous)
+        ):
             return []
-        found = await self._retained.find(self._vhost, wanted.filter.pattern)
-        return [(queue, record) for record in found]
+        records = await self._retained.find_messages(self._vhost, subscription.filter.pattern)
+        return [(queue, record) for record in records]
 
-    async def _join(self, topic_filter: str, subscription: Subscription) -> None:
-        """Have what a subscription asks for come to its queue, and from there to the client."""
-        queue, tag = self._place(topic_filter, subscription)
-        async with self._opening:
-            if naming.queue_named(self._channel(), queue) is None:
-                await self._declare(queue, tag)
+    async def _set_up_subscription(self, topic_filter: str, subscription: Subscription) -> None:
+        """Declare, consume and bind the queue of a subscription."""
+        queue, tag = self._queue_and_tag(topic_filter, subscription)
+        async with self._declare_lock:
+            if names.lookup_queue(self._get_channel(), queue) is None:
+                await self._declare_queue(queue, tag)
             await self._consume(queue, tag)
-        await self._bind(queue, subscription, binds=True)
+        await self._bind(queue, subscription, is_bind=True)
 
-    async def _remember_group(self, topic_filter: str, subscription: Subscription) -> None:
-        """Note in the session that it belongs to a group, by a binding that passes nothing on."""
-        channel, name = self._channel(), session_queue(self.client_id)
-        async with self._opening:
-            if naming.queue_named(channel, name) is None:
-                await self._declare(name, ACKNOWLEDGED)
-            await self._consume(name, ACKNOWLEDGED)
-        await asking.change(channel, self._mark_of(Bind, topic_filter, subscription))
+    async def _record_group_membership(self, topic_filter: str, subscription: Subscription) -> None:
+        """Record a shared subscription in the session, as a binding that routes nothing."""
+        channel, name = self._get_channel(), session_queue_name(self.client_id)
+        async with self._declare_lock:
+            if names.lookup_queue(channel, name) is None:
+                await self._declare_queue(name, QOS1_TAG)
+            await self._consume(name, QOS1_TAG)
+        await requests.change_catalog(
+            channel, self._membership_command(Bind, topic_filter, subscription)
+        )
 
-    def _mark_of(
+    def _membership_command(
         self,
-        kind: type[Bind | Unbind],
+        command_class: type[Bind | Unbind],
         topic_filter: str,
         subscription: Subscription,
     ) -> Bind | Unbind:
-        arguments = encode_table(dict(sorted(subscription.arguments.items())))
-        name = session_queue(self.client_id)
-        return kind(self._vhost, GROUPS, "queue", name, topic_filter, arguments)
+        arguments = encode_table(dict(sorted(subscription.binding_arguments.items())))
+        name = session_queue_name(self.client_id)
+        return command_class(
+            self._vhost, GROUP_MEMBERSHIP_EXCHANGE, "queue", name, topic_filter, arguments
+        )
 
     async def unsubscribe(self, packet: Unsubscribe) -> list[int]:
-        """UNSUBSCRIBE; return what each topic filter is answered with."""
-        return await self._each(packet.topic_filters, str, self._remove)
+        """Handle UNSUBSCRIBE, and return the reason code for each topic filter."""
+        return await self._for_each_filter(packet.topic_filters, str, self._remove_subscription)
 
-    async def _remove(self, topic_filter: str) -> int:
-        known = self.subscriptions.get(topic_filter)
-        if known is None:
-            return Reason.NO_SUBSCRIPTION_EXISTED
-        queue, tag = self._place(topic_filter, known)
-        if known.filter.group:
-            # The others of its group go on.
-            await consumers.cancel(self._channel(), tag)
-            if self.is_kept:
-                await asking.change(self._channel(), self._mark_of(Unbind, topic_filter, known))
-        else:
-            await self._bind(queue, known, binds=False)
-        del self.subscriptions[topic_filter]
-        return Reason.SUCCESS
-
-    def _place(self, topic_filter: str, subscription: Subscription) -> tuple[str, str]:
-        """Return the queue of a subscription, and the tag of the connection's consumer there."""
+    async def _remove_subscription(self, topic_filter: str) -> int:
+        subscription = self.subscriptions.get(topic_filter)
+        if subscription is None:
+            return ReasonCode.NO_SUBSCRIPTION_EXISTED
+        queue, tag = self._queue_and_tag(topic_filter, subscription)
         if subscription.filter.group:
-            name = shared_queue(subscription.filter.group, subscription.filter.binding_key)
-            return name, SHARED_TAG + topic_filter
-        if self.is_kept:
-            return session_queue(self.client_id), ACKNOWLEDGED
-        tag = ACKNOWLEDGED if subscription.qos else UNACKNOWLEDGED
-        return passing_queue(self.client_id, tag, self._mark), tag
+            # Keep the binding, because the group's other members still use it.
+            await consumers.cancel_consumer(self._get_channel(), tag)
+            if self.is_persistent:
+                await requests.change_catalog(
+                    self._get_channel(),
+                    self._membership_command(Unbind, topic_filter, subscription),
+                )
+        else:
+            await self._bind(queue, subscription, is_bind=False)
+        del self.subscriptions[topic_filter]
+        return ReasonCode.SUCCESS
 
-    def _arguments(self, subscription: Subscription) -> dict[str, Value]:
-        """Return what a binding says of its subscription, if that is to outlive the connection."""
-        if subscription.filter.group or not self.is_kept:
+    def _queue_and_tag(self, topic_filter: str, subscription: Subscription) -> tuple[str, str]:
+        """Return the name of a subscription's queue, and this connection's consumer tag for it."""
+        if subscription.filter.group:
+            name = shared_queue_name(subscription.filter.group, subscription.filter.binding_key)
+            return name, SHARED_TAG_PREFIX + topic_filter
+        if self.is_persistent:
+            return session_queue_name(self.client_id), QOS1_TAG
+        tag = QOS1_TAG if subscription.qos else QOS0_TAG
+        return transient_queue_name(self.client_id, tag, self._connection_token), tag
+
+    def _binding_arguments(self, subscription: Subscription) -> dict[str, Value]:
+        """Return the binding arguments that store a persistent subscription's options."""
+        if subscription.filter.group or not self.is_persistent:
             return {}
-        return dict(subscription.arguments)
+        return dict(subscription.binding_arguments)
 
-    async def _declare(self, name: str, tag: str) -> None:
-        is_shared = tag.startswith(SHARED_TAG)
-        is_passing = not self.is_kept and not is_shared
+    async def _declare_queue(self, name: str, tag: str) -> None:
+        is_shared = tag.startswith(SHARED_TAG_PREFIX)
+        is_transient = not self.is_persistent and not is_shared
         arguments: dict[str, Value] = {}
-        if not self.is_kept:
-            arguments["x-max-length"] = UNREAD_MAX
-        if not is_passing:
+        if not self.is_persistent:
+            arguments["x-max-length"] = TRANSIENT_QUEUE_LENGTH_MAX
+        if not is_transient:
             expiry_s = max(self.expiry_s, SHARED_EXPIRY_MIN_S if is_shared else 1)
             arguments["x-expires"] = expiry_s * 1000
         try:
             await queues.declare_queue(
-                self._channel(),
+                self._get_channel(),
                 name,
-                durable=not is_passing,
-                exclusive=is_passing,
+                durable=not is_transient,
+                exclusive=is_transient,
                 arguments=arguments,
             )
         except errors.AmqpError as error:
-            # Another member may have been faster, whose sessions have another end.
-            is_there = is_shared and naming.queue_named(self._channel(), name) is not None
-            if error.reply_code != 406 or not is_there:
+            # Another member of the shared subscription may have declared the queue first, with a
+            # different expiry.
+            queue_exists = is_shared and names.lookup_queue(self._get_channel(), name) is not None
+            if error.reply_code != 406 or not queue_exists:
                 raise
 
-    async def _bind(self, queue: str, subscription: Subscription, *, binds: bool) -> None:
-        key, arguments = subscription.filter.binding_key, self._arguments(subscription)
+    async def _bind(self, queue: str, subscription: Subscription, *, is_bind: bool) -> None:
+        key, arguments = subscription.filter.binding_key, self._binding_arguments(subscription)
         await bindings.bind_queue(
-            self._channel(), queue, EXCHANGE, key, arguments, unbind=not binds
+            self._get_channel(), queue, EXCHANGE, key, arguments, unbind=not is_bind
         )
 
 
-def _parts(wanted: Sequence[T], filter_of: Callable[[T], str]) -> Iterator[list[T]]:
-    """Yield parts to deal with at a time, in none of which a topic filter comes twice."""
-    part: dict[str, T] = {}
-    for one in wanted:
+def _split_into_batches(items: Sequence[T], filter_of: Callable[[T], str]) -> Iterator[list[T]]:
+    """Split items into batches to handle concurrently.
+
+    No topic filter appears twice in the same batch.
+    """
+    batch: dict[str, T] = {}
+    for one in items:
         topic_filter = filter_of(one)
-        if topic_filter in part or len(part) == AT_ONCE:
-            yield list(part.values())
-            part = {}
-        part[topic_filter] = one
-    yield list(part.values())
+        if topic_filter in batch or len(batch) == ITEMS_PER_STEP:
+            yield list(batch.values())
+            batch = {}
+        batch[topic_filter] = one
+    yield list(batch.values())

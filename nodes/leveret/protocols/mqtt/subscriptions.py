@@ -1,4 +1,4 @@
-"""What one client has subscribed to, and what that makes of a message for it. Pure."""
+"""A client's subscriptions, and how they apply to each message. No I/O."""
 
 from __future__ import annotations
 
@@ -7,117 +7,142 @@ from typing import Final, NamedTuple
 
 from leveret.amqp.fields import Value
 
-from .fields import binary
-from .topics import Filter, filter_of_key, is_hidden, is_plain, is_topic, matches, topic_of_key
+from .fields import encode_binary
+from .topics import (
+    TopicFilter,
+    binding_key_to_filter,
+    has_no_wildcards,
+    is_hidden_system_topic,
+    is_valid_topic,
+    matches,
+    routing_key_to_topic,
+)
 
-TARGETS_MAX: Final = 4_096
-"""Routes of which a connection remembers who wants them; then it begins anew."""
+CACHED_ROUTES_MAX: Final = 4_096
+"""The maximum number of routes whose delivery options are cached per consumer. The cache is cleared
+when it is full."""
 
-_QOS: Final = "x-mqtt-qos"
-_OPTIONS: Final = "x-mqtt-options"
-_IDENTIFIER: Final = "x-mqtt-identifier"
+_QOS_ARGUMENT: Final = "x-mqtt-qos"
+_OPTIONS_ARGUMENT: Final = "x-mqtt-options"
+_IDENTIFIER_ARGUMENT: Final = "x-mqtt-identifier"
 
 
 class Subscription(NamedTuple):
-    """A topic filter with what is wanted for it."""
+    """A topic filter with its subscription options."""
 
-    filter: Filter
+    filter: TopicFilter
     qos: int
     no_local: bool = False
     retain_as_published: bool = False
     identifier: int = 0
-    """0: none."""
+    """The subscription identifier, or 0 if there is none."""
 
     @property
-    def arguments(self) -> dict[str, Value]:
-        """What its binding has, so that any node can go on with the session."""
-        arguments: dict[str, Value] = {_QOS: self.qos}
+    def binding_arguments(self) -> dict[str, Value]:
+        """The options as binding arguments, so that any node can resume the session."""
+        arguments: dict[str, Value] = {_QOS_ARGUMENT: self.qos}
         options = self.no_local | self.retain_as_published << 1
         if options:
-            arguments[_OPTIONS] = options
+            arguments[_OPTIONS_ARGUMENT] = options
         if self.identifier:
-            arguments[_IDENTIFIER] = self.identifier
+            arguments[_IDENTIFIER_ARGUMENT] = self.identifier
         return arguments
 
 
-def subscription_of(routing_key: str, arguments: Mapping[str, object]) -> Subscription | None:
-    """Return the subscription that a binding stands for; None: it is somebody else's."""
-    match arguments.get(_QOS), arguments.get(_OPTIONS, 0), arguments.get(_IDENTIFIER, 0):
+def subscription_from_binding(
+    routing_key: str, arguments: Mapping[str, object]
+) -> Subscription | None:
+    """Return the subscription that a binding stores, or None if MQTT didn't create it."""
+    match (
+        arguments.get(_QOS_ARGUMENT),
+        arguments.get(_OPTIONS_ARGUMENT, 0),
+        arguments.get(_IDENTIFIER_ARGUMENT, 0),
+    ):
         case int(qos), int(options), int(identifier):
-            pattern = Filter("", filter_of_key(routing_key))
+            pattern = TopicFilter("", binding_key_to_filter(routing_key))
             return Subscription(pattern, qos, options & 1 != 0, options & 2 != 0, identifier)
         case _:
             return None
 
 
-class Target(NamedTuple):
-    """How messages of one route are delivered."""
+class DeliveryOptions(NamedTuple):
+    """How the messages with one routing key are delivered to a client."""
 
     topic: bytes
-    """With its length; empty: the client is not sent it."""
+    """The length-prefixed topic. Empty if the messages must not be sent to the client."""
     qos: int
-    """The most."""
+    """The maximum QoS."""
     no_local: bool
     retain_as_published: bool
     identifiers: list[int]
 
 
 class Subscriptions(dict[str, Subscription]):
-    """By topic filter, as the client wrote it; only `[]` and `del` may change them."""
+    """A client's subscriptions, by topic filter.
+
+    Modify this dict only by item assignment and `del`, which keep its indexes up to date.
+    """
 
     def __init__(self) -> None:
         super().__init__()
-        self._plain: dict[str, list[Subscription]] = {}
-        """Those without a wildcard, by their topic: there may be thousands."""
-        self._others: dict[str, Subscription] = {}
-        """Those with one."""
+        self._exact: dict[str, list[Subscription]] = {}
+        """The subscriptions without wildcards, by topic. There may be thousands."""
+        self._wildcard: dict[str, Subscription] = {}
+        """The subscriptions with wildcards, by topic filter."""
         self.no_local_count = 0
 
-    def __setitem__(self, topic_filter: str, one: Subscription) -> None:
+    def __setitem__(self, topic_filter: str, subscription: Subscription) -> None:
         if topic_filter in self:
             del self[topic_filter]
-        super().__setitem__(topic_filter, one)
-        self.no_local_count += one.no_local
-        if not one.filter.group:
-            if is_plain(one.filter.pattern):
-                self._plain.setdefault(topic_of_key(one.filter.pattern), []).append(one)
+        super().__setitem__(topic_filter, subscription)
+        self.no_local_count += subscription.no_local
+        if not subscription.filter.group:
+            if has_no_wildcards(subscription.filter.pattern):
+                self._exact.setdefault(
+                    routing_key_to_topic(subscription.filter.pattern), []
+                ).append(subscription)
             else:
-                self._others[topic_filter] = one
+                self._wildcard[topic_filter] = subscription
 
     def __delitem__(self, topic_filter: str) -> None:
-        one = self[topic_filter]
+        subscription = self[topic_filter]
         super().__delitem__(topic_filter)
-        self.no_local_count -= one.no_local
-        if topic_filter in self._others:
-            del self._others[topic_filter]
-        elif not one.filter.group:
-            topic = topic_of_key(one.filter.pattern)
-            self._plain[topic].remove(one)
-            if not self._plain[topic]:
-                del self._plain[topic]
+        self.no_local_count -= subscription.no_local
+        if topic_filter in self._wildcard:
+            del self._wildcard[topic_filter]
+        elif not subscription.filter.group:
+            topic = routing_key_to_topic(subscription.filter.pattern)
+            self._exact[topic].remove(subscription)
+            if not self._exact[topic]:
+                del self._exact[topic]
 
-    def target(self, routing_key: str, *, shared: str | None = None) -> Target:
+    def delivery_options(self, routing_key: str, *, shared: str | None = None) -> DeliveryOptions:
         """Return how messages with a routing key are delivered.
 
-        shared: the topic filter of the shared subscription that they come by.
+        shared: the topic filter, if they come through a shared subscription.
 
-        What fits none was bound to the queue by others, who want it delivered: at QoS 1. But for
-        topics with a `$`, which AMQP's bindings let through.
+        A message that matches no subscription was routed by a binding that someone else added, and
+        is delivered at QoS 1. The exception is `$` topics, which AMQP wildcards match but MQTT
+        wildcards don't.
         """
-        topic = topic_of_key(routing_key)
+        topic = routing_key_to_topic(routing_key)
         if shared is not None:
-            own = found = [self[shared]] if shared in self else []
+            candidates = matching = [self[shared]] if shared in self else []
         else:
-            own = [*self._plain.get(topic, ()), *self._others.values()]
-            found = [one for one in own if matches(one.filter.pattern, topic)]
-        is_wanted = is_topic(topic)
+            candidates = [*self._exact.get(topic, ()), *self._wildcard.values()]
+            matching = [one for one in candidates if matches(one.filter.pattern, topic)]
+        is_deliverable = is_valid_topic(topic)
         if topic.startswith("$"):
-            found = [one for one in found if not is_hidden(one.filter.pattern, topic)]
-            is_wanted &= bool(found) or not any(is_hidden(one.filter.pattern, topic) for one in own)
-        return Target(
-            binary(topic.encode(errors="replace")) if is_wanted else b"",
-            max((one.qos for one in found), default=1),
-            bool(found) and all(one.no_local for one in found),
-            any(one.retain_as_published for one in found),
-            [one.identifier for one in found if one.identifier],
+            matching = [
+                one for one in matching if not is_hidden_system_topic(one.filter.pattern, topic)
+            ]
+            is_deliverable &= bool(matching) or not any(
+                is_hidden_system_topic(one.filter.pattern, topic) for one in candidates
+            )
+        return DeliveryOptions(
+            encode_binary(topic.encode(errors="replace")) if is_deliverable else b"",
+            max((one.qos for one in matching), default=1),
+            bool(matching) and all(one.no_local for one in matching),
+            any(one.retain_as_published for one in matching),
+            [one.identifier for one in matching if one.identifier],
         )

@@ -1,6 +1,6 @@
-"""Topics and topic filters: what they may be, what they match, and what they are in AMQP. Pure.
+"""Validates and matches MQTT topics and filters, and maps them to AMQP keys. No I/O.
 
-As in RabbitMQ, `/` is `.` there and `+` is `*`, so a dot in a topic is the same as a slash.
+As in RabbitMQ, `/` becomes `.` and `+` becomes `*`, so a dot in a topic acts like a slash.
 
 Spec: MQTT 5.0, 4.7 and 4.8.2.
 """
@@ -11,183 +11,188 @@ from collections.abc import Iterator
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-from .reasons import MqttError, Reason
+from .reasons import MqttError, ReasonCode
 
-TOPIC_OCTETS_MAX: Final = 255
-"""What AMQP's routing keys may have."""
+TOPIC_BYTES_MAX: Final = 255
+"""The maximum length of a topic, which must fit into an AMQP routing key."""
 
-SHARED: Final = "$share/"
+SHARED_PREFIX: Final = "$share/"
 
-_TO_KEY: Final = str.maketrans("/+", ".*")
-_TO_FILTER: Final = str.maketrans(".*", "/+")
+_TO_KEY_TRANSLATION: Final = str.maketrans("/+", ".*")
+_TO_FILTER_TRANSLATION: Final = str.maketrans(".*", "/+")
 
 
 @lru_cache(maxsize=4096)
-def key_of_topic(topic: str) -> str:
-    """Return the routing key of what is published to `topic`.
+def topic_to_routing_key(topic: str) -> str:
+    """Return the routing key for publishing to `topic`.
 
     Raises:
-        MqttError: nothing can be published to that.
+        MqttError: the topic is empty, too long, or contains wildcards.
     """
     if not topic:
-        raise MqttError(Reason.TOPIC_NAME_INVALID, "the topic is empty")
+        raise MqttError(ReasonCode.TOPIC_NAME_INVALID, "the topic is empty")
     if "+" in topic or "#" in topic:
         raise MqttError(
-            Reason.TOPIC_NAME_INVALID,
+            ReasonCode.TOPIC_NAME_INVALID,
             f"cannot publish to the topic '{topic}', because it contains wildcards",
         )
-    if len(topic.encode()) > TOPIC_OCTETS_MAX:
+    if len(topic.encode()) > TOPIC_BYTES_MAX:
         raise MqttError(
-            Reason.TOPIC_NAME_INVALID, f"the topic is longer than {TOPIC_OCTETS_MAX} bytes"
+            ReasonCode.TOPIC_NAME_INVALID, f"the topic is longer than {TOPIC_BYTES_MAX} bytes"
         )
-    return topic.translate(_TO_KEY)
+    return topic.translate(_TO_KEY_TRANSLATION)
 
 
-def topic_of_key(routing_key: str) -> str:
-    """Return the topic of what was published with `routing_key`; see `is_topic`."""
+def routing_key_to_topic(routing_key: str) -> str:
+    """Return the topic for a routing key. It may be invalid; see `is_valid_topic`."""
     return routing_key.replace(".", "/")
 
 
-def filter_of_key(binding_key: str) -> str:
-    """Return the topic filter that a queue was bound for with `binding_key`."""
-    return binding_key.translate(_TO_FILTER)
+def binding_key_to_filter(binding_key: str) -> str:
+    """Return the topic filter that corresponds to a binding key."""
+    return binding_key.translate(_TO_FILTER_TRANSLATION)
 
 
-def is_topic(topic: str) -> bool:
-    """Say whether clients can be sent a topic: AMQP's routing keys may be anything."""
+def is_valid_topic(topic: str) -> bool:
+    """Return whether a topic may be sent to clients. Routing keys can contain anything."""
     return bool(topic) and not set("+#\0") & set(topic)
 
 
-class Filter(NamedTuple):
-    """A topic filter that was looked at."""
+class TopicFilter(NamedTuple):
+    """A parsed and validated topic filter."""
 
     group: str
-    """Whose members share the messages; empty: it is the subscriber's own."""
+    """The share name of a shared subscription, or "" for a normal one."""
     pattern: str
-    """The filter without the group."""
+    """The topic filter without the `$share/NAME/` prefix."""
 
     @property
     def binding_key(self) -> str:
-        """What a queue is bound with to get what matches."""
-        return self.pattern.translate(_TO_KEY)
+        """The AMQP binding key that matches the same topics."""
+        return self.pattern.translate(_TO_KEY_TRANSLATION)
 
 
-def parse_filter(topic_filter: str) -> Filter:
-    """Return what a subscriber asks for.
+def parse_filter(topic_filter: str) -> TopicFilter:
+    """Parse and validate a topic filter.
 
     Raises:
-        MqttError: it is no topic filter.
+        MqttError: it is invalid.
     """
     group, pattern = "", topic_filter
-    if topic_filter.startswith(SHARED):
-        group, _, pattern = topic_filter.removeprefix(SHARED).partition("/")
+    if topic_filter.startswith(SHARED_PREFIX):
+        group, _, pattern = topic_filter.removeprefix(SHARED_PREFIX).partition("/")
         if not group or "+" in group or "#" in group:
-            raise _invalid(
+            raise _invalid_filter_error(
                 topic_filter,
                 "the group name of the shared subscription is missing or contains wildcards",
             )
     if not pattern:
-        raise _invalid(topic_filter, "the filter is empty")
+        raise _invalid_filter_error(topic_filter, "the filter is empty")
     levels = pattern.split("/")
     if "#" in pattern and (levels[-1] != "#" or pattern.count("#") > 1):
-        raise _invalid(
+        raise _invalid_filter_error(
             topic_filter,
             "the wildcard '#' is allowed only as the last level of a filter, as in 'a/#'",
         )
     if any("+" in level and level != "+" for level in levels):
-        raise _invalid(
+        raise _invalid_filter_error(
             topic_filter, "the wildcard '+' must stand alone in its level, as in 'a/+/b'"
         )
-    if len(pattern.encode()) > TOPIC_OCTETS_MAX:
-        raise _invalid(topic_filter[:64], f"the filter is longer than {TOPIC_OCTETS_MAX} bytes")
-    return Filter(group, pattern)
+    if len(pattern.encode()) > TOPIC_BYTES_MAX:
+        raise _invalid_filter_error(
+            topic_filter[:64], f"the filter is longer than {TOPIC_BYTES_MAX} bytes"
+        )
+    return TopicFilter(group, pattern)
 
 
 class TopicTree:
-    """A set of routing keys in which those that a topic filter takes are found quickly."""
+    """A trie of routing keys that quickly finds those matching a topic filter."""
 
     def __init__(self) -> None:
-        self.below: dict[str, TopicTree] = {}
-        self.is_member = False
-        """Whether a routing key ends here."""
+        self.children: dict[str, TopicTree] = {}
+        self.is_terminal = False
+        """Whether the path to this node is a complete routing key in the trie."""
 
     def add(self, routing_key: str) -> None:
-        """Have a routing key in the set."""
+        """Add a routing key."""
         tree = self
         for level in routing_key.split("."):
-            tree = tree.below.setdefault(level, TopicTree())
-        tree.is_member = True
+            tree = tree.children.setdefault(level, TopicTree())
+        tree.is_terminal = True
 
     def discard(self, routing_key: str) -> None:
-        """Have a routing key in the set no more."""
+        """Remove a routing key, if it is present."""
         path, tree = [], self
         for level in routing_key.split("."):
-            if level not in tree.below:
+            if level not in tree.children:
                 return
             path.append((tree, level))
-            tree = tree.below[level]
-        tree.is_member = False
-        while path and not tree.is_member and not tree.below:
+            tree = tree.children[level]
+        tree.is_terminal = False
+        while path and not tree.is_terminal and not tree.children:
             tree, level = path.pop()
-            del tree.below[level]
+            del tree.children[level]
 
-    def taken_by(self, pattern: str) -> Iterator[str]:
-        """Yield the keys of the topics that a filter takes; the set may change meanwhile."""
-        wanted = _levels(pattern)
-        ahead = [(self, 0, "")]
-        while ahead:
-            tree, depth, key = ahead.pop()
-            level = wanted[depth] if depth < len(wanted) else ""
-            if tree.is_member and (depth == len(wanted) or level == "#"):
+    def iter_matching(self, pattern: str) -> Iterator[str]:
+        """Yield the keys that match a filter. The tree may change during the iteration."""
+        pattern_levels = _split_levels(pattern)
+        stack = [(self, 0, "")]
+        while stack:
+            tree, depth, key = stack.pop()
+            level = pattern_levels[depth] if depth < len(pattern_levels) else ""
+            if tree.is_terminal and (depth == len(pattern_levels) or level == "#"):
                 yield key[1:]
             if level == "#":
-                names, next_depth = list(tree.below), depth
+                names, next_depth = list(tree.children), depth
             elif level == "+":
-                names, next_depth = list(tree.below), depth + 1
-            elif depth < len(wanted) and level in tree.below:
+                names, next_depth = list(tree.children), depth + 1
+            elif depth < len(pattern_levels) and level in tree.children:
                 names, next_depth = [level], depth + 1
             else:
                 continue
             for name in reversed(names):
-                if not key and is_hidden(pattern, name):
+                if not key and is_hidden_system_topic(pattern, name):
                     continue
-                ahead.append((tree.below[name], next_depth, f"{key}.{name}"))
+                stack.append((tree.children[name], next_depth, f"{key}.{name}"))
 
 
-def is_plain(pattern: str) -> bool:
-    """Say whether a filter is a topic, since it has no wildcard."""
+def has_no_wildcards(pattern: str) -> bool:
+    """Return whether a filter has no wildcards, and so matches only one topic."""
     return "+" not in pattern and "#" not in pattern
 
 
-def is_hidden(pattern: str, topic: str) -> bool:
-    """Say whether a filter does not take a topic for its `$`, as the standard has it."""
+def is_hidden_system_topic(pattern: str, topic: str) -> bool:
+    """Return whether `topic` is a `$` topic and the filter starts with a wildcard.
+
+    MQTT forbids a match in that case.
+    """
     return topic.startswith("$") and pattern[:1] in {"+", "#"}
 
 
 @lru_cache(maxsize=4096)
-def _levels(pattern: str) -> tuple[str, ...]:
+def _split_levels(pattern: str) -> tuple[str, ...]:
     return tuple(pattern.replace(".", "/").split("/"))
 
 
 def matches(pattern: str, topic: str) -> bool:
-    """Say whether a filter without a group takes a topic."""
-    if is_hidden(pattern, topic):
+    """Return whether a filter, without its share name, matches a topic."""
+    if is_hidden_system_topic(pattern, topic):
         return False
-    wanted, levels = _levels(pattern), topic.split("/")
-    if wanted[-1] == "#":
-        wanted = wanted[:-1]
-        if len(levels) < len(wanted):
+    pattern_levels, levels = _split_levels(pattern), topic.split("/")
+    if pattern_levels[-1] == "#":
+        pattern_levels = pattern_levels[:-1]
+        if len(levels) < len(pattern_levels):
             return False
-    elif len(levels) != len(wanted):
+    elif len(levels) != len(pattern_levels):
         return False
-    # A generator takes half as much time again, and there may be thousands of topics.
-    for one, level in zip(wanted, levels, strict=False):  # noqa: SIM110
+    # `all()` with a generator is 50 % slower, and there may be thousands of topics.
+    for one, level in zip(pattern_levels, levels, strict=False):  # noqa: SIM110
         if one not in ("+", level):
             return False
     return True
 
 
-def _invalid(topic_filter: str, why: str) -> MqttError:
+def _invalid_filter_error(topic_filter: str, reason: str) -> MqttError:
     return MqttError(
-        Reason.TOPIC_FILTER_INVALID, f"'{topic_filter}' is not a valid topic filter: {why}"
+        ReasonCode.TOPIC_FILTER_INVALID, f"'{topic_filter}' is not a valid topic filter: {reason}"
     )

@@ -1,8 +1,8 @@
-"""The last wills of clients: published by whoever is left to do it.
+"""Publishes the Will Messages of MQTT clients, even if their node fails.
 
-A node tells the others of the wills of its clients, in memory.  When it is lost for as long as
-`node.lost_after_s`, the lowest of the others that has a majority behind it publishes them, but for
-those of clients that have come again meanwhile.
+Each node sends its clients' wills to the others, which keep them in memory. When a node has been
+unreachable for `node.lost_after_s`, the lowest-numbered remaining node publishes them, if it can
+reach a majority. Clients that have reconnected by then are skipped.
 """
 
 from __future__ import annotations
@@ -14,136 +14,137 @@ import trio
 
 from leveret.actors import tell
 from leveret.amqp.delivery import Record, encode_record, encode_route
-from leveret.broker.announcements.announcer import Announcement
-from leveret.broker.queues.replicated.message_life import has_life
+from leveret.broker.announcements.system_publisher import SystemMessage
+from leveret.broker.queues.replicated.message_attributes import has_ttl_or_delay
 from leveret.catalog.catalog import CatalogTimeout
 from leveret.catalog.commands import DeleteQueue
 from leveret.transport import NodeId, Peers
 
-from .fields import Property, Reader, properties
-from .messages import KEPT, header_of
-from .naming import EXCHANGE, retained_queue
+from .fields import FieldReader, Property, encode_properties
+from .messages import RETAINED_COPY, encode_content_header
 from .packets import Will
-from .topics import key_of_topic
+from .queue_names import EXCHANGE, retained_queue_name
+from .topics import topic_to_routing_key
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from leveret.broker.directory import Directory
+    from leveret.broker.directory import ActorDirectory
 
 log = logging.getLogger(__name__)
 
 CHANNEL: Final = "mqtt wills"
-"""The links' channel on which nodes tell each other of them."""
-MAJORITY_WITHIN_S: Final = 30.0
+"""The channel on the links between nodes that is used to exchange Will Messages."""
+MAJORITY_TIMEOUT_S: Final = 30.0
 
-_ANY: Final = frozenset(Property)
+_ALL_PROPERTIES: Final = frozenset(Property)
 
-Client = tuple[str, str]
+ClientKey = tuple[str, str]
 """Virtual host and client identifier."""
 
 
-class Wills:
-    """Those of the whole cluster, as one node knows them."""
+class WillRegistry:
+    """One node's view of the wills of all MQTT clients in the cluster."""
 
     def __init__(
         self,
-        directory: Directory,
+        directory: ActorDirectory,
         links: Peers,
         *,
         lost_after_s: float,
         start: Callable[[Callable[[], Awaitable[None]]], None],
     ) -> None:
-        """start: runs a task for as long as the node lives."""
+        """start: runs a task for the lifetime of the node."""
         self._directory = directory
         self._links = links
         self._lost_after_s = lost_after_s
-        self._start = start
-        self._own: dict[Client, Will] = {}
-        self._others: dict[int, tuple[int, dict[Client, Will]]] = {}
-        """By node, with the number of its start."""
-        self._due: list[dict[Client, Will]] = []
-        """Those of nodes that have started again since."""
-        links.on_message(CHANNEL, self._peer_says)
-        links.on_up(self._link_up)
-        links.on_down(self._link_down)
+        self._start_task = start
+        self._local_wills: dict[ClientKey, Will] = {}
+        self._remote_wills: dict[int, tuple[int, dict[ClientKey, Will]]] = {}
+        """For each other node, its boot number (which changes when it restarts) and its clients'
+        wills."""
+        self._orphaned_wills: list[dict[ClientKey, Will]] = []
+        """The wills from before a node's restart that are waiting to be published."""
+        links.on_message(CHANNEL, self._on_peer_message)
+        links.on_up(self._on_link_up)
+        links.on_down(self._on_link_down)
 
-    def keep(self, client: Client, will: Will) -> None:
-        """Remember the will of a client of this node."""
-        self._own[client] = will
-        self._tell_all(("keep", *client, *_to_wire(will)))
+    def add(self, client: ClientKey, will: Will) -> None:
+        """Register the will of a local client, and send it to the other nodes."""
+        self._local_wills[client] = will
+        self._broadcast(("keep", *client, *_encode_will(will)))
 
-    def forget(self, client: Client) -> None:
-        """Publish nothing for a client: it left in order."""
-        if self._own.pop(client, None) is not None:
-            self._tell_all(("forget", *client))
+    def discard(self, client: ClientKey) -> None:
+        """Discard a local client's will without publishing it."""
+        if self._local_wills.pop(client, None) is not None:
+            self._broadcast(("forget", *client))
 
-    def taken_over(self, client: Client) -> None:
-        """Publish nothing for a client that is there again before its will's delay is over."""
-        will = self._own.get(client)
+    def on_taken_over(self, client: ClientKey) -> None:
+        """Discard a delayed will, because its client has reconnected within the delay."""
+        will = self._local_wills.get(client)
         if will is not None and will.properties.get(Property.WILL_DELAY):
-            self.forget(client)
+            self.discard(client)
 
-    def came(self, client: Client) -> None:
-        """Note that a client is there again, on whatever node: what waits is not published."""
-        self.forget(client)
-        for wills in [*self._due, *(wills for _, wills in self._others.values())]:
+    def on_connected(self, client: ClientKey) -> None:
+        """Discard any pending will of a client that has connected to any node."""
+        self.discard(client)
+        for wills in [*self._orphaned_wills, *(wills for _, wills in self._remote_wills.values())]:
             wills.pop(client, None)
 
-    def lost(self, client: Client, will: Will | None, *, expiry_s: int) -> None:
-        """Publish the will of a client of this node, at the latest when its session ends.
+    def on_connection_lost(self, client: ClientKey, will: Will | None, *, expiry_s: int) -> None:
+        """Publish a local client's will after its delay, or at session expiry if earlier.
 
-        will: what its connection had: the client may have come again, and have another one.
+        will: the will of the lost connection. The client may have reconnected with a new one.
         """
-        if will is None or self._own.get(client) is not will:
+        if will is None or self._local_wills.get(client) is not will:
             return
         delay = will.properties.get(Property.WILL_DELAY, 0)
         assert isinstance(delay, int)
         delay_s = min(delay, expiry_s)
         if not delay_s:
-            self.forget(client)
+            self.discard(client)
             self.publish(client[0], will)
             return
 
-        async def wait() -> None:
+        async def publish_after_delay() -> None:
             await trio.sleep(delay_s)
-            if self._own.get(client) is will:
-                self.forget(client)
+            if self._local_wills.get(client) is will:
+                self.discard(client)
                 self.publish(client[0], will)
 
-        self._later(wait)
+        self._start_background(publish_after_delay)
 
     def publish(self, vhost: str, will: Will) -> None:
-        """Publish a will, and keep it for later subscribers if it says so."""
-        key = key_of_topic(will.topic)
-        found = dict(will.properties)
-        found.pop(Property.WILL_DELAY, None)
+        """Publish a will, and update the retained message if its retain flag is set."""
+        key = topic_to_routing_key(will.topic)
+        props = dict(will.properties)
+        props.pop(Property.WILL_DELAY, None)
         route, now_ms = encode_route(EXCHANGE, key), self._directory.now_ms()
         size = len(will.payload)
-        header = header_of(size, will.qos, int(will.retain), found, now_ms=now_ms)
-        self._send(vhost, EXCHANGE, key, encode_record(route, header, will.payload))
+        header = encode_content_header(size, will.qos, int(will.retain), props, now_ms=now_ms)
+        self._publish_record(vhost, EXCHANGE, key, encode_record(route, header, will.payload))
         if will.retain and not will.payload:
-            kept = self._directory.catalog.model.queue(vhost, retained_queue(key))
-            if kept is not None:
-                command = DeleteQueue(vhost, kept.name, kept.uid)
+            queue = self._directory.catalog.model.queue(vhost, retained_queue_name(key))
+            if queue is not None:
+                command = DeleteQueue(vhost, queue.name, queue.uid)
                 self._directory.catalog.submit(command, lambda _: None)
         elif will.retain:
-            header = header_of(size, will.qos, KEPT, found, now_ms=now_ms)
+            header = encode_content_header(size, will.qos, RETAINED_COPY, props, now_ms=now_ms)
             record = encode_record(route, header, will.payload)
-            self._send(vhost, "", retained_queue(key), record)
+            self._publish_record(vhost, "", retained_queue_name(key), record)
 
-    def _send(self, vhost: str, exchange: str, key: str, record: bytes) -> None:
+    def _publish_record(self, vhost: str, exchange: str, key: str, record: bytes) -> None:
         actor = self._directory.exchange(vhost, exchange)
         if actor is None:
-            return  # its virtual host is deleted
-        run = Announcement(actor, exchange, key, _nothing)
-        run.records.append(record)
-        run.size_bytes = len(record)
-        run.has_lives = has_life(Record(record).header)
-        tell(actor, run)
+            return  # The virtual host has been deleted.
+        batch = SystemMessage(actor, exchange, key, _do_nothing)
+        batch.records.append(record)
+        batch.size_bytes = len(record)
+        batch.has_attributes = has_ttl_or_delay(Record(record).header)
+        tell(actor, batch)
 
-    def _later(self, work: Callable[[], Awaitable[None]]) -> None:
-        """Run a task; a bug in it costs a will, not the node."""
+    def _start_background(self, work: Callable[[], Awaitable[None]]) -> None:
+        """Run a background task. A bug in it loses a will, but doesn't stop the node."""
 
         async def run() -> None:
             try:
@@ -154,40 +155,42 @@ class Wills:
                     "Leveret; please report the stack trace"
                 )
 
-        self._start(run)
+        self._start_task(run)
 
     # Between nodes
 
-    def _tell_all(self, message: tuple[object, ...]) -> None:
-        for node in self._links.up:
+    def _broadcast(self, message: tuple[object, ...]) -> None:
+        for node in self._links.up_nodes:
             self._links.send(NodeId(node), CHANNEL, message)
 
-    def _link_up(self, node: NodeId) -> None:
+    def _on_link_up(self, node: NodeId) -> None:
         self._links.send(node, CHANNEL, ("begin", self._directory.boot))
-        for client, will in self._own.items():
-            self._links.send(node, CHANNEL, ("keep", *client, *_to_wire(will)))
+        for client, will in self._local_wills.items():
+            self._links.send(node, CHANNEL, ("keep", *client, *_encode_will(will)))
 
-    def _link_down(self, node: NodeId) -> None:
-        known = self._others.get(node)
+    def _on_link_down(self, node: NodeId) -> None:
+        remote_entry = self._remote_wills.get(node)
 
-        async def wait() -> None:
+        async def publish_after_delay() -> None:
             await trio.sleep(self._lost_after_s)
-            if node not in self._links.up and known is self._others.get(node):
-                _, wills = self._others.pop(node)
-                await self._publish_for(node, wills)
+            if node not in self._links.up_nodes and remote_entry is self._remote_wills.get(node):
+                _, wills = self._remote_wills.pop(node)
+                await self._publish_for_lost_node(node, wills)
 
-        if known is not None:
-            self._later(wait)
+        if remote_entry is not None:
+            self._start_background(publish_after_delay)
 
-    async def _publish_for(self, node: NodeId, wills: dict[Client, Will]) -> None:
-        """Publish the wills of the clients of a lost node, if that is this node's to do."""
-        others = [other for other in self._links.up if other in self._others and other != node]
+    async def _publish_for_lost_node(self, node: NodeId, wills: dict[ClientKey, Will]) -> None:
+        """Publish the wills of a lost node's clients, if this node is responsible for that."""
+        others = [
+            other for other in self._links.up_nodes if other in self._remote_wills and other != node
+        ]
         if min([self._directory.node, *others]) != self._directory.node:
             return
         try:
-            await self._directory.catalog.barrier(MAJORITY_WITHIN_S)
+            await self._directory.catalog.barrier(MAJORITY_TIMEOUT_S)
         except CatalogTimeout:
-            return  # it is this node that is cut off
+            return  # This node can't reach a majority, so it is the one that is cut off.
         log.info(
             "a node has failed; publishing the Will Messages of its MQTT clients",
             extra={"node": node},
@@ -195,38 +198,38 @@ class Wills:
         for (vhost, _), will in wills.items():
             self.publish(vhost, will)
 
-    def _peer_says(self, node: NodeId, payload: object) -> None:
-        boot, wills = self._others.get(node, (0, {}))
+    def _on_peer_message(self, node: NodeId, payload: object) -> None:
+        boot, wills = self._remote_wills.get(node, (0, {}))
         match payload:
-            case ("begin", int(now)):
-                self._others[node] = (now, {})
-                if wills and now != boot:
-                    self._began_anew(node, wills)
+            case ("begin", int(new_boot)):
+                self._remote_wills[node] = (new_boot, {})
+                if wills and new_boot != boot:
+                    self._on_node_restarted(node, wills)
             case ("forget", str(vhost), str(client_id)):
                 wills.pop((vhost, client_id), None)
             case ("keep", str(vhost), str(client_id), str(topic), bytes(payload), int(qos), *rest):
-                retain, octets = rest
-                assert isinstance(octets, bytes)
-                found = Reader(octets, 0, len(octets)).properties(_ANY)
-                wills[vhost, client_id] = Will(topic, payload, qos, bool(retain), found)
+                retain, encoded = rest
+                assert isinstance(encoded, bytes)
+                props = FieldReader(encoded, 0, len(encoded)).read_properties(_ALL_PROPERTIES)
+                wills[vhost, client_id] = Will(topic, payload, qos, bool(retain), props)
             case _:
                 pass
 
-    def _began_anew(self, node: NodeId, wills: dict[Client, Will]) -> None:
-        """Publish what a node left that was killed, and is back before it was missed."""
-        self._due.append(wills)
+    def _on_node_restarted(self, node: NodeId, wills: dict[ClientKey, Will]) -> None:
+        """Schedule publishing the wills of a node that restarted before it was declared lost."""
+        self._orphaned_wills.append(wills)
 
-        async def wait() -> None:
-            await trio.sleep(self._lost_after_s)  # for its clients to come again
-            self._due.remove(wills)
-            await self._publish_for(node, wills)
+        async def publish_after_delay() -> None:
+            await trio.sleep(self._lost_after_s)  # give its clients time to reconnect
+            self._orphaned_wills.remove(wills)
+            await self._publish_for_lost_node(node, wills)
 
-        self._later(wait)
-
-
-def _to_wire(will: Will) -> tuple[object, ...]:
-    return will.topic, will.payload, will.qos, will.retain, properties(will.properties)
+        self._start_background(publish_after_delay)
 
 
-def _nothing() -> None:
+def _encode_will(will: Will) -> tuple[object, ...]:
+    return will.topic, will.payload, will.qos, will.retain, encode_properties(will.properties)
+
+
+def _do_nothing() -> None:
     pass

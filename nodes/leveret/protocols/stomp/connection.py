@@ -1,4 +1,4 @@
-"""The actor of a STOMP connection: what its client says, in terms of one channel."""
+"""The actor of a STOMP connection, which translates frames to one AMQP channel."""
 
 from __future__ import annotations
 
@@ -11,270 +11,278 @@ import trio
 from leveret.amqp import errors
 from leveret.amqp.delivery import encode_route
 from leveret.amqp.errors import ProtocolError
-from leveret.broker.channels.operations import naming
-from leveret.broker.connections.connection import CLOSE_WITHIN_S
-from leveret.broker.connections.dialect import Dialect
-from leveret.broker.connections.messages import HungUp
-from leveret.broker.connections.one_channel import CHANNEL, OneChannelConnection
-from leveret.broker.publishing.run import MESSAGE_BYTES
+from leveret.broker.channels.operations import names
+from leveret.broker.connections.connection import CLOSE_TIMEOUT_S
+from leveret.broker.connections.messages import ClientDisconnected
+from leveret.broker.connections.one_channel import ONLY_CHANNEL, OneChannelConnection
+from leveret.broker.connections.protocol_handler import ProtocolHandler
+from leveret.broker.publishing.batch import MESSAGE_OVERHEAD_BYTES
 
-from .codec import HEAD_BYTES_MAX, Failed, encode, encode_error, encode_receipt
+from .codec import HEAD_BYTES_MAX, DecodeFailed, encode, encode_error, encode_receipt
 from .deliveries import MessageEncoder
-from .destinations import TEMPORARY, parse_destination
-from .frames import Frame, StompError, error_of, is_number
-from .headers import header_of
-from .login import Codec, Login, beats_of
-from .subscriptions import Subscriptions, destination_of
+from .destinations import TEMP_QUEUE_PREFIX, parse_destination
+from .frames import Frame, StompError, is_number, to_stomp_error
+from .headers import encode_content_header
+from .login import StompCodec, StompLogin, parse_heartbeats
+from .subscriptions import Subscriptions, require_destination
 from .transactions import Send, Settlement, Transactions
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
 
-    from leveret.broker.channels.seams import Encoder
-    from leveret.broker.channels.transaction import End
-    from leveret.broker.connections.conversation import Conversation
-    from leveret.broker.connections.one_channel import Then
+    from leveret.broker.channels.interfaces import DeliveryEncoder
+    from leveret.broker.channels.transaction import AckOutcome
+    from leveret.broker.connections.context import ConnectionContext
+    from leveret.broker.connections.one_channel import WorkCallback
 
     from .destinations import Destination
-    from .transactions import Step
+    from .transactions import TransactionStep
 
 
 log = logging.getLogger(__name__)
 
-SILENT_LOOKS: Final = 3
-"""How often an interval a client is looked at that promised to say something; `Flow` gives it up at
-the sixth, after two intervals, as RabbitMQ does."""
-HEADER_BYTES: Final = 64
+CHECKS_PER_HEARTBEAT: Final = 3
+"""How many times per heart-beat interval to check whether the client has sent anything.
+`FlowControl` disconnects the client at the sixth silent check in a row, which gives two
+intervals, as in RabbitMQ."""
+HEADER_OVERHEAD_BYTES: Final = 64
 """The memory that a decoded header takes in addition to its size."""
-SEPARATOR: Final = "@@"
-"""Between the parts of a message's identifier: consumer tag, session and delivery tag."""
+MESSAGE_ID_SEPARATOR: Final = "@@"
+"""Separates the parts of a message ID: consumer tag, session and delivery tag."""
 
 
 class StompConnection(OneChannelConnection[str]):
-    """See the module."""
+    """Serves one logged-in STOMP client."""
 
-    finishes_work = True
+    finishes_work_on_disconnect = True
     heartbeat_frame = b"\n"
 
-    def __init__(self, conversation: Conversation[Codec], *, server: str) -> None:
-        """As `ConnectionActor`. server: what the client is told of the broker."""
-        super().__init__(conversation)
-        self.version = conversation.protocol.decoder.version or ""
+    def __init__(self, context: ConnectionContext[StompCodec], *, server: str) -> None:
+        """`server` is the broker's name and version for the CONNECTED frame."""
+        super().__init__(context)
+        self.version = context.protocol.decoder.version or ""
         self._subscriptions = Subscriptions(self.services, self.vhost, lambda: self.channel)
         self._server = server
-        self._session_id = f"session-{naming.unique(self.services.random_bytes(16))}"
-        self._receipt: str | None = None
-        """That of the frame which work is done for."""
+        self._session_id = f"session-{names.encode_name_suffix(self.services.random_bytes(16))}"
+        self._work_receipt_id: str | None = None
+        """The `receipt` header of the frame whose background work is running."""
         self._transactions = Transactions(self.flow)
 
     async def start(self) -> None:
-        """Beat from CONNECTED on, which tells of it."""
+        """Do nothing, because heart-beats start only when CONNECTED is sent."""
 
-    # What the client says
+    # Input from the client
 
     def _must_wait(self, event: object) -> bool:
         return True
 
-    def _kept_bytes(self, event: object) -> int:
+    def _backlog_bytes(self, event: object) -> int:
         if isinstance(event, Frame):
             return (
-                MESSAGE_BYTES
+                MESSAGE_OVERHEAD_BYTES
                 + event.size_bytes
                 + len(event.body)
-                + HEADER_BYTES * len(event.headers)
+                + HEADER_OVERHEAD_BYTES * len(event.headers)
             )
-        return MESSAGE_BYTES
+        return MESSAGE_OVERHEAD_BYTES
 
-    def _take(self, event: object) -> None:
+    def _handle_input(self, event: object) -> None:
         match event:
             case Frame():
-                self._attempt(self._do, event)
-            case Failed():
-                self._say(event.error)
-            case HungUp():
-                self._end()
+                self._run_and_report_errors(self._handle_frame, event)
+            case DecodeFailed():
+                self._send_error(event.error)
+            case ClientDisconnected():
+                self._terminate()
 
-    def _attempt(self, what: Callable[[Frame], None], frame: Frame) -> None:
-        """Do what a frame says, or tell the client why not."""
+    def _run_and_report_errors(self, handler: Callable[[Frame], None], frame: Frame) -> None:
+        """Run `handler` on a frame, and send the client any error."""
         try:
-            what(frame)
+            handler(frame)
         except ProtocolError as error:
-            self._say(error_of(error), frame.headers.get("receipt"))
+            self._send_error(to_stomp_error(error), frame.headers.get("receipt"))
 
-    def _do(self, frame: Frame) -> None:
+    def _handle_frame(self, frame: Frame) -> None:
         match frame.command:
             case "SEND":
-                self._send(frame)
+                self._handle_send(frame)
             case "ACK" | "NACK":
-                self._settle(frame)
+                self._handle_ack_or_nack(frame)
             case "SUBSCRIBE":
-                self._work_for(frame, self._subscriptions.subscribe, self._subscribed)
+                self._start_work_for(frame, self._subscriptions.subscribe, self._on_subscribed)
             case "UNSUBSCRIBE":
-                self._work_for(frame, self._subscriptions.unsubscribe, self._done)
+                self._start_work_for(frame, self._subscriptions.unsubscribe, self._send_receipt)
             case "BEGIN" | "COMMIT" | "ABORT":
                 tags: list[int] = []
-                for step, receipt in self._transactions.take(frame):
+                for step, receipt in self._transactions.handle_frame(frame):
                     if receipt is None:
-                        tags += self._perform(step)
-                    else:  # which is said before that of COMMIT
-                        self._answer(receipt, self._perform(step))
-                self._done(frame, tags)
+                        tags += self._perform_step(step)
+                    else:  # This step's receipt is sent before the receipt for COMMIT.
+                        self._queue_receipt(receipt, self._perform_step(step))
+                self._send_receipt(frame, tags)
             case "DISCONNECT":
                 self.channel.flush()
-                self._work_for(frame, self._disconnect, self._leave_in_order)
+                self._start_work_for(frame, self._disconnect, self._close_after_disconnect)
             case "CONNECT" | "STOMP":
-                self._connect(frame)
+                self._handle_connect(frame)
             case _:
                 raise StompError(
                     "Bad command", f'Could not interpret command "{frame.command[:100]}"\n'
                 )
 
-    def _work_for(
+    def _start_work_for(
         self,
         frame: Frame,
         work: Callable[[Frame], Awaitable[None]],
-        then: Callable[[Frame], None],
+        on_done: Callable[[Frame], None],
     ) -> None:
-        """Do what a frame says beside this actor, and `then` what is left of it here."""
+        """Run `work` for a frame in the background, then call `on_done` in the actor."""
 
-        async def run() -> Then:
+        async def run() -> WorkCallback:
             await work(frame)
-            return partial(then, frame)
+            return partial(on_done, frame)
 
-        self._receipt = frame.headers.get("receipt")
-        self.work(run(), size_bytes=self._kept_bytes(frame))
+        self._work_receipt_id = frame.headers.get("receipt")
+        self.start_work(run(), size_bytes=self._backlog_bytes(frame))
 
-    def _connect(self, frame: Frame) -> None:
-        if self._is_open:
-            raise StompError("Illegal command", "You are logged in already", is_end=True)
-        if not self._open():
+    def _handle_connect(self, frame: Frame) -> None:
+        if self._is_channel_open:
+            raise StompError("Illegal command", "You are logged in already", is_fatal=True)
+        if not self._open_only_channel():
             return
-        says_s, hears_s = beats_of(frame)
+        send_interval_s, receive_interval_s = parse_heartbeats(frame)
         headers = (
             ("server", self._server),
             ("session", self._session_id),
-            ("heart-beat", f"{says_s * 1000},{hears_s * 1000}"),
+            ("heart-beat", f"{send_interval_s * 1000},{receive_interval_s * 1000}"),
             ("version", self.version),
         )
         self.out.append(encode("CONNECTED", headers, version="1.0"))
-        if says_s:
-            self.beside(self._send_heartbeats(says_s / 2))
-        if hears_s:
-            self.beside(self._watch_silence(hears_s / SILENT_LOOKS))
+        if send_interval_s:
+            self.start_background(self._send_heartbeats(send_interval_s / 2))
+        if receive_interval_s:
+            self.start_background(
+                self._monitor_heartbeats(receive_interval_s / CHECKS_PER_HEARTBEAT)
+            )
 
     # Publishing
 
-    def _send_ready(self, frame: Frame) -> None:
-        """SEND, now that the queues are there which it needs."""
-        self._attempt(partial(self._send, is_ready=True), frame)
-        self.make_ready()
+    def _resume_send(self, frame: Frame) -> None:
+        """Continue with a SEND frame, now that the queues that it needs exist."""
+        self._run_and_report_errors(partial(self._handle_send, queues_declared=True), frame)
+        self.start_new_consumers()
 
-    def _send(self, frame: Frame, *, is_ready: bool = False) -> None:
+    def _handle_send(self, frame: Frame, *, queues_declared: bool = False) -> None:
         headers = frame.headers
         if "message-id" in headers:
             raise StompError("Invalid header", "'message-id' is not allowed on 'SEND'.\n")
-        text = destination_of(frame)
+        text = require_destination(frame)
         destination = parse_destination(text)
         if destination.kind == "temp_queue":
             raise StompError(
                 "Invalid destination", f"'{text}' is not a valid destination for 'SEND'\n"
             )
         reply_to, reply_queues = headers.get("reply-to", ""), self._subscriptions.reply_queues
-        if not is_ready and (
+        if not queues_declared and (
             self._subscriptions.must_declare(destination)
-            or (reply_to.startswith(TEMPORARY) and reply_to not in reply_queues)
+            or (reply_to.startswith(TEMP_QUEUE_PREFIX) and reply_to not in reply_queues)
         ):
-            self._work_for(frame, self._subscriptions.prepare, self._send_ready)
+            self._start_work_for(frame, self._subscriptions.prepare_send, self._resume_send)
             return
         if reply_to in reply_queues:
             headers["reply-to"] = reply_queues[reply_to]
-        self._perform_or_hold(Send(_route_of(destination), header_of(frame), frame.body), frame)
+        self._perform_or_hold(
+            Send(_encode_route(destination), encode_content_header(frame), frame.body), frame
+        )
 
-    def _perform_or_hold(self, step: Step, frame: Frame) -> None:
-        """Do what a frame says, now or when its transaction is committed."""
+    def _perform_or_hold(self, step: TransactionStep, frame: Frame) -> None:
+        """Perform a frame's step now, or hold it until its transaction commits."""
         if "transaction" in frame.headers:
-            self._transactions.hold(step, frame, self._kept_bytes(frame))
+            self._transactions.hold_step(step, frame, self._backlog_bytes(frame))
             if type(step) is Settlement:
-                self._done(frame)
+                self._send_receipt(frame)
         else:
-            self._done(frame, self._perform(step))
+            self._send_receipt(frame, self._perform_step(step))
 
-    def _perform(self, step: Step) -> tuple[int, ...]:
-        """Do what a frame says; return the confirm number of its message."""
+    def _perform_step(self, step: TransactionStep) -> tuple[int, ...]:
+        """Publish or settle a message. Return the confirm number of a publish."""
         if isinstance(step, Send):
-            self._issued += 1
-            channel = self._channels.get(CHANNEL)
-            if channel is not None:  # an earlier step of a transaction may have closed it
-                self._touched[CHANNEL] = channel
+            self._last_confirm_number += 1
+            channel = self._channels.get(ONLY_CHANNEL)
+            # An earlier step of a transaction may have closed the channel.
+            if channel is not None:
+                self._channels_to_flush[ONLY_CHANNEL] = channel
                 try:
                     channel.publish(*step, mandatory=False)
                 except errors.AmqpError as error:
                     channel.fail(error)
-            return (self._issued,)
-        for delivery_tag in step.subscription.up_to(step.delivery_tag):
-            self._settle_delivery(delivery_tag, step.end)
+            return (self._last_confirm_number,)
+        for delivery_tag in step.subscription.take_tags_up_to(step.delivery_tag):
+            self._settle_delivery(delivery_tag, step.outcome)
         return ()
 
-    def _done(self, frame: Frame, tags: Sequence[int] = ()) -> None:
-        """Say that a frame is done, if the client wants to know.
+    def _send_receipt(self, frame: Frame, tags: Sequence[int] = ()) -> None:
+        """Send a frame's receipt, if it asked for one.
 
-        tags: confirm numbers of messages that have to be stored before that.
+        tags: the confirm numbers of messages that must be stored first.
         """
-        self._answer(frame.headers.get("receipt"), tags)
+        self._queue_receipt(frame.headers.get("receipt"), tags)
 
-    def _answer(self, receipt: str | None, tags: Sequence[int]) -> None:
-        if receipt is not None and self._is_open:  # else what it said has ended the connection
-            self._answers.wait_for(receipt, tags)
-            self._write_answers()
+    def _queue_receipt(self, receipt: str | None, tags: Sequence[int]) -> None:
+        if (
+            receipt is not None and self._is_channel_open
+        ):  # the frame may have closed the connection
+            self._receipts.add(receipt, tags)
+            self._write_receipts()
 
-    def _write_answers(self) -> None:
-        for answer in self._answers.take():
-            if answer.is_refused:
+    def _write_receipts(self) -> None:
+        for ready in self._receipts.take_ready():
+            if ready.is_refused:
                 detail = "A queue refused the message: it is full, or cannot be reached.\n"
-                self._say(StompError("Message refused", detail), answer.text)
+                self._send_error(StompError("Message refused", detail), ready.payload)
             else:
-                self.out.append(encode_receipt(answer.text, self.version))
+                self.out.append(encode_receipt(ready.payload, self.version))
 
     # Delivering
 
-    def _subscribed(self, frame: Frame) -> None:
-        self._done(frame)
-        self.make_ready()
+    def _on_subscribed(self, frame: Frame) -> None:
+        self._send_receipt(frame)
+        self.start_new_consumers()
 
-    def encoder_of(self, channel: int, tag: str) -> Encoder:
-        """Return what writes the messages of a subscription."""
+    def make_delivery_encoder(self, channel: int, tag: str) -> DeliveryEncoder:
+        """Return the encoder for a subscription's deliveries."""
         subscription = self._subscriptions.by_tag[tag]
         return MessageEncoder(
             subscription.id,
-            SEPARATOR.join((tag, self._session_id, "")),
+            MESSAGE_ID_SEPARATOR.join((tag, self._session_id, "")),
             version=self.version,
-            has_ack=self.version == "1.2" and subscription.mode != "auto",
-            unsettled=subscription.unsettled if subscription.mode == "client" else None,
+            has_ack=self.version == "1.2" and subscription.ack_mode != "auto",
+            unsettled=subscription.unsettled if subscription.ack_mode == "client" else None,
         )
 
-    def _settle(self, frame: Frame) -> None:
-        """ACK and NACK: of one message, or of all up to it in mode `client`."""
+    def _handle_ack_or_nack(self, frame: Frame) -> None:
+        """Handle ACK or NACK. In `client` mode it covers all earlier messages, too."""
         command, name = frame.command, "id" if self.version == "1.2" else "message-id"
         text = frame.headers.get(name)
         if text is None:
             raise StompError("Missing header", f'"{command}" must include the "{name}" header\n')
-        match text.rsplit(SEPARATOR, 2):
+        match text.rsplit(MESSAGE_ID_SEPARATOR, 2):
             case [tag, session, number] if is_number(number):
                 subscription = self._subscriptions.by_tag.get(tag)
             case _:
                 detail = f'"{command}" must include a valid "{name}" header\n'
                 raise StompError("Invalid header", detail)
         if subscription is None or session != self._session_id:
-            # Another session's number would mean another message here.
+            # A delivery tag from another session would refer to a different message.
             raise StompError(
                 "Subscription not found", f'Message with id "{text}" has no subscription'
             )
-        end: End = "reject" if frame.flag("requeue") is False else "requeue"
-        step = Settlement(subscription, int(number), "ack" if command == "ACK" else end)
+        nack_outcome: AckOutcome = "reject" if frame.bool_header("requeue") is False else "requeue"
+        step = Settlement(subscription, int(number), "ack" if command == "ACK" else nack_outcome)
         self._perform_or_hold(step, frame)
 
     def on_cancel(self, channel: int, tag: str) -> None:
-        """Tell the client that a subscription has ended with its queue."""
+        """Tell the client that a subscription was cancelled, as when its queue is deleted."""
         subscription = self._subscriptions.by_tag.pop(tag, None)
         if subscription is not None:
             name = subscription.id if subscription.id is not None else tag.removeprefix("Q_")
@@ -282,60 +290,64 @@ class StompConnection(OneChannelConnection[str]):
                 "The server has canceled a subscription.\n"
                 f'No more messages will be delivered for "{subscription.description}".\n'
             )
-            self._say(
+            self._send_error(
                 StompError("Server cancelled subscription", detail, headers={"subscription": name})
             )
 
-    # Ends
+    # Closing
 
     async def _disconnect(self, _: Frame) -> None:
-        """DISCONNECT: what was sent before is stored when it is answered."""
-        with trio.move_on_after(CLOSE_WITHIN_S):
-            await self.channel.idle()
-            self._subscriptions.by_tag.clear()  # that they end is no news
-            await self.exclusive_queues.delete()
+        """Handle DISCONNECT by waiting until all earlier messages are stored."""
+        with trio.move_on_after(CLOSE_TIMEOUT_S):
+            await self.channel.wait_idle()
+            # Clear the subscriptions first, so that the client isn't notified of their
+            # cancellation.
+            self._subscriptions.by_tag.clear()
+            await self.exclusive_queues.delete_all()
 
-    def _leave_in_order(self, frame: Frame) -> None:
-        """End the connection behind all that the client said."""
-        self.channel.publishing.write_confirms()
-        self._done(frame)
+    def _close_after_disconnect(self, frame: Frame) -> None:
+        """Send the remaining receipts and close the connection."""
+        self.channel.publish_handler.write_confirms()
+        self._send_receipt(frame)
         self._close_after_send()
 
-    def _say(self, error: StompError, receipt: str | None = None) -> None:
-        """Tell the client of an error.
+    def _send_error(self, error: StompError, receipt: str | None = None) -> None:
+        """Send an ERROR frame, and close the connection if the error is fatal.
 
-        receipt: what the frame asked for that it is about.
+        receipt: the `receipt` header of the frame that caused the error.
         """
         if not self._is_running:
             return
         log.log(
-            logging.WARNING if error.is_end else logging.INFO,
+            logging.WARNING if error.is_fatal else logging.INFO,
             "sent an error to a client",
             extra={"connection": self.session.name, "error": str(error)},
         )
         if receipt is not None:
             error.headers = {"receipt-id": receipt, **error.headers}
         self.out.append(encode_error(error, self.version))
-        if error.is_end:
+        if error.is_fatal:
             self._close_after_send()
 
-    def _refused(self, error: ProtocolError) -> None:
-        self._say(error_of(error), self._receipt)
+    def _on_work_failed(self, error: ProtocolError) -> None:
+        self._send_error(to_stomp_error(error), self._work_receipt_id)
 
     def on_connection_error(self, error: errors.AmqpError) -> None:
         """Send an ERROR frame."""
-        self._say(error_of(error))
+        self._send_error(to_stomp_error(error))
 
 
 @lru_cache(maxsize=4096)
-def _route_of(destination: Destination) -> bytes:
+def _encode_route(destination: Destination) -> bytes:
     return encode_route(destination.exchange, destination.key)
 
 
-def stomp(*, server: str) -> Dialect:
-    """Return what a node's listeners for STOMP speak.
+def make_stomp_handler(*, server: str) -> ProtocolHandler:
+    """Return the protocol handler for STOMP.
 
-    server: what CONNECTED says of the broker, as `name/version`.
+    server: the `server` header of CONNECTED, as `name/version`.
     """
     actor = partial(StompConnection, server=server)
-    return Dialect("{'STOMP',\"1.2\"}", Codec, Login, actor, login_bytes_max=HEAD_BYTES_MAX)
+    return ProtocolHandler(
+        "{'STOMP',\"1.2\"}", StompCodec, StompLogin, actor, login_bytes_max=HEAD_BYTES_MAX
+    )

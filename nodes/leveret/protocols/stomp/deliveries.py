@@ -1,76 +1,79 @@
-"""What is written of messages for one subscription."""
+"""Encodes the deliveries of a STOMP subscription."""
 
 from __future__ import annotations
 
 from collections import deque
 from typing import Final
 
-from leveret.amqp.delivery import Record, places_of
+from leveret.amqp.delivery import Record, record_offsets
 from leveret.amqp.events import split_route
 
 from .codec import escape
-from .destinations import destination_of
-from .headers import lines_of
+from .destinations import format_destination
+from .headers import encode_header_lines
 
-ROUTES_MAX: Final = 1_024
-"""Routes of which a subscription remembers how they are written; then it begins anew."""
+CACHED_ROUTES_MAX: Final = 1_024
+"""The maximum number of routes whose frame prefix is cached per subscription. The cache is cleared
+when it is full."""
 
-_REDELIVERED: Final = (b"\nredelivered:false\n", b"\nredelivered:true\n")
+_REDELIVERED_HEADER_LINES: Final = (b"\nredelivered:false\n", b"\nredelivered:true\n")
 
 
 class MessageEncoder:
-    """Writes MESSAGE frames; in the place of AMQP's `DeliverEncoder`."""
+    """Encodes one subscription's messages as MESSAGE frames."""
 
     def __init__(
         self,
         subscription_id: str | None,
-        message_id: str,
+        message_id_prefix: str,
         *,
         version: str,
         has_ack: bool,
         unsettled: deque[int] | None,
     ) -> None:
-        """subscription_id: as the client named it, if it did.
+        """Create the encoder.
 
-        message_id: how those of its messages begin; their delivery tags follow.
-        has_ack: they have a header `ack`, which is the same. unsettled: takes their delivery tags.
+        subscription_id: the client's ID for the subscription, if it gave one.
+        message_id_prefix: each message ID is this plus the delivery tag.
+        has_ack: also send the message ID as the `ack` header.
+        unsettled: if given, each delivery tag is appended to it.
         """
         subscription = ""
         if subscription_id is not None:
             subscription = f"subscription:{escape(subscription_id, version)}\n"
-        self._subscription = subscription
+        self._subscription_header_line = subscription
         self._version = version
-        self._message_id = _encode(escape(message_id, version))
-        self._ack = b"ack:" + self._message_id if has_ack else b""
+        self._message_id_prefix = _encode_utf8(escape(message_id_prefix, version))
+        self._ack_header_prefix = b"ack:" + self._message_id_prefix if has_ack else b""
         self._unsettled = unsettled
-        self._heads: dict[bytes, bytes] = {}
-        """By route, all that comes before the message's own number."""
+        self._frame_prefix_by_route: dict[bytes, bytes] = {}
+        """For each route, the start of the frame up to the delivery tag."""
 
     def append(
         self,
         out: list[bytes | memoryview],
         delivery_tag: int,
-        redelivered: bool,  # noqa: FBT001 - positional for speed: called once a delivery
+        redelivered: bool,  # noqa: FBT001 - positional for speed: called once per delivery
         record: bytes | memoryview,
         frame_max: int,
     ) -> None:
         """Append the frame that delivers `record` to `out`."""
         if type(record) is not bytes:
             record = bytes(record)
-        header_at, body_at = places_of(record)
+        header_at, body_at = record_offsets(record)
         route = record[2 : header_at - 4]
-        head = self._heads.get(route)
+        head = self._frame_prefix_by_route.get(route)
         if head is None:
-            head = self._find(route)
+            head = self._build_frame_prefix(route)
         number = b"%d" % delivery_tag
         if self._unsettled is not None:
             self._unsettled.append(delivery_tag)
-        out += (head, number, _REDELIVERED[redelivered])
-        if self._ack:
-            out += (self._ack, number, b"\n")
+        out += (head, number, _REDELIVERED_HEADER_LINES[redelivered])
+        if self._ack_header_prefix:
+            out += (self._ack_header_prefix, number, b"\n")
         size = len(record) - body_at
         out += (
-            lines_of(record[header_at:body_at], self._version),
+            encode_header_lines(record[header_at:body_at], self._version),
             b"content-length:%d\n\n" % size if size else b"\n",
             record[body_at:],
             b"\0\n",
@@ -84,17 +87,19 @@ class MessageEncoder:
         header: bytes,
         frame_max: int,
     ) -> None:
-        """As `append`, with another content header payload."""
+        """Append the frame that delivers `record` with `header` as its content header."""
         self.append(out, delivery_tag, False, record.with_other(header), frame_max)
 
-    def _find(self, route: bytes) -> bytes:
-        if len(self._heads) >= ROUTES_MAX:
-            self._heads.clear()
-        destination = escape(destination_of(*split_route(route)), self._version)
-        head = _encode(f"MESSAGE\n{self._subscription}destination:{destination}\nmessage-id:")
-        self._heads[route] = head = head + self._message_id
+    def _build_frame_prefix(self, route: bytes) -> bytes:
+        if len(self._frame_prefix_by_route) >= CACHED_ROUTES_MAX:
+            self._frame_prefix_by_route.clear()
+        destination = escape(format_destination(*split_route(route)), self._version)
+        head = _encode_utf8(
+            f"MESSAGE\n{self._subscription_header_line}destination:{destination}\nmessage-id:"
+        )
+        self._frame_prefix_by_route[route] = head = head + self._message_id_prefix
         return head
 
 
-def _encode(text: str) -> bytes:
+def _encode_utf8(text: str) -> bytes:
     return text.encode("utf-8", "surrogateescape")

@@ -1,4 +1,4 @@
-"""Where a `destination` header leads, and what a message's route is called. Pure.
+"""Converts between STOMP destinations and AMQP exchanges and routing keys. No I/O.
 
 | Destination | A message goes to | A subscription takes from |
 |---|---|---|
@@ -6,7 +6,7 @@
 | `/amq/queue/NAME`, `/reply-queue/NAME` | the queue NAME, which others declared | that queue |
 | `/exchange/NAME/KEY` | the exchange NAME with the key KEY | a queue of its own, bound there |
 | `/topic/KEY` | `amq.topic` with the key KEY | a queue of its own, bound there |
-| `/temp-queue/NAME` | nothing: it is for `reply-to` alone | |
+| `/temp-queue/NAME` | nothing: it is only for `reply-to` | |
 """
 
 from __future__ import annotations
@@ -18,31 +18,32 @@ from leveret.amqp.fields import SHORTSTR_MAX
 
 from .frames import StompError
 
-TOPICS: Final = "amq.topic"
+TOPIC_EXCHANGE: Final = "amq.topic"
 
-TEMPORARY: Final = "/temp-queue/"
-REPLY_QUEUE: Final = "/reply-queue/"
-_PREFIXES: Final = ("/exchange", "/topic", "/queue", "/amq/queue", REPLY_QUEUE)
-_KNOWN: Final = ", ".join(("/temp-queue", *_PREFIXES))
+TEMP_QUEUE_PREFIX: Final = "/temp-queue/"
+REPLY_QUEUE_PREFIX: Final = "/reply-queue/"
+_PREFIXES: Final = ("/exchange", "/topic", "/queue", "/amq/queue", REPLY_QUEUE_PREFIX)
+_VALID_TYPES_TEXT: Final = ", ".join(("/temp-queue", *_PREFIXES))
 
 
 class Destination(NamedTuple):
-    """Where a message goes, or comes from."""
+    """A parsed `destination` header."""
 
     kind: str
-    """`queue`, `amqqueue`, `reply_queue`, `exchange`, `topic` or `temp_queue`."""
+    """The type of destination: `queue`, `amqqueue`, `reply_queue`, `exchange`, `topic` or
+    `temp_queue`."""
     exchange: str
-    """Empty: the default exchange."""
+    """The exchange's name, or "" for the default exchange."""
     key: str
-    """The routing key; with the default exchange the queue's name, and a `temp_queue`'s own."""
+    """The routing key, which for a queue destination is the queue's name."""
 
 
 @lru_cache(maxsize=1024)
 def parse_destination(text: str) -> Destination:
-    """Return what a `destination` header says.
+    """Parse a `destination` header.
 
     Raises:
-        StompError: it leads nowhere.
+        StompError: it is invalid.
     """
     match text.split("/"):
         case [""]:
@@ -50,45 +51,48 @@ def parse_destination(text: str) -> Destination:
         case [name]:
             return Destination("queue", "", _unescape(name))
         case ["", "amq", "queue", *rest]:
-            return Destination("amqqueue", "", _only("amqqueue", rest))
+            return Destination("amqqueue", "", _parse_single_name("amqqueue", rest))
         case ["", "reply-queue", _, *_]:
-            return Destination("reply_queue", "", checked_name(text.removeprefix(REPLY_QUEUE)))
+            return Destination(
+                "reply_queue", "", check_name_length(text.removeprefix(REPLY_QUEUE_PREFIX))
+            )
         case ["", "queue", *rest]:
-            return Destination("queue", "", _only("queue", rest))
+            return Destination("queue", "", _parse_single_name("queue", rest))
         case ["", "topic", *rest]:
-            return Destination("topic", TOPICS, _only("topic", rest))
+            return Destination("topic", TOPIC_EXCHANGE, _parse_single_name("topic", rest))
         case ["", "temp-queue", *rest]:
-            return Destination("temp_queue", "", _only("temp_queue", rest))
+            return Destination("temp_queue", "", _parse_single_name("temp_queue", rest))
         case ["", "exchange", name, *key] if name and len(key) < 2:
             return Destination("exchange", _unescape(name), _unescape("".join(key)))
         case ["", "exchange", *rest]:
-            raise _invalid("exchange", rest)
+            raise _invalid_destination_error("exchange", rest)
     raise StompError(
         "Unknown destination",
-        f"'{text}' is not a valid destination.\nValid destination types are: {_KNOWN}.\n",
+        f"'{text}' is not a valid destination.\nValid destination types are: "
+        f"{_VALID_TYPES_TEXT}.\n",
     )
 
 
-def _only(kind: str, rest: list[str]) -> str:
+def _parse_single_name(kind: str, rest: list[str]) -> str:
     if len(rest) != 1 or not rest[0]:
-        raise _invalid(kind, rest)
+        raise _invalid_destination_error(kind, rest)
     return _unescape(rest[0])
 
 
-def _invalid(kind: str, rest: list[str]) -> StompError:
+def _invalid_destination_error(kind: str, rest: list[str]) -> StompError:
     found = "".join(f"/{part}" for part in rest)
     return StompError("Invalid destination", f"'{found}' is not a valid {kind} destination\n")
 
 
 def _unescape(name: str) -> str:
-    return checked_name(name.replace("%2F", "/"))
+    return check_name_length(name.replace("%2F", "/"))
 
 
-def checked_name(name: str) -> str:
-    """Return the name of a queue or exchange, or a routing key.
+def check_name_length(name: str) -> str:
+    """Return a queue name, exchange name or routing key after checking its length.
 
     Raises:
-        StompError: AMQP has no room for it.
+        StompError: it is too long for AMQP.
     """
     if len(name.encode("utf-8", "surrogateescape")) > SHORTSTR_MAX:
         raise StompError(
@@ -97,11 +101,11 @@ def checked_name(name: str) -> str:
     return name
 
 
-def destination_of(exchange: str, routing_key: str) -> str:
+def format_destination(exchange: str, routing_key: str) -> str:
     """Return the `destination` header of a message with this route."""
     if not exchange:
         return f"/queue/{_escape(routing_key)}"
-    if exchange == TOPICS:
+    if exchange == TOPIC_EXCHANGE:
         return f"/topic/{_escape(routing_key)}"
     name = f"/exchange/{_escape(exchange)}"
     return f"{name}/{_escape(routing_key)}" if routing_key else name
@@ -109,11 +113,11 @@ def destination_of(exchange: str, routing_key: str) -> str:
 
 def _escape(name: str) -> str:
     return "".join(
-        f"%{octet:02X}" if octet in b"/%" or octet < 32 or octet > 127 else chr(octet)
-        for octet in name.encode("utf-8", "surrogateescape")
+        f"%{byte:02X}" if byte in b"/%" or byte < 32 or byte > 127 else chr(byte)
+        for byte in name.encode("utf-8", "surrogateescape")
     )
 
 
 def reply_destination(reply_to: str) -> str:
-    """Return the `reply-to` header for a message's property of that name."""
-    return reply_to if reply_to.startswith(_PREFIXES) else f"{REPLY_QUEUE}{reply_to}"
+    """Convert an AMQP `reply_to` property into a `reply-to` header."""
+    return reply_to if reply_to.startswith(_PREFIXES) else f"{REPLY_QUEUE_PREFIX}{reply_to}"

@@ -1,4 +1,4 @@
-"""STOMP's frames, and what a client hears of its mistakes. Pure."""
+"""STOMP's frames and errors. No I/O."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from leveret.amqp.errors import AmqpError, ProtocolError
 
 VERSIONS: Final = ("1.0", "1.1", "1.2")
 DIGITS_MAX: Final = 18
-_FLAGS: Final = {"true": True, "1": True, "yes": True, "false": False, "0": False, "no": False}
+_BOOLEANS: Final = {"true": True, "1": True, "yes": True, "false": False, "0": False, "no": False}
 
 
 class Frame:
-    """A whole frame of a client."""
+    """A complete frame from a client."""
 
     __slots__ = ("body", "command", "headers", "size_bytes")
 
@@ -23,84 +23,84 @@ class Frame:
     ) -> None:
         self.command = command
         self.headers = headers
-        """Of a name that comes again, the first value."""
+        """The frame's headers. If a header is repeated, only its first value is kept."""
         self.body = body
         self.size_bytes = size_bytes
-        """Of what stands before the body."""
+        """The size of the command and headers."""
 
-    def number(self, name: str) -> int | None:
-        """Return the value of a header that has to be a whole number; None without it.
+    def int_header(self, name: str) -> int | None:
+        """Return an integer header's value, or None if it is missing.
 
         Raises:
-            StompError: it is something else.
+            StompError: the value isn't an integer.
         """
         text = self.headers.get(name)
         if text is None:
             return None
         text = text.strip()
         if not is_number(text.removeprefix("-")):
-            raise unreadable(f"header '{name}' must be a whole number", text)
+            raise invalid_header_error(f"header '{name}' must be a whole number", text)
         return int(text)
 
-    def flag(self, name: str) -> bool | None:
-        """Return the value of a header that is true or false; None without it.
+    def bool_header(self, name: str) -> bool | None:
+        """Return a boolean header's value, or None if it is missing.
 
         Raises:
-            StompError: it is something else.
+            StompError: the value isn't a boolean.
         """
         text = self.headers.get(name)
         if text is None:
             return None
-        value = _FLAGS.get(text.strip().lower())
+        value = _BOOLEANS.get(text.strip().lower())
         if value is None:
-            raise unreadable(f"header '{name}' must be true or false", text)
+            raise invalid_header_error(f"header '{name}' must be true or false", text)
         return value
 
 
 def is_number(text: str) -> bool:
-    """Say whether `text` has decimal digits alone, and no more than AMQP has room for."""
+    """Return whether `text` consists of decimal digits and fits into an AMQP long."""
     return text.isascii() and text.isdecimal() and len(text) <= DIGITS_MAX
 
 
 class StompError(ProtocolError):
-    """What an ERROR frame tells the client."""
+    """An error that is sent to the client as an ERROR frame."""
 
     def __init__(
         self,
         message: str,
         detail: str,
         *,
-        is_end: bool = False,
+        is_fatal: bool = False,
         headers: Mapping[str, str] | None = None,
     ) -> None:
-        """message: the frame's header of that name; detail: its body.
+        """`message` becomes the frame's `message` header, and `detail` its body.
 
-        is_end: the connection ends with it. After most mistakes it goes on, as RabbitMQ's does.
+        is_fatal: close the connection. As in RabbitMQ, most errors leave it open.
         """
         super().__init__(f"{message}: {detail.strip()}")
         self.message = message
         self.detail = detail
-        self.is_end = is_end
+        self.is_fatal = is_fatal
         self.headers = headers or {}
 
 
-def malformed(detail: str) -> StompError:
-    """Return what ends a connection whose octets are no frames."""
+def malformed_error(detail: str) -> StompError:
+    """Return the error for input that isn't a valid frame."""
     return StompError("Malformed frame", detail)
 
 
-def unreadable(rule: str, text: str) -> StompError:
+def invalid_header_error(rule: str, text: str) -> StompError:
     """Return the error for a header whose value `text` breaks `rule`."""
     return StompError("Processing error", f"{rule}, not '{text[:100]}'\n")
 
 
-def error_of(error: Exception) -> StompError:
-    """Return how STOMP says `error`; one of AMQP ends the connection."""
+def to_stomp_error(error: Exception) -> StompError:
+    """Convert `error` into a STOMP error. AMQP errors become fatal ones."""
     match error:
         case StompError():
             return error
         case AmqpError():
             name = REPLY_CODES.get(error.reply_code, ("internal_error", ""))[0]
-            return StompError(name.lower(), error.reply_text, is_end=True)
+            return StompError(name.lower(), error.reply_text, is_fatal=True)
         case _:
-            return StompError("not_found", f"NOT_FOUND - {error}", is_end=True)
+            return StompError("not_found", f"NOT_FOUND - {error}", is_fatal=True)

@@ -1,11 +1,11 @@
-"""A message's headers in STOMP as AMQP's content header has them, and back. Pure.
+"""Converts between STOMP's message headers and AMQP's content header. No I/O.
 
 | STOMP | AMQP |
 |---|---|
 | `persistent:true` | `delivery_mode` 2 |
 | `amqp-message-id` | `message_id` |
 | `content-type`, `priority`, `type` and the other properties | the property of that name |
-| any other | a header of that name, with a text |
+| any other | a header of that name, as a string |
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from .codec import escape
 from .destinations import reply_destination
 from .frames import Frame, StompError
 
-_TEXTS: Final = {
+_STRING_PROPERTIES: Final = {
     "content-type": "content_type",
     "content-encoding": "content_encoding",
     "correlation-id": "correlation_id",
@@ -33,43 +33,47 @@ _TEXTS: Final = {
     "user-id": "user_id",
     "app-id": "app_id",
 }
-_NUMBERS: Final = {"priority": (0, 255), "timestamp": (0, (1 << 63) - 1)}
-_OF_THE_FRAME: Final = frozenset({"destination", "receipt", "transaction", "content-length"})
-"""Headers that are about the frame, and none of the message's."""
-_OF_A_DELIVERY: Final = frozenset(
+_INTEGER_RANGES: Final = {"priority": (0, 255), "timestamp": (0, (1 << 63) - 1)}
+_FRAME_HEADERS: Final = frozenset({"destination", "receipt", "transaction", "content-length"})
+"""Headers that belong to the frame rather than to the message."""
+_DELIVERY_HEADERS: Final = frozenset(
     {"destination", "subscription", "message-id", "redelivered", "ack", "content-length"}
 )
 """Headers that the broker writes itself."""
 
-_SIZE_AT: Final = 4
-_SIZE_END: Final = 12
-REMEMBERED_BYTES_MAX: Final = 1024
-"""Headers that are larger are read and written anew each time."""
+_BODY_SIZE_OFFSET: Final = 4
+_BODY_SIZE_END: Final = 12
+CACHED_HEADER_BYTES_MAX: Final = 1024
+"""The maximum size of headers whose conversion is cached."""
 
 
-def header_of(frame: Frame) -> bytes:
+def encode_content_header(frame: Frame) -> bytes:
     """Return the content header of the message in a SEND frame.
 
     Raises:
-        StompError: a header is not what it has to be, or all of them are too much.
+        StompError: a header is invalid, or the headers are too large.
     """
-    items = tuple([item for item in frame.headers.items() if item[0] not in _OF_THE_FRAME])
-    make = _tail if frame.size_bytes <= REMEMBERED_BYTES_MAX else _tail.__wrapped__
-    return b"\0\x3c\0\0" + len(frame.body).to_bytes(8, "big") + make(items)
+    items = tuple([item for item in frame.headers.items() if item[0] not in _FRAME_HEADERS])
+    encode_properties = (
+        _encode_properties
+        if frame.size_bytes <= CACHED_HEADER_BYTES_MAX
+        else _encode_properties.__wrapped__
+    )
+    return b"\0\x3c\0\0" + len(frame.body).to_bytes(8, "big") + encode_properties(items)
 
 
 @lru_cache(maxsize=1024)
-def _tail(items: tuple[tuple[str, str], ...]) -> bytes:
-    """Return what is behind the size of the body."""
+def _encode_properties(items: tuple[tuple[str, str], ...]) -> bytes:
+    """Encode the part of a content header that follows the body size."""
     frame = Frame("SEND", dict(items))
     values: dict[str, object] = {}
     headers: dict[str, Value] = {}
     for name, text in items:
-        if name in _TEXTS:
-            values[_TEXTS[name]] = text
-        elif name in _NUMBERS:
-            low, high = _NUMBERS[name]
-            number = frame.number(name)
+        if name in _STRING_PROPERTIES:
+            values[_STRING_PROPERTIES[name]] = text
+        elif name in _INTEGER_RANGES:
+            low, high = _INTEGER_RANGES[name]
+            number = frame.int_header(name)
             if number is not None and not low <= number <= high:
                 raise StompError(
                     "Processing error", f"header '{name}' must be from {low} to {high}\n"
@@ -77,67 +81,69 @@ def _tail(items: tuple[tuple[str, str], ...]) -> bytes:
             values[name] = number
         elif name != "persistent":
             headers[name] = text
-    if frame.flag("persistent"):
+    if frame.bool_header("persistent"):
         values["delivery_mode"] = 2
     try:
-        tail = Properties(headers=headers or None, **values).encode(0)[_SIZE_END:]  # type: ignore[arg-type]
+        properties = Properties(headers=headers or None, **values)  # type: ignore[arg-type]
+        encoded_properties = properties.encode(0)[_BODY_SIZE_END:]
     except ValueError as error:
         raise StompError("Processing error", f"{error}\n") from None
-    if len(tail) > HEADER_BYTES_MAX:
+    if len(encoded_properties) > HEADER_BYTES_MAX:
         raise StompError(
             "Processing error",
             f"the headers of the message are larger than {HEADER_BYTES_MAX} bytes\n",
         )
-    return tail
+    return encoded_properties
 
 
-def lines_of(header: bytes, version: str) -> bytes:
-    """Return the lines in a MESSAGE frame that say what the content header `header` does."""
-    if len(header) > REMEMBERED_BYTES_MAX:
-        return _lines.__wrapped__(header[_SIZE_END:], version)
-    return _lines(header[_SIZE_END:], version)
+def encode_header_lines(header: bytes, version: str) -> bytes:
+    """Convert an AMQP content header into the header lines of a MESSAGE frame."""
+    if len(header) > CACHED_HEADER_BYTES_MAX:
+        return _encode_lines.__wrapped__(header[_BODY_SIZE_END:], version)
+    return _encode_lines(header[_BODY_SIZE_END:], version)
 
 
 @lru_cache(maxsize=1024)
-def _lines(tail: bytes, version: str) -> bytes:
-    properties = Properties.decode(bytes(_SIZE_END) + tail)
-    found: dict[str, str] = {}
+def _encode_lines(encoded_properties: bytes, version: str) -> bytes:
+    properties = Properties.decode(bytes(_BODY_SIZE_END) + encoded_properties)
+    stomp_headers: dict[str, str] = {}
     try:
-        for name, attribute in _TEXTS.items():
+        for name, attribute in _STRING_PROPERTIES.items():
             value = getattr(properties, attribute)
             if value is not None:
-                found[name] = reply_destination(value) if name == "reply-to" else value
-        for name in _NUMBERS:
+                stomp_headers[name] = reply_destination(value) if name == "reply-to" else value
+        for name in _INTEGER_RANGES:
             value = getattr(properties, name)
             if value is not None:
-                found[name] = str(value)
+                stomp_headers[name] = str(value)
         if properties.delivery_mode == 2:
-            found["persistent"] = "true"
+            stomp_headers["persistent"] = "true"
         for name, value in (properties.headers or {}).items():
             if name == "user-id":
-                continue  # it would pass for the property, which the broker has checked
-            # Others have no one text, and RabbitMQ leaves them out, too.
+                # A client could mistake this header for the validated property `user_id`.
+                continue
+            # Other types have no standard text form. RabbitMQ omits them, too.
             if isinstance(value, str | int) and not isinstance(value, bool):
-                found.setdefault(name, str(int(value) if isinstance(value, int) else value))
+                stomp_headers.setdefault(name, str(int(value) if isinstance(value, int) else value))
     except AmqpError:
-        pass  # what nobody can read is left out
+        pass  # malformed headers are omitted
     return "".join(
         f"{escape(name, version)}:{escape(value, version)}\n"
-        for name, value in found.items()
-        # Clients take the first NUL for the frame's end.
-        if name not in _OF_A_DELIVERY and "\0" not in name + value
+        for name, value in stomp_headers.items()
+        # Clients treat the first NUL as the end of the frame.
+        if name not in _DELIVERY_HEADERS and "\0" not in name + value
     ).encode("utf-8", "surrogateescape")
 
 
 # Queues
 
-_QUEUE_TEXTS: Final = (
+_STRING_QUEUE_ARGUMENTS: Final = (
     "x-dead-letter-exchange",
     "x-dead-letter-routing-key",
     "x-max-age",
     "x-queue-type",
 )
-_QUEUE_NUMBERS: Final = (
+_INTEGER_QUEUE_ARGUMENTS: Final = (
     "x-expires",
     "x-max-length",
     "x-max-length-bytes",
@@ -149,17 +155,17 @@ _QUEUE_NUMBERS: Final = (
 
 
 def queue_arguments(frame: Frame) -> dict[str, Value]:
-    """Return the arguments of a queue that the headers of SEND or SUBSCRIBE ask for.
+    """Return the queue arguments given in the headers of a SEND or SUBSCRIBE frame.
 
     Raises:
-        StompError: one of them is no number.
+        StompError: a numeric argument isn't an integer.
     """
     arguments: dict[str, Value] = {}
-    for name in _QUEUE_TEXTS:
+    for name in _STRING_QUEUE_ARGUMENTS:
         if name in frame.headers:
             arguments[name] = frame.headers[name].strip()
-    for name in _QUEUE_NUMBERS:
-        number = frame.number(name)
+    for name in _INTEGER_QUEUE_ARGUMENTS:
+        number = frame.int_header(name)
         if number is not None:
             arguments[name] = Long(number)
     return arguments

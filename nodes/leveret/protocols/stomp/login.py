@@ -1,6 +1,6 @@
-"""The beginning of a STOMP connection: CONNECT, and whether its client is let in.
+"""The login of a STOMP connection: reads CONNECT and authenticates the client.
 
-CONNECTED is the actor's to write; only a refusal is said here.
+This module replies only to refuse a client. The connection's actor sends CONNECTED.
 """
 
 from __future__ import annotations
@@ -10,49 +10,49 @@ from typing import Any, Final
 from leveret.amqp.errors import AmqpError
 from leveret.broker.access import LoginRefused, VirtualHostRefused
 from leveret.broker.clients.session import Session
-from leveret.broker.connections.beginning import Beginning
+from leveret.broker.connections.login import LoginBase
 from leveret.broker.connections.one_channel import OneChannelCodec
 
-from .codec import Decoder, Failed, encode_error
-from .frames import VERSIONS, Frame, StompError, error_of, is_number, unreadable
+from .codec import DecodeFailed, Decoder, encode_error
+from .frames import VERSIONS, Frame, StompError, invalid_header_error, is_number, to_stomp_error
 
-BEAT_MS_MAX: Final = 24 * 60 * 60 * 1000
+HEARTBEAT_MS_MAX: Final = 24 * 60 * 60 * 1000
 
 
-class Codec(OneChannelCodec[Decoder]):
-    """STOMP's."""
+class StompCodec(OneChannelCodec[Decoder]):
+    """The codec of a STOMP connection."""
 
     def __init__(self, message_size_max: int) -> None:
         super().__init__(Decoder(message_size_max))
 
     def fail(self, error: AmqpError) -> bytes:
-        """Return the octets that end the conversation after a crash."""
-        return encode_error(error_of(error), self.decoder.version)
+        """Return the bytes that close the connection after a crash."""
+        return encode_error(to_stomp_error(error), self.decoder.version)
 
 
-class Login(Beginning[Codec]):
-    """One connection's way to CONNECTED."""
+class StompLogin(LoginBase[StompCodec]):
+    """Authenticates a STOMP client from its CONNECT frame."""
 
     async def run(self, number: int) -> tuple[Session, list[Any]]:
-        """See `Beginning.run`; the first event is CONNECT."""
-        connect = await self._peek()
+        """Log the client in. Return its session and the events so far, starting with CONNECT."""
+        connect = await self._peek_event()
         try:
-            if isinstance(connect, Failed):
+            if isinstance(connect, DecodeFailed):
                 raise connect.error
             assert isinstance(connect, Frame), "the decoder gives nothing else"
-            session = await self._enter(number, connect)
+            session = await self._log_in_to_vhost(number, connect)
         except StompError as error:
             await self._refuse(error, encode_error(error, self._protocol.decoder.version))
         return session, list(self._events)
 
-    async def _enter(self, number: int, connect: Frame) -> Session:
+    async def _log_in_to_vhost(self, number: int, connect: Frame) -> Session:
         if not self._protocol.decoder.version:
             supported = ",".join(VERSIONS)
             raise StompError("Version mismatch", f"Supported versions are {supported}\n")
         headers = connect.headers
-        _, heartbeat_s = beats_of(connect)
+        _, heartbeat_s = parse_heartbeats(connect)
         name, vhost = headers.get("login"), headers.get("host", "/")
-        if not (name or self._certified or self._greeting.anonymous_user):
+        if not (name or self._certificate_user or self._server_info.anonymous_user):
             raise StompError("Bad CONNECT", "Missing login or passcode header(s)")
         password = headers.get("passcode", "").encode("utf-8", "surrogateescape")
         try:
@@ -64,11 +64,12 @@ class Login(Beginning[Codec]):
         except VirtualHostRefused:
             detail = f"Virtual host '{vhost}' access denied"
             if "host" in headers:
-                # Many libraries send the name of the machine there, as the standard recommends.
+                # Many libraries put the server's host name in the `host` header, as the standard
+                # recommends.
                 detail += "\nHeader 'host' has to name a virtual host; without it, that is '/'.\n"
             raise StompError("Bad CONNECT", detail) from None
         try:
-            self._tallies.enter(number, user, vhost)
+            self._connection_counts.add_connection(number, user, vhost)
         except VirtualHostRefused as error:
             raise StompError("Bad CONNECT", str(error)) from None
         return Session(
@@ -83,22 +84,27 @@ class Login(Beginning[Codec]):
         )
 
 
-def beats_of(connect: Frame) -> tuple[int, int]:
-    """Return how often the client wants to hear something, and will say something (s); 0: never.
+def parse_heartbeats(connect: Frame) -> tuple[int, int]:
+    """Return the intervals in seconds for sending and receiving heart-beats. 0 means none.
 
     Raises:
-        StompError: its `heart-beat` is not two numbers.
+        StompError: the `heart-beat` header isn't two numbers.
     """
     text = connect.headers.get("heart-beat", "0,0")
     match [part.strip() for part in text.split(",")]:
-        case [says, hears] if is_number(says) and is_number(hears):
-            return _whole_s(int(hears)), _whole_s(int(says) + 999 * (int(says) > 1000))
-    raise unreadable("header 'heart-beat' must be two numbers of milliseconds", text)
+        case [client_sends, client_expects] if is_number(client_sends) and is_number(
+            client_expects
+        ):
+            return _to_whole_seconds(int(client_expects)), _to_whole_seconds(
+                int(client_sends) + 999 * (int(client_sends) > 1000)
+            )
+    raise invalid_header_error("header 'heart-beat' must be two numbers of milliseconds", text)
 
 
-def _whole_s(time_ms: int) -> int:
-    if time_ms > BEAT_MS_MAX:
-        raise unreadable(
-            f"each interval in header 'heart-beat' must be at most {BEAT_MS_MAX} ms", str(time_ms)
+def _to_whole_seconds(time_ms: int) -> int:
+    if time_ms > HEARTBEAT_MS_MAX:
+        raise invalid_header_error(
+            f"each interval in header 'heart-beat' must be at most {HEARTBEAT_MS_MAX} ms",
+            str(time_ms),
         )
     return max(time_ms // 1000, 1) if time_ms else 0

@@ -1,6 +1,7 @@
-"""What of STOMP must be waited for: queues that frames declare, and consumers.
+"""Handles STOMP's asynchronous requests: declaring queues, subscribing, unsubscribing.
 
-Names and properties of the queues are RabbitMQ's, so that what was made there is found.
+The queues have the same names and properties as in RabbitMQ, so that clients find queues that were
+migrated from RabbitMQ.
 """
 
 from __future__ import annotations
@@ -12,53 +13,58 @@ from typing import Final, NamedTuple
 
 from leveret.amqp import errors
 from leveret.amqp.fields import Long, Timestamp, Value
-from leveret.broker.channels.operations import bindings, consumers, naming, queues
+from leveret.broker.channels.operations import bindings, consumers, names, queues
 from leveret.broker.channels.state import ChannelState
-from leveret.broker.clients.services import Services
-from leveret.broker.stream_arguments import FILTER, MATCH_UNFILTERED, OFFSET
+from leveret.broker.clients.services import BrokerServices
+from leveret.broker.stream_arguments import (
+    FILTER_ARGUMENT,
+    MATCH_UNFILTERED_ARGUMENT,
+    OFFSET_ARGUMENT,
+)
 
-from .destinations import TEMPORARY, Destination, checked_name, parse_destination
-from .frames import Frame, StompError, is_number, unreadable
+from .destinations import TEMP_QUEUE_PREFIX, Destination, check_name_length, parse_destination
+from .frames import Frame, StompError, invalid_header_error, is_number
 from .headers import queue_arguments
 
 ACK_MODES: Final = ("auto", "client", "client-individual")
-PRIORITY: Final = "x-priority"
+PRIORITY_HEADER: Final = "x-priority"
 PREFETCH_MAX: Final = 65_535
-"""What AMQP has room for; more is as good as this."""
+"""AMQP's largest prefetch count. Larger values are clamped to it."""
 
 
 class Subscription(NamedTuple):
-    """A consumer of the connection."""
+    """A STOMP subscription, which corresponds to one consumer."""
 
     id: str | None
-    """As the client named it; None: it goes by its destination."""
+    """The client's ID for the subscription, or None if its destination identifies it."""
     description: str
-    """For errors."""
+    """The text that identifies the subscription in error messages."""
     destination: Destination
-    mode: str
+    ack_mode: str
     unsettled: deque[int]
-    """Delivery tags that the client may acknowledge together, in mode `client`."""
+    """The unacknowledged delivery tags, in order. They are needed for cumulative acks in the ack
+    mode `client`."""
 
-    def up_to(self, delivery_tag: int) -> list[int]:
-        """Return which messages are settled with one of them.
+    def take_tags_up_to(self, delivery_tag: int) -> list[int]:
+        """Remove and return the delivery tags that an ack of `delivery_tag` covers.
 
-        RabbitMQ settles those of the connection's other subscriptions as well, which may still be
-        at work on them.
+        Unlike in RabbitMQ, the connection's other subscriptions aren't affected, because they may
+        still be processing their messages.
         """
-        found: list[int] = []
+        tags: list[int] = []
         while self.unsettled and self.unsettled[0] <= delivery_tag:
-            found.append(self.unsettled.popleft())
-        if found and found[-1] != delivery_tag:  # which the client was never given, or settled
-            self.unsettled.extendleft(reversed(found))
-            found = []
-        return found or [delivery_tag]
+            tags.append(self.unsettled.popleft())
+        if tags and tags[-1] != delivery_tag:  # an unknown or already settled tag
+            self.unsettled.extendleft(reversed(tags))
+            tags = []
+        return tags or [delivery_tag]
 
 
-def destination_of(frame: Frame) -> str:
-    """Return the header that SEND and SUBSCRIBE must have.
+def require_destination(frame: Frame) -> str:
+    """Return the `destination` header, which SEND and SUBSCRIBE must have.
 
     Raises:
-        StompError: it is not there.
+        StompError: it is missing.
     """
     text = frame.headers.get("destination")
     if text is None:
@@ -68,16 +74,16 @@ def destination_of(frame: Frame) -> str:
     return text
 
 
-def tag_of(frame: Frame) -> tuple[str, str]:
-    """Return the consumer tag that SUBSCRIBE or UNSUBSCRIBE is about, and how errors call it.
+def consumer_tag_for(frame: Frame) -> tuple[str, str]:
+    """Return the consumer tag for a SUBSCRIBE or UNSUBSCRIBE, and its description.
 
     Raises:
-        StompError: it names none.
+        StompError: the frame has no valid `id` or `destination`.
     """
     name = frame.headers.get("id")
     if name is not None:
-        if name.startswith(TEMPORARY):
-            detail = f"{frame.command} 'id' may not start with {TEMPORARY}\n"
+        if name.startswith(TEMP_QUEUE_PREFIX):
+            detail = f"{frame.command} 'id' may not start with {TEMP_QUEUE_PREFIX}\n"
             raise StompError("Invalid id", detail)
         return f"T_{name}", f"id='{name}'"
     destination = frame.headers.get("destination")
@@ -88,57 +94,58 @@ def tag_of(frame: Frame) -> tuple[str, str]:
 
 
 def is_durable(frame: Frame) -> bool:
-    """Say whether a subscription is to outlive, or outlived, its connection.
+    """Return whether a frame refers to a durable subscription.
 
     Raises:
-        StompError: it has no name by which it would be found again.
+        StompError: the subscription is durable, but the frame has no `id`.
     """
-    if not (frame.flag("durable") or frame.flag("persistent")):
+    if not (frame.bool_header("durable") or frame.bool_header("persistent")):
         return False
     if "id" not in frame.headers:
         raise StompError("Missing Header", "Header 'id' is required for durable subscriptions")
     return True
 
 
-def own_queue(frame: Frame, destination: Destination, mark: str) -> str:
-    """Return the name of the queue of a subscription to an exchange.
+def subscription_queue_name(frame: Frame, destination: Destination, suffix: str) -> str:
+    """Return the queue name for a subscription to an exchange or topic.
 
-    mark: what tells it from others, if it is not durable.
+    suffix: makes the name unique if the subscription isn't durable.
     """
-    given = frame.headers.get("x-queue-name")
-    if given is not None:
-        return checked_name(given)
+    explicit_name = frame.headers.get("x-queue-name")
+    if explicit_name is not None:
+        return check_name_length(explicit_name)
     if is_durable(frame):
-        # The MD5 of the pair of key and id in Erlang's external format.
+        # Like RabbitMQ, use the MD5 hash of the tuple (key, id), encoded in Erlang's external term
+        # format.
         pair = (destination.key, frame.headers["id"])
-        octets = b"\x83h\x02" + b"".join(map(_erlang_string, pair))
-        mark = naming.unique(hashlib.md5(octets, usedforsecurity=False).digest())
-    return f"stomp-subscription-{mark}"
+        data = b"\x83h\x02" + b"".join(map(_encode_erlang_string, pair))
+        suffix = names.encode_name_suffix(hashlib.md5(data, usedforsecurity=False).digest())
+    return f"stomp-subscription-{suffix}"
 
 
-def _erlang_string(text: str) -> bytes:
-    octets = text.encode("utf-8", "surrogateescape")
-    return b"k" + len(octets).to_bytes(2, "big") + octets if octets else b"j"
+def _encode_erlang_string(text: str) -> bytes:
+    data = text.encode("utf-8", "surrogateescape")
+    return b"k" + len(data).to_bytes(2, "big") + data if data else b"j"
 
 
 def _consumer_arguments(frame: Frame) -> dict[str, Value]:
-    """Return the arguments of a consumer that the headers of SUBSCRIBE ask for."""
+    """Return the consumer arguments given in the headers of a SUBSCRIBE frame."""
     arguments: dict[str, Value] = {}
-    if OFFSET in frame.headers:
-        arguments[OFFSET] = _offset(frame.headers[OFFSET])
-    if FILTER in frame.headers:
-        arguments[FILTER] = list(frame.headers[FILTER].split(","))
-    matches_unfiltered = frame.flag(MATCH_UNFILTERED)
+    if OFFSET_ARGUMENT in frame.headers:
+        arguments[OFFSET_ARGUMENT] = _parse_stream_offset(frame.headers[OFFSET_ARGUMENT])
+    if FILTER_ARGUMENT in frame.headers:
+        arguments[FILTER_ARGUMENT] = list(frame.headers[FILTER_ARGUMENT].split(","))
+    matches_unfiltered = frame.bool_header(MATCH_UNFILTERED_ARGUMENT)
     if matches_unfiltered is not None:
-        arguments[MATCH_UNFILTERED] = matches_unfiltered
-    priority = frame.number(PRIORITY)
+        arguments[MATCH_UNFILTERED_ARGUMENT] = matches_unfiltered
+    priority = frame.int_header(PRIORITY_HEADER)
     if priority is not None:
-        arguments[PRIORITY] = Long(priority)
+        arguments[PRIORITY_HEADER] = Long(priority)
     return arguments
 
 
-def _offset(text: str) -> Value:
-    """Return where a consumer of a stream begins."""
+def _parse_stream_offset(text: str) -> Value:
+    """Parse the header that says where a stream consumer starts."""
     kind, equals, number = text.partition("=")
     if not equals and kind in {"first", "last", "next"}:
         return kind
@@ -146,69 +153,73 @@ def _offset(text: str) -> Value:
         return Long(number)
     if kind == "timestamp" and is_number(number):
         return Timestamp(number)
-    raise unreadable(
-        f"header '{OFFSET}' must be first, last, next, offset=NUMBER or timestamp=SECONDS", text
+    raise invalid_header_error(
+        f"header '{OFFSET_ARGUMENT}' must be first, last, next, offset=NUMBER or timestamp=SECONDS",
+        text,
     )
 
 
 class Subscriptions:
-    """What one client consumes, and the queues that its frames declared for that."""
+    """One STOMP client's subscriptions, and the queues that its frames have declared."""
 
-    def __init__(self, services: Services, vhost: str, channel: Callable[[], ChannelState]) -> None:
-        """channel: gives the connection's, and raises when that has ended."""
+    def __init__(
+        self, services: BrokerServices, vhost: str, channel: Callable[[], ChannelState]
+    ) -> None:
+        """channel: returns the connection's channel, or raises if it has closed."""
         self._services = services
         self._vhost = vhost
-        self._channel = channel
+        self._get_channel = channel
         self.by_tag: dict[str, Subscription] = {}
-        """By consumer tag."""
+        """The subscriptions, by consumer tag."""
         self.reply_queues: dict[str, str] = {}
-        """By the `/temp-queue/` that the client calls them."""
-        self._declared: set[str] = set()
-        """Queues that this connection declared, and need not again while they are there."""
+        """The real name of each reply queue, by the client's `/temp-queue/` name."""
+        self._declared_queues: set[str] = set()
+        """Queues that this connection has declared, and needn't declare again while they exist."""
 
     def must_declare(self, destination: Destination) -> bool:
-        """Say whether a queue has to be declared before it is used."""
+        """Return whether a queue has to be declared before it is used."""
         if destination.kind != "queue":
             return False
         return (
-            destination.key not in self._declared
+            destination.key not in self._declared_queues
             or self._services.catalog.model.queue(self._vhost, destination.key) is None
         )
 
-    async def _declare(self, frame: Frame, name: str, *, is_own: bool = False) -> None:
-        """Declare a queue as the headers of SEND or SUBSCRIBE say.
+    async def _declare_queue(self, frame: Frame, name: str, *, is_private: bool = False) -> None:
+        """Declare a queue with the options in a SEND or SUBSCRIBE frame's headers.
 
-        is_own: it is the subscription's alone, and not a destination.
+        is_private: the queue belongs to one subscription, and isn't itself a destination.
         """
-        durable = frame.flag("durable")
-        if durable is None and frame.command != "SEND":  # there it is about the message
-            durable = frame.flag("persistent")
+        durable = frame.bool_header("durable")
+        # In a SEND frame, `persistent` applies to the message, not to the queue.
+        if durable is None and frame.command != "SEND":
+            durable = frame.bool_header("persistent")
         if durable is None:
-            durable = not is_own
-        exclusive, auto_delete = frame.flag("exclusive"), frame.flag("auto-delete")
+            durable = not is_private
+        exclusive, auto_delete = frame.bool_header("exclusive"), frame.bool_header("auto-delete")
         await queues.declare_queue(
-            self._channel(),
+            self._get_channel(),
             name,
             durable=durable,
-            exclusive=(not durable and not is_own) if exclusive is None else exclusive,
-            auto_delete=(not durable or is_own) if auto_delete is None else auto_delete,
+            exclusive=(not durable and not is_private) if exclusive is None else exclusive,
+            auto_delete=(not durable or is_private) if auto_delete is None else auto_delete,
             arguments=queue_arguments(frame),
         )
 
-    async def prepare(self, frame: Frame) -> None:
-        """Make the queues that a SEND frame needs."""
-        destination = parse_destination(destination_of(frame))
+    async def prepare_send(self, frame: Frame) -> None:
+        """Declare the queues that a SEND frame needs."""
+        destination = parse_destination(require_destination(frame))
         if self.must_declare(destination):
-            await self._declare(frame, destination.key)
-            self._declared.add(destination.key)
+            await self._declare_queue(frame, destination.key)
+            self._declared_queues.add(destination.key)
         name = frame.headers.get("reply-to", "")
-        if name.startswith(TEMPORARY) and name not in self.reply_queues:
+        if name.startswith(TEMP_QUEUE_PREFIX) and name not in self.reply_queues:
             await self._make_reply_queue(name)
 
     async def _make_reply_queue(self, name: str) -> None:
-        channel = self._channel()
+        channel = self._get_channel()
         await queues.declare_queue(channel, exclusive=True, auto_delete=True)
-        queue, tag = channel.last_queue, f"T_{name}"
+        queue, tag = channel.last_declared_queue, f"T_{name}"
         self.by_tag[tag] = Subscription(
             name, name, parse_destination(f"/amq/queue/{queue}"), "auto", deque()
         )
@@ -216,65 +227,66 @@ class Subscriptions:
         self.reply_queues[name] = queue
 
     async def subscribe(self, frame: Frame) -> None:
-        """SUBSCRIBE."""
-        text = destination_of(frame)
+        """Handle SUBSCRIBE: declare and bind the queue if necessary, and start the consumer."""
+        text = require_destination(frame)
         is_durable(frame)
         destination = parse_destination(text)
         if destination.kind == "temp_queue":
             raise StompError(
                 "Invalid destination", f"'{text}' is not a valid destination for 'SUBSCRIBE'\n"
             )
-        tag, description = tag_of(frame)
+        tag, description = consumer_tag_for(frame)
         if tag in self.by_tag:
             raise StompError(
                 "Duplicated subscription identifier",
                 f"A subscription identified by '{tag}' already exists.",
-                is_end=True,
+                is_fatal=True,
             )
         mode = frame.headers.get("ack", "auto")
         if mode not in ACK_MODES:
-            raise unreadable(f"header 'ack' must be one of {', '.join(ACK_MODES)}", mode)
-        prefetch = frame.number("prefetch-count") or 0
+            raise invalid_header_error(f"header 'ack' must be one of {', '.join(ACK_MODES)}", mode)
+        prefetch = frame.int_header("prefetch-count") or 0
         if prefetch < 0:
-            raise unreadable("header 'prefetch-count' must be 0 or more", str(prefetch))
+            raise invalid_header_error("header 'prefetch-count' must be 0 or more", str(prefetch))
         arguments = _consumer_arguments(frame)
-        channel, name = self._channel(), destination.key
-        is_own = destination.kind in {"exchange", "topic"}
-        if is_own:
-            mark = naming.unique(self._services.random_bytes(16))
-            name = own_queue(frame, destination, mark)
-            await self._declare(frame, name, is_own=True)
+        channel, name = self._get_channel(), destination.key
+        is_private = destination.kind in {"exchange", "topic"}
+        if is_private:
+            suffix = names.encode_name_suffix(self._services.random_bytes(16))
+            name = subscription_queue_name(frame, destination, suffix)
+            await self._declare_queue(frame, name, is_private=True)
         elif self.must_declare(destination):
-            await self._declare(frame, name)
-            self._declared.add(name)
+            await self._declare_queue(frame, name)
+            self._declared_queues.add(name)
         self.by_tag[tag] = Subscription(
             frame.headers.get("id"), description, destination, mode, deque()
         )
         channel.prefetch = min(prefetch, PREFETCH_MAX)
         try:
             await consumers.consume(channel, name, tag, no_ack=mode == "auto", arguments=arguments)
-            if is_own:
+            if is_private:
                 # Bind last: if the binding is refused, the queue is deleted with its consumer.
                 await bindings.bind_queue(
-                    self._channel(), name, destination.exchange, destination.key
+                    self._get_channel(), name, destination.exchange, destination.key
                 )
         except errors.AmqpError:
             self.by_tag.pop(tag, None)
             raise
 
     async def unsubscribe(self, frame: Frame) -> None:
-        """UNSUBSCRIBE; a durable one to a topic goes with its queue if the frame says so."""
-        tag, description = tag_of(frame)
-        deletes = is_durable(frame)
-        known = self.by_tag.pop(tag, None)  # first: that its queue may go is no news
-        if known is None:
+        """Handle UNSUBSCRIBE. With `durable`, also delete a topic subscription's queue."""
+        tag, description = consumer_tag_for(frame)
+        deletes_queue = is_durable(frame)
+        # Remove the subscription first, so that the client isn't notified of its cancellation.
+        subscription = self.by_tag.pop(tag, None)
+        if subscription is None:
             raise StompError(
                 "No subscription found",
                 "UNSUBSCRIBE must refer to an existing subscription.\n"
                 f'Subscription to "{description}" not found.\n',
             )
-        channel = self._channel()
-        await consumers.cancel(channel, tag)
-        if deletes and known.destination.kind == "topic":
-            name = own_queue(frame, known.destination, "")
-            await queues.delete_queue_named(channel, name)
+        channel = self._get_channel()
+        await consumers.cancel_consumer(channel, tag)
+        if deletes_queue and subscription.destination.kind == "topic":
+            name = subscription_queue_name(frame, subscription.destination, "")
+            await queues.handle_queue_delete(channel, name)

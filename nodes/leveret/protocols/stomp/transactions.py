@@ -1,18 +1,18 @@
-"""What the transactions of a client hold until it says COMMIT or ABORT."""
+"""Holds the steps of a STOMP client's transactions until COMMIT or ABORT."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
-from leveret.broker.publishing.run import MESSAGE_BYTES
+from leveret.broker.publishing.batch import MESSAGE_OVERHEAD_BYTES
 
 from .frames import StompError
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from leveret.broker.channels.transaction import End
-    from leveret.broker.clients.flow import Flow
+    from leveret.broker.channels.transaction import AckOutcome
+    from leveret.broker.clients.flow_control import FlowControl
 
     from .frames import Frame
     from .subscriptions import Subscription
@@ -27,71 +27,72 @@ class Send(NamedTuple):
 
 
 class Settlement(NamedTuple):
-    """What ACK and NACK do."""
+    """The acknowledgement or rejection that an ACK or NACK frame requests."""
 
     subscription: Subscription
     delivery_tag: int
-    end: End
+    outcome: AckOutcome
 
 
-Step: TypeAlias = Send | Settlement
-"""What a frame does."""
+TransactionStep: TypeAlias = Send | Settlement
+"""The action that a SEND, ACK or NACK frame requests."""
 
 
-class _Held(NamedTuple):
-    step: Step
+class _HeldStep(NamedTuple):
+    step: TransactionStep
     receipt: str | None
-    """What is said when it is done, if not before."""
+    """The receipt ID to confirm when the step is performed. It is None if no receipt was requested,
+    or it was already sent."""
     cost_bytes: int
 
 
 class Transactions:
-    """Those of one connection, by name."""
+    """One connection's open transactions, by name."""
 
-    def __init__(self, flow: Flow) -> None:
+    def __init__(self, flow: FlowControl) -> None:
         self._flow = flow
-        self._held: dict[str, list[_Held]] = {}
+        self._steps_by_name: dict[str, list[_HeldStep]] = {}
 
-    def take(self, frame: Frame) -> Sequence[tuple[Step, str | None]]:
-        """Return what is to be done at BEGIN, COMMIT or ABORT, each step with its receipt.
+    def handle_frame(self, frame: Frame) -> Sequence[tuple[TransactionStep, str | None]]:
+        """Handle BEGIN, COMMIT or ABORT. Return the steps to perform, with their receipts.
 
         Raises:
-            StompError: there is no such transaction, or there is one already.
-            AmqpError: 406, the connection holds too much.
+            StompError: the transaction doesn't exist, or for BEGIN, already exists.
+            AmqpError: 406 if the open transactions hold too many bytes.
         """
         name = frame.headers.get("transaction")
         if name is None:
             detail = f"\"{frame.command}\" must include a 'transaction' header\n"
             raise StompError("Missing transaction", detail)
         if frame.command == "BEGIN":
-            if name in self._held:
+            if name in self._steps_by_name:
                 raise StompError("Bad transaction", f'Transaction "{name}" has begun already\n')
-            self._flow.check_held()
-            self._flow.held(MESSAGE_BYTES + len(name))
-            self._held[name] = []
+            self._flow.check_transaction_limit()
+            self._flow.charge_transaction(MESSAGE_OVERHEAD_BYTES + len(name))
+            self._steps_by_name[name] = []
             return ()
-        steps = self._steps(name)
-        del self._held[name]
+        steps = self._get_steps(name)
+        del self._steps_by_name[name]
         cost_bytes = sum(held.cost_bytes for held in steps)
-        self._flow.unheld(cost_bytes + MESSAGE_BYTES + len(name))
+        self._flow.release_transaction(cost_bytes + MESSAGE_OVERHEAD_BYTES + len(name))
         return [(held.step, held.receipt) for held in steps] if frame.command == "COMMIT" else ()
 
-    def hold(self, step: Step, frame: Frame, cost_bytes: int) -> None:
-        """Keep what a frame does for the commit of its transaction.
+    def hold_step(self, step: TransactionStep, frame: Frame, cost_bytes: int) -> None:
+        """Hold a frame's step until its transaction commits.
 
         Raises:
-            StompError: there is no such transaction.
-            AmqpError: 406, the connection holds too much.
+            StompError: the transaction doesn't exist.
+            AmqpError: 406 if the open transactions hold too many bytes.
         """
-        steps = self._steps(frame.headers["transaction"])
-        self._flow.check_held()
-        self._flow.held(cost_bytes)
+        steps = self._get_steps(frame.headers["transaction"])
+        self._flow.check_transaction_limit()
+        self._flow.charge_transaction(cost_bytes)
         receipt = None if isinstance(step, Settlement) else frame.headers.get("receipt")
-        steps.append(_Held(step, receipt, cost_bytes))
+        steps.append(_HeldStep(step, receipt, cost_bytes))
 
-    def _steps(self, name: str) -> list[_Held]:
+    def _get_steps(self, name: str) -> list[_HeldStep]:
         try:
-            return self._held[name]
+            return self._steps_by_name[name]
         except KeyError:
             detail = f'Invalid transaction identifier: "{name}"\n'
             raise StompError("Bad transaction", detail) from None

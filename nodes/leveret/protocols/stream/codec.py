@@ -1,4 +1,4 @@
-"""Turns a client's bytes into `frames`, and the server's answers into bytes. Pure.
+"""Decodes a stream client's frames, and encodes the server's. No I/O.
 
 A frame is `>I` size, `>H` key, `>H` version and the fields. All numbers are big-endian.
 """
@@ -11,11 +11,11 @@ from struct import Struct
 from struct import error as StructError  # noqa: N812 - it is a class
 from typing import Any, Final, get_args, get_origin, get_type_hints
 
-from leveret.broker.queues.leader.unpacking import UNCOMPRESSED_BYTES_MAX
-from leveret.broker.queues.replicated.chunks import BATCH, IS_BATCH, SIZE
+from leveret.broker.queues.leader.chunk_unpacker import UNCOMPRESSED_BYTES_MAX
+from leveret.broker.queues.replicated.chunks import BATCH_FLAG, BATCH_HEADER, ENTRY_SIZE_STRUCT
 
 from . import frames
-from .frames import Code, Frame, OffsetSpec, Publish, Refused, Request, Start
+from .frames import Frame, OffsetSpec, OffsetType, Publish, Request, RequestRefused, ResponseCode
 
 try:
     from leveret.protocols.stream._entries import crc32, take_entries
@@ -25,66 +25,71 @@ except ImportError:  # this installation has no compiled module
     take_entries = None  # type: ignore[assignment]
 
 FRAME_MAX: Final = 1 << 20
-"""What the server proposes."""
+"""The maximum frame size that the server proposes."""
 FRAME_BYTES_MAX: Final = 8 << 20
-"""What it accepts. RabbitMQ 4.0 doesn't enforce the agreed size, so clients may exceed it."""
+"""The largest frame that the server accepts. RabbitMQ 4.0 doesn't enforce the agreed size, so
+clients may exceed it."""
 LOGIN_FRAME_BYTES_MAX: Final = 8_192
-ID_BYTES: Final = 8
-"""Of a publishing id."""
+PUBLISHING_ID_BYTES: Final = 8
+"""The size of a publishing ID."""
 ITEMS_MAX: Final = 10_000
-"""Of a list or map in a request."""
+"""The maximum number of items in a list or map of a request."""
 ENTRIES_MAX: Final = FRAME_MAX // 12
-"""Of a publish frame: as many as fit into a frame of the proposed size."""
+"""The maximum number of entries per publish frame. This many fit into a frame of the size that the
+server proposes."""
 
 u8: Final = Struct(">B").pack
 u16: Final = Struct(">H").pack
-u32: Final = SIZE.pack
+u32: Final = ENTRY_SIZE_STRUCT.pack
 u64: Final = Struct(">Q").pack
 i64: Final = Struct(">q").pack
 
-_HEAD: Final = Struct(">IHH")
-_PUBLISHER: Final = Struct(">BI")
+_FRAME_HEADER: Final = Struct(">IHH")
+_PUBLISH_HEADER: Final = Struct(">BI")
 _LENGTH: Final = Struct(">h")
-_NUMBERS: Final[dict[object, Struct]] = {
+_NUMBER_FORMATS: Final[dict[object, Struct]] = {
     frames.U8: Struct(">B"),
     frames.U16: Struct(">H"),
     frames.I16: _LENGTH,
-    frames.U32: SIZE,
+    frames.U32: ENTRY_SIZE_STRUCT,
     frames.U64: Struct(">Q"),
     int: Struct(">q"),
 }
-_DELIVER: Final = Struct(">IHHB")
-_DELIVER_2: Final = Struct(">IHHBQ")
-_CHUNK: Final = Struct(">BBHIQQQIIII")
-_MAGIC: Final = 0x50
+_DELIVER_V1_HEADER: Final = Struct(">IHHB")
+_DELIVER_V2_HEADER: Final = Struct(">IHHBQ")
+_CHUNK_HEADER: Final = Struct(">BBHIQQQIIII")
+_CHUNK_MAGIC: Final = 0x50
 
 
-class _Fields:
-    """Reads the fields of one frame; raises `ValueError` or `struct.error` if they are cut off."""
+class _FieldReader:
+    """Reads the fields of one frame in order.
+
+    A truncated field raises `ValueError` or `struct.error`.
+    """
 
     def __init__(self, data: bytes) -> None:
         self._data = data
-        self._at = 0
+        self._position = 0
 
-    def read(self, kind: Any) -> Any:  # noqa: ANN401 - the annotation decides the type
-        number = _NUMBERS.get(kind)
+    def read(self, field_type: Any) -> Any:  # noqa: ANN401 - the annotation decides the type
+        number = _NUMBER_FORMATS.get(field_type)
         if number is not None:
-            self._at += number.size
-            return number.unpack_from(self._data, self._at - number.size)[0]
-        if kind is str:
-            return self._take(max(self.read(frames.I16), 0)).decode()
-        if kind is bytes:
+            self._position += number.size
+            return number.unpack_from(self._data, self._position - number.size)[0]
+        if field_type is str:
+            return self._read_bytes(max(self.read(frames.I16), 0)).decode()
+        if field_type is bytes:
             size = self.read(frames.U32)
-            return self._take(0 if size == 0xFFFFFFFF else size)
-        if kind is OffsetSpec:
-            start = Start(self.read(frames.U16))
-            if start < Start.OFFSET:
+            return self._read_bytes(0 if size == 0xFFFFFFFF else size)
+        if field_type is OffsetSpec:
+            start = OffsetType(self.read(frames.U16))
+            if start < OffsetType.OFFSET:
                 return OffsetSpec(start)
-            return OffsetSpec(start, self.read(frames.U64 if start is Start.OFFSET else int))
-        origin, parts = get_origin(kind), get_args(kind)
+            return OffsetSpec(start, self.read(frames.U64 if start is OffsetType.OFFSET else int))
+        origin, parts = get_origin(field_type), get_args(field_type)
         if origin is tuple:
             return tuple(map(self.read, parts))
-        if origin is dict and self._at == len(self._data):
+        if origin is dict and self._position == len(self._data):
             return {}  # old clients leave out the properties of a subscription
         count = self.read(frames.U32)
         if count > ITEMS_MAX:
@@ -93,18 +98,18 @@ class _Fields:
             return {self.read(str): self.read(str) for _ in range(count)}
         return [self.read(parts[0]) for _ in range(count)]
 
-    def _take(self, size: int) -> bytes:
-        self._at += size
-        if self._at > len(self._data):
+    def _read_bytes(self, size: int) -> bytes:
+        self._position += size
+        if self._position > len(self._data):
             raise ValueError("the frame ends in the middle of a field")
-        return self._data[self._at - size : self._at]
+        return self._data[self._position - size : self._position]
 
 
 @cache
-def field_types(kind: type[Frame]) -> tuple[object, ...]:
+def field_types(frame_class: type[Frame]) -> tuple[object, ...]:
     """Return the annotations of a frame's fields, in their order."""
-    hints = get_type_hints(kind)
-    return tuple(hints[name] for name in kind.__struct_fields__)
+    hints = get_type_hints(frame_class)
+    return tuple(hints[name] for name in frame_class.__struct_fields__)
 
 
 class Decoder:
@@ -113,106 +118,120 @@ class Decoder:
     def __init__(self, message_size_max: int) -> None:
         self._message_size_max = message_size_max
         self._frame_bytes_max = LOGIN_FRAME_BYTES_MAX
-        self._unfinished = bytearray()
+        self._partial_frame = bytearray()
         self._needed_bytes = 0
         self._has_failed = False
         self.unfinished_bytes = 0
 
-    def receive(self, data: bytes) -> list[Frame | Refused]:
-        """Return the frames that `data` completes. After a `Refused`, all input is ignored."""
+    def receive(self, data: bytes) -> list[Frame | RequestRefused]:
+        """Return the frames that `data` completes.
+
+        After a `RequestRefused`, all input is ignored.
+        """
         if self._has_failed:
             return []
-        found: list[Frame | Refused] = []
+        decoded: list[Frame | RequestRefused] = []
         at = 0
         try:
-            # Only the frame that was begun is copied; the others are read where they are.
+            # Only the incomplete frame is copied. The others are decoded in place.
             while self.unfinished_bytes:
                 part = data[at : at + self._needed_bytes - self.unfinished_bytes]
                 at += len(part)
-                self._unfinished += part
+                self._partial_frame += part
                 self.unfinished_bytes += len(part)
                 if self.unfinished_bytes < self._needed_bytes:
-                    return found
-                self._take(bytes(self._unfinished), 0, found)
-            self._take(data, at, found)
-        except Refused as error:
-            found.append(error)
+                    return decoded
+                self._decode_frames(bytes(self._partial_frame), 0, decoded)
+            self._decode_frames(data, at, decoded)
+        except RequestRefused as error:
+            decoded.append(error)
             self._has_failed, self.unfinished_bytes = True, 0
-        return found
+        return decoded
 
-    def _take(self, data: bytes, at: int, found: list[Frame | Refused]) -> None:
-        """Add the whole frames from `at` on to `found`, and keep the rest."""
-        self._needed_bytes = SIZE.size
-        while at + SIZE.size <= len(data):
-            (size,) = SIZE.unpack_from(data, at)
+    def _decode_frames(self, data: bytes, at: int, decoded: list[Frame | RequestRefused]) -> None:
+        """Append the complete frames in `data[at:]` to `decoded`, and buffer the rest."""
+        self._needed_bytes = ENTRY_SIZE_STRUCT.size
+        while at + ENTRY_SIZE_STRUCT.size <= len(data):
+            (size,) = ENTRY_SIZE_STRUCT.unpack_from(data, at)
             if size > self._frame_bytes_max:
-                raise self._too_large(size)
-            end = at + SIZE.size + size
+                raise self._too_large_error(size)
+            end = at + ENTRY_SIZE_STRUCT.size + size
             if end > len(data):
                 self._needed_bytes = end - at
                 break
-            found.append(self._frame(data, at, end))
+            decoded.append(self._decode_frame(data, at, end))
             at = end
         self.unfinished_bytes = len(data) - at
-        self._unfinished = bytearray(memoryview(data)[at:])
+        self._partial_frame = bytearray(memoryview(data)[at:])
 
-    def _too_large(self, size: int) -> Refused:
+    def _too_large_error(self, size: int) -> RequestRefused:
         reason = f"frame too large: it has {size} bytes, and the limit is {self._frame_bytes_max}"
-        return Refused(Code.FRAME_TOO_LARGE, reason)
+        return RequestRefused(ResponseCode.FRAME_TOO_LARGE, reason)
 
-    def _frame(self, data: bytes, at: int, end: int) -> Frame:
-        if end - at < _HEAD.size:
-            raise Refused(
-                Code.UNKNOWN_FRAME, "the frame is too short to contain a command key and a version"
+    def _decode_frame(self, data: bytes, at: int, end: int) -> Frame:
+        if end - at < _FRAME_HEADER.size:
+            raise RequestRefused(
+                ResponseCode.UNKNOWN_FRAME,
+                "the frame is too short to contain a command key and a version",
             )
-        _, key, version = _HEAD.unpack_from(data, at)
-        kind = frames.FRAMES.get(key)
-        if kind is None or not 1 <= version <= (2 if kind is Publish else 1):
-            raise Refused(Code.UNKNOWN_FRAME, f"unknown frame: key {key}, version {version}")
+        _, key, version = _FRAME_HEADER.unpack_from(data, at)
+        frame_class = frames.FRAME_CLASSES_BY_KEY.get(key)
+        if frame_class is None or not 1 <= version <= (2 if frame_class is Publish else 1):
+            raise RequestRefused(
+                ResponseCode.UNKNOWN_FRAME, f"unknown frame: key {key}, version {version}"
+            )
         try:
-            if kind is Publish:
-                return self._publish(data, at + _HEAD.size, end, has_values=version == 2)
-            fields = _Fields(data[at + _HEAD.size : end])
-            frame = kind(*map(fields.read, field_types(kind)))
+            if frame_class is Publish:
+                return self._decode_publish(
+                    data, at + _FRAME_HEADER.size, end, has_filter_values=version == 2
+                )
+            fields = _FieldReader(data[at + _FRAME_HEADER.size : end])
+            frame = frame_class(*map(fields.read, field_types(frame_class)))
         except (ValueError, StructError):
-            reason = f"unknown frame: the fields of {kind.__name__} are malformed"
-            raise Refused(Code.UNKNOWN_FRAME, reason) from None
-        if kind is frames.Open:
+            reason = f"unknown frame: the fields of {frame_class.__name__} are malformed"
+            raise RequestRefused(ResponseCode.UNKNOWN_FRAME, reason) from None
+        if frame_class is frames.Open:
             self._frame_bytes_max = FRAME_BYTES_MAX
         return frame
 
-    def _publish(self, data: bytes, at: int, end: int, *, has_values: bool) -> Publish:
-        """Separate the entries from their ids: the only loop over published messages."""
-        publisher, count = _PUBLISHER.unpack_from(data, at)
+    def _decode_publish(
+        self, data: bytes, at: int, end: int, *, has_filter_values: bool
+    ) -> Publish:
+        """Decode a publish frame, separating its entries from their publishing IDs.
+
+        This is the only loop that visits each published message.
+        """
+        publisher, count = _PUBLISH_HEADER.unpack_from(data, at)
         size_bytes, size_max = end - at, self._message_size_max
-        at += _PUBLISHER.size
-        if ENTRIES_MAX < count <= size_bytes // (ID_BYTES + SIZE.size):
+        at += _PUBLISH_HEADER.size
+        if ENTRIES_MAX < count <= size_bytes // (PUBLISHING_ID_BYTES + ENTRY_SIZE_STRUCT.size):
             reason = f"frame too large: it has {count} messages, and the limit is {ENTRIES_MAX}"
-            raise Refused(Code.FRAME_TOO_LARGE, reason)
-        if take_entries is not None and not has_values:
+            raise RequestRefused(ResponseCode.FRAME_TOO_LARGE, reason)
+        if take_entries is not None and not has_filter_values:
             taken = take_entries(data, at, end, count, size_max, UNCOMPRESSED_BYTES_MAX)
             if taken is not None:
                 return Publish(publisher, *taken, [], b"", size_bytes)
-        if count * (ID_BYTES + SIZE.size) > end - at:
+        if count * (PUBLISHING_ID_BYTES + ENTRY_SIZE_STRUCT.size) > end - at:
             raise ValueError("the publish frame contains too many messages")
         ids, entries, invalid = [], [], []
         values: list[str | None] = []
         value: str | None = None
-        size_at, batched = SIZE.unpack_from, 0
+        size_at, batched = ENTRY_SIZE_STRUCT.unpack_from, 0
         for _ in range(count):
-            start = at + ID_BYTES
+            start = at + PUBLISHING_ID_BYTES
             publishing_id = data[at:start]
-            if has_values:
+            if has_filter_values:
                 (length,) = _LENGTH.unpack_from(data, start)
                 start += 2 + max(length, 0)
                 value = None if length < 0 else data[start - length : start].decode()
             (size,) = size_at(data, start)
             at = start + 4 + size
-            if size > size_max:  # also every batch, whose first bit is set
+            # This is also true for every batch, because a batch has its highest bit set.
+            if size > size_max:
                 messages = 0
-                if data[start] & IS_BATCH:
-                    _, messages, uncompressed, size = BATCH.unpack_from(data, start)
-                    at = start + BATCH.size + size
+                if data[start] & BATCH_FLAG:
+                    _, messages, uncompressed, size = BATCH_HEADER.unpack_from(data, start)
+                    at = start + BATCH_HEADER.size + size
                     if uncompressed > UNCOMPRESSED_BYTES_MAX:
                         messages = 0
                 if at > end:
@@ -223,7 +242,7 @@ class Decoder:
                 batched += messages - 1
             ids.append(publishing_id)
             entries.append(data[start:at])
-            if has_values:
+            if has_filter_values:
                 values.append(value)
         if at != end:
             raise ValueError("the size of the publish frame does not match the messages in it")
@@ -231,33 +250,37 @@ class Decoder:
         return Publish(publisher, *taken, values, b"".join(invalid), size_bytes)
 
 
-def text(value: str) -> bytes:
+def encode_string(value: str) -> bytes:
     """Encode a string."""
     data = value.encode(errors="replace")[:0x7FFF]
     return u16(len(data)) + data
 
 
-def listed(items: Iterable[bytes]) -> bytes:
+def encode_list(items: Iterable[bytes]) -> bytes:
     """Encode a list of encoded items."""
     parts = list(items)
     return u32(len(parts)) + b"".join(parts)
 
 
-def mapped(values: Mapping[str, Any], encode: Callable[[Any], bytes] = text) -> bytes:
+def encode_map(values: Mapping[str, Any], encode: Callable[[Any], bytes] = encode_string) -> bytes:
     """Encode a map with string keys."""
-    return listed(text(name) + encode(value) for name, value in values.items())
+    return encode_list(encode_string(name) + encode(value) for name, value in values.items())
 
 
-def frame(key: int, *fields: bytes, version: int = 1) -> bytes:
+def encode_frame(key: int, *fields: bytes, version: int = 1) -> bytes:
     """Encode a frame from its encoded fields."""
     content = b"".join(fields)
-    return _HEAD.pack(len(content) + 4, key, version) + content
+    return _FRAME_HEADER.pack(len(content) + 4, key, version) + content
 
 
-def response(request: Request, code: Code = Code.OK, *fields: bytes) -> bytes:
+def encode_response(
+    request: Request, code: ResponseCode = ResponseCode.OK, *fields: bytes
+) -> bytes:
     """Encode the response to a request. Clients expect its fields even after an error."""
     fields = fields or (_EMPTY_FIELDS.get(type(request), b""),)
-    return frame(frames.RESPONSE | request.KEY, u32(request.correlation), u16(code), *fields)
+    return encode_frame(
+        frames.RESPONSE_FLAG | request.KEY, u32(request.correlation_id), u16(code), *fields
+    )
 
 
 _EMPTY_FIELDS: Final[dict[type[Request], bytes]] = {
@@ -271,20 +294,25 @@ _EMPTY_FIELDS: Final[dict[type[Request], bytes]] = {
 }
 
 
-def close(code: Code, reason: str) -> bytes:
+def encode_close(code: ResponseCode, reason: str) -> bytes:
     """Encode the server's request to end the connection."""
-    return frame(frames.Close.KEY, u32(0), u16(code), text(reason))
+    return encode_frame(frames.Close.KEY, u32(0), u16(code), encode_string(reason))
 
 
-def confirm(publisher: int, ids: bytes) -> bytes:
-    """Encode the confirm for publishing ids, which are joined as they were on the wire."""
-    return frame(frames.CONFIRM, _PUBLISHER.pack(publisher, len(ids) // ID_BYTES), ids)
+def encode_confirm(publisher: int, ids: bytes) -> bytes:
+    """Encode a confirm. `ids` holds the concatenated publishing IDs in their wire format."""
+    return encode_frame(
+        frames.CONFIRM, _PUBLISH_HEADER.pack(publisher, len(ids) // PUBLISHING_ID_BYTES), ids
+    )
 
 
-def publish_error(publisher: int, ids: bytes, code: Code) -> bytes:
-    """Encode the refusal of publishing ids."""
-    refusals = (ids[at : at + ID_BYTES] + u16(code) for at in range(0, len(ids), ID_BYTES))
-    return frame(frames.PUBLISH_ERROR, u8(publisher), listed(refusals))
+def encode_publish_error(publisher: int, ids: bytes, code: ResponseCode) -> bytes:
+    """Encode the error frame that refuses the messages with these publishing IDs."""
+    refusals = (
+        ids[at : at + PUBLISHING_ID_BYTES] + u16(code)
+        for at in range(0, len(ids), PUBLISHING_ID_BYTES)
+    )
+    return encode_frame(frames.PUBLISH_ERROR, u8(publisher), encode_list(refusals))
 
 
 def checksum(parts: Iterable[bytes]) -> int:
@@ -295,7 +323,7 @@ def checksum(parts: Iterable[bytes]) -> int:
     return value
 
 
-def deliver_head(
+def encode_deliver_header(
     subscription: int,
     *,
     offset: int,
@@ -307,26 +335,34 @@ def deliver_head(
     reference_size: int,
     committed: int | None,
 ) -> bytes:
-    """Encode a delivery up to its entries, which have `size` bytes.
+    """Encode the part of a Deliver frame that precedes its `size` bytes of entries.
 
     committed: the offset of the stream's last chunk for version 2 of the frame, or None.
     """
-    # RabbitMQ reports the size of its record of a named publisher, but doesn't send the record.
+    # For a named publisher, RabbitMQ reports the size of a trailer, but doesn't send the trailer.
+    # We do the same.
     trailer = reference_size and reference_size + 10
-    chunk = _CHUNK.pack(_MAGIC, 0, entries, messages, stamp_ms, 1, offset, crc, size, trailer, 0)
-    rest = _CHUNK.size + size - SIZE.size
+    chunk = _CHUNK_HEADER.pack(
+        _CHUNK_MAGIC, 0, entries, messages, stamp_ms, 1, offset, crc, size, trailer, 0
+    )
+    rest = _CHUNK_HEADER.size + size - ENTRY_SIZE_STRUCT.size
     if committed is None:
-        return _DELIVER.pack(_DELIVER.size + rest, frames.DELIVER, 1, subscription) + chunk
-    head = _DELIVER_2.pack(_DELIVER_2.size + rest, frames.DELIVER, 2, subscription, committed)
+        return (
+            _DELIVER_V1_HEADER.pack(_DELIVER_V1_HEADER.size + rest, frames.DELIVER, 1, subscription)
+            + chunk
+        )
+    head = _DELIVER_V2_HEADER.pack(
+        _DELIVER_V2_HEADER.size + rest, frames.DELIVER, 2, subscription, committed
+    )
     return head + chunk
 
 
-HEARTBEAT: Final = frame(frames.Heartbeat.KEY)
-COMMAND_VERSIONS: Final = listed(
+HEARTBEAT: Final = encode_frame(frames.Heartbeat.KEY)
+COMMAND_VERSIONS: Final = encode_list(
     u16(key) + u16(1) + u16(2 if kind is Publish else 1)
-    for key, kind in sorted(frames.FRAMES.items())
-    if key < frames.RESPONSE
+    for key, kind in sorted(frames.FRAME_CLASSES_BY_KEY.items())
+    if key < frames.RESPONSE_FLAG
     and kind not in {frames.PeerProperties, frames.SaslHandshake, frames.SaslAuthenticate}
     and kind not in {frames.Tune, frames.Open, frames.ExchangeCommandVersions}
 )
-"""The keys and versions that the server accepts on an open connection."""
+"""The encoded list of command keys and versions that the server accepts on an open connection."""

@@ -1,7 +1,7 @@
 """The actor of a stream connection: its publishers and subscriptions.
 
-It has one channel, but only so that it is counted and listed like the connections of other
-protocols. Messages don't pass through this channel, or through the queue's actor.
+The connection has one channel, but only so that it is counted and listed like the connections of
+other protocols. Messages don't pass through this channel, or through the queue's actor.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ from leveret.actors import tell
 from leveret.amqp import errors
 from leveret.broker.access import LoginRefused
 from leveret.broker.channels.descriptions import ConsumerDescription
-from leveret.broker.channels.telling import tell_queue
-from leveret.broker.connections.descriptions import Describe
-from leveret.broker.connections.dialect import Dialect
-from leveret.broker.connections.messages import HungUp
+from leveret.broker.channels.notifications import send_to_queue
+from leveret.broker.connections.descriptions import DescribeConnection
+from leveret.broker.connections.messages import ClientDisconnected
 from leveret.broker.connections.one_channel import OneChannelConnection
-from leveret.broker.publishing.run import MESSAGE_BYTES
+from leveret.broker.connections.protocol_handler import ProtocolHandler
+from leveret.broker.publishing.batch import MESSAGE_OVERHEAD_BYTES
 from leveret.broker.queues.messages import (
     Attach,
     Detach,
@@ -28,150 +28,168 @@ from leveret.broker.queues.messages import (
     StreamPosition,
 )
 from leveret.broker.queues.replicated import stream_commands
-from leveret.broker.queues.replicated.stream_state import Member
-from leveret.broker.stream_arguments import SEQUENCE
+from leveret.broker.queues.replicated.stream_state import GroupMember
+from leveret.broker.stream_arguments import START_AT_SEQUENCE
 from leveret.consensus import Durability
 
 from . import codec, frames
+from .chunk_reader import LARGE_CHUNK_BYTES, is_property_true
 from .descriptions import DescribeStreams
-from .frames import Code, Refused
-from .login import Codec, Login
-from .publisher import Publisher
-from .reading import LARGE_CHUNK_BYTES, is_set
-from .requests import Requests
-from .subscription import Subscription, Turns
+from .frames import RequestRefused, ResponseCode
+from .login import StreamCodec, StreamLogin
+from .publisher import StreamPublisher
+from .requests import StreamRequestHandler
+from .subscription import GroupMembership, StreamSubscription
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
-    from leveret.broker.access import Right
-    from leveret.broker.connections.conversation import Conversation
-    from leveret.broker.connections.one_channel import Then
+    from leveret.broker.access import AccessRight
+    from leveret.broker.connections.context import ConnectionContext
+    from leveret.broker.connections.one_channel import WorkCallback
     from leveret.catalog.model import Queue
 
-    from .hub import Hub
+    from .hub import StreamHub
 
 log = logging.getLogger(__name__)
 
-TURN_BYTES: Final = 256 * 1024
-"""What a connection delivers before other actors have their turn."""
+DELIVERY_BUDGET_BYTES: Final = 256 * 1024
+"""The maximum number of bytes that a connection delivers before it yields to other actors."""
 READ_BYTES_MAX: Final = 512 * 1024
-"""A connection reads at most this much at once. More wouldn't fit into the processor's cache."""
-REPAIR_WAIT_S: Final = 0.1
-UPDATE_WITHIN_S: Final = 60.0
-"""How long a client may take to answer a consumer update. Its group waits meanwhile."""
-NEVER: Final = (SEQUENCE, 1 << 62)
-"""The position of a consumer that the stream's leader only counts."""
-_SMALL: Final = frozenset({frames.Heartbeat, frames.Credit})
+"""The maximum number of bytes to read from the socket at once. More wouldn't fit into the CPU
+cache."""
+REPAIR_RETRY_DELAY_S: Final = 0.1
+CONSUMER_UPDATE_TIMEOUT_S: Final = 60.0
+"""The timeout for a client's response to a consumer update. Its consumer group is blocked until
+then."""
+UNREACHABLE_POSITION: Final = (START_AT_SEQUENCE, 1 << 62)
+"""A stream position that is never reached. A subscription registers a placeholder consumer at this
+position, so that the stream's leader counts the subscription but never delivers to it."""
+_SMALL_FRAMES: Final = frozenset({frames.Heartbeat, frames.Credit})
 
 
-class Replied(NamedTuple):
-    """From a shard: it has applied a command of this connection."""
+class CommandApplied(NamedTuple):
+    """An actor message saying that a shard has applied one of this connection's commands."""
 
-    then: Callable[[object], None] | None
+    on_reply: Callable[[object], None] | None
     size_bytes: int
     reply: object
 
 
-class Look:
-    """From a shard or the connection itself: there may be something to deliver."""
+class PollSubscriptions:
+    """An actor message that makes the connection check its subscriptions for new messages."""
 
 
-class Check:
-    """From the hub: streams may have been deleted, or become unavailable."""
+class CheckStreams:
+    """An actor message that makes the connection check whether its streams are still usable."""
 
 
-class Overdue(NamedTuple):
-    """From the timer: the client should have answered this consumer update by now."""
+class ConsumerUpdateTimeout(NamedTuple):
+    """A timer message: the timeout for the response to a consumer update has expired."""
 
-    correlation: int
+    correlation_id: int
 
 
 class StreamConnection(OneChannelConnection[None]):
-    """See the module."""
+    """Serves one logged-in client of the stream protocol."""
 
-    finishes_work = True
+    finishes_work_on_disconnect = True
     heartbeat_frame = codec.HEARTBEAT
 
-    def __init__(self, conversation: Conversation[Codec], *, hub: Hub, is_tls: bool) -> None:
-        super().__init__(conversation)
+    def __init__(
+        self, context: ConnectionContext[StreamCodec], *, hub: StreamHub, is_tls: bool
+    ) -> None:
+        super().__init__(context)
         self._hub = hub
-        self._codec = conversation.protocol
-        host = self.session.place.rpartition(" -> ")[2].rpartition(":")[0]
-        self._requests = Requests(hub, self.rights, self.vhost, host=host, is_tls=is_tls)
+        self._codec = context.protocol
+        host = self.session.endpoints.rpartition(" -> ")[2].rpartition(":")[0]
+        self._request_handler = StreamRequestHandler(
+            hub, self.permissions, self.vhost, host=host, is_tls=is_tls
+        )
         self.chunk_bytes_max = min(self.frame_max or codec.FRAME_MAX, codec.FRAME_MAX) - 64
-        self.publishers: dict[int, Publisher] = {}
-        self.subscriptions: dict[int, Subscription] = {}
-        self._gathering: dict[Publisher, None] = {}
+        self.publishers: dict[int, StreamPublisher] = {}
+        self.subscriptions: dict[int, StreamSubscription] = {}
+        self._publishers_to_submit: dict[StreamPublisher, None] = {}
         self._durabilities: dict[int, Durability] = {}
         self._deliver_version = 1
-        self._correlation = 0
-        self._submitted = 0
-        """Commands that the shards haven't applied yet."""
-        self._will_look = False
-        self._is_deferred = False
-        """Its deliveries are expensive, and wait for their next slice."""
-        self._closing: frames.Close | None = None
+        self._last_correlation_id = 0
+        self._pending_commands = 0
+        """The number of commands that the shards haven't applied yet."""
+        self._is_poll_scheduled = False
+        self._is_delivery_deferred = False
+        """Whether deliveries have used up their time slice and are waiting for the next."""
+        self._close_request: frames.Close | None = None
 
     def receive(self, message: object) -> None:
-        """Handle one message."""
+        """Handle one actor message."""
         match message:
-            case Replied():
-                self._submitted -= 1
-                self.flow.taken(message.size_bytes)
-                if message.then is not None and self._is_open:
-                    message.then(message.reply)
-            case Look():
-                self._will_look = False
-            case Check():
-                self._check()
+            case CommandApplied():
+                self._pending_commands -= 1
+                self.flow.release(message.size_bytes)
+                if message.on_reply is not None and self._is_channel_open:
+                    message.on_reply(message.reply)
+            case PollSubscriptions():
+                self._is_poll_scheduled = False
+            case CheckStreams():
+                self._check_streams()
             case LeaderChanged():
                 if any(one.consumer is message.consumer for one in self.subscriptions.values()):
-                    tell_queue(self, message.uid, Attach(message.consumer, again=True))
-            case Describe():
+                    send_to_queue(self, message.uid, Attach(message.consumer, is_reattach=True))
+            case DescribeConnection():
                 consumers = [
                     ConsumerDescription(one.queue.uid, one.consumer.tag or "", False, 0, 0, False)
                     for one in self.subscriptions.values()
                 ]
-                channels, is_held = self._channels.values(), self._is_held()
-                message.answer_for(channels, is_open=self._is_open, is_held=is_held, more=consumers)
+                channels, is_blocked = self._channels.values(), self._is_blocked_by_alarm()
+                message.reply_with(
+                    channels,
+                    is_open=self._is_channel_open,
+                    is_blocked=is_blocked,
+                    extra_consumers=consumers,
+                )
             case DescribeStreams():
                 publishers = [one.describe() for one in self.publishers.values()]
                 message.reply((publishers, [one.describe() for one in self.subscriptions.values()]))
-            case Overdue():
-                if self._asked(message.correlation) is not None:
-                    reason = f"no answer to a consumer update within {UPDATE_WITHIN_S:.0f} s"
-                    self._close(Code.PRECONDITION_FAILED, reason)
+            case ConsumerUpdateTimeout():
+                if self._find_pending_update(message.correlation_id) is not None:
+                    reason = (
+                        f"no answer to a consumer update within {CONSUMER_UPDATE_TIMEOUT_S:.0f} s"
+                    )
+                    self._close(ResponseCode.PRECONDITION_FAILED, reason)
             case _:
                 super().receive(message)
 
     def flush(self) -> Coroutine[Any, Any, None] | None:
-        """Submit what was published, deliver what is new, and send it all."""
-        if self._gathering:
-            self._submit_gathered()
-        if self.subscriptions and not self._is_deferred:
-            if self._delivery_pacer.must_wait(TURN_BYTES):
-                self._is_deferred = True
-                self._delivery_pacer.defer(TURN_BYTES, self._resume)
+        """Submit new chunks, deliver to the subscriptions, and send the output."""
+        if self._publishers_to_submit:
+            self._submit_chunks()
+        if self.subscriptions and not self._is_delivery_deferred:
+            if self._delivery_pacer.must_wait(DELIVERY_BUDGET_BYTES):
+                self._is_delivery_deferred = True
+                self._delivery_pacer.defer(DELIVERY_BUDGET_BYTES, self._resume_deliveries)
             else:
-                with self._delivery_pacer.timing(TURN_BYTES):
+                with self._delivery_pacer.time_slice(DELIVERY_BUDGET_BYTES):
                     self._deliver()
-        if self._closing is not None and not self._submitted and self._is_open:
-            self.send(codec.response(self._closing))
+        if self._close_request is not None and not self._pending_commands and self._is_channel_open:
+            self.send(codec.encode_response(self._close_request))
             self._close_after_send()
         return super().flush()
 
-    # What the client says
+    # Input from the client
 
     def _must_wait(self, event: object) -> bool:
         return True
 
-    def _kept_bytes(self, event: object) -> int:
+    def _backlog_bytes(self, event: object) -> int:
         if isinstance(event, frames.Publish):
-            return MESSAGE_BYTES + event.size_bytes
-        return MESSAGE_BYTES if type(event) in _SMALL else frames.size_of(event)
+            return MESSAGE_OVERHEAD_BYTES + event.size_bytes
+        return (
+            MESSAGE_OVERHEAD_BYTES
+            if type(event) in _SMALL_FRAMES
+            else frames.estimate_memory(event)
+        )
 
-    def _take(self, event: object) -> None:
+    def _handle_input(self, event: object) -> None:
         match event:
             case frames.Publish():
                 self._publish(event)
@@ -180,61 +198,71 @@ class StreamConnection(OneChannelConnection[None]):
                 if subscription is not None:
                     subscription.credit += event.credit
                 else:
-                    fields = codec.u16(Code.NO_SUBSCRIPTION), codec.u8(event.subscription)
-                    self.send(codec.frame(frames.RESPONSE | event.KEY, *fields))
+                    fields = codec.u16(ResponseCode.NO_SUBSCRIPTION), codec.u8(event.subscription)
+                    self.send(codec.encode_frame(frames.RESPONSE_FLAG | event.KEY, *fields))
             case frames.Request():
-                self._submit_gathered()
-                self._request(event)
+                self._submit_chunks()
+                self._handle_request(event)
             case frames.StoreOffset():
                 self._store_offset(event)
-            case frames.ConsumerUpdateAnswer():
-                turns = self._asked(event.correlation)
-                if turns is not None:
-                    turns.answered(event.spec)
-            case Refused():
+            case frames.ConsumerUpdateResponse():
+                membership = self._find_pending_update(event.correlation)
+                if membership is not None:
+                    membership.on_update_response(event.spec)
+            case RequestRefused():
                 self._close(event.code, str(event))
-            case HungUp():
-                self._end()
+            case ClientDisconnected():
+                self._terminate()
 
-    def _request(self, request: frames.Request) -> None:
+    def _handle_request(self, request: frames.Request) -> None:
         match request:
-            case frames.Open() if not self._is_open:
-                self._opened(request)
+            case frames.Open() if not self._is_channel_open:
+                self._on_open(request)
             case frames.Close():
-                # The answer waits for the shards, so the client's next connection sees everything.
-                self._closing = request
+                # Delay the response until the shards have applied all commands, so that the
+                # client's next connection sees their effects.
+                self._close_request = request
                 self._drop_subscriptions()
-                self._close_soon()
+                self._start_close_timer()
             case frames.ExchangeCommandVersions():
-                if any(key == frames.DELIVER and top >= 2 for key, _, top in request.versions):
+                if any(
+                    key == frames.DELIVER and version_max >= 2
+                    for key, _, version_max in request.versions
+                ):
                     self._deliver_version = 2
-                self.send(codec.response(request, Code.OK, codec.COMMAND_VERSIONS))
+                self.send(codec.encode_response(request, ResponseCode.OK, codec.COMMAND_VERSIONS))
             case frames.DeletePublisher():
                 publisher = self.publishers.pop(request.publisher, None)
                 if publisher is not None:
                     publisher.is_deleted = True
-                self.send(codec.response(request, Code.OK if publisher else Code.NO_PUBLISHER))
+                self.send(
+                    codec.encode_response(
+                        request, ResponseCode.OK if publisher else ResponseCode.NO_PUBLISHER
+                    )
+                )
             case frames.Unsubscribe():
                 subscription = self.subscriptions.get(request.subscription)
                 if subscription is not None:
                     self._drop_subscription(subscription)
                 self.send(
-                    codec.response(request, Code.OK if subscription else Code.NO_SUBSCRIPTION)
+                    codec.encode_response(
+                        request, ResponseCode.OK if subscription else ResponseCode.NO_SUBSCRIPTION
+                    )
                 )
             case _:
-                self.work(self._refusing(request), size_bytes=self._kept_bytes(request))
+                self.start_work(self._run_request(request), size_bytes=self._backlog_bytes(request))
 
-    def _opened(self, request: frames.Open) -> None:
-        if not self._open():
+    def _on_open(self, request: frames.Open) -> None:
+        if not self._open_only_channel():
             return
-        self._hub.listeners[self._check_soon] = None
-        address = self._requests.address(self.services.directory.node)
+        self._hub.listeners[self._schedule_stream_check] = None
+        address = self._request_handler.address(self.services.directory.node)
         assert address is not None, "the node advertises its address before it accepts clients"
         properties = {"advertised_host": address.host, "advertised_port": str(address.port)}
-        self.send(codec.response(request, Code.OK, codec.mapped(properties)))
+        self.send(codec.encode_response(request, ResponseCode.OK, codec.encode_map(properties)))
 
-    async def _refusing(self, request: frames.Request) -> Then:
-        """Do the part of a request that has to wait, and return the part that the actor does."""
+    async def _run_request(self, request: frames.Request) -> WorkCallback:
+        """Run a request in the background, and return the callback that sends its response."""
         try:
             match request:
                 case frames.DeclarePublisher():
@@ -242,14 +270,14 @@ class StreamConnection(OneChannelConnection[None]):
                 case frames.Subscribe():
                     return await self._subscribe(request)
                 case frames.SaslAuthenticate():
-                    return await self._log_in_again(request)
-            return partial(self.send, await self._requests.answer(request))
-        except Refused as error:
-            if error.code not in {Code.NO_OFFSET, Code.STREAM_EXISTS}:
+                    return await self._reauthenticate(request)
+            return partial(self.send, await self._request_handler.respond(request))
+        except RequestRefused as error:
+            if error.code not in {ResponseCode.NO_OFFSET, ResponseCode.STREAM_EXISTS}:
                 self._log_refusal(request, error)
-            return partial(self.send, codec.response(request, error.code))
+            return partial(self.send, codec.encode_response(request, error.code))
 
-    def _log_refusal(self, request: frames.Frame, error: Refused) -> None:
+    def _log_refusal(self, request: frames.Frame, error: RequestRefused) -> None:
         log.info(
             "refused a stream client's request",
             extra={
@@ -259,46 +287,47 @@ class StreamConnection(OneChannelConnection[None]):
             },
         )
 
-    async def _log_in_again(self, request: frames.SaslAuthenticate) -> Then:
-        assert self._codec.log_in_again is not None
-        code = Code.OTHER_MECHANISM
+    async def _reauthenticate(self, request: frames.SaslAuthenticate) -> WorkCallback:
+        assert self._codec.reauthenticate is not None
+        code = ResponseCode.CANNOT_CHANGE_MECHANISM
         if request.mechanism == self.session.mechanism:
             try:
-                user = await self._codec.log_in_again(request)
-                code = Code.OK if user == self.user else Code.OTHER_USER
+                user = await self._codec.reauthenticate(request)
+                code = ResponseCode.OK if user == self.user else ResponseCode.CANNOT_CHANGE_USERNAME
             except LoginRefused:
-                code = Code.LOGIN_FAILED
+                code = ResponseCode.LOGIN_FAILED
 
-        def answer() -> None:
-            self.send(codec.response(request, code))
-            if code is not Code.OK:
+        def send_response() -> None:
+            self.send(codec.encode_response(request, code))
+            if code is not ResponseCode.OK:
                 self._close(code, "the client could not renew its login")
 
-        return answer
+        return send_response
 
     # Publishing
 
-    async def _declare_publisher(self, request: frames.DeclarePublisher) -> Then:
-        _check_reference(request.reference)
-        queue = await self._requests.find(request.stream, "write")
+    async def _declare_publisher(self, request: frames.DeclarePublisher) -> WorkCallback:
+        _check_reference_length(request.reference)
+        queue = await self._request_handler.find_stream(request.stream, "write")
         if request.publisher in self.publishers:
-            raise Refused(
-                Code.PRECONDITION_FAILED, "another publisher on this connection already has this id"
+            raise RequestRefused(
+                ResponseCode.PRECONDITION_FAILED,
+                "another publisher on this connection already has this id",
             )
         if request.reference and any(
             (one.reference, one.queue.uid) == (request.reference, queue.uid)
             for one in self.publishers.values()
         ):
-            raise Refused(
-                Code.PRECONDITION_FAILED,
+            raise RequestRefused(
+                ResponseCode.PRECONDITION_FAILED,
                 "this connection already has a publisher with the same name on this stream",
             )
 
         def declare() -> None:
             number = request.publisher
-            self.publishers[number] = Publisher(self, number, request.reference, queue)
-            self.send(codec.response(request))
-            self._check()
+            self.publishers[number] = StreamPublisher(self, number, request.reference, queue)
+            self.send(codec.encode_response(request))
+            self._check_streams()
 
         return declare
 
@@ -306,49 +335,55 @@ class StreamConnection(OneChannelConnection[None]):
         publisher = self.publishers.get(frame.publisher)
         if publisher is None:
             ids = frame.ids + frame.invalid
-            self.send(codec.publish_error(frame.publisher, ids, Code.NO_PUBLISHER))
+            self.send(codec.encode_publish_error(frame.publisher, ids, ResponseCode.NO_PUBLISHER))
         else:
             publisher.publish(frame)
-            self._gathering[publisher] = None
+            self._publishers_to_submit[publisher] = None
 
-    def _submit_gathered(self) -> None:
-        gathering, self._gathering = self._gathering, {}
-        for publisher in gathering:
-            publisher.submit()
+    def _submit_chunks(self) -> None:
+        publishers, self._publishers_to_submit = self._publishers_to_submit, {}
+        for publisher in publishers:
+            publisher.submit_chunk()
 
     # Consuming
 
-    async def _subscribe(self, request: frames.Subscribe) -> Then:
-        queue = await self._requests.find_replica(request.stream)
+    async def _subscribe(self, request: frames.Subscribe) -> WorkCallback:
+        queue = await self._request_handler.find_replica(request.stream)
         if request.subscription in self.subscriptions:
-            raise Refused(
-                Code.SUBSCRIPTION_ID_IN_USE,
+            raise RequestRefused(
+                ResponseCode.SUBSCRIPTION_ID_IN_USE,
                 "another subscription on this connection already has this id",
             )
         used_bytes = sum(one.size_bytes for one in self.subscriptions.values())
-        if used_bytes + frames.size_of(request) > self.flow.in_flight_bytes_max:
-            raise Refused(
-                Code.PRECONDITION_FAILED,
+        if used_bytes + frames.estimate_memory(request) > self.flow.in_flight_bytes_max:
+            raise RequestRefused(
+                ResponseCode.PRECONDITION_FAILED,
                 "the properties of this connection's subscriptions exceed limits.in_flight_bytes",
             )
         properties, partition = request.properties, None
-        if is_set(properties, "single-active-consumer"):
+        if is_property_true(properties, "single-active-consumer"):
             if not properties.get("name"):
-                raise Refused(
-                    Code.PRECONDITION_FAILED,
+                raise RequestRefused(
+                    ResponseCode.PRECONDITION_FAILED,
                     "a subscription with 'single-active-consumer' also needs the property 'name'",
                 )
-            _check_reference(properties["name"])
+            _check_reference_length(properties["name"])
             partition = 0
             if "super-stream" in properties:
-                partitions = await self._requests.topology.partitions(properties["super-stream"])
+                partitions = await self._request_handler.topology.partitions(
+                    properties["super-stream"]
+                )
                 partition = partitions.index(queue.name) if queue.name in partitions else 0
         return partial(self._add_subscription, request, queue, partition)
 
     def _add_subscription(
         self, request: frames.Subscribe, queue: Queue, partition: int | None
     ) -> None:
-        """partition: see `Group`; None if the subscription isn't a single active consumer."""
+        """Create a subscription, and respond to the request.
+
+        partition: for a single active consumer, the stream's index in its super stream (0 if it has
+            none). Otherwise None.
+        """
         directory, shard = self.services.directory, self._hub.shard_of(queue)
         consumer = LocalConsumer(
             number=directory.next_consumer_number(),
@@ -359,127 +394,139 @@ class StreamConnection(OneChannelConnection[None]):
             exclusive=False,
             prefetch=1,
             priority=0,
-            stream=StreamPosition(NEVER),
+            stream=StreamPosition(UNREACHABLE_POSITION),
         )
-        subscription = Subscription(self, request, queue, shard, consumer)
-        self.subscriptions[subscription.number] = subscription
+        subscription = StreamSubscription(self, request, queue, shard, consumer)
+        self.subscriptions[subscription.subscription_id] = subscription
         self.services.counters.consumers += 1
-        tell_queue(self, queue.uid, Attach(consumer, again=True))
-        shard.watch(queue.uid, self._look_soon)
-        respond = partial(self.send, codec.response(request))
+        send_to_queue(self, queue.uid, Attach(consumer, is_reattach=True))
+        shard.watch(queue.uid, self._schedule_poll)
+        respond = partial(self.send, codec.encode_response(request))
         if partition is None:
             subscription.start(request.spec)
             respond()
-            self._check()
+            self._check_streams()
         else:
-            member = Member(directory.node, directory.boot, consumer.number)
-            subscription.turns = Turns(self, subscription, request.properties["name"], member)
-            subscription.turns.join(partition, respond)
+            member = GroupMember(directory.node, directory.boot, consumer.number)
+            subscription.membership = GroupMembership(
+                self, subscription, request.properties["name"], member
+            )
+            subscription.membership.join(partition, respond)
 
-    def _drop_subscription(self, subscription: Subscription) -> None:
-        del self.subscriptions[subscription.number]
+    def _drop_subscription(self, subscription: StreamSubscription) -> None:
+        del self.subscriptions[subscription.subscription_id]
         self.services.counters.consumers -= 1
         uid = subscription.queue.uid
-        tell_queue(self, uid, Detach(subscription.consumer))
+        send_to_queue(self, uid, Detach(subscription.consumer))
         if all(one.queue.uid != uid for one in self.subscriptions.values()):
-            subscription.shard.unwatch(uid, self._look_soon)
-        if subscription.turns is not None:
-            subscription.turns.leave()
+            subscription.shard.unwatch(uid, self._schedule_poll)
+        if subscription.membership is not None:
+            subscription.membership.leave()
 
     def _drop_subscriptions(self) -> None:
         for subscription in list(self.subscriptions.values()):
             self._drop_subscription(subscription)
 
-    def _look_soon(self) -> None:
-        if not self._will_look:
-            self._will_look = True
-            tell(self.ref, Look())
+    def _schedule_poll(self) -> None:
+        if not self._is_poll_scheduled:
+            self._is_poll_scheduled = True
+            tell(self.ref, PollSubscriptions())
 
-    def _resume(self) -> None:
-        self._is_deferred = False
-        self._look_soon()
+    def _resume_deliveries(self) -> None:
+        self._is_delivery_deferred = False
+        self._schedule_poll()
 
-    def deliver_later(self) -> None:
-        if not self._will_look:
-            self._will_look = True
-            self.services.timers.after(REPAIR_WAIT_S, self.ref, Look())
+    def retry_delivery_later(self) -> None:
+        if not self._is_poll_scheduled:
+            self._is_poll_scheduled = True
+            self.services.timers.send_after(REPAIR_RETRY_DELAY_S, self.ref, PollSubscriptions())
 
     def _deliver(self) -> None:
-        budget_bytes = 0 if self._held.parts else TURN_BYTES
+        budget_bytes = 0 if self._pending_output.held_chunks else DELIVERY_BUDGET_BYTES
         for subscription in list(self.subscriptions.values()):
-            if subscription.number not in self.subscriptions:
+            if subscription.subscription_id not in self.subscriptions:
                 continue
-            if subscription.shard.is_visited or (
-                subscription.turns is not None and not subscription.turns.look()
+            if subscription.shard.is_remote or (
+                subscription.membership is not None and not subscription.membership.reconcile()
             ):
-                self._lose(subscription.queue)
+                self._drop_stream(subscription.queue)
             elif budget_bytes > 0:
                 budget_bytes = subscription.deliver(budget_bytes, version=self._deliver_version)
                 if budget_bytes <= 0:
-                    # The others come first in the next turn.
-                    number = subscription.number
+                    # Move this subscription to the end, so that the others are served first next
+                    # time.
+                    number = subscription.subscription_id
                     self.subscriptions[number] = self.subscriptions.pop(number)
-                    self._look_soon()
+                    self._schedule_poll()
 
-    def _pass_gate(self) -> None:
-        super()._pass_gate()
+    def _on_synced(self) -> None:
+        super()._on_synced()
         if self.subscriptions:
-            self._look_soon()  # nothing is delivered while frames wait for the disk
+            # Deliveries were paused while output was waiting for the disk sync.
+            self._schedule_poll()
 
     def _store_offset(self, frame: frames.StoreOffset) -> None:
         try:
-            _check_reference(frame.reference)
-            self._requests.check(frame.stream, "read")
-        except Refused as error:
+            _check_reference_length(frame.reference)
+            self._request_handler.check_permission(frame.stream, "read")
+        except RequestRefused as error:
             self._log_refusal(frame, error)
             return
-        queue = self._requests.topology.known(frame.stream)
+        queue = self._request_handler.topology.lookup(frame.stream)
         if queue is not None:
             fields = queue.uid, frame.reference, frame.offset
-            self.submit(queue, stream_commands.command(stream_commands.STORE_OFFSET, *fields))
+            self.submit(
+                queue, stream_commands.encode_command(stream_commands.STORE_OFFSET, *fields)
+            )
 
-    def _asked(self, correlation: int) -> Turns | None:
+    def _find_pending_update(self, correlation_id: int) -> GroupMembership | None:
         for subscription in self.subscriptions.values():
-            if subscription.turns is not None and subscription.turns.asked == correlation:
-                return subscription.turns
+            if (
+                subscription.membership is not None
+                and subscription.membership.pending_update_id == correlation_id
+            ):
+                return subscription.membership
         return None
 
-    # For publishers and subscriptions; see `Host`
+    # The interface for publishers and subscriptions
 
     def send(self, frame: bytes) -> None:
         self.out.append(frame)
 
-    def send_stored(self, queue: Queue, *parts: bytes | memoryview) -> None:
-        self._rests_on_disk |= self._durabilities.get(queue.uid, Durability.SYNCED).waits_for_sync
+    def send_when_durable(self, queue: Queue, *parts: bytes | memoryview) -> None:
+        self._needs_sync |= self._durabilities.get(queue.uid, Durability.SYNCED).waits_for_sync
         self.out += parts
 
     def submit(
         self,
         queue: Queue,
         command: bytes,
-        then: Callable[[object], None] | None = None,
+        on_reply: Callable[[object], None] | None = None,
         *,
         is_published: bool = False,
     ) -> None:
-        ref, size_bytes = self.ref, MESSAGE_BYTES + len(command)
+        ref, size_bytes = self.ref, MESSAGE_OVERHEAD_BYTES + len(command)
 
-        def applied(reply: object) -> None:
-            tell(ref, Replied(then, size_bytes, reply))
+        def on_applied(reply: object) -> None:
+            tell(ref, CommandApplied(on_reply, size_bytes, reply))
 
-        self._submitted += 1
-        self.flow.kept(size_bytes, is_published=is_published)
+        self._pending_commands += 1
+        self.flow.charge_backlog(size_bytes, is_published=is_published)
         durability = self._durabilities.get(queue.uid, Durability.SYNCED)
-        # A large chunk gains nothing by waiting for others, so it is written during the last sync.
+        # A large chunk gains nothing from batching, so write it while the previous sync is still
+        # running.
         if not durability.waits_for_sync or len(command) >= LARGE_CHUNK_BYTES:
             durability = durability.immediate
-        self._hub.shard_of(queue).submit(command, applied, durability)
+        self._hub.shard_of(queue).submit(command, on_applied, durability)
 
-    def ask_consumer(self, subscription: int, *, is_active: bool) -> int:
-        self._correlation += 1
-        fields = codec.u32(self._correlation), codec.u8(subscription), codec.u8(is_active)
-        self.send(codec.frame(frames.CONSUMER_UPDATE, *fields))
-        self.services.timers.after(UPDATE_WITHIN_S, self.ref, Overdue(self._correlation))
-        return self._correlation
+    def send_consumer_update(self, subscription: int, *, is_active: bool) -> int:
+        self._last_correlation_id += 1
+        fields = codec.u32(self._last_correlation_id), codec.u8(subscription), codec.u8(is_active)
+        self.send(codec.encode_frame(frames.CONSUMER_UPDATE, *fields))
+        self.services.timers.send_after(
+            CONSUMER_UPDATE_TIMEOUT_S, self.ref, ConsumerUpdateTimeout(self._last_correlation_id)
+        )
+        return self._last_correlation_id
 
     def count_published(self, messages: int) -> None:
         self.services.counters.published += messages
@@ -491,17 +538,19 @@ class StreamConnection(OneChannelConnection[None]):
         self.channel.counts.confirmed += messages
 
     def count_delivered(self, queue: Queue, messages: int) -> None:
-        self.services.counters.deliver(self.channel.counts, queue.uid, messages, is_held=False)
+        self.services.counters.count_deliveries(
+            self.channel.counts, queue.uid, messages, needs_ack=False
+        )
 
-    # Failures and ends
+    # Failures and closing
 
-    def _check_soon(self) -> None:
-        tell(self.ref, Check())
+    def _schedule_stream_check(self) -> None:
+        tell(self.ref, CheckStreams())
 
-    def _check(self) -> None:
-        """Give up the streams that the client can't use any more, and follow their policies."""
+    def _check_streams(self) -> None:
+        """Drop the streams that the client can no longer use, and reload their durability."""
         directory = self.services.directory
-        used: dict[tuple[Queue, Right], None] = {
+        used: dict[tuple[Queue, AccessRight], None] = {
             **{(one.queue, "write"): None for one in self.publishers.values()},
             **{(one.queue, "read"): None for one in self.subscriptions.values()},
         }
@@ -509,56 +558,61 @@ class StreamConnection(OneChannelConnection[None]):
         for queue, right in used:
             is_usable = self._hub.is_available(queue)
             try:
-                self._requests.check(queue.name, right)
-            except Refused:
+                self._request_handler.check_permission(queue.name, right)
+            except RequestRefused:
                 is_usable = False
             if is_usable and directory.catalog.model.queue_by_uid(queue.uid) is not None:
-                self._durabilities[queue.uid] = directory.features(queue).durability
+                self._durabilities[queue.uid] = directory.queue_features(queue).durability
             else:
-                self._lose(queue)
+                self._drop_stream(queue)
 
-    def _lose(self, queue: Queue) -> None:
-        """End the publishers and subscriptions of a stream, and tell the client to look it up."""
+    def _drop_stream(self, queue: Queue) -> None:
+        """Remove a stream's publishers and subscriptions, and send a metadata update."""
         publishers = [one for one in self.publishers.values() if one.queue.uid == queue.uid]
         subscriptions = [one for one in self.subscriptions.values() if one.queue.uid == queue.uid]
         for publisher in publishers:
-            self.publishers.pop(publisher.number).is_deleted = True
+            self.publishers.pop(publisher.publisher_id).is_deleted = True
         for subscription in subscriptions:
             self._drop_subscription(subscription)
         if publishers or subscriptions:
-            fields = codec.u16(Code.NOT_AVAILABLE), codec.text(queue.name)
-            self.send(codec.frame(frames.METADATA_UPDATE, *fields))
+            fields = codec.u16(ResponseCode.NOT_AVAILABLE), codec.encode_string(queue.name)
+            self.send(codec.encode_frame(frames.METADATA_UPDATE, *fields))
 
-    def _close(self, code: Code, reason: str) -> None:
+    def _close(self, code: ResponseCode, reason: str) -> None:
         """Ask the client to close the connection."""
         if self._is_running:
-            self._log_failure(Refused(code, reason), 0)
-            self.send(codec.close(code, reason))
+            self._log_failure(RequestRefused(code, reason), 0)
+            self.send(codec.encode_close(code, reason))
             self._close_after_send()
 
     def on_connection_error(self, error: errors.AmqpError) -> None:
-        """Hang up without a Close frame, like RabbitMQ: the JavaScript client crashes at one."""
+        """Disconnect without sending a Close frame, as RabbitMQ does.
+
+        A Close frame would crash the JavaScript client.
+        """
         self._log_failure(error, 0)
         self._close_after_send()
 
-    def _refused(self, error: errors.ProtocolError) -> None:
-        self._close(Code.INTERNAL_ERROR, str(error))
+    def _on_work_failed(self, error: errors.ProtocolError) -> None:
+        self._close(ResponseCode.INTERNAL_ERROR, str(error))
 
-    def _release(self) -> None:
-        self._hub.listeners.pop(self._check_soon, None)
-        self._submit_gathered()
+    def _release_resources(self) -> None:
+        self._hub.listeners.pop(self._schedule_stream_check, None)
+        self._submit_chunks()
         self._drop_subscriptions()
         self.publishers.clear()
-        super()._release()
+        super()._release_resources()
 
 
-def _check_reference(reference: str) -> None:
+def _check_reference_length(reference: str) -> None:
     if len(reference.encode()) > frames.REFERENCE_BYTES_MAX:
         reason = f"a name must not have more than {frames.REFERENCE_BYTES_MAX} bytes"
-        raise Refused(Code.PRECONDITION_FAILED, reason)
+        raise RequestRefused(ResponseCode.PRECONDITION_FAILED, reason)
 
 
-def stream(hub: Hub, *, is_tls: bool) -> Dialect:
-    """Return what a node's listeners for the stream protocol speak."""
+def make_stream_handler(hub: StreamHub, *, is_tls: bool) -> ProtocolHandler:
+    """Return the protocol handler for the stream protocol."""
     actor = partial(StreamConnection, hub=hub, is_tls=is_tls)
-    return Dialect("stream", Codec, partial(Login, hub=hub), actor, read_bytes_max=READ_BYTES_MAX)
+    return ProtocolHandler(
+        "stream", StreamCodec, partial(StreamLogin, hub=hub), actor, read_bytes_max=READ_BYTES_MAX
+    )

@@ -1,4 +1,4 @@
-"""What a stream connection reports to operators. The fields have RabbitMQ's names."""
+"""Descriptions of stream publishers and subscriptions, with RabbitMQ's field names."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ import msgspec
 from leveret.actors import Request
 
 
-class PublisherSeen(msgspec.Struct, frozen=True, kw_only=True):
-    """A publisher. Its numbers count entries, so a batch counts as one."""
+class PublisherInfo(msgspec.Struct, frozen=True, kw_only=True):
+    """A publisher's statistics. The counters count entries, so a batch counts as one."""
 
     stream: str
     publisher_id: int
@@ -20,8 +20,12 @@ class PublisherSeen(msgspec.Struct, frozen=True, kw_only=True):
     errored: int
 
 
-class SubscriptionSeen(msgspec.Struct, frozen=True, kw_only=True):
-    """A subscription. `offset` is the next one that it gets, and `offset_lag` how many follow."""
+class SubscriptionInfo(msgspec.Struct, frozen=True, kw_only=True):
+    """A subscription's statistics.
+
+    `offset` is the next offset to deliver, and `offset_lag` the number of messages not yet
+    delivered.
+    """
 
     stream: str
     subscription_id: int
@@ -34,5 +38,5 @@ class SubscriptionSeen(msgspec.Struct, frozen=True, kw_only=True):
     properties: dict[str, str]
 
 
-class DescribeStreams(Request[tuple[list[PublisherSeen], list[SubscriptionSeen]]]):
-    """To a stream connection: list its publishers and subscriptions."""
+class DescribeStreams(Request[tuple[list[PublisherInfo], list[SubscriptionInfo]]]):
+    """A request for a stream connection to list its publishers and subscriptions."""

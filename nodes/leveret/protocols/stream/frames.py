@@ -1,4 +1,4 @@
-"""What clients of the stream protocol send, and the codes with which the server answers. Pure.
+"""The frames that stream clients send, and the server's response codes. No I/O.
 
 The fields of each frame are listed in the order in which they are on the wire. Their annotations
 tell `codec` how to read them.
@@ -19,8 +19,8 @@ I16 = NewType("I16", int)
 U32 = NewType("U32", int)
 U64 = NewType("U64", int)
 
-RESPONSE: Final = 0x8000
-"""Added to the key of a request."""
+RESPONSE_FLAG: Final = 0x8000
+"""The flag that is added to a request's key to form the key of its response."""
 CONFIRM: Final = 3
 PUBLISH_ERROR: Final = 4
 DELIVER: Final = 8
@@ -30,7 +30,7 @@ CONSUMER_UPDATE: Final = 26
 REFERENCE_BYTES_MAX: Final = 255
 
 
-class Code(IntEnum):
+class ResponseCode(IntEnum):
     """The result of a request."""
 
     OK = 1
@@ -49,23 +49,24 @@ class Code(IntEnum):
     PRECONDITION_FAILED = 17
     NO_PUBLISHER = 18
     NO_OFFSET = 19
-    OTHER_MECHANISM = 20
-    OTHER_USER = 21
+    CANNOT_CHANGE_MECHANISM = 20
+    CANNOT_CHANGE_USERNAME = 21
 
 
-class Refused(ProtocolError):
+class RequestRefused(ProtocolError):
     """A request failed. The client gets only the code, so the reason goes to the log."""
 
-    def __init__(self, code: Code, reason: str) -> None:
+    def __init__(self, code: ResponseCode, reason: str) -> None:
         super().__init__(reason)
         self.code = code
 
 
-class Start(IntEnum):
+class OffsetType(IntEnum):
     """Where a subscription starts."""
 
     UNCHANGED = 0
-    """In the answer to a consumer update: where `Subscribe` said."""
+    """Start at the position given in the `Subscribe` frame. Only used in the response to a consumer
+    update."""
     FIRST = 1
     LAST = 2
     NEXT = 3
@@ -74,14 +75,14 @@ class Start(IntEnum):
 
 
 class OffsetSpec(NamedTuple):
-    """A `Start`, and its offset or its time in milliseconds."""
+    """An `OffsetType`, with its offset or its time in milliseconds."""
 
-    start: Start
+    start: OffsetType
     value: int = 0
 
 
 class Frame(msgspec.Struct, gc=False):
-    """Something that a client sends."""
+    """Base class of the frames that a client sends."""
 
     KEY: ClassVar[int]
 
@@ -89,11 +90,11 @@ class Frame(msgspec.Struct, gc=False):
 class Request(Frame):
     """A frame that gets a response."""
 
-    correlation: U32
+    correlation_id: U32
 
 
 class DeclarePublisher(Request):
-    """Reserves a publisher's id. With a reference, the stream drops duplicates."""
+    """Registers a publisher ID. If a `reference` (name) is given, duplicates are dropped."""
 
     KEY = 1
     publisher: U8
@@ -102,7 +103,7 @@ class DeclarePublisher(Request):
 
 
 class Publish(Frame):
-    """Entries for a stream; `codec` has its own loop for them."""
+    """Entries to append to a stream. `codec` has a special decoder for this frame."""
 
     KEY = 2
     publisher: int
@@ -134,7 +135,7 @@ class DeletePublisher(Request):
 
 
 class Subscribe(Request):
-    """Starts to read a stream. Each credit allows one chunk."""
+    """Subscribes to a stream. Each unit of credit allows the server to send one chunk."""
 
     KEY = 7
     subscription: U8
@@ -145,7 +146,7 @@ class Subscribe(Request):
 
 
 class Credit(Frame):
-    """Allows more chunks, or fewer if it is negative."""
+    """Adds to a subscription's credit, in chunks. A negative `credit` reduces it."""
 
     KEY = 9
     subscription: U8
@@ -192,14 +193,14 @@ class Delete(Request):
 
 
 class Metadata(Request):
-    """Asks which nodes lead streams and have replicas of them."""
+    """Asks which nodes hold the leader and the replicas of each stream."""
 
     KEY = 15
     streams: list[str]
 
 
 class PeerProperties(Request):
-    """The first frame of a connection."""
+    """Exchanges client and server properties. It is the first frame of a connection."""
 
     KEY = 17
     properties: dict[str, str]
@@ -220,7 +221,7 @@ class SaslAuthenticate(Request):
 
 
 class Tune(Frame):
-    """The client's answer to the server's proposal."""
+    """The client's reply to the frame size and heartbeat interval that the server proposed."""
 
     KEY = 20
     frame_max: U32
@@ -242,10 +243,10 @@ class Close(Request):
     reason: str
 
 
-class CloseAnswer(Frame):
+class CloseResponse(Frame):
     """The client agrees to end the connection."""
 
-    KEY = RESPONSE | Close.KEY
+    KEY = RESPONSE_FLAG | Close.KEY
 
 
 class Heartbeat(Frame):
@@ -255,7 +256,7 @@ class Heartbeat(Frame):
 
 
 class Route(Request):
-    """Asks for the partitions of a super stream that get messages with a routing key."""
+    """Asks which partitions of a super stream a routing key is routed to."""
 
     KEY = 24
     routing_key: str
@@ -269,17 +270,17 @@ class Partitions(Request):
     super_stream: str
 
 
-class ConsumerUpdateAnswer(Frame):
-    """The client has activated or deactivated a single active consumer."""
+class ConsumerUpdateResponse(Frame):
+    """The client's response to a consumer update for a single active consumer."""
 
-    KEY = RESPONSE | CONSUMER_UPDATE
+    KEY = RESPONSE_FLAG | CONSUMER_UPDATE
     correlation: U32
     code: U16
     spec: OffsetSpec
 
 
 class ExchangeCommandVersions(Request):
-    """Lists the keys that the client knows, each with its lowest and highest version."""
+    """Lists the commands that the client supports, as (key, lowest version, highest version)."""
 
     KEY = 27
     versions: list[tuple[U16, U16, U16]]
@@ -293,7 +294,7 @@ class StreamStats(Request):
 
 
 class CreateSuperStream(Request):
-    """Creates an exchange, its partitions and their bindings."""
+    """Creates a super stream: an exchange, its partitions and their bindings."""
 
     KEY = 29
     name: str
@@ -303,7 +304,7 @@ class CreateSuperStream(Request):
 
 
 class DeleteSuperStream(Request):
-    """Deletes an exchange and its partitions."""
+    """Deletes a super stream: its exchange and its partitions."""
 
     KEY = 30
     name: str
@@ -318,20 +319,20 @@ class ResolveOffsetSpec(Request):
     properties: dict[str, str]
 
 
-FRAMES: Final[dict[int, type[Frame]]] = {
+FRAME_CLASSES_BY_KEY: Final[dict[int, type[Frame]]] = {
     kind.KEY: kind
     for kind in (*Frame.__subclasses__(), *Request.__subclasses__())
     if kind is not Request
-} | {RESPONSE | Tune.KEY: Tune}
+} | {RESPONSE_FLAG | Tune.KEY: Tune}
 
 
-def size_of(value: object) -> int:
-    """Return roughly the memory that a decoded request, or one of its fields, takes."""
+def estimate_memory(value: object) -> int:
+    """Estimate the memory use of a decoded request or one of its fields, in bytes."""
     match value:
         case str() | bytes():
             return 64 + len(value)
         case Frame():
-            return sum(map(size_of, msgspec.structs.astuple(value)), 256)
+            return sum(map(estimate_memory, msgspec.structs.astuple(value)), 256)
         case dict():
             return 128 * len(value) + sum(map(len, value)) + sum(map(len, value.values()))
         case list():

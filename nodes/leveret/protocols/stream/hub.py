@@ -1,4 +1,4 @@
-"""What the stream connections of one node share: where the nodes are, and which of them are alive.
+"""The state that a node's stream connections share: node addresses and availability.
 
 Nodes send each other their advertised addresses on a channel that older nodes ignore.
 """
@@ -19,38 +19,44 @@ from leveret.transport import Address, NodeId
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from leveret.broker.directory import Directory
+    from leveret.broker.directory import ActorDirectory
     from leveret.broker.queues.logs.shard import Shard
-    from leveret.broker.queues.replicated.stream_state import Member
+    from leveret.broker.queues.replicated.stream_state import GroupMember
     from leveret.catalog.commands import Event
     from leveret.transport import Peers
 
 CHANNEL: Final = "stream"
-LOOK_S: Final = 1.0
-LEADERLESS_LOOKS_MAX: Final = 5
-"""After this many looks without a leader, clients are told to try another node."""
+POLL_INTERVAL_S: Final = 1.0
+LEADERLESS_POLLS_MAX: Final = 5
+"""The number of consecutive polls in which a shard has no leader before its clients are told to try
+another node."""
 
 
-class Hub:
-    """See the module."""
+class StreamHub:
+    """Tracks state that all stream connections of a node share.
 
-    def __init__(self, directory: Directory, links: Peers) -> None:
+    This covers each node's advertised address, the shards that have no leader, and consumer group
+    members whose node has failed.
+    """
+
+    def __init__(self, directory: ActorDirectory, links: Peers) -> None:
         self.directory = directory
         self._links = links
         self._addresses: dict[int, tuple[Address | None, Address | None]] = {}
-        self._leaderless: Counter[int] = Counter()
-        self._absent: set[tuple[int, str, Member]] = set()
+        self._leaderless_polls: Counter[int] = Counter()
+        self._absent_at_last_poll: set[tuple[int, str, GroupMember]] = set()
         self.listeners: dict[Callable[[], None], None] = {}
-        """Called when the existence, availability, permissions or policies of streams change."""
-        links.on_message(CHANNEL, self._heard)
-        links.on_up(self._introduce)
-        links.on_down(self._forget)
-        directory.catalog.on_change(self._catalog_changed)
+        """The callbacks to call when a stream is deleted or becomes unavailable, or when
+        permissions or policies change."""
+        links.on_message(CHANNEL, self._on_peer_message)
+        links.on_up(self._send_addresses)
+        links.on_down(self._on_link_down)
+        directory.catalog.on_change(self._on_catalog_changed)
 
     @property
-    def is_upgraded(self) -> bool:
-        """Whether all nodes of the cluster know the commands of the stream protocol."""
-        return self.directory.catalog.model.format >= stream_commands.FORMAT
+    def is_cluster_upgraded(self) -> bool:
+        """Whether all nodes of the cluster run a release that supports the stream protocol."""
+        return self.directory.catalog.model.format >= stream_commands.STREAM_COMMANDS_FORMAT
 
     def shard_of(self, queue: Queue) -> Shard:
         """Return the shard that stores a stream."""
@@ -58,98 +64,103 @@ class Hub:
 
     def is_available(self, queue: Queue) -> bool:
         """Return False if this node hasn't reached a stream's leader for several seconds."""
-        return self._leaderless[queue.shard] < LEADERLESS_LOOKS_MAX or self.has_leader(queue)
+        return self._leaderless_polls[queue.shard] < LEADERLESS_POLLS_MAX or self.has_leader(queue)
 
     def has_leader(self, queue: Queue) -> bool:
         """Return whether this node can reach a stream's leader now."""
-        return self.directory.logs.is_led(queue)
+        return self.directory.logs.has_reachable_leader(queue)
 
     # Addresses
 
-    def advertise(self, *, plain: Address | None, secured: Address | None) -> None:
-        """Announce this node's addresses. An empty host stands for the host that a client used."""
-        if plain or secured:
-            self._addresses[self.directory.node] = plain, secured
-            for node in self._links.up:
-                self._introduce(node)
+    def advertise(self, *, plain: Address | None, tls: Address | None) -> None:
+        """Announce this node's stream addresses to the other nodes.
+
+        An empty host means "the host to which the client connected".
+        """
+        if plain or tls:
+            self._addresses[self.directory.node] = plain, tls
+            for node in self._links.up_nodes:
+                self._send_addresses(node)
 
     def address(self, node: int, *, is_tls: bool, host: str) -> Address | None:
-        """Return where a client that connected to `host` reaches a node; None if it can't."""
-        found = self._addresses.get(node, (None, None))[is_tls]
-        return found and Address(found.host or host, found.port)
+        """Return a node's address for a client that connected to `host`, or None."""
+        advertised = self._addresses.get(node, (None, None))[is_tls]
+        return advertised and Address(advertised.host or host, advertised.port)
 
-    def _introduce(self, node: NodeId) -> None:
+    def _send_addresses(self, node: NodeId) -> None:
         own = self._addresses.get(self.directory.node)
         if own is not None:
             self._links.send(node, CHANNEL, [tuple(one or ()) for one in own])
 
-    def _heard(self, node: NodeId, payload: object) -> None:
+    def _on_peer_message(self, node: NodeId, payload: object) -> None:
         match payload:
-            case (plain, secured):
-                self._addresses[node] = _address(plain), _address(secured)
+            case (plain, tls):
+                self._addresses[node] = _parse_address(plain), _parse_address(tls)
 
-    def _forget(self, node: NodeId) -> None:
+    def _on_link_down(self, node: NodeId) -> None:
         self._addresses.pop(node, None)
 
     # Failures
 
-    def _catalog_changed(self, event: Event) -> None:
+    def _on_catalog_changed(self, event: Event) -> None:
         match event:
             case Deleted(Queue() as queue) if is_stream(queue):
-                self._notify()
+                self._notify_listeners()
             case Changed(Permission()) | Deleted(Permission()) | Restored():
-                self._notify()
+                self._notify_listeners()
             case Created(Policy()) | Changed(Policy()) | Deleted(Policy()):
-                self._notify()
+                self._notify_listeners()
 
-    def _notify(self) -> None:
+    def _notify_listeners(self) -> None:
         for listener in self.listeners:
             listener()
 
     async def run(self) -> None:
         """Look for shards without a leader, and for consumers on failed nodes, until cancelled."""
         while True:
-            await trio.sleep(LOOK_S)
-            if self.listeners or self._leaderless:
-                self._count_leaderless()
-            self._evict()
+            await trio.sleep(POLL_INTERVAL_S)
+            if self.listeners or self._leaderless_polls:
+                self._count_leaderless_polls()
+            self._evict_absent_members()
 
-    def _count_leaderless(self) -> None:
-        for number, shard in self.directory.logs.shards.items():
-            if shard.leader == self.directory.node or shard.leader in self._links.up:
-                del self._leaderless[number]
+    def _count_leaderless_polls(self) -> None:
+        for shard_number, shard in self.directory.logs.shards.items():
+            if shard.leader == self.directory.node or shard.leader in self._links.up_nodes:
+                del self._leaderless_polls[shard_number]
             else:
-                self._leaderless[number] += 1
-                if self._leaderless[number] >= LEADERLESS_LOOKS_MAX:
-                    self._notify()
+                self._leaderless_polls[shard_number] += 1
+                if self._leaderless_polls[shard_number] >= LEADERLESS_POLLS_MAX:
+                    self._notify_listeners()
 
-    def _evict(self) -> None:
-        """Remove members from their groups if their node was absent at two looks in a row."""
-        before, self._absent = self._absent, set()
+    def _evict_absent_members(self) -> None:
+        """Remove consumer group members whose node was absent in two consecutive polls."""
+        previously_absent, self._absent_at_last_poll = self._absent_at_last_poll, set()
         for shard in self.directory.logs.shards.values():
-            if shard.grouped and shard.is_leader:
-                for one in self._absent_members(shard):
-                    if one in before:
-                        leave = stream_commands.command(stream_commands.LEAVE, *one)
+            if shard.streams_with_groups and shard.is_leader:
+                for absent_member in self._absent_members(shard):
+                    if absent_member in previously_absent:
+                        leave = stream_commands.encode_command(
+                            stream_commands.LEAVE, *absent_member
+                        )
                         shard.submit(leave, lambda _: None)
                     else:
-                        self._absent.add(one)
+                        self._absent_at_last_poll.add(absent_member)
 
-    def _absent_members(self, shard: Shard) -> Iterator[tuple[int, str, Member]]:
+    def _absent_members(self, shard: Shard) -> Iterator[tuple[int, str, GroupMember]]:
         boots = {self.directory.node: self.directory.boot}
-        for node in self._links.up:
+        for node in self._links.up_nodes:
             if (identity := self._links.identity(node)) is not None:
                 boots[node] = identity.boot
-        for uid in sorted(shard.grouped):
-            state = shard.state(uid)
+        for uid in sorted(shard.streams_with_groups):
+            state = shard.queue_state(uid)
             assert state is not None
-            for name, group in state.stream_state().groups.items():
+            for name, group in state.get_or_create_stream_state().groups.items():
                 for member in group.members:
                     if boots.get(member.node) != member.boot:
                         yield uid, name, member
 
 
-def _address(payload: object) -> Address | None:
+def _parse_address(payload: object) -> Address | None:
     match payload:
         case (str(host), int(port)):
             return Address(host, port)

@@ -1,6 +1,7 @@
-"""The beginning of a stream connection: properties, login, limits and virtual host.
+"""The login of a stream connection: properties, SASL, tuning and the virtual host.
 
-The connection's actor answers `Open`; this module only refuses it.
+This module responds to `Open` only to refuse it. The connection's actor sends the successful
+response.
 """
 
 from __future__ import annotations
@@ -11,16 +12,16 @@ import trio
 
 from leveret.broker.access import LoginRefused, VirtualHostRefused
 from leveret.broker.clients.session import Session
-from leveret.broker.connections.beginning import (
-    Beginning,
+from leveret.broker.connections.login import (
     HandshakeFailed,
-    claimed_name,
-    credentials,
+    LoginBase,
+    claimed_user_name,
+    parse_credentials,
 )
 from leveret.broker.connections.one_channel import OneChannelCodec
 
 from . import codec, frames
-from .frames import Code, Refused
+from .frames import RequestRefused, ResponseCode
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -28,62 +29,69 @@ if TYPE_CHECKING:
     from leveret.amqp.errors import AmqpError
     from leveret.catalog.model import User
 
-    from .hub import Hub
+    from .hub import StreamHub
 
 F = TypeVar("F", bound=frames.Frame)
 
-UPGRADE_WITHIN_S: Final = 2.0
-"""A new or upgraded cluster needs a moment to agree on its format."""
-NOT_UPGRADED: Final = (
+UPGRADE_TIMEOUT_S: Final = 2.0
+"""How long a login waits for the cluster to support the stream protocol. A new or upgraded cluster
+needs a moment to agree on its data format."""
+NOT_UPGRADED_TEXT: Final = (
     "the stream protocol is not available until all nodes of the cluster are upgraded; see "
     "`leveret ctl cluster status`"
 )
 
 
-class Codec(OneChannelCodec[codec.Decoder]):
-    """The stream protocol's codec, with what the login has found out."""
+class StreamCodec(OneChannelCodec[codec.Decoder]):
+    """The codec of a stream connection, with the results of its login."""
 
     def __init__(self, message_size_max: int) -> None:
         super().__init__(codec.Decoder(message_size_max))
-        self.log_in_again: Callable[[frames.SaslAuthenticate], Awaitable[str]] | None = None
-        """Returns the user's name, or raises `LoginRefused`."""
+        self.reauthenticate: Callable[[frames.SaslAuthenticate], Awaitable[str]] | None = None
+        """Checks new credentials and returns the user's name, or raises `LoginRefused`."""
 
     def fail(self, error: AmqpError) -> bytes:
         """Return the bytes that end the connection after a crash."""
-        return codec.close(Code.INTERNAL_ERROR, error.reply_text)
+        return codec.encode_close(ResponseCode.INTERNAL_ERROR, error.reply_text)
 
 
-class Login(Beginning[Codec]):
-    """One connection's way to `Open`."""
+class StreamLogin(LoginBase[StreamCodec]):
+    """Authenticates a client of the stream protocol."""
 
-    def __init__(self, *given: Any, hub: Hub, **named: Any) -> None:  # noqa: ANN401 - Beginning's
-        super().__init__(*given, **named)
+    def __init__(self, *args: Any, hub: StreamHub, **kwargs: Any) -> None:  # noqa: ANN401 - passed on to LoginBase
+        super().__init__(*args, **kwargs)
         self._hub = hub
 
     async def run(self, number: int) -> tuple[Session, list[Any]]:
-        """See `Beginning.run`; the first event is `Open`."""
+        """Log the client in. Return its session and the events so far, starting with `Open`."""
         peer = await self._expect(frames.PeerProperties)
-        ours = {name: one for name, one in self._greeting.properties.items() if type(one) is str}
-        await self._stream.send_all(codec.response(peer, Code.OK, codec.mapped(ours)))
-        user = await self._sasl()
-        proposal = codec.u32(codec.FRAME_MAX), codec.u32(self._greeting.heartbeat_s)
-        await self._stream.send_all(codec.frame(frames.Tune.KEY, *proposal))
+        server_properties = {
+            name: one for name, one in self._server_info.properties.items() if type(one) is str
+        }
+        await self._stream.send_all(
+            codec.encode_response(peer, ResponseCode.OK, codec.encode_map(server_properties))
+        )
+        user = await self._run_sasl()
+        proposal = codec.u32(codec.FRAME_MAX), codec.u32(self._server_info.heartbeat_s)
+        await self._stream.send_all(codec.encode_frame(frames.Tune.KEY, *proposal))
         tune = await self._expect(frames.Tune)
-        opening = await self._expect(frames.Open)
-        await self._wait_for_upgrade(opening)
+        open_request = await self._expect(frames.Open)
+        await self._wait_for_upgrade(open_request)
         try:
-            self._access.check_vhost(user, opening.vhost)
-            self._tallies.enter(number, user, opening.vhost)
+            self._access.check_vhost(user, open_request.vhost)
+            self._connection_counts.add_connection(number, user, open_request.vhost)
         except VirtualHostRefused as error:
-            await self._refuse(str(error), codec.response(opening, Code.NO_ACCESS_TO_VHOST))
+            await self._refuse(
+                str(error), codec.encode_response(open_request, ResponseCode.NO_ACCESS_TO_VHOST)
+            )
         self._protocol.frame_max = tune.frame_max
-        self._protocol.log_in_again = self._log_in
+        self._protocol.reauthenticate = self._log_in
         name = peer.properties.get("connection_name", "")
         session = Session(
             number=number,
             name=f"{self._name} ({name})" if name else self._name,
             user=user,
-            vhost=opening.vhost,
+            vhost=open_request.vhost,
             heartbeat_s=tune.heartbeat_s,
             client_name=name,
             client_properties=peer.properties,
@@ -91,56 +99,62 @@ class Login(Beginning[Codec]):
             frame_max=tune.frame_max,
             protocol="stream",
         )
-        self._events.appendleft(opening)
+        self._events.appendleft(open_request)
         return session, list(self._events)
 
-    async def _sasl(self) -> str:
-        nameless = "ANONYMOUS" if self._certified is None else "EXTERNAL"
-        mechanisms = self._offered("PLAIN", "AMQPLAIN", nameless)
+    async def _run_sasl(self) -> str:
+        passwordless_mechanism = "ANONYMOUS" if self._certificate_user is None else "EXTERNAL"
+        mechanisms = self._usable_mechanisms("PLAIN", "AMQPLAIN", passwordless_mechanism)
         handshake = await self._expect(frames.SaslHandshake)
-        offer = codec.listed(map(codec.text, mechanisms))
-        await self._stream.send_all(codec.response(handshake, Code.OK, offer))
+        offer = codec.encode_list(map(codec.encode_string, mechanisms))
+        await self._stream.send_all(codec.encode_response(handshake, ResponseCode.OK, offer))
         request = await self._expect(frames.SaslAuthenticate)
         if request.mechanism not in mechanisms:
             reason = f"this node does not offer the login mechanism {request.mechanism!r}"
-            await self._refuse(reason, codec.response(request, Code.UNKNOWN_MECHANISM))
+            await self._refuse(
+                reason, codec.encode_response(request, ResponseCode.UNKNOWN_MECHANISM)
+            )
         try:
             user = await self._log_in(request)
         except LoginRefused:
-            await self._stream.send_all(codec.response(request, Code.LOGIN_FAILED))
+            await self._stream.send_all(codec.encode_response(request, ResponseCode.LOGIN_FAILED))
             raise HandshakeFailed from None
-        await self._stream.send_all(codec.response(request))
+        await self._stream.send_all(codec.encode_response(request))
         return user
 
     async def _log_in(self, request: frames.SaslAuthenticate) -> str:
         if request.mechanism in {"EXTERNAL", "ANONYMOUS"}:
             return await self._authenticate(None, None)
-        name = claimed_name(request.mechanism, request.response)
-        return await self._log_in_as(name, request.mechanism, self._check_password(request))
+        name = claimed_user_name(request.mechanism, request.response)
+        return await self._log_in_as(name, request.mechanism, self._check_credentials(request))
 
-    async def _check_password(self, request: frames.SaslAuthenticate) -> User:
-        return await self._check(*credentials(request.mechanism, request.response))
+    async def _check_credentials(self, request: frames.SaslAuthenticate) -> User:
+        return await self._check_password(*parse_credentials(request.mechanism, request.response))
 
-    async def _wait_for_upgrade(self, opening: frames.Open) -> None:
-        with trio.move_on_after(UPGRADE_WITHIN_S):
-            while not self._hub.is_upgraded:  # noqa: ASYNC110 - the catalog has no event for it
+    async def _wait_for_upgrade(self, open_request: frames.Open) -> None:
+        with trio.move_on_after(UPGRADE_TIMEOUT_S):
+            while not self._hub.is_cluster_upgraded:  # noqa: ASYNC110 - the catalog has no event for it
                 await trio.sleep(0.02)
             return
-        code = Code.PRECONDITION_FAILED
-        answer = codec.response(opening, code) + codec.close(code, NOT_UPGRADED)
-        await self._refuse(NOT_UPGRADED, answer)
+        code = ResponseCode.PRECONDITION_FAILED
+        answer = codec.encode_response(open_request, code) + codec.encode_close(
+            code, NOT_UPGRADED_TEXT
+        )
+        await self._refuse(NOT_UPGRADED_TEXT, answer)
 
-    async def _expect(self, kind: type[F]) -> F:
+    async def _expect(self, frame_class: type[F]) -> F:
         while True:
-            await self._peek()
+            await self._peek_event()
             event = self._events.popleft()
-            if isinstance(event, kind):
+            if isinstance(event, frame_class):
                 return event
             if isinstance(event, frames.Close):
-                await self._stream.send_all(codec.response(event))
+                await self._stream.send_all(codec.encode_response(event))
                 raise HandshakeFailed
-            if isinstance(event, Refused):
+            if isinstance(event, RequestRefused):
                 reason = f"{event}; does the client speak the stream protocol?"
-                await self._refuse(reason, codec.close(event.code, str(event)))
+                await self._refuse(reason, codec.encode_close(event.code, str(event)))
             if not isinstance(event, frames.Heartbeat):
-                await self._refuse(f"expected {kind.__name__}, but got {type(event).__name__}", b"")
+                await self._refuse(
+                    f"expected {frame_class.__name__}, but got {type(event).__name__}", b""
+                )

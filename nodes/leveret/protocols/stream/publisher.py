@@ -1,4 +1,4 @@
-"""A publisher of a stream connection: it gathers published entries into chunks."""
+"""A stream connection's publisher, which collects published entries into chunks."""
 
 from __future__ import annotations
 
@@ -9,43 +9,46 @@ from struct import unpack
 from typing import TYPE_CHECKING, Final
 
 from leveret.broker.queues.replicated import machine, stream_commands
-from leveret.broker.queues.replicated.chunks import entries_in
-from leveret.consensus import Unknown
+from leveret.broker.queues.replicated.chunks import iter_chunk_entries
+from leveret.consensus import UnknownReply
 
 from . import codec
-from .codec import ID_BYTES
-from .descriptions import PublisherSeen
-from .frames import Code, Publish
+from .codec import PUBLISHING_ID_BYTES
+from .descriptions import PublisherInfo
+from .frames import Publish, ResponseCode
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from leveret.catalog.model import Queue
 
-    from .seams import Host
+    from .interfaces import ConnectionHost
 
-ENTRIES_MAX: Final = 4_096
-"""In one chunk. Clients handle a chunk as a whole, and their credit counts chunks."""
+CHUNK_ENTRIES_MAX: Final = 4_096
+"""The maximum number of entries per chunk. Chunks shouldn't be huge, because clients process a
+chunk as a whole, and their credit is counted in chunks."""
 
 
-class Publisher:
-    """See the module. All frames that the connection handles in one batch become one chunk."""
+class StreamPublisher:
+    """Combines the publish frames that arrive together into a chunk, and confirms them."""
 
-    def __init__(self, host: Host, number: int, reference: str, queue: Queue) -> None:
+    def __init__(
+        self, host: ConnectionHost, publisher_id: int, reference: str, queue: Queue
+    ) -> None:
         self._host = host
-        self.number = number
+        self.publisher_id = publisher_id
         self.reference = reference
         self.queue = queue
         self.is_deleted = False
         self._published = self._confirmed = self._errored = 0
-        self._gathered: list[Publish] = []
-        self._gathered_bytes = self._gathered_entries = 0
+        self._buffered_frames: list[Publish] = []
+        self._buffered_bytes = self._buffered_entries = 0
 
-    def describe(self) -> PublisherSeen:
-        """Return what operators see."""
-        return PublisherSeen(
+    def describe(self) -> PublisherInfo:
+        """Return this publisher's statistics, for operators."""
+        return PublisherInfo(
             stream=self.queue.name,
-            publisher_id=self.number,
+            publisher_id=self.publisher_id,
             reference=self.reference,
             published=self._published,
             confirmed=self._confirmed,
@@ -53,81 +56,85 @@ class Publisher:
         )
 
     def publish(self, frame: Publish) -> None:
-        """Add a frame to the next chunk."""
-        self._published += (len(frame.ids) + len(frame.invalid)) // ID_BYTES
+        """Buffer the entries of a publish frame for the next chunk, and refuse invalid ones."""
+        self._published += (len(frame.ids) + len(frame.invalid)) // PUBLISHING_ID_BYTES
         if frame.invalid:
-            self._refuse(frame.invalid, Code.PRECONDITION_FAILED)
-        if len(frame.ids) > ENTRIES_MAX * ID_BYTES:
-            for part in _split(frame, ENTRIES_MAX):
-                self._gather(part)
+            self._refuse(frame.invalid, ResponseCode.PRECONDITION_FAILED)
+        if len(frame.ids) > CHUNK_ENTRIES_MAX * PUBLISHING_ID_BYTES:
+            for part in _split_frame(frame, CHUNK_ENTRIES_MAX):
+                self._buffer_frame(part)
         elif frame.ids:
-            self._gather(frame)
+            self._buffer_frame(frame)
 
-    def _gather(self, frame: Publish) -> None:
-        entries = len(frame.ids) // ID_BYTES
-        if self._gathered and (
-            self._gathered_bytes + frame.size_bytes > self._host.chunk_bytes_max
-            or self._gathered_entries + entries > ENTRIES_MAX
-            or bool(self._gathered[0].values) != bool(frame.values)
+    def _buffer_frame(self, frame: Publish) -> None:
+        entries = len(frame.ids) // PUBLISHING_ID_BYTES
+        if self._buffered_frames and (
+            self._buffered_bytes + frame.size_bytes > self._host.chunk_bytes_max
+            or self._buffered_entries + entries > CHUNK_ENTRIES_MAX
+            or bool(self._buffered_frames[0].values) != bool(frame.values)
         ):
-            self.submit()
-        self._gathered.append(frame)
-        self._gathered_bytes += frame.size_bytes
-        self._gathered_entries += entries
+            self.submit_chunk()
+        self._buffered_frames.append(frame)
+        self._buffered_bytes += frame.size_bytes
+        self._buffered_entries += entries
 
-    def submit(self) -> None:
-        """Append what was gathered to the stream."""
-        gathered, self._gathered = self._gathered, []
-        self._gathered_bytes = self._gathered_entries = 0
-        if not gathered:
+    def submit_chunk(self) -> None:
+        """Append the buffered entries to the stream as one chunk."""
+        buffered, self._buffered_frames = self._buffered_frames, []
+        self._buffered_bytes = self._buffered_entries = 0
+        if not buffered:
             return
-        ids = b"".join([frame.ids for frame in gathered])
-        messages = sum([frame.messages for frame in gathered])
-        stored = partial(self._stored, ids, messages)
+        ids = b"".join([frame.ids for frame in buffered])
+        messages = sum([frame.messages for frame in buffered])
+        on_stored = partial(self._on_stored, ids, messages)
         self._host.count_published(messages)
         if self.reference:
-            numbers = unpack(f">{len(ids) // ID_BYTES}Q", ids)
-            if not all(map(lt, numbers, numbers[1:])):
-                # The stream only drops duplicates at the start of a chunk.
-                is_new = map(lt, accumulate(numbers, max, initial=-1), numbers)
-                new = _joined([*compress(_split(_joined(gathered), 1), is_new)])
-                gathered, ids, messages = [new], new.ids, new.messages
-        parts = [frame.entries for frame in gathered]
-        command = stream_commands.append(
+            publishing_ids = unpack(f">{len(ids) // PUBLISHING_ID_BYTES}Q", ids)
+            if not all(map(lt, publishing_ids, publishing_ids[1:])):
+                # The IDs aren't ascending. Remove the duplicates here, because the stream drops
+                # duplicates only at the start of a chunk.
+                is_new = map(lt, accumulate(publishing_ids, max, initial=-1), publishing_ids)
+                new = _join_frames([*compress(_split_frame(_join_frames(buffered), 1), is_new)])
+                buffered, ids, messages = [new], new.ids, new.messages
+        parts = [frame.entries for frame in buffered]
+        command = stream_commands.append_chunk(
             self.queue.uid,
             parts,
-            entries=len(ids) // ID_BYTES,
+            entries=len(ids) // PUBLISHING_ID_BYTES,
             messages=messages,
             crc=codec.checksum(parts),
             reference=self.reference,
             ids=ids if self.reference else b"",
-            values=[value for frame in gathered for value in frame.values],
-            sender=self._host.rights.impersonates() or self._host.user.encode(),
+            values=[value for frame in buffered for value in frame.values],
+            sender=self._host.permissions.may_impersonate() or self._host.user.encode(),
         )
-        self._host.submit(self.queue, command, stored, is_published=True)
+        self._host.submit(self.queue, command, on_stored, is_published=True)
 
-    def _stored(self, ids: bytes, messages: int, reply: object) -> None:
+    def _on_stored(self, ids: bytes, messages: int, reply: object) -> None:
         if self.is_deleted:
-            return  # its number may belong to another publisher by now
-        if reply == machine.OK or reply is Unknown.REPLY:
-            self._confirmed += len(ids) // ID_BYTES
+            return  # Its ID may belong to another publisher by now.
+        if reply == machine.OK or reply is UnknownReply.REPLY:
+            self._confirmed += len(ids) // PUBLISHING_ID_BYTES
             self._host.count_confirmed(messages)
-            self._host.send_stored(self.queue, codec.confirm(self.number, ids))
+            self._host.send_when_durable(self.queue, codec.encode_confirm(self.publisher_id, ids))
         else:
-            self._refuse(ids, Code.NO_STREAM if reply == machine.GONE else Code.INTERNAL_ERROR)
+            self._refuse(
+                ids,
+                ResponseCode.NO_STREAM if reply == machine.GONE else ResponseCode.INTERNAL_ERROR,
+            )
 
-    def _refuse(self, ids: bytes, code: Code) -> None:
-        self._errored += len(ids) // ID_BYTES
-        self._host.send(codec.publish_error(self.number, ids, code))
+    def _refuse(self, ids: bytes, code: ResponseCode) -> None:
+        self._errored += len(ids) // PUBLISHING_ID_BYTES
+        self._host.send(codec.encode_publish_error(self.publisher_id, ids, code))
 
 
-def _split(frame: Publish, count: int) -> Iterator[Publish]:
-    """Yield frames that each have up to `count` of the entries of `frame`."""
-    entries, first = entries_in(frame.entries), 0
+def _split_frame(frame: Publish, count: int) -> Iterator[Publish]:
+    """Split a publish frame into frames of at most `count` entries each."""
+    entries, first = iter_chunk_entries(frame.entries), 0
     while part := list(islice(entries, count)):
         stop = first + len(part)
         ids, data = (
-            frame.ids[first * ID_BYTES : stop * ID_BYTES],
+            frame.ids[first * PUBLISHING_ID_BYTES : stop * PUBLISHING_ID_BYTES],
             frame.entries[part[0][0] : part[-1][1]],
         )
         messages, values = sum(map(itemgetter(2), part)), frame.values[first:stop]
@@ -135,7 +142,7 @@ def _split(frame: Publish, count: int) -> Iterator[Publish]:
         first = stop
 
 
-def _joined(parts: Sequence[Publish]) -> Publish:
+def _join_frames(parts: Sequence[Publish]) -> Publish:
     """Return one frame with the entries of several."""
     return Publish(
         parts[0].publisher,

@@ -1,4 +1,4 @@
-"""Answers the requests that concern streams, and not a connection's publishers or subscriptions."""
+"""Handles requests about streams themselves, such as create, delete and metadata."""
 
 from __future__ import annotations
 
@@ -11,197 +11,227 @@ from leveret.actors import paced
 from leveret.amqp.errors import AmqpError
 from leveret.amqp.fields import SHORTSTR_MAX
 from leveret.broker.queues.replicated import machine, stream_commands
-from leveret.broker.queues.replicated.stream_commands import Facts
-from leveret.consensus import Unknown
+from leveret.broker.queues.replicated.stream_commands import QueryResult
+from leveret.consensus import UnknownReply
 
 from . import codec, frames
-from .codec import i64, listed, mapped, text, u16, u32, u64
-from .frames import Code, Refused
-from .reading import resolve
-from .topology import WITHIN_S, Topology
+from .chunk_reader import resolve_offset
+from .codec import encode_list, encode_map, encode_string, i64, u16, u32, u64
+from .frames import RequestRefused, ResponseCode
+from .topology import REQUEST_TIMEOUT_S, StreamTopology
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from leveret.broker.access import ResourceKind, Right
-    from leveret.broker.clients.rights import Rights
+    from leveret.broker.access import AccessRight, ResourceKind
+    from leveret.broker.clients.permissions import ClientPermissions
     from leveret.catalog.model import Queue
     from leveret.transport import Address
 
-    from .hub import Hub
+    from .hub import StreamHub
 
-ELECTION_WITHIN_S: Final = 2.0
+ELECTION_WAIT_S: Final = 2.0
 """How long `Metadata` waits for a leader, so that clients rarely notice an election."""
 NO_LEADER: Final = 0xFFFF
 
 
-class Requests:
-    """Serves one connection. The methods raise `Refused` if a request fails."""
+class StreamRequestHandler:
+    """Handles one connection's requests. Its methods raise `RequestRefused` on failure."""
 
-    def __init__(self, hub: Hub, rights: Rights, vhost: str, *, host: str, is_tls: bool) -> None:
+    def __init__(
+        self, hub: StreamHub, permissions: ClientPermissions, vhost: str, *, host: str, is_tls: bool
+    ) -> None:
         """host: the address of this node to which the client has connected."""
         self._hub = hub
-        self._rights = rights
+        self._permissions = permissions
         self._host = host
         self._is_tls = is_tls
-        self.topology = Topology(hub.directory, vhost)
+        self.topology = StreamTopology(hub.directory, vhost)
 
     def address(self, node: int) -> Address | None:
         """Return where this client can reach a node."""
         return self._hub.address(node, is_tls=self._is_tls, host=self._host)
 
-    def check(self, name: str, *rights: Right, kind: ResourceKind = "queue") -> None:
+    def check_permission(
+        self, name: str, *rights: AccessRight, kind: ResourceKind = "queue"
+    ) -> None:
         """Refuse the request unless the user has at least one of the rights."""
         reason = ""
         for right in rights:
             try:
-                self._rights.check(kind, name[: SHORTSTR_MAX + 1], right)  # no name is longer
+                # No valid name is longer, so the rest can be cut off.
+                self._permissions.check_resource(kind, name[: SHORTSTR_MAX + 1], right)
             except AmqpError as error:
                 reason = error.reply_text
             else:
                 return
-        raise Refused(Code.ACCESS_REFUSED, reason)
+        raise RequestRefused(ResponseCode.ACCESS_REFUSED, reason)
 
-    async def find(self, name: str, *rights: Right) -> Queue:
+    async def find_stream(self, name: str, *rights: AccessRight) -> Queue:
         """Return a stream that is available, and on which the user has one of the rights."""
-        self.check(name, *rights)
+        self.check_permission(name, *rights)
         queue = await self.topology.find(name)
         if not self._hub.is_available(queue):
-            raise _no_leader(queue)
+            raise _no_leader_error(queue)
         return queue
 
     async def find_replica(self, name: str) -> Queue:
-        """Return a stream for reading, once this node has all messages that were confirmed."""
-        queue = await self.find(name, "read")
+        """Return a stream to read, once the local replica has all confirmed messages."""
+        queue = await self.find_stream(name, "read")
         shard, is_current = self._hub.shard_of(queue), trio.Event()
         shard.barrier(is_current.set)
-        with trio.move_on_after(WITHIN_S):
+        with trio.move_on_after(REQUEST_TIMEOUT_S):
             await is_current.wait()
         if not is_current.is_set():
-            raise _no_leader(queue)
-        if shard.is_visited:
-            raise Refused(Code.NOT_AVAILABLE, f"this node has no replica of stream '{name}'")
+            raise _no_leader_error(queue)
+        if shard.is_remote:
+            raise RequestRefused(
+                ResponseCode.NOT_AVAILABLE, f"this node has no replica of stream '{name}'"
+            )
         return queue
 
-    async def answer(self, request: frames.Request) -> bytes:
+    async def respond(self, request: frames.Request) -> bytes:
         """Return the response to a request."""
         if isinstance(request, frames.Metadata):
-            fields = await self._metadata(request.streams)
-            return codec.frame(frames.RESPONSE | request.KEY, u32(request.correlation), fields)
-        return codec.response(request, Code.OK, await self._result(request))
+            fields = await self._encode_metadata(request.streams)
+            return codec.encode_frame(
+                frames.RESPONSE_FLAG | request.KEY, u32(request.correlation_id), fields
+            )
+        return codec.encode_response(request, ResponseCode.OK, await self._execute(request))
 
-    async def _result(self, request: frames.Request) -> bytes:
+    async def _execute(self, request: frames.Request) -> bytes:
         topology = self.topology
         match request:
             case frames.Create():
-                self.check(request.stream, "configure")
+                self.check_permission(request.stream, "configure")
                 await topology.create(request.stream, request.arguments)
             case frames.Delete():
-                self.check(request.stream, "configure")
+                self.check_permission(request.stream, "configure")
                 await topology.delete(request.stream)
             case frames.QueryPublisherSequence():
-                queue = await self.find(request.stream, "write", "read")
-                return u64((await self._query(queue, request.reference)).publishing_id or 0)
+                queue = await self.find_stream(request.stream, "write", "read")
+                return u64((await self._query_stream(queue, request.reference)).publishing_id or 0)
             case frames.QueryOffset():
-                queue = await self.find(request.stream, "read")
-                offset = (await self._query(queue, request.reference)).stored_offset
+                queue = await self.find_stream(request.stream, "read")
+                offset = (await self._query_stream(queue, request.reference)).stored_offset
                 if offset is None:
-                    raise Refused(
-                        Code.NO_OFFSET, "the stream has no stored offset for this consumer name"
+                    raise RequestRefused(
+                        ResponseCode.NO_OFFSET,
+                        "the stream has no stored offset for this consumer name",
                     )
                 return u64(offset)
             case frames.StreamStats():
-                facts = await self._query(await self.find(request.stream, "read"), "")
-                last = dict.fromkeys(
-                    ("last_chunk_id", "committed_chunk_id"), facts.last_chunk_offset
+                result = await self._query_stream(
+                    await self.find_stream(request.stream, "read"), ""
                 )
-                return mapped({"first_chunk_id": facts.first_offset, **last}, i64)
+                last = dict.fromkeys(
+                    ("last_chunk_id", "committed_chunk_id"), result.last_chunk_offset
+                )
+                return encode_map({"first_chunk_id": result.first_offset, **last}, i64)
             case frames.ResolveOffsetSpec():
                 queue = await self.find_replica(request.stream)
-                state = self._hub.shard_of(queue).state(queue.uid)
-                return u16(frames.Start.OFFSET) + u64(resolve(state, request.spec) - 1)
+                state = self._hub.shard_of(queue).queue_state(queue.uid)
+                return u16(frames.OffsetType.OFFSET) + u64(resolve_offset(state, request.spec) - 1)
             case frames.Route():
-                self.check(request.super_stream, "write", kind="exchange")
-                return listed(
-                    map(text, await topology.route(request.super_stream, request.routing_key))
+                self.check_permission(request.super_stream, "write", kind="exchange")
+                return encode_list(
+                    map(
+                        encode_string,
+                        await topology.route(request.super_stream, request.routing_key),
+                    )
                 )
             case frames.Partitions():
-                self.check(request.super_stream, "write", "read", kind="exchange")
-                return listed(map(text, await topology.partitions(request.super_stream)))
+                self.check_permission(request.super_stream, "write", "read", kind="exchange")
+                return encode_list(
+                    map(encode_string, await topology.partitions(request.super_stream))
+                )
             case frames.CreateSuperStream(_, name, partitions, keys, arguments):
-                await self._check_super_stream(name, partitions)
+                await self._check_super_stream_permissions(name, partitions)
                 await topology.create_super_stream(name, partitions, keys, arguments)
             case frames.DeleteSuperStream(_, name):
-                await self._check_super_stream(name, ())
+                await self._check_super_stream_permissions(name, ())
                 partitions = await topology.partitions(name)
-                await self._check_super_stream(name, partitions)
+                await self._check_super_stream_permissions(name, partitions)
                 await topology.delete_super_stream(name, partitions)
             case _:
-                raise Refused(Code.PRECONDITION_FAILED, "the connection is already open")
+                raise RequestRefused(
+                    ResponseCode.PRECONDITION_FAILED, "the connection is already open"
+                )
         return b""
 
-    async def _check_super_stream(self, name: str, partitions: Sequence[str]) -> None:
-        self.check(name, "configure", kind="exchange")
-        self.check(name, "read", kind="exchange")
+    async def _check_super_stream_permissions(self, name: str, partitions: Sequence[str]) -> None:
+        self.check_permission(name, "configure", kind="exchange")
+        self.check_permission(name, "read", kind="exchange")
         async for partition in paced(partitions):
-            self.check(partition, "configure")
-            self.check(partition, "write")
+            self.check_permission(partition, "configure")
+            self.check_permission(partition, "write")
 
-    async def _query(self, queue: Queue, reference: str) -> Facts:
-        """Ask through the log: the reply then includes all that this connection has sent before."""
-        command = stream_commands.command(stream_commands.QUERY, queue.uid, reference)
+    async def _query_stream(self, queue: Queue, reference: str) -> QueryResult:
+        """Query a stream's offsets and publishing ID for the name `reference`.
+
+        The query goes through the Raft log, so that the reply reflects this connection's earlier
+        commands.
+        """
+        command = stream_commands.encode_command(stream_commands.QUERY, queue.uid, reference)
         sender, receiver = trio.open_memory_channel[object](1)
-        with trio.move_on_after(WITHIN_S):
-            reply: object = Unknown.REPLY
-            while reply is Unknown.REPLY:
+        with trio.move_on_after(REQUEST_TIMEOUT_S):
+            reply: object = UnknownReply.REPLY
+            while reply is UnknownReply.REPLY:
                 self._hub.shard_of(queue).submit(command, sender.send_nowait)
                 reply = await receiver.receive()
             if reply == machine.GONE:
-                raise Refused(Code.NO_STREAM, f"stream '{queue.name}' was deleted")
+                raise RequestRefused(ResponseCode.NO_STREAM, f"stream '{queue.name}' was deleted")
             assert isinstance(reply, tuple)
-            return Facts(*reply)
-        raise _no_leader(queue)
+            return QueryResult(*reply)
+        raise _no_leader_error(queue)
 
-    async def _metadata(self, names: Sequence[str]) -> bytes:
-        is_current = True
-        if not all(map(self.topology.known, names)):
-            is_current = False
-            with suppress(Refused):
-                await self.topology.catch_up()
-                is_current = True
-        with trio.move_on_after(ELECTION_WITHIN_S):
-            for queue in filter(None, map(self.topology.known, names)):
+    async def _encode_metadata(self, names: Sequence[str]) -> bytes:
+        is_catalog_current = True
+        if not all(map(self.topology.lookup, names)):
+            is_catalog_current = False
+            with suppress(RequestRefused):
+                await self.topology.sync_catalog()
+                is_catalog_current = True
+        with trio.move_on_after(ELECTION_WAIT_S):
+            for queue in filter(None, map(self.topology.lookup, names)):
                 while not self._hub.has_leader(queue):  # noqa: ASYNC110 - rare and short
                     await trio.sleep(0.05)
         # Some clients use a node's reference as an index into the list of nodes.
         references: dict[Address, int] = {}
         streams = []
         async for name in paced(names):
-            code, nodes = self._nodes_of(name, is_current=is_current)
-            found = [references.setdefault(address, len(references)) for address in nodes]
-            leader, *replicas = found or [NO_LEADER]
-            streams.append(text(name) + u16(code) + u16(leader) + listed(map(u16, replicas)))
-        brokers = (u16(number) + text(at.host) + u32(at.port) for at, number in references.items())
-        return listed(brokers) + listed(streams)
+            code, nodes = self._stream_addresses(name, is_catalog_current=is_catalog_current)
+            node_indexes = [references.setdefault(address, len(references)) for address in nodes]
+            leader, *replicas = node_indexes or [NO_LEADER]
+            streams.append(
+                encode_string(name) + u16(code) + u16(leader) + encode_list(map(u16, replicas))
+            )
+        brokers = (
+            u16(number) + encode_string(at.host) + u32(at.port) for at, number in references.items()
+        )
+        return encode_list(brokers) + encode_list(streams)
 
-    def _nodes_of(self, name: str, *, is_current: bool) -> tuple[Code, list[Address]]:
-        """Return where publishers should connect, followed by the other replicas."""
+    def _stream_addresses(
+        self, name: str, *, is_catalog_current: bool
+    ) -> tuple[ResponseCode, list[Address]]:
+        """Return a response code and the addresses of a stream's nodes, the leader first."""
         try:
-            self.check(name, "read", "write", "configure")
-        except Refused as error:
+            self.check_permission(name, "read", "write", "configure")
+        except RequestRefused as error:
             return error.code, []
-        queue = self.topology.known(name)
+        queue = self.topology.lookup(name)
         if queue is None:
-            return Code.NO_STREAM if is_current else Code.NOT_AVAILABLE, []
+            return ResponseCode.NO_STREAM if is_catalog_current else ResponseCode.NOT_AVAILABLE, []
         shard = self._hub.shard_of(queue)
         if shard.leader is None or not self._hub.has_leader(queue):
-            return Code.NOT_AVAILABLE, []
-        # Every node can take publishers, so a replica stands in for a leader that has no port.
+            return ResponseCode.NOT_AVAILABLE, []
+        # Every node accepts publishers. So if the leader has no stream port, a replica is listed in
+        # its place.
         nodes = dict.fromkeys(filter(None, map(self.address, (shard.leader, *shard.replicas))))
-        return (Code.OK if nodes else Code.NOT_AVAILABLE), list(nodes)
+        return (ResponseCode.OK if nodes else ResponseCode.NOT_AVAILABLE), list(nodes)
 
 
-def _no_leader(queue: Queue) -> Refused:
-    return Refused(
-        Code.NOT_AVAILABLE, f"this node cannot reach the leader of stream '{queue.name}'"
+def _no_leader_error(queue: Queue) -> RequestRefused:
+    return RequestRefused(
+        ResponseCode.NOT_AVAILABLE, f"this node cannot reach the leader of stream '{queue.name}'"
     )

@@ -1,71 +1,82 @@
-"""A subscription of a stream connection: it reads the replica on its own node."""
+"""A stream connection's subscription, which reads the replica on its own node."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from leveret.actors import is_slice_over
+from leveret.actors import is_time_slice_used_up
 from leveret.broker.queues.replicated import stream_commands
 from leveret.storage import DamagedEntry
 
 from . import codec, frames
-from .descriptions import SubscriptionSeen
-from .frames import OffsetSpec, Start
-from .reading import read_chunk, resolve, wanted_by
+from .chunk_reader import parse_chunk_filter, read_chunk, resolve_offset
+from .descriptions import SubscriptionInfo
+from .frames import OffsetSpec, OffsetType
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from leveret.broker.queues.logs.shard import Shard
     from leveret.broker.queues.messages import LocalConsumer
-    from leveret.broker.queues.replicated.stream_state import Member
+    from leveret.broker.queues.replicated.stream_state import GroupMember
     from leveret.catalog.model import Queue
 
     from .frames import Subscribe
-    from .seams import Host
+    from .interfaces import ConnectionHost
 
 CHUNK_COST_BYTES: Final = 2_048
 MESSAGE_COST_BYTES: Final = 512
-"""Reading a chunk, and converting a message, take about as long as sending so many bytes."""
+"""The cost of converting one message, expressed as the number of bytes that could be sent in the
+same time. `CHUNK_COST_BYTES` is the same for reading one chunk."""
 
 
-class Subscription:
-    """See the module."""
+class StreamSubscription:
+    """Delivers a stream's chunks to one subscriber, as far as its credit allows."""
 
     def __init__(
-        self, host: Host, request: Subscribe, queue: Queue, shard: Shard, consumer: LocalConsumer
+        self,
+        host: ConnectionHost,
+        request: Subscribe,
+        queue: Queue,
+        shard: Shard,
+        consumer: LocalConsumer,
     ) -> None:
-        """consumer: stands for this subscription where the stream's consumers are counted."""
+        """consumer: a placeholder that makes the stream's leader count this subscription."""
         self._host = host
-        self.number = request.subscription
+        self.subscription_id = request.subscription
         self.queue = queue
         self.shard = shard
         self.consumer = consumer
         self._properties = request.properties
-        self.size_bytes = frames.size_of(request)
+        self.size_bytes = frames.estimate_memory(request)
         self.credit: int = request.credit
         self._consumed = 0
         self.position: int | None = None
         """The sequence number of the next message; None while the subscription is inactive."""
-        self.turns: Turns | None = None
-        """None unless it is a single active consumer."""
-        self.spec = request.spec
-        self._wanted = wanted_by(request.properties)
+        self.membership: GroupMembership | None = None
+        """The subscription's membership in its consumer group. It is None unless the subscription
+        is a single active consumer."""
+        self.offset_spec = request.spec
+        self._filter = parse_chunk_filter(request.properties)
 
-    def describe(self) -> SubscriptionSeen:
-        """Return what operators see."""
-        state, position = self.shard.state(self.queue.uid), self.position
-        lag = 0 if state is None or position is None else state.next - max(position, state.first)
-        return SubscriptionSeen(
+    def describe(self) -> SubscriptionInfo:
+        """Return this subscription's statistics, for operators."""
+        state, position = self.shard.queue_state(self.queue.uid), self.position
+        lag = (
+            0
+            if state is None or position is None
+            else state.next_sequence - max(position, state.first_sequence)
+        )
+        return SubscriptionInfo(
             stream=self.queue.name,
-            subscription_id=self.number,
+            subscription_id=self.subscription_id,
             credits=self.credit,
             consumed=self._consumed,
             offset=0 if position is None else position - 1,
             offset_lag=lag,
             active=position is not None,
             activity_status="up"
-            if self.turns is None
+            if self.membership is None
             else "single_active"
             if position
             else "waiting",
@@ -73,118 +84,132 @@ class Subscription:
         )
 
     def start(self, spec: OffsetSpec) -> None:
-        """Start to read."""
-        self.position = resolve(self.shard.state(self.queue.uid), spec)
+        """Start reading at the position that `spec` describes."""
+        self.position = resolve_offset(self.shard.queue_state(self.queue.uid), spec)
 
     def deliver(self, budget_bytes: int, *, version: int) -> int:
         """Send chunks while there is credit and budget; return the remaining budget."""
-        state = self.shard.state(self.queue.uid)
+        state = self.shard.queue_state(self.queue.uid)
         position = self.position
         if position is None or state is None:
             return budget_bytes
-        if position >= state.next:
-            self.position = state.next  # less than before if a `written` stream has lost its end
+        if position >= state.next_sequence:
+            # The position moves back if a stream with durability `written` lost its newest
+            # messages.
+            self.position = state.next_sequence
             return budget_bytes
         if self.credit <= 0 or state.is_paused:
             return budget_bytes
-        position = max(position, state.first)
+        position = max(position, state.first_sequence)
         committed = state.first_of_last_entry() - 1 if version == 2 else None
         messages = 0
-        while self.credit > 0 and budget_bytes > 0 and position < state.next:
+        while self.credit > 0 and budget_bytes > 0 and position < state.next_sequence:
             try:
-                chunk, entries = read_chunk(self.shard, state, position, self._wanted)
+                chunk, entries = read_chunk(self.shard, state, position, self._filter)
             except DamagedEntry:
-                self._host.deliver_later()
+                self._host.retry_delivery_later()
                 break
-            position = chunk.first + chunk.messages
+            position = chunk.first_sequence + chunk.message_count
             budget_bytes -= chunk.size + CHUNK_COST_BYTES
             if not chunk.log_entry:
-                budget_bytes -= chunk.messages * MESSAGE_COST_BYTES
-                if is_slice_over():
+                budget_bytes -= chunk.message_count * MESSAGE_COST_BYTES
+                if is_time_slice_used_up():
                     budget_bytes = 0
             if entries is not None:
-                head = codec.deliver_head(
-                    self.number,
-                    offset=chunk.first - 1,
-                    messages=chunk.messages,
-                    entries=chunk.entries,
+                head = codec.encode_deliver_header(
+                    self.subscription_id,
+                    offset=chunk.first_sequence - 1,
+                    messages=chunk.message_count,
+                    entries=chunk.entry_count,
                     size=chunk.size,
                     crc=chunk.crc,
-                    stamp_ms=chunk.stamp_ms,
+                    stamp_ms=chunk.timestamp_ms,
                     reference_size=chunk.reference_size,
                     committed=committed,
                 )
-                self._host.send_stored(self.queue, head, entries)
+                self._host.send_when_durable(self.queue, head, entries)
                 self.credit -= 1
-                messages += chunk.messages
+                messages += chunk.message_count
         self.position = position
         self._consumed += messages
         self._host.count_delivered(self.queue, messages)
         return budget_bytes
 
 
-class Turns:
-    """Activates and deactivates a subscription as its group in the replicated state says."""
+class GroupMembership:
+    """Activates and deactivates a subscription according to its replicated consumer group."""
 
-    def __init__(self, host: Host, subscription: Subscription, name: str, member: Member) -> None:
+    def __init__(
+        self, host: ConnectionHost, subscription: StreamSubscription, name: str, member: GroupMember
+    ) -> None:
         self._host = host
         self._subscription = subscription
         self._name = name
         self._member = member
-        self.asked: int | None = None
+        self.pending_update_id: int | None = None
         """The correlation id of the consumer update that the client hasn't answered yet."""
         self._is_active = False
-        """What the client was told last."""
+        """Whether the last consumer update told the client that it is active."""
         self._is_submitting = False
-        self._next = 0
-        """The stream's next offset when the client was asked. It may take long to answer."""
+        self._next_offset = 0
+        """The stream's next offset at the time when the consumer update was sent. It is saved
+        because the client may respond much later."""
 
-    def join(self, partition: int, then: Callable[[], None]) -> None:
-        """Join the group, and call `then` before the first consumer update."""
-        self._submit(stream_commands.JOIN, partition, then=then)
+    def join(self, partition: int, on_done: Callable[[], None]) -> None:
+        """Join the group, and call `on_done` before the first consumer update."""
+        self._submit(stream_commands.JOIN, partition, on_done=on_done)
 
     def leave(self) -> None:
         """Leave the group."""
         self._submit(stream_commands.LEAVE)
 
-    def look(self) -> bool:
-        """Follow the group; return False if the leader has removed this subscription from it."""
+    def reconcile(self) -> bool:
+        """Activate or deactivate the subscription to match the state of its consumer group.
+
+        Return False if the subscription was removed from the group.
+        """
         if self._is_submitting:
             return True
         subscription = self._subscription
-        state = subscription.shard.state(subscription.queue.uid)
+        state = subscription.shard.queue_state(subscription.queue.uid)
         group = state.stream.groups.get(self._name) if state and state.stream else None
         if state is None or group is None or self._member not in group.members:
             return False
-        if self.asked is None and group.active == self._member:
-            is_wanted = group.wanted == self._member
-            if is_wanted != self._is_active:
-                self._is_active, subscription.position = is_wanted, None
-                self._next = state.next - 1
-                self.asked = self._host.ask_consumer(subscription.number, is_active=is_wanted)
-            elif not is_wanted:
+        if self.pending_update_id is None and group.active == self._member:
+            should_be_active = group.preferred_member == self._member
+            if should_be_active != self._is_active:
+                self._is_active, subscription.position = should_be_active, None
+                self._next_offset = state.next_sequence - 1
+                self.pending_update_id = self._host.send_consumer_update(
+                    subscription.subscription_id, is_active=should_be_active
+                )
+            elif not should_be_active:
                 self._submit(stream_commands.STEP_DOWN)
         return True
 
-    def answered(self, spec: OffsetSpec) -> None:
-        """Take the client's answer to the consumer update."""
-        self.asked = None
+    def on_update_response(self, spec: OffsetSpec) -> None:
+        """Handle the client's response to the consumer update."""
+        self.pending_update_id = None
         if self._is_active:
-            if spec.start is Start.UNCHANGED:
-                spec = self._subscription.spec
-            if spec.start is Start.NEXT:
-                spec = OffsetSpec(Start.OFFSET, self._next)
+            if spec.start is OffsetType.UNCHANGED:
+                spec = self._subscription.offset_spec
+            if spec.start is OffsetType.NEXT:
+                spec = OffsetSpec(OffsetType.OFFSET, self._next_offset)
             self._subscription.start(spec)
         else:
             self._submit(stream_commands.STEP_DOWN)
 
-    def _submit(self, operation: int, *more: int, then: Callable[[], None] | None = None) -> None:
-        def applied(_: object) -> None:
+    def _submit(
+        self, operation: int, *arguments: int, on_done: Callable[[], None] | None = None
+    ) -> None:
+        def on_applied(_: object) -> None:
             self._is_submitting = False
-            if then is not None:
-                then()
+            if on_done is not None:
+                on_done()
 
         queue = self._subscription.queue
-        command = stream_commands.command(operation, queue.uid, self._name, self._member, *more)
+        command = stream_commands.encode_command(
+            operation, queue.uid, self._name, self._member, *arguments
+        )
         self._is_submitting = True
-        self._host.submit(queue, command, applied)
+        self._host.submit(queue, command, on_applied)

@@ -12,8 +12,8 @@ from leveret.actors import paced
 from leveret.amqp import errors
 from leveret.amqp.fields import Long, Value, encode_table
 from leveret.broker import arguments
-from leveret.broker.channels.operations.asking import error_of_refusal
-from leveret.broker.channels.operations.naming import RESERVED
+from leveret.broker.channels.operations.names import RESERVED_PREFIX
+from leveret.broker.channels.operations.requests import refusal_to_amqp_error
 from leveret.broker.stream_arguments import STREAM, is_stream
 from leveret.catalog.catalog import CatalogTimeout, ChangeRefused
 from leveret.catalog.commands import (
@@ -24,23 +24,23 @@ from leveret.catalog.commands import (
     DeleteQueue,
 )
 
-from .frames import Code, Refused
+from .frames import RequestRefused, ResponseCode
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from leveret.broker.directory import Directory
-    from leveret.catalog.commands import Command, Done
+    from leveret.broker.directory import ActorDirectory
+    from leveret.catalog.commands import Command, CommandResult
     from leveret.catalog.model import Queue
 
-WITHIN_S: Final = 10.0
-"""How long a request waits for a majority of the nodes."""
+REQUEST_TIMEOUT_S: Final = 10.0
+"""The timeout for a request that needs a majority of the nodes."""
 PARTITIONS_MAX: Final = 1_000
 NAME_BYTES_MAX: Final = 255
-ORDER: Final = "x-stream-partition-order"
+PARTITION_ORDER_ARGUMENT: Final = "x-stream-partition-order"
 
-_TEXTS: Final = ("max-age", "queue-leader-locator", "durability")
-_NUMBERS: Final = (
+_STRING_ARGUMENTS: Final = ("max-age", "queue-leader-locator", "durability")
+_INTEGER_ARGUMENTS: Final = (
     "max-length-bytes",
     "stream-max-segment-size-bytes",
     "initial-cluster-size",
@@ -48,57 +48,64 @@ _NUMBERS: Final = (
 )
 
 
-class Topology:
-    """See the module. All methods raise `Refused` if they fail; none checks permissions."""
+class StreamTopology:
+    """Manages a virtual host's streams, without checking permissions.
 
-    def __init__(self, directory: Directory, vhost: str) -> None:
+    All methods raise `RequestRefused` if they fail.
+    """
+
+    def __init__(self, directory: ActorDirectory, vhost: str) -> None:
         self._directory = directory
         self._catalog = directory.catalog
         self._vhost = vhost
 
-    def known(self, name: str) -> Queue | None:
-        """Return a stream if this node knows it."""
+    def lookup(self, name: str) -> Queue | None:
+        """Return a stream from this node's catalog, or None."""
         queue = self._catalog.model.queue(self._vhost, name)
         return queue if queue is not None and is_stream(queue) else None
 
     async def find(self, name: str) -> Queue:
         """Return a stream, even if it was just created on another node."""
-        if self.known(name) is None:
-            await self.catch_up()
-        queue = self.known(name)
+        if self.lookup(name) is None:
+            await self.sync_catalog()
+        queue = self.lookup(name)
         if queue is None:
-            raise Refused(Code.NO_STREAM, f"no stream '{name}' in vhost '{self._vhost}'")
+            raise RequestRefused(
+                ResponseCode.NO_STREAM, f"no stream '{name}' in vhost '{self._vhost}'"
+            )
         return queue
 
-    async def catch_up(self) -> None:
-        """Wait until this node knows all changes that were made before."""
+    async def sync_catalog(self) -> None:
+        """Wait until this node's catalog has all earlier changes."""
         try:
-            await self._catalog.barrier(WITHIN_S)
+            await self._catalog.barrier(REQUEST_TIMEOUT_S)
         except CatalogTimeout as error:
-            raise Refused(Code.NOT_AVAILABLE, str(error)) from None
+            raise RequestRefused(ResponseCode.NOT_AVAILABLE, str(error)) from None
 
-    async def create(self, name: str, given: Mapping[str, str]) -> None:
-        """Create a stream. given: its arguments, without `x-`."""
-        await self._declare(name, self._table(name, given))
-        await self._catalog.known_everywhere()
+    async def create(self, name: str, requested_arguments: Mapping[str, str]) -> None:
+        """Create a stream. The names in `requested_arguments` have no `x-` prefix."""
+        await self._declare_stream(name, self._build_arguments(name, requested_arguments))
+        await self._catalog.wait_applied_on_all()
 
     async def delete(self, name: str) -> None:
         """Delete a stream."""
-        await self.catch_up()
-        await self._change(DeleteQueue(self._vhost, name, (await self.find(name)).uid))
-        await self._catalog.known_everywhere()
+        await self.sync_catalog()
+        await self._change_catalog(DeleteQueue(self._vhost, name, (await self.find(name)).uid))
+        await self._catalog.wait_applied_on_all()
 
     async def partitions(self, name: str) -> list[str]:
         """Return the partitions of a super stream, in their order."""
-        await self.catch_up()
+        await self.sync_catalog()
         if self._catalog.model.exchange(self._vhost, name) is None:
-            raise Refused(Code.NO_STREAM, f"no super stream '{name}' in vhost '{self._vhost}'")
-        found = [
-            (_order_of(binding.arguments), binding.destination)
+            raise RequestRefused(
+                ResponseCode.NO_STREAM, f"no super stream '{name}' in vhost '{self._vhost}'"
+            )
+        ordered_streams = [
+            (_partition_order(binding.arguments), binding.destination)
             for binding in self._catalog.model.bindings_from(self._vhost, name)
-            if binding.kind == "queue" and self.known(binding.destination)
+            if binding.kind == "queue" and self.lookup(binding.destination)
         ]
-        return list(dict.fromkeys(stream for _, stream in sorted(found)))
+        return list(dict.fromkeys(stream for _, stream in sorted(ordered_streams)))
 
     async def route(self, name: str, routing_key: str) -> list[str]:
         """Return the partitions to which a super stream routes a key."""
@@ -107,109 +114,130 @@ class Topology:
         return [stream for stream in partitions if stream in routed]
 
     async def create_super_stream(
-        self, name: str, partitions: Sequence[str], keys: Sequence[str], given: Mapping[str, str]
+        self,
+        name: str,
+        partitions: Sequence[str],
+        binding_keys: Sequence[str],
+        requested_arguments: Mapping[str, str],
     ) -> None:
-        """Create a super stream. If a part of it is refused, delete the other parts again."""
-        _check_super_stream(name, partitions, keys)
-        given = {"queue-leader-locator": "balanced", **given}
-        tables = [self._table(one, given) async for one in paced(partitions)]
-        await self.catch_up()
+        """Create a super stream. If any step fails, delete the parts already created."""
+        _check_super_stream(name, partitions, binding_keys)
+        requested_arguments = {"queue-leader-locator": "balanced", **requested_arguments}
+        tables = [
+            self._build_arguments(one, requested_arguments) async for one in paced(partitions)
+        ]
+        await self.sync_catalog()
         model, vhost = self._catalog.model, self._vhost
         for partition in partitions:
             if model.queue(vhost, partition) is not None:
-                raise Refused(Code.STREAM_EXISTS, f"queue '{partition}' already exists")
-        marked = encode_table({"x-super-stream": True})
-        exchange = DeclareExchange(vhost, name, "direct", True, False, False, marked)
-        if (await self._change(exchange)).outcome != "created":
-            raise Refused(Code.STREAM_EXISTS, f"exchange '{name}' already exists")
+                raise RequestRefused(
+                    ResponseCode.STREAM_EXISTS, f"queue '{partition}' already exists"
+                )
+        exchange_arguments = encode_table({"x-super-stream": True})
+        exchange = DeclareExchange(vhost, name, "direct", True, False, False, exchange_arguments)
+        if (await self._change_catalog(exchange)).outcome != "created":
+            raise RequestRefused(ResponseCode.STREAM_EXISTS, f"exchange '{name}' already exists")
         undo: list[Command[Any]] = [DeleteExchange(vhost, name, False)]
         try:
-            for order, (partition, key) in enumerate(zip(partitions, keys, strict=True)):
-                queue = await self._declare(partition, tables[order])
+            for order, (partition, key) in enumerate(zip(partitions, binding_keys, strict=True)):
+                queue = await self._declare_stream(partition, tables[order])
                 undo.append(DeleteQueue(vhost, partition, queue.uid))
-                table = encode_table({ORDER: Long(order)})
-                await self._change(Bind(vhost, name, "queue", partition, key, table))
+                table = encode_table({PARTITION_ORDER_ARGUMENT: Long(order)})
+                await self._change_catalog(Bind(vhost, name, "queue", partition, key, table))
             undo.clear()
         finally:
             for command in undo:
                 self._catalog.submit(command, lambda _: None)
-        await self._catalog.known_everywhere()
+        await self._catalog.wait_applied_on_all()
 
     async def delete_super_stream(self, name: str, partitions: Sequence[str]) -> None:
-        """Delete a super stream. The exchange is last, so a second attempt finds what remains."""
+        """Delete a super stream.
+
+        The exchange is deleted last, so that a retry can still find the remaining partitions.
+        """
         _check_name(name)
         for partition in partitions:
-            if (queue := self.known(partition)) is not None:
-                await self._change(DeleteQueue(self._vhost, partition, queue.uid))
-        await self._change(DeleteExchange(self._vhost, name, False))
-        await self._catalog.known_everywhere()
+            if (queue := self.lookup(partition)) is not None:
+                await self._change_catalog(DeleteQueue(self._vhost, partition, queue.uid))
+        await self._change_catalog(DeleteExchange(self._vhost, name, False))
+        await self._catalog.wait_applied_on_all()
 
-    def _table(self, name: str, given: Mapping[str, str]) -> dict[str, Value]:
-        """Return the checked arguments of a new stream."""
+    def _build_arguments(
+        self, name: str, requested_arguments: Mapping[str, str]
+    ) -> dict[str, Value]:
+        """Validate a client's arguments for a new stream, and convert them to queue arguments."""
         _check_name(name)
         table: dict[str, Value] = {"x-queue-type": STREAM}
-        table |= {f"x-{key}": given[key].strip() for key in _TEXTS if key in given}
-        for key in _NUMBERS:
-            if key in given:
-                table[f"x-{key}"] = _number(key, given[key])
+        table |= {
+            f"x-{key}": requested_arguments[key].strip()
+            for key in _STRING_ARGUMENTS
+            if key in requested_arguments
+        }
+        for key in _INTEGER_ARGUMENTS:
+            if key in requested_arguments:
+                table[f"x-{key}"] = _parse_integer(key, requested_arguments[key])
         try:
-            arguments.check_queue(
+            arguments.check_queue_arguments(
                 table, name=name, vhost=self._vhost, durable=True, exclusive=False
             )
         except errors.AmqpError as error:
-            raise Refused(Code.PRECONDITION_FAILED, error.reply_text) from None
+            raise RequestRefused(ResponseCode.PRECONDITION_FAILED, error.reply_text) from None
         return table
 
-    async def _declare(self, name: str, table: Mapping[str, Value]) -> Queue:
+    async def _declare_stream(self, name: str, table: Mapping[str, Value]) -> Queue:
         node, boot = self._directory.node, self._directory.boot
-        done = await self._change(
+        result = await self._change_catalog(
             DeclareQueue(self._vhost, name, True, False, False, encode_table(table), node, boot, 0)
         )
-        queue = cast("Queue", done.entity)
-        if done.outcome == "created":
+        queue = cast("Queue", result.entity)
+        if result.outcome == "created":
             return queue
         current = arguments.decode_arguments(queue.arguments)
         try:
-            arguments.check_same_arguments(
-                "queue", name, self._vhost, wanted=table, current=current
+            arguments.check_equivalent_arguments(
+                "queue", name, self._vhost, requested=table, current=current
             )
         except errors.AmqpError as error:
-            raise Refused(Code.PRECONDITION_FAILED, error.reply_text) from None
-        raise Refused(Code.STREAM_EXISTS, f"stream '{name}' already exists")
+            raise RequestRefused(ResponseCode.PRECONDITION_FAILED, error.reply_text) from None
+        raise RequestRefused(ResponseCode.STREAM_EXISTS, f"stream '{name}' already exists")
 
-    async def _change(self, command: Command[Any]) -> Done[Any]:
+    async def _change_catalog(self, command: Command[Any]) -> CommandResult[Any]:
         try:
-            return await self._catalog.change(command, WITHIN_S)
+            return await self._catalog.change(command, REQUEST_TIMEOUT_S)
         except CatalogTimeout as error:
-            raise Refused(Code.NOT_AVAILABLE, str(error)) from None
+            raise RequestRefused(ResponseCode.NOT_AVAILABLE, str(error)) from None
         except ChangeRefused as error:
             if error.refusal.kind == "not_found":
-                raise Refused(Code.NO_STREAM, str(error)) from None
-            reason = error_of_refusal(error.refusal).reply_text
-            raise Refused(Code.PRECONDITION_FAILED, reason) from None
+                raise RequestRefused(ResponseCode.NO_STREAM, str(error)) from None
+            reason = refusal_to_amqp_error(error.refusal).reply_text
+            raise RequestRefused(ResponseCode.PRECONDITION_FAILED, reason) from None
 
 
-def _order_of(encoded: bytes) -> int:
-    order = arguments.decode_arguments(encoded).get(ORDER)
+def _partition_order(encoded: bytes) -> int:
+    order = arguments.decode_arguments(encoded).get(PARTITION_ORDER_ARGUMENT)
     return order if isinstance(order, int) else PARTITIONS_MAX
 
 
-def _number(key: str, given: str) -> Long:
+def _parse_integer(key: str, text: str) -> Long:
     with suppress(ValueError):
-        if abs(int(given)) < 1 << 63:
-            return Long(int(given))
-    raise Refused(Code.PRECONDITION_FAILED, f"{key} must be a whole number, not {given[:40]!r}")
+        if abs(int(text)) < 1 << 63:
+            return Long(int(text))
+    raise RequestRefused(
+        ResponseCode.PRECONDITION_FAILED, f"{key} must be a whole number, not {text[:40]!r}"
+    )
 
 
 def _check_name(name: str) -> None:
-    if not 0 < len(name.encode()) <= NAME_BYTES_MAX or name.startswith(RESERVED):
-        raise Refused(
-            Code.PRECONDITION_FAILED,
+    if not 0 < len(name.encode()) <= NAME_BYTES_MAX or name.startswith(RESERVED_PREFIX):
+        raise RequestRefused(
+            ResponseCode.PRECONDITION_FAILED,
             f"a stream's name must have 1 to {NAME_BYTES_MAX} bytes, and must not start with "
-            f"'{RESERVED}'",
+            f"'{RESERVED_PREFIX}'",
         )
     if "\n" in name or "\r" in name:
-        raise Refused(Code.PRECONDITION_FAILED, "a stream's name must not contain a line break")
+        raise RequestRefused(
+            ResponseCode.PRECONDITION_FAILED, "a stream's name must not contain a line break"
+        )
 
 
 def _check_super_stream(name: str, partitions: Sequence[str], keys: Sequence[str]) -> None:
@@ -224,4 +252,4 @@ def _check_super_stream(name: str, partitions: Sequence[str], keys: Sequence[str
     elif any(len(key.encode()) > NAME_BYTES_MAX for key in keys):
         problem = f"a binding key has more than {NAME_BYTES_MAX} bytes"
     if problem:
-        raise Refused(Code.PRECONDITION_FAILED, problem)
+        raise RequestRefused(ResponseCode.PRECONDITION_FAILED, problem)

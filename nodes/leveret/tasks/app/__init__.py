@@ -1,8 +1,8 @@
-"""The application, and what programs import from `celery.app`."""
+"""The `App` class and the other names that programs import from `celery.app`."""
 
 from __future__ import annotations
 
-from leveret.tasks.current import (
+from leveret.tasks.runtime.current import (
     app_or_default,
     current_app,
     disable_trace,
@@ -11,12 +11,21 @@ from leveret.tasks.current import (
     push_current_task,
 )
 
-from .base import ALSO, MAIN, URLS, App, AppPickler, Celery, periodic_task, shared_task
+from .base import (
+    INCLUDE_ENV_VARIABLE,
+    MAIN_MODULE_NAMES,
+    URL_ENV_VARIABLES,
+    App,
+    AppPickler,
+    Celery,
+    periodic_task,
+    shared_task,
+)
 
 __all__ = [
-    "ALSO",
-    "MAIN",
-    "URLS",
+    "INCLUDE_ENV_VARIABLE",
+    "MAIN_MODULE_NAMES",
+    "URL_ENV_VARIABLES",
     "App",
     "AppPickler",
     "Celery",
@@ -35,5 +44,5 @@ default_app = current_app
 
 
 def bugreport(app: App | None = None) -> str:
-    """Return versions and settings, for a question or a report."""
+    """Return versions and settings to include in a bug report."""
     return str(app_or_default(app).bugreport())

@@ -1,4 +1,4 @@
-"""`app.amqp`: the queues of an app, and task messages for programs that publish them themselves."""
+"""Implements `app.amqp`, which exposes an app's queues and builds task messages."""
 
 from __future__ import annotations
 
@@ -6,14 +6,14 @@ from collections.abc import Mapping, Sequence
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from leveret.tasks import message
-from leveret.tasks.calls.publishing import built
+from leveret.tasks.calls.message_builder import build_message
 from leveret.tasks.kombu.connection import Connection, Producer
+from leveret.tasks.protocol import message
 from leveret.tasks.routing import Queue, Queues
 from leveret.tasks.signature import Signature
 
 if TYPE_CHECKING:
-    from leveret.tasks.signature import Caller
+    from leveret.tasks.signature import SignatureApp
 
 __all__ = ["AMQP", "Queues", "task_message"]
 
@@ -28,12 +28,12 @@ class task_message(NamedTuple):  # noqa: N801 - Celery's name
 
 
 class AMQP:
-    """The attributes that programs look for in `app.amqp`."""
+    """Celery's `app.amqp` interface, with the app's queues, router and message builder."""
 
     Connection = Connection
     Producer = Producer
 
-    def __init__(self, app: Caller) -> None:
+    def __init__(self, app: SignatureApp) -> None:
         self.app = app
         self.task_protocols = {2: self.as_task_v2}
 
@@ -49,7 +49,7 @@ class AMQP:
 
     @property
     def router(self) -> SimpleNamespace:
-        """Its method `route` returns the options with which a task would be sent."""
+        """An object whose `route` method returns the options with which a task would be sent."""
         return SimpleNamespace(
             route=self._route, queues=self.queues, default_queue=self.default_queue
         )
@@ -68,13 +68,14 @@ class AMQP:
     ) -> task_message:
         """Return the message for a call, without sending it."""
         options |= {"link": options.get("callbacks"), "link_error": options.get("errbacks")}
-        # The caller chooses the serializer, so the arguments must not go through the app's.
+        # The caller will serialize the arguments itself, so keep them away from the app's
+        # serializer.
         for key, value in (("argsrepr", args or ()), ("kwargsrepr", dict(kwargs or {}))):
-            options[key] = options.get(key) or message.shortened(value)
+            options[key] = options.get(key) or message.truncated_repr(value)
         call = Signature(name, (), {}, options, task_id=task_id, serializer="json", app=self.app)
-        request, outgoing = built(self.app, call, options.get("chain") or ())
+        request, outgoing = build_message(self.app, call, options.get("chain") or ())
         request.args, request.kwargs = args or (), kwargs or {}
-        headers = {**message.silent_headers(), **(outgoing.properties.headers or {})}
+        headers = {**message.omitted_header_defaults(), **(outgoing.properties.headers or {})}
         headers.pop("compression", None)
         properties = {"correlation_id": task_id, "reply_to": request.reply_to or ""}
         return task_message(headers, properties, tuple(message.body_of(request)))

@@ -1,8 +1,8 @@
-"""An application of tasks: its configuration, the modules that hold its tasks, and the tasks.
+"""The `App` class, which holds the configuration and the registry of tasks.
 
     app = App("proj", broker="amqp://guest:guest@localhost//", backend="rpc://")
 
-`Celery` is the same class under the name that programs import.
+`Celery` is an alias of `App`.
 """
 
 from __future__ import annotations
@@ -30,24 +30,33 @@ from typing import (
 from weakref import WeakSet
 from zoneinfo import ZoneInfo
 
-from leveret.tasks import clock, eager, modules, signals
+from leveret.tasks import signals
 from leveret.tasks.backends.base import Backend
 from leveret.tasks.bootsteps import Step
 from leveret.tasks.calls import Producer
-from leveret.tasks.configuration import Configuration, from_environment, named
+from leveret.tasks.calls.dynamic_schedule import DynamicSchedule
+from leveret.tasks.config import clock
+from leveret.tasks.config.configuration import Configuration, config_module_from_env, import_by_name
 from leveret.tasks.control import Control
-from leveret.tasks.current import current_app, current_task, is_current, set_current, set_default
 from leveret.tasks.events import Events
 from leveret.tasks.exceptions import ImproperlyConfigured, NotRegistered
-from leveret.tasks.keywords import also_named
+from leveret.tasks.execution import eager
+from leveret.tasks.execution.builtin_tasks import BUILTIN_TASKS
 from leveret.tasks.kombu.connection import Connection
+from leveret.tasks.runtime.current import (
+    current_app,
+    current_task,
+    is_current,
+    set_current,
+    set_default_factory,
+)
 from leveret.tasks.signals import Once
-from leveret.tasks.signature import Signature, listed, register_stamper
+from leveret.tasks.signature import Signature, as_list, register_stamper
 from leveret.tasks.stamps import stamp
-from leveret.tasks.standard import STANDARD
-from leveret.tasks.task import Task, class_of, made
-from leveret.tasks.timetable import Timetable
-from leveret.tasks.version import version
+from leveret.tasks.support import discovery
+from leveret.tasks.support.keyword_aliases import keyword_aliases
+from leveret.tasks.support.version import version
+from leveret.tasks.task import Task, make_task_class, task_from_function
 from leveret.tasks.workflows import Flow, Workflow
 
 from .amqp import AMQP
@@ -57,23 +66,26 @@ P = ParamSpec("P")
 R = TypeVar("R")
 T = TypeVar("T")
 
-CONFIGURATION_MODULE: Final = "CELERY_CONFIG_MODULE"
-MAIN: Final = ("__main__", "__mp_main__")
-"""The program's main module, here and in a process that it has started."""
-URLS: Final = {"broker_url": "CELERY_BROKER_URL", "result_backend": "CELERY_RESULT_BACKEND"}
-"""Environment variables."""
+CONFIG_MODULE_ENV_VARIABLE: Final = "CELERY_CONFIG_MODULE"
+MAIN_MODULE_NAMES: Final = ("__main__", "__mp_main__")
+"""The names of the program's main module, in the parent and in a spawned child process."""
+URL_ENV_VARIABLES: Final = {
+    "broker_url": "CELERY_BROKER_URL",
+    "result_backend": "CELERY_RESULT_BACKEND",
+}
+"""The environment variables that override the URL settings."""
 
-ALSO: Final = "LEVERET_INCLUDE"
-"""The environment variable with further modules, which `leveret worker -I` names."""
+INCLUDE_ENV_VARIABLE: Final = "LEVERET_INCLUDE"
+"""The environment variable with the extra modules given to `leveret worker -I`."""
 
-_shared: dict[str, Task[..., Any, Any]] = {}
+_shared_tasks: dict[str, Task[..., Any, Any]] = {}
 _apps: WeakSet[App] = WeakSet()
-_made: dict[str, tuple[Callable[..., Any], Mapping[str, Any]]] = {}
-"""The functions that became tasks of any app, with their options, by the tasks' names."""
+_task_definitions: dict[str, tuple[Callable[..., Any], Mapping[str, Any]]] = {}
+"""The function and options of every task that any app has defined, by task name."""
 
 
 class TaskRegistry(dict[str, Task[..., Any, Any]]):
-    """The tasks of an app by name, with those that every app has."""
+    """An app's tasks by name, including the built-in and shared tasks."""
 
     NotRegistered = NotRegistered
 
@@ -85,13 +97,13 @@ class TaskRegistry(dict[str, Task[..., Any, Any]]):
         return self.get(name)
 
     def names(self) -> list[str]:
-        """Return all names in order."""
+        """Return the sorted task names."""
         return sorted(self)
 
     def register(self, task: Task[..., Any, Any] | type[Task[..., Any, Any]]) -> None:
-        """Add a task, or one of a class."""
-        found = task() if isinstance(task, type) else task
-        self[found.name] = found
+        """Register a task instance, or instantiate and register a task class."""
+        instance = task() if isinstance(task, type) else task
+        self[instance.name] = instance
 
     def unregister(self, name: str | Task[..., Any, Any]) -> None:
         """Remove a task.
@@ -99,9 +111,9 @@ class TaskRegistry(dict[str, Task[..., Any, Any]]):
         Raises:
             NotRegistered: it isn't here.
         """
-        known = name if isinstance(name, str) else name.name
-        if self.pop(known, None) is None:
-            raise NotRegistered(known)
+        task_name = name if isinstance(name, str) else name.name
+        if self.pop(task_name, None) is None:
+            raise NotRegistered(task_name)
 
 
 class App(Producer):
@@ -125,7 +137,7 @@ class App(Producer):
 
     task_cls: type[Task[..., Any, Any]] = Task
     finalized = False
-    _will_annotate = False
+    _is_annotation_pending = False
     tasks: TaskRegistry
 
     def __init__(
@@ -142,51 +154,52 @@ class App(Producer):
         strict_typing: bool = True,
         **settings: Any,
     ) -> None:
-        conf = Configuration(lambda: self.on_configure.send(self), self._after_configure)
+        conf = Configuration(lambda: self.on_configure.send(self), self._send_after_configure)
         super().__init__(main, conf)
-        kind = task_cls or self.task_cls  # a subclass may name it, too
-        self.task_cls = named(kind) if isinstance(kind, str) else kind
+        task_class = task_cls or self.task_cls  # a subclass may give an import path too
+        self.task_cls = import_by_name(task_class) if isinstance(task_class, str) else task_class
         self.strict_typing = strict_typing
         method = getattr(self, "on_configure", None)  # a subclass may define it
         self.on_configure: Once = Once("on_configure")
-        """Sent before the configuration is read, or a worker starts: the place to add to it."""
+        """Sent before the configuration is read or a worker starts. Handlers may add settings."""
         if method is not None:
             self.on_configure.connect(lambda _: method())
-        self.tasks = TaskRegistry(_shared)
+        self.tasks = TaskRegistry(_shared_tasks)
         self.workflows: dict[str, Workflow[..., Any]] = {}
         _apps.add(self)
         self.control = Control(self)
-        self.timetable = Timetable(self)
+        self.timetable = DynamicSchedule(self)
         self.events = Events(self)
         self.namespace = namespace
         self.cleanups: list[Callable[[], object]] = []
-        """What removes old results from other places than the broker."""
-        self._discovered: list[Callable[[], Iterable[str]]] = []
+        """Functions that remove expired results from stores other than the broker."""
+        self._module_finders: list[Callable[[], Iterable[str]]] = []
         self.steps: dict[str, set[type[Step]]] = {"worker": set(), "consumer": set()}
-        """The program's own parts of its workers, see `bootsteps`."""
+        """The custom bootstep classes that workers start, under the keys "worker" and
+        "consumer"."""
         self.periodic: dict[str, dict[str, Any]] = {}
-        """Periodic tasks that were added by the program, as entries of `beat_schedule`."""
+        """The entries that `add_periodic_task` has added, in the format of `beat_schedule`."""
         self.on_after_configure = Once("on_after_configure")
-        """Sent when the schedule is first needed: the place for `add_periodic_task`."""
+        """Sent when the schedule is first needed. Handlers may call `add_periodic_task`."""
         self.on_after_finalize = Once("on_after_finalize")
-        """Sent when the modules with tasks are imported."""
+        """Sent after the task modules have been imported."""
         self.on_after_fork = Once("on_after_fork")
-        """Sent in each new process for tasks."""
+        """Sent in each new pool process."""
         self.user_options: defaultdict[str, set[Any]] = defaultdict(set)
-        """Options of click under "worker", which `leveret worker` passes to the bootsteps."""
-        self._annotated: set[str] = set()
+        """Extra click options. `leveret worker` passes those under "worker" to the bootsteps."""
+        self._annotated_task_names: set[str] = set()
         if config_source is not None:
             self.config_from_object(config_source, namespace=namespace)
-        elif os.environ.get(CONFIGURATION_MODULE):
-            self.conf.read_later(from_environment(CONFIGURATION_MODULE))
+        elif os.environ.get(CONFIG_MODULE_ENV_VARIABLE):
+            self.conf.load_lazily(config_module_from_env(CONFIG_MODULE_ENV_VARIABLE))
         self.conf.update(settings.pop("changes", None) or {})
         given = {"broker_url": broker, "result_backend": backend, "include": include or None}
         self.conf.update({name: value for name, value in given.items() if value is not None})
         self.conf.update(settings)
-        for name, variable in URLS.items():
-            if os.environ.get(variable):  # of the place where the program runs: it goes first
+        for name, variable in URL_ENV_VARIABLES.items():
+            if os.environ.get(variable):  # the environment overrides the arguments
                 self.conf.pin(name, os.environ[variable])
-        for name, function in STANDARD.items():
+        for name, function in BUILTIN_TASKS.items():
             self.task(name=name, bind=True)(function)
         if set_as_current:
             self.set_current()
@@ -195,12 +208,12 @@ class App(Producer):
     def on_init(self) -> None:
         """Called when the app has been created."""
 
-    def _after_configure(self) -> None:
+    def _send_after_configure(self) -> None:
         self.on_after_configure.send(self)
 
     def start(self, argv: Sequence[str] | None = None) -> None:
         """Run the command line for this app: `python tasks.py worker -l info`; never returns."""
-        modules.adopt_main()
+        discovery.alias_main_module()
         command = importlib.import_module("leveret.cli.main").cli
         command.main(args=list(sys.argv[1:] if argv is None else argv), obj=self)
 
@@ -210,55 +223,58 @@ class App(Producer):
 
     def Worker(self, **options: object) -> Any:  # noqa: N802 - Celery's name
         """Return a worker, which runs when you call its `start`."""
-        return named("leveret.tasks.apps.worker:Worker")(**{"app": self, **options})
+        return import_by_name("leveret.tasks.apps.worker:Worker")(**{"app": self, **options})
 
     def WorkController(self, **options: object) -> Any:  # noqa: N802 - likewise
-        """Return a worker that leaves the log and the signals to your program."""
-        return named("leveret.tasks.worker:WorkController")(**{"app": self, **options})
+        """Return an embeddable worker, which doesn't set up logging or signal handlers."""
+        return import_by_name("leveret.tasks.worker:WorkController")(**{"app": self, **options})
 
     def Beat(self, **options: object) -> Any:  # noqa: N802 - likewise
         """Return a scheduler, which runs when you call its `run`."""
-        return named("leveret.tasks.apps.beat:Beat")(**{"app": self, **options})
+        return import_by_name("leveret.tasks.apps.beat:Beat")(**{"app": self, **options})
 
     def set_current(self) -> None:
         """Make this the current app, to which shared tasks belong."""
         set_current(self)
-        self._own_shared()
+        self._configure_shared_tasks()
 
     set_default = set_current
 
-    def _own_shared(self) -> None:
-        """Give shared tasks the class of this app's tasks, if it is the current app."""
+    def _configure_shared_tasks(self) -> None:
+        """If this is the current app, apply its task class and annotations to shared tasks."""
         if not is_current(self):
             return
-        self._give_class(_shared.values())
-        if not self._will_annotate:
-            self._will_annotate = True
-            self.conf.when_read(self._annotate_shared)
+        self._apply_task_class(_shared_tasks.values())
+        if not self._is_annotation_pending:
+            self._is_annotation_pending = True
+            self.conf.before_next_read(self._annotate_shared_tasks)
 
-    def _give_class(self, tasks: Iterable[Task[..., Any, Any]]) -> None:
-        """Change the class of tasks to `app.Task`, unless they have chosen their own."""
+    def _apply_task_class(self, tasks: Iterable[Task[..., Any, Any]]) -> None:
+        """Make `app.Task` the base class of each task that has no `base` option."""
         for task in tasks:
             if task.has_default_class and type(task).__base__ is not self.task_cls:
                 options = {n: v for n, v in vars(type(task)).items() if not n.startswith("_")}
-                task.__class__ = class_of(task.__wrapped__, self.task_cls, options)
-                task.__init__()  # type: ignore[misc]  # as for a task that is made of this class
+                task.__class__ = make_task_class(task.__wrapped__, self.task_cls, options)
+                task.__init__()  # type: ignore[misc]  # initialize it as an instance of the new class
 
-    def _annotate_shared(self) -> None:
+    def _annotate_shared_tasks(self) -> None:
         """Apply `task_annotations` to shared tasks, once each, if this is the current app."""
-        self._will_annotate = False
+        self._is_annotation_pending = False
         if is_current(self) and self.conf.task_annotations:
-            for name in _shared.keys() - self._annotated:
-                self._annotated.add(name)
-                self._annotate(_shared[name])
+            for name in _shared_tasks.keys() - self._annotated_task_names:
+                self._annotated_task_names.add(name)
+                self._apply_annotations(_shared_tasks[name])
 
     def finalize(self, **_: object) -> None:
-        """Send `on_after_finalize`, as a worker does after it has imported the tasks."""
+        """Finish configuring the app and send `on_after_finalize`.
+
+        A worker calls this after it has imported the task modules.
+        """
         self.finalized = True
-        self._take_others()
+        self._register_tasks_of_other_apps()
         self.on_configure.send(self)
-        self._after_configure()
-        self._annotate_shared()
+        self._send_after_configure()
+        self._annotate_shared_tasks()
         self.on_after_finalize.send(self)
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -272,7 +288,7 @@ class App(Producer):
         )
 
     def connection(self, url: str | None = None, **options: Any) -> Connection:
-        """Return a connection: the app's own, or with a URL another one.
+        """Return the app's connection, or a new connection to `url`.
 
         Examples:
             >>> def is_up(app: App) -> bool:
@@ -286,11 +302,14 @@ class App(Producer):
     connection_for_read = connection_for_write = broker_connection = connection
 
     def connection_or_acquire(self, connection: Connection | None = None, **_: object) -> Any:
-        """Return a connection for a `with` block: the given one, which stays open, or the app's."""
+        """Return a context manager for `connection`, or for the app's connection if none is given.
+
+        A given connection stays open after the `with` block.
+        """
         return self.connection() if connection is None else nullcontext(connection)
 
     def producer_or_acquire(self, producer: Any = None) -> Any:
-        """Return a producer for a `with` block: the given one, or the app's."""
+        """Return `producer`, or a producer on the app's connection, for use in a `with` block."""
         return producer or self.connection().Producer()
 
     @property
@@ -300,7 +319,7 @@ class App(Producer):
 
     @cached_property
     def broker_backend(self) -> Backend:
-        """The results in the broker, even if a subclass has replaced `backend`."""
+        """The broker's result store, even if a subclass has replaced `backend`."""
         return Backend(self)
 
     @cached_property
@@ -322,7 +341,7 @@ class App(Producer):
 
     @cached_property
     def log(self) -> Logging:
-        """Sets up the log, for programs that run a worker or a scheduler themselves."""
+        """Helpers that set up logging, for programs that run a worker or a scheduler themselves."""
         return Logging(self)
 
     @property
@@ -332,14 +351,14 @@ class App(Producer):
 
     @property
     def loader(self) -> SimpleNamespace:
-        """The object that imports tasks, with the attributes of Celery's loader."""
+        """A stand-in for Celery's loader, with the methods that import task modules."""
         return SimpleNamespace(
             import_default_modules=self.import_modules, import_task_module=importlib.import_module
         )
 
     # Configuration
 
-    @also_named(obj="source")
+    @keyword_aliases(obj="source")
     def config_from_object(
         self,
         source: object,
@@ -352,7 +371,7 @@ class App(Producer):
         With `namespace="CELERY"`, only names that begin with `CELERY_` count, as in Django.
         """
         self.namespace = namespace
-        self.conf.read_later(source, namespace=namespace)
+        self.conf.load_lazily(source, namespace=namespace)
         if force:
             try:
                 len(self.conf)
@@ -360,17 +379,17 @@ class App(Producer):
                 if not silent:
                     raise
 
-    @also_named(fun="source")
+    @keyword_aliases(fun="source")
     def add_defaults(self, source: object) -> None:
         """Add default settings, from a mapping or from a function that returns one."""
         self.conf.add_defaults(source)
 
-    @also_named(variable_name="name")
+    @keyword_aliases(variable_name="name")
     def config_from_envvar(self, name: str, silent: bool = False, force: bool = False) -> None:  # noqa: FBT001, FBT002
-        """Take settings from the module that an environment variable names."""
+        """Read settings from the module whose name is in the given environment variable."""
         if silent and not os.environ.get(name):
             return
-        self.config_from_object(from_environment(name), force=force)
+        self.config_from_object(config_module_from_env(name), force=force)
 
     def setup_security(
         self,
@@ -387,9 +406,9 @@ class App(Producer):
         Raises:
             ImproperlyConfigured: a setting or a file is missing or invalid.
         """
-        from leveret.tasks import security  # noqa: PLC0415 - reads files, which most apps have not
+        from leveret.tasks import security  # noqa: PLC0415 - most apps don't need it
 
-        security.set_up(
+        security.register_auth_serializer(
             self.conf,
             key=key,
             key_password=key_password,
@@ -410,7 +429,7 @@ class App(Producer):
 
         In a Django project, `packages` defaults to the installed apps.
         """
-        self._discovered.append(partial(modules.discovered, packages, related_name))
+        self._module_finders.append(partial(discovery.task_module_names, packages, related_name))
         if force:
             self.import_modules()
 
@@ -420,25 +439,29 @@ class App(Producer):
         Raises:
             ImportError: a module of `include` or `imports` is missing.
         """
-        if modules.has_django():
-            modules.set_up_django()
-            named("leveret.tasks.django.worker:prepare")(self)
+        if discovery.has_django():
+            discovery.set_up_django()
+            import_by_name("leveret.tasks.django.worker:prepare")(self)
         signals.import_modules.send(self)
-        also = [one.strip() for one in os.environ.get(ALSO, "").split(",") if one.strip()]
-        for name in (*self.conf.include, *self.conf.imports, *also):
+        extra_modules = [
+            one.strip()
+            for one in os.environ.get(INCLUDE_ENV_VARIABLE, "").split(",")
+            if one.strip()
+        ]
+        for name in (*self.conf.include, *self.conf.imports, *extra_modules):
             importlib.import_module(name)
-        for discovered in self._discovered:
+        for discovered in self._module_finders:
             for name in discovered():
-                modules.import_if_there(name)
+                discovery.import_if_exists(name)
         self.finalize()
 
     @property
     def timezone(self) -> ZoneInfo:
         """The app's time zone."""
-        return clock.zone_of(self.conf)
+        return clock.app_timezone(self.conf)
 
     def now(self) -> datetime:
-        """Return the time in the app's zone."""
+        """Return the current time in the app's time zone."""
         return datetime.now(self.timezone)
 
     # Tasks
@@ -468,8 +491,8 @@ class App(Producer):
         All other options are attributes of `Task`.
         """
         if function is None:
-            return partial(self._added, options=options)
-        return self._added(function, options={})
+            return partial(self._add_task, options=options)
+        return self._add_task(function, options={})
 
     if TYPE_CHECKING:
 
@@ -493,54 +516,57 @@ class App(Producer):
         if function is None:
             return partial(self.workflow, name=name, keep=keep)
         name = name or self.gen_task_name(function.__name__, function.__module__)
-        self.workflows[name] = made = Workflow(self, function, name, keep)
-        return made
+        self.workflows[name] = new_workflow = Workflow(self, function, name, keep)
+        return new_workflow
 
-    def _added(self, function: Callable[..., Any], *, options: Mapping[str, Any]) -> Any:
+    def _add_task(self, function: Callable[..., Any], *, options: Mapping[str, Any]) -> Any:
         options = {
             "name": self.gen_task_name(function.__name__, function.__module__),
             **options,
         }
         if options.pop("shared", True):
-            _made.setdefault(options["name"], (function, options))
-        task = made(function, {"base": self.task_cls, **options})
+            _task_definitions.setdefault(options["name"], (function, options))
+        task = task_from_function(function, {"base": self.task_cls, **options})
         # Flask projects set `app.Task` after their modules have defined the tasks.
-        task.has_default_class = "base" not in options and function not in STANDARD.values()
+        task.has_default_class = "base" not in options and function not in BUILTIN_TASKS.values()
         return self._register(task)
 
-    def _take_others(self) -> None:
-        """Have the tasks of the program's other apps, too, by this app's task class.
+    def _register_tasks_of_other_apps(self) -> None:
+        """Register the tasks of the program's other apps too, using this app's task class.
 
-        Celery does so, and projects rely on it: they define tasks with one app, and run workers
+        Celery does this, and projects rely on it: they define tasks with one app, and run workers
         with another.
         """
-        for name, (function, options) in _made.items():
+        for name, (function, options) in _task_definitions.items():
             if name not in self.tasks:
-                self._register(made(function, {"base": self.task_cls, **options}))
+                self._register(task_from_function(function, {"base": self.task_cls, **options}))
 
     def _register(self, task: Task[..., Any, Any]) -> Task[..., Any, Any]:
-        found = self.tasks.get(task.name)
-        if found is not None:
-            return found
+        existing = self.tasks.get(task.name)
+        if existing is not None:
+            return existing
         task._app = self
         if not self.strict_typing and "typing" not in vars(task):
             task.typing = False
         if "task_annotations" in self.conf._set:
-            self._annotate(task)
-        else:  # they may be in a source, which isn't read for this
-            self.conf.when_read(partial(self._annotate, task))
+            self._apply_annotations(task)
+        else:  # annotations may come from a source that isn't loaded yet
+            self.conf.before_next_read(partial(self._apply_annotations, task))
         self.tasks[task.name] = task
         task.on_bound(self)
         return task
 
     def register_task(self, task: Task[..., Any, Any] | type[Task[..., Any, Any]]) -> Any:
         """Register a task that you defined as a class, and return it."""
-        found = task() if isinstance(task, type) else task
-        kind = type(found)
-        vars(found).setdefault("__name__", kind.__name__)
-        if found.name in {"", f"{kind.__module__}.{kind.__name__}"} and not kind.name:
-            found.name = self.gen_task_name(kind.__name__, kind.__module__)
-        return self._register(found)
+        instance = task() if isinstance(task, type) else task
+        task_class = type(instance)
+        vars(instance).setdefault("__name__", task_class.__name__)
+        if (
+            instance.name in {"", f"{task_class.__module__}.{task_class.__name__}"}
+            and not task_class.name
+        ):
+            instance.name = self.gen_task_name(task_class.__name__, task_class.__module__)
+        return self._register(instance)
 
     def add_periodic_task(
         self,
@@ -552,47 +578,47 @@ class App(Producer):
         **options: Any,
     ) -> str:
         """Call a task on a schedule, and return the name of the schedule's entry."""
-        whole = (sig.s() if isinstance(sig, Task) else sig).clone(args, kwargs, **options)
-        name = name or repr(whole)
+        call = (sig.s() if isinstance(sig, Task) else sig).clone(args, kwargs, **options)
+        name = name or repr(call)
         entry = self.periodic[name] = {
-            "task": whole.task,
+            "task": call.task,
             "schedule": schedule,
-            "args": whole.args,
-            "kwargs": whole.kwargs,
-            "options": whole.options,
+            "args": call.args,
+            "kwargs": call.kwargs,
+            "options": call.options,
         }
-        self.conf.when_read(lambda: self.conf.beat_schedule.setdefault(name, entry))
+        self.conf.before_next_read(lambda: self.conf.beat_schedule.setdefault(name, entry))
         return name
 
     def periodic_task(self, *, run_every: Any, **options: Any) -> Callable[..., Any]:
-        """Make a function a task that is called by a schedule."""
+        """Return a decorator that turns a function into a periodic task."""
 
-        def added(function: Callable[..., Any]) -> Any:
-            task: Task[..., Any, Any] = self._added(function, options=options)
+        def decorator(function: Callable[..., Any]) -> Any:
+            task: Task[..., Any, Any] = self._add_task(function, options=options)
             self.add_periodic_task(run_every, task.s(), name=task.name)
             return task
 
-        return added
+        return decorator
 
     def gen_task_name(self, name: str, module: str) -> str:
-        """Return the name of a task: that of its module, or of the app for `__main__`."""
-        if module in MAIN and self.main:
+        """Return a task's full name, `module.name`. The app's name replaces `__main__`."""
+        if module in MAIN_MODULE_NAMES and self.main:
             module = self.main
         return f"{module}.{name}" if module else name
 
-    def _annotate(self, task: Task[..., Any, Any]) -> None:
-        """Set what `task_annotations` says of a task; `@run` is a decorator for its `run`."""
-        for one in listed(self.conf.task_annotations):
+    def _apply_annotations(self, task: Task[..., Any, Any]) -> None:
+        """Apply `task_annotations` to a task. A key such as `@run` decorates that method."""
+        for one in as_list(self.conf.task_annotations):
             if isinstance(one, Mapping):
-                found = {**(one.get("*") or {}), **(one.get(task.name) or {})}
+                annotations = {**(one.get("*") or {}), **(one.get(task.name) or {})}
             elif hasattr(one, "annotate"):
-                found = one.annotate(task) or {}
+                annotations = one.annotate(task) or {}
             else:
                 raise ImproperlyConfigured(
                     "task_annotations must be a dictionary with task names as keys, such as "
                     f"{{'proj.add': {{'rate_limit': '10/m'}}}}, not {one!r}"
                 )
-            for option, value in found.items():
+            for option, value in annotations.items():
                 name = option.removeprefix("@")
                 if name == option:
                     task.set_option(name, value)
@@ -613,15 +639,15 @@ class App(Producer):
     @Task.setter
     def Task(self, kind: type[Task[..., Any, Any]]) -> None:  # noqa: N802 - likewise
         self.task_cls = kind
-        self._give_class(task for task in self.tasks.values() if task._app is self)
-        self._own_shared()
+        self._apply_task_class(task for task in self.tasks.values() if task._app is self)
+        self._configure_shared_tasks()
 
 
 Celery = App
 
 
 class AppPickler:
-    """Makes an app from its class, its name and the settings that were changed."""
+    """Recreates a pickled app from its class, its name and its changed settings."""
 
     def __call__(self, kind: type[App], main: str | None, changes: Mapping[str, Any]) -> App:
         """Return the app."""
@@ -633,25 +659,26 @@ def shared_task(function: Any = None, /, **options: Any) -> Any:
     if function is None:
         return partial(shared_task, **options)
     name = f"{function.__module__}.{function.__name__}"
-    if function.__module__ in MAIN:
+    if function.__module__ in MAIN_MODULE_NAMES:
         name = current_app.gen_task_name(function.__name__, function.__module__)
-    task = made(function, {"base": Task, "name": name, **options})
-    if task.name in _shared:
-        return _shared[task.name]
-    _shared[task.name] = task
+    task = task_from_function(function, {"base": Task, "name": name, **options})
+    if task.name in _shared_tasks:
+        return _shared_tasks[task.name]
+    _shared_tasks[task.name] = task
     task.has_default_class = "base" not in options
     for app in list(_apps):
         app.tasks.setdefault(task.name, task)
-        app._own_shared()
+        app._configure_shared_tasks()
     return task
 
 
 def periodic_task(*, run_every: Any, **options: Any) -> Callable[..., Any]:
-    """Make a function a task of the current app that is called by a schedule."""
+    """Return a decorator that turns a function into a periodic task of the current app."""
     decorator: Callable[..., Any] = current_app.periodic_task(run_every=run_every, **options)
     return decorator
 
 
-# What stands below needs these, and cannot import them.
-set_default(partial(App, "default", set_as_current=False))
+# Lower layers need the default app and the stamping function, but importing them would create a
+# cycle.
+set_default_factory(partial(App, "default", set_as_current=False))
 register_stamper(stamp)

@@ -1,4 +1,4 @@
-"""Remote control, as programs import it from `celery.app.control`."""
+"""Provides the remote control classes for programs that import `celery.app.control`."""
 
 from __future__ import annotations
 

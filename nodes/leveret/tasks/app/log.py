@@ -1,4 +1,4 @@
-"""`app.log`, and a formatter for the log of tasks, as in `celery.app.log`."""
+"""Implements `app.log` and the log formatters, as in `celery.app.log`."""
 
 from __future__ import annotations
 
@@ -7,16 +7,16 @@ import sys
 from typing import Any, Final
 
 from leveret.tasks import signals
-from leveret.tasks.current import running
+from leveret.tasks.runtime.current import current_call
 from leveret.tasks.utils.log import ColorFormatter, LoggingProxy, get_logger, mlevel, task_logger
 
 __all__ = ["Logging", "TaskFormatter"]
 
-FORMAT: Final = "[%(asctime)s: %(levelname)s/%(processName)s] %(message)s"
+DEFAULT_LOG_FORMAT: Final = "[%(asctime)s: %(levelname)s/%(processName)s] %(message)s"
 
 
 class TaskFormatter(ColorFormatter):
-    """Knows `%(task_id)s` and `%(task_name)s`, which are `???` outside of a task.
+    """A formatter that adds `%(task_id)s` and `%(task_name)s`, or `???` outside a task.
 
     Examples:
         >>> record = logging.makeLogRecord({"msg": "ate the clover"})
@@ -25,34 +25,40 @@ class TaskFormatter(ColorFormatter):
     """
 
     def format(self, record: logging.LogRecord) -> str:
-        now = running.get()
-        for name, value in (("task_id", now and now[1].id), ("task_name", now and now[1].task)):
+        call = current_call.get()
+        for name, value in (("task_id", call and call[1].id), ("task_name", call and call[1].task)):
             record.__dict__.setdefault(name, value or "???")
         return super().format(record)
 
 
 class Logging:
-    """Sets up the log of a program that doesn't run `leveret worker` or `leveret beat`."""
+    """Sets up logging for a program that doesn't run `leveret worker` or `leveret beat`."""
 
     def __init__(self, app: Any) -> None:
         self.app = app
 
     def get_default_logger(self, name: str = "celery", **_: object) -> logging.Logger:
-        """Return a logger."""
+        """Return the logger with the given name."""
         return get_logger(name)
 
     def setup_logging_subsystem(
         self, loglevel: int | str | None = None, logfile: str | None = None, **_: object
     ) -> None:
-        """Set the level, and add a handler if there is none, unless `setup_logging` does this."""
-        level, form = mlevel(loglevel) or logging.WARNING, self.app.conf.worker_log_format or FORMAT
-        said = {"loglevel": level, "logfile": logfile, "format": form, "colorize": False}
-        if signals.setup_logging.send(**said):
+        """Set the root logger's level, and add a handler if it has none.
+
+        If the `setup_logging` signal has a handler, only that handler is called.
+        """
+        level, log_format = (
+            mlevel(loglevel) or logging.WARNING,
+            self.app.conf.worker_log_format or DEFAULT_LOG_FORMAT,
+        )
+        details = {"loglevel": level, "logfile": logfile, "format": log_format, "colorize": False}
+        if signals.setup_logging.send(**details):
             return
-        logging.basicConfig(filename=logfile, format=form)
+        logging.basicConfig(filename=logfile, format=log_format)
         logging.getLogger().setLevel(level)
-        signals.after_setup_logger.send(logger=logging.getLogger(), **said)
-        signals.after_setup_task_logger.send(logger=task_logger, **said)
+        signals.after_setup_logger.send(logger=logging.getLogger(), **details)
+        signals.after_setup_task_logger.send(logger=task_logger, **details)
 
     setup = setup_logging_subsystem
 
@@ -71,21 +77,21 @@ class Logging:
         return proxy  # type: ignore[no-any-return]  # `sys` wants a whole file
 
 
-class ChosenFormatter(logging.Formatter):
-    """Formats lines by `worker_log_format`, and those of tasks by `worker_task_log_format`.
+class ConfiguredFormatter(logging.Formatter):
+    """Formats records with `worker_log_format`, or `worker_task_log_format` for tasks.
 
-    otherwise: formats the lines for which the app has no format.
+    fallback: the formatter to use if the setting is empty.
     """
 
-    def __init__(self, conf: Any, otherwise: logging.Formatter) -> None:
+    def __init__(self, conf: Any, fallback: logging.Formatter) -> None:
         super().__init__()
-        self._general, self._of_tasks = (
-            TaskFormatter(form, use_color=False) if form else otherwise
-            for form in (conf.worker_log_format, conf.worker_task_log_format)
+        self._worker_formatter, self._task_formatter = (
+            TaskFormatter(log_format, use_color=False) if log_format else fallback
+            for log_format in (conf.worker_log_format, conf.worker_task_log_format)
         )
 
     def format(self, record: logging.LogRecord) -> str:
         logger: logging.Logger | None = logging.getLogger(record.name)
         while logger is not None and logger is not task_logger:
             logger = logger.parent
-        return (self._general if logger is None else self._of_tasks).format(record)
+        return (self._worker_formatter if logger is None else self._task_formatter).format(record)

@@ -1,4 +1,4 @@
-"""The tasks of an app, as programs import them from `celery.app.registry`."""
+"""Provides the task registry for programs that import `celery.app.registry`."""
 
 from __future__ import annotations
 

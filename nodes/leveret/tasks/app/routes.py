@@ -1,4 +1,4 @@
-"""Routes of tasks, as programs import them from `celery.app.routes`."""
+"""Provides `MapRoute` for programs that import `celery.app.routes`."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections import OrderedDict
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from leveret.tasks.routing import by_names
+from leveret.tasks.routing import router_by_task_name
 
 __all__ = ["MapRoute"]
 
@@ -23,11 +23,11 @@ class MapRoute:
 
     def __init__(self, map: Mapping[Any, Any] | Iterable[tuple[Any, Any]]) -> None:  # noqa: A002 - Celery's name
         routes = list(map.items() if isinstance(map, Mapping) else map)
-        self._route = by_names(routes)
+        self._route = router_by_task_name(routes)
         self.map: dict[str, Any] = {}
-        """Routes of single tasks."""
+        """Routes by exact task name."""
         self.patterns: OrderedDict[re.Pattern[str], Any] = OrderedDict()
-        """Routes of all tasks whose names fit."""
+        """Routes by task name pattern."""
         for name, route in routes:
             if isinstance(name, re.Pattern):
                 self.patterns[name] = route

@@ -1,8 +1,8 @@
-"""The class of tasks, and the call that runs, as programs import them from `celery.app.task`."""
+"""Provides `Task` and `Context` for programs that import `celery.app.task`."""
 
 from __future__ import annotations
 
-from leveret.tasks.context import Context
+from leveret.tasks.runtime.context import Context
 from leveret.tasks.task import Task
 
 __all__ = ["Context", "Task"]

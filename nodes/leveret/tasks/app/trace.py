@@ -1,4 +1,4 @@
-"""What happens around each run of a task, where tools expect it: in `celery.app.trace`.
+"""Task tracing and logging, at the path where tools expect it: `celery.app.trace`.
 
 Sentry replaces `build_tracer`. Projects replace the `LOG_` texts, or configure the two loggers by
 Celery's names, for example to keep results out of the log.
@@ -12,8 +12,8 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from leveret.tasks import states
-from leveret.tasks.message import Request, shortened
-from leveret.tasks.running import Ended, run_plainly, tracers
+from leveret.tasks.execution.runner import TaskOutcome, run_untraced, tracers
+from leveret.tasks.protocol.message import Request, truncated_repr
 
 __all__ = ["build_tracer", "task_has_custom"]
 
@@ -28,91 +28,100 @@ LOG_FAILURE = "task %(name)s[%(id)s] %(description)s: %(exc)s"
 LOG_RETRY = "task %(name)s[%(id)s] retry: %(exc)s"
 
 
-def _log(
-    to: logging.Logger,
-    text: str,
+def _log_task_event(
+    target: logging.Logger,
+    template: str,
     request: Request,
     level: int = logging.INFO,
     error: BaseException | None = None,
-    **more: object,
+    **extra_data: object,
 ) -> None:
-    """Log a line about a call. As in Celery, handlers find its values in `record.data`."""
-    if to.isEnabledFor(level):
+    """Log a message about a task call.
+
+    As in Celery, log handlers find its values in `record.data`.
+    """
+    if target.isEnabledFor(level):
         data = {
             "id": request.id,
             "name": request.shadow or request.task,
             "hostname": request.hostname,
             "args": request.argsrepr,
             "kwargs": request.kwargsrepr,
-            **more,
+            **extra_data,
         }
-        to.log(level, text, data, exc_info=error, extra={"data": data})
+        target.log(level, template, data, exc_info=error, extra={"data": data})
 
 
 def log_received(request: Request) -> None:
     """Log that a worker has received a call."""
     if strategy_logger.isEnabledFor(logging.INFO):
-        _log(strategy_logger, LOG_RECEIVED, request, eta=request.eta)
+        _log_task_event(strategy_logger, LOG_RECEIVED, request, eta=request.eta)
 
 
-def log_end(request: Request, task: Any, ended: Ended) -> None:
-    """Log how a call has ended."""
-    value = ended.value
-    if ended.state == states.SUCCESS:
+def log_outcome(request: Request, task: Any, outcome: TaskOutcome) -> None:
+    """Log the outcome of a task."""
+    value = outcome.value
+    if outcome.state == states.SUCCESS:
         if logger.isEnabledFor(logging.INFO):
-            shown = shortened(value, task.resultrepr_maxsize)
-            _log(logger, LOG_SUCCESS, request, runtime=ended.runtime_s, return_value=shown)
-    elif ended.state == states.RETRY:
-        _log(logger, LOG_RETRY, request, exc=value)
-    elif ended.is_failure and not isinstance(value, tuple(task.throws)):
-        if value.__traceback__ is None and ended.traceback:
-            value.add_note(ended.traceback)  # it was raised in another process
-        said: dict[str, Any] = {"exc": repr(value), "traceback": ended.traceback}
-        _log(
+            value_repr = truncated_repr(value, task.resultrepr_maxsize)
+            _log_task_event(
+                logger, LOG_SUCCESS, request, runtime=outcome.runtime_s, return_value=value_repr
+            )
+    elif outcome.state == states.RETRY:
+        _log_task_event(logger, LOG_RETRY, request, exc=value)
+    elif outcome.is_failure and not isinstance(value, tuple(task.throws)):
+        if value.__traceback__ is None and outcome.traceback:
+            value.add_note(outcome.traceback)  # it was raised in another process
+        details: dict[str, Any] = {"exc": repr(value), "traceback": outcome.traceback}
+        _log_task_event(
             logger,
             LOG_FAILURE,
             request,
             logging.ERROR,
             value,
             description="raised unexpected",
-            **said,
+            **details,
         )
     else:
-        _log(
-            logger, LOG_FAILURE, request, description=f"ended in the state {ended.state}", exc=value
+        _log_task_event(
+            logger,
+            LOG_FAILURE,
+            request,
+            description=f"ended in the state {outcome.state}",
+            exc=value,
         )
 
 
 def task_has_custom(task: Any, attr: str) -> bool:
-    """Whether a task's class has a method of its own in place of ours."""
+    """Return whether the task's class overrides the method `attr`."""
     found = getattr(type(task), attr, None)
     return not str(getattr(found, "__module__", "")).startswith("leveret.tasks")
 
 
 def build_tracer(name: str, task: Any, *_: Any, **__: Any) -> Tracer:
-    """Return what runs a task: a function of its id, its arguments and its request."""
+    """Return a function that runs the task, given its ID, arguments and request."""
     del name
 
-    def trace_task(uuid: str, args: Any, kwargs: Any, request: Any) -> Ended:
+    def trace_task(uuid: str, args: Any, kwargs: Any, request: Any) -> TaskOutcome:
         del uuid, args, kwargs  # the request has them
-        return run_plainly(task, request)
+        return run_untraced(task, request)
 
     return trace_task
 
 
-_built: Final[WeakKeyDictionary[Any, Tracer]] = WeakKeyDictionary()
+_tracer_cache: Final[WeakKeyDictionary[Any, Tracer]] = WeakKeyDictionary()
 
 
-_own: Final = build_tracer
+_default_build_tracer: Final = build_tracer
 
 
-def _run(task: Any, request: Request) -> Ended:
-    if build_tracer is _own:
-        return run_plainly(task, request)
-    if task not in _built:
-        _built[task] = build_tracer(task.name, task)
-    ended: Ended = _built[task](request.id, request.args, request.kwargs, request)
-    return ended
+def _run_traced(task: Any, request: Request) -> TaskOutcome:
+    if build_tracer is _default_build_tracer:
+        return run_untraced(task, request)
+    if task not in _tracer_cache:
+        _tracer_cache[task] = build_tracer(task.name, task)
+    outcome: TaskOutcome = _tracer_cache[task](request.id, request.args, request.kwargs, request)
+    return outcome
 
 
-tracers.append(_run)
+tracers.append(_run_traced)

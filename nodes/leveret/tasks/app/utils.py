@@ -1,7 +1,7 @@
-"""The class of `app.conf`, as programs import it from `celery.app.utils`."""
+"""Provides the class of `app.conf` for programs that import `celery.app.utils`."""
 
 from __future__ import annotations
 
-from leveret.tasks.configuration import Configuration as Settings
+from leveret.tasks.config.configuration import Configuration as Settings
 
 __all__ = ["Settings"]

@@ -5,11 +5,11 @@ from __future__ import annotations
 import logging
 from collections.abc import Mapping
 
-from leveret.tasks.signature import listed
+from leveret.tasks.signature import as_list
 
 
 def as_flags(options: Mapping[str, object]) -> list[str]:
-    """Return keyword arguments as options of a command.
+    """Convert keyword arguments to command-line flags.
 
     Examples:
         >>> as_flags({"pool_cls": "solo", "queues": ["a", "b"], "beat": True, "purge": False})
@@ -23,5 +23,5 @@ def as_flags(options: Mapping[str, object]) -> list[str]:
         elif name == "loglevel" and isinstance(value, int):
             flags.append(f"{flag}={logging.getLevelName(value)}")
         elif value is not None and not isinstance(value, bool):
-            flags.append(f"{flag}={','.join(map(str, listed(value)))}")
+            flags.append(f"{flag}={','.join(map(str, as_list(value)))}")
     return flags

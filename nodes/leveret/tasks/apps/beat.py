@@ -1,10 +1,10 @@
-"""`app.Beat(loglevel="INFO").run()`."""
+"""Runs the scheduler from Python: `app.Beat(loglevel="INFO").run()`."""
 
 from __future__ import annotations
 
 from typing import Any
 
-from leveret.tasks.current import app_or_default
+from leveret.tasks.runtime.current import app_or_default
 
 from . import as_flags
 
@@ -17,5 +17,5 @@ class Beat:
         self.options = options
 
     def run(self) -> None:
-        """Send periodic tasks, like the command; never returns."""
+        """Run the scheduler as `leveret beat` does. This method never returns."""
         self.app.start(["beat", *as_flags(self.options)])

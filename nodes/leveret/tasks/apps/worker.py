@@ -1,4 +1,4 @@
-"""`app.Worker(loglevel="INFO").start()`."""
+"""Runs a worker from Python: `app.Worker(loglevel="INFO").start()`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,11 @@ class Worker(WorkController):
     """A worker whose options are those of `leveret worker`."""
 
     def start(self) -> None:
-        """Run it: in the main thread like the command, and in another thread until `stop`."""
+        """Run the worker.
+
+        In the main thread, this behaves like `leveret worker`. In any other thread, the worker runs
+        until `stop` is called.
+        """
         if threading.current_thread() is threading.main_thread():
             self.app.start(["worker", *as_flags(self.options)])
         else:

@@ -1,1 +1,1 @@
-"""Results by the methods of Celery's backends."""
+"""Celery's result backend interface."""

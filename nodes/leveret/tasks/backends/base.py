@@ -1,7 +1,7 @@
-"""`app.backend`: results by the methods of Celery's backends, as packages use them.
+"""`app.backend`: Celery's result backend interface, which third-party packages use.
 
-The broker keeps them. A subclass that was made for Celery and keeps them elsewhere works when it is
-called, but a worker doesn't write to it.
+Results are stored in the broker. A Celery backend subclass that stores them elsewhere works when it
+is called directly, but workers don't write to it.
 """
 
 from __future__ import annotations
@@ -11,26 +11,28 @@ from collections.abc import Mapping
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final
 
-from leveret.tasks import content, states
-from leveret.tasks.calls.planning import ACCUMULATE
-from leveret.tasks.canvas import leaves
-from leveret.tasks.current import current_task
+from leveret.tasks import states
+from leveret.tasks.calls.planner import ACCUMULATE_TASK
+from leveret.tasks.canvas import leaf_tasks
 from leveret.tasks.exceptions import ChordError, TaskRevokedError, TimeoutError, rebuilt  # noqa: A004
+from leveret.tasks.execution.runner import exception_to_dict
+from leveret.tasks.protocol import serialization
 from leveret.tasks.result import result_from_tuple
-from leveret.tasks.running import told
+from leveret.tasks.runtime.current import current_task
 from leveret.tasks.signature import Signature, signature
 
 if TYPE_CHECKING:
     from leveret.tasks import App
 
 SAVED: Final = "SAVED"
-"""The state of a saved group. It isn't a final state, so the group can be saved again."""
+"""The pseudo-state under which a saved group is stored. It isn't final, so the group can be saved
+again."""
 
 get_current_task = current_task._get_current_object
 
 
 class Backend:
-    """Stores states of tasks and finds them.
+    """Stores and retrieves task states.
 
     A subclass may override `_store_result`, `_get_task_meta_for` and `_forget`.
     """
@@ -54,16 +56,18 @@ class Backend:
         self.app = app
         self.url = url
         self.serializer = serializer or app.conf.result_serializer
-        self.accept = content.accepted(app.conf.result_accept_content or app.conf.accept_content)
+        self.accept = serialization.content_types(
+            app.conf.result_accept_content or app.conf.accept_content
+        )
         self.expires = self.prepare_expires(expires)
 
     def as_uri(self, include_password: bool = False) -> str:  # noqa: FBT001, FBT002 - as in Celery
-        """Return where results are."""
+        """Return the backend's URL."""
         del include_password
         return self.url or "rpc://"
 
     def prepare_expires(self, value: float | timedelta | None, type: Any = None) -> Any:  # noqa: A002 - Celery's name
-        """Return the seconds for which results are kept."""
+        """Return the number of seconds for which results are kept."""
         found = self.app.conf.result_expires if value is None else value
         seconds = found.total_seconds() if isinstance(found, timedelta) else found
         return seconds if type is None or seconds is None else type(seconds)
@@ -71,34 +75,36 @@ class Backend:
     # Values
 
     def _encode(self, data: Any) -> tuple[str, str, Any]:
-        kind, encoding, body = content.encode(data, self.serializer)
-        return kind, encoding, body if encoding == "binary" else body.decode()
+        content_type, encoding, body = serialization.encode(data, self.serializer)
+        return content_type, encoding, body if encoding == "binary" else body.decode()
 
     def encode(self, data: Any) -> Any:
-        """Return a value as it is stored."""
+        """Serialize a value for storage."""
         return self._encode(data)[2]
 
     def decode(self, payload: Any) -> Any:
-        """Return what `encode` was given."""
+        """Deserialize the output of `encode`."""
         if payload is None:
             return None
         body = payload.encode() if isinstance(payload, str) else bytes(payload)
-        return content.decode(content.serializer(self.serializer).content_type, body, self.accept)
+        return serialization.decode(
+            serialization.get_serializer(self.serializer).content_type, body, self.accept
+        )
 
     def exception_to_python(self, exc: Any) -> Any:
-        """Return the exception that a stored result tells."""
+        """Rebuild the exception of a stored result."""
         if not isinstance(exc, Mapping):
             return exc
         return rebuilt(exc["exc_type"], exc.get("exc_message", ()), exc.get("exc_module"))
 
     def meta_from_decoded(self, meta: dict[str, Any]) -> dict[str, Any]:
-        """Return a state with its exception, if it has one."""
+        """Replace a serialized exception in `meta` with the exception object, and return `meta`."""
         if meta["status"] in self.EXCEPTION_STATES:
             meta["result"] = self.exception_to_python(meta["result"])
         return meta
 
     def current_task_children(self, request: Any = None) -> list[Any]:
-        """Return the results of what a task has called."""
+        """Return the results of the tasks that the current task has called."""
         request = request or getattr(get_current_task(), "request", None)
         return list(getattr(request, "children", None) or ())
 
@@ -114,7 +120,7 @@ class Backend:
         **options: Any,
     ) -> Any:
         """Store a state of a task, and return its value."""
-        value = told(result) if isinstance(result, BaseException) else result
+        value = exception_to_dict(result) if isinstance(result, BaseException) else result
         self._store_result(task_id, value, state, traceback, request=request, **options)
         return result
 
@@ -125,7 +131,7 @@ class Backend:
         return result
 
     def mark_as_started(self, task_id: str, **meta: Any) -> Any:
-        """Store that a task runs."""
+        """Store the state STARTED."""
         return self.store_result(task_id, meta, states.STARTED)
 
     def mark_as_done(self, task_id: str, result: Any, request: Any = None, **_: Any) -> None:
@@ -135,21 +141,25 @@ class Backend:
             self.on_chord_part_return(request, states.SUCCESS, result)
 
     def on_chord_part_return(self, request: Any, state: str, result: Any, **_: Any) -> None:
-        """Give a chord the value of one of its tasks through a worker, or make the chord fail."""
+        """Report a header task's outcome to its chord.
+
+        A value is sent to a worker, which adds it to the chord's results. A failure marks the
+        chord's body as failed.
+        """
         if state != states.SUCCESS:
             error = ChordError(f"Dependency {request.id} raised {result!r}")
-            for task in leaves(signature(request.chord, app=self.app)):
+            for task in leaf_tasks(signature(request.chord, app=self.app)):
                 self.chord_error_from_stack(task, error)
             return
         index = request.group_index
         if index is None:  # as in Celery, such a value comes last in the list
             index = request.chord["chord_size"] + zlib.crc32(request.id.encode())
-        place = {"chord": request.chord, "group_id": request.group, "group_index": index}
-        part = Signature(ACCUMULATE, (result,), {"index": 0}, place, app=self.app)
+        chord_options = {"chord": request.chord, "group_id": request.group, "group_index": index}
+        part = Signature(ACCUMULATE_TASK, (result,), {"index": 0}, chord_options, app=self.app)
         part.apply_async(ignore_result=True, add_to_parent=False)
 
     def chord_error_from_stack(self, callback: Any, exc: Any = None) -> None:
-        """Store why the body of a chord doesn't run."""
+        """Mark a chord's body as failed with `exc`."""
         self.mark_as_failure(callback.id, exc)
 
     def mark_as_failure(
@@ -163,19 +173,19 @@ class Backend:
     def mark_as_retry(
         self, task_id: str, exc: Any, traceback: Any = None, request: Any = None, **_: Any
     ) -> Any:
-        """Store that a task will run again."""
+        """Store the state RETRY."""
         return self.store_result(task_id, exc, states.RETRY, traceback=traceback, request=request)
 
     def mark_as_revoked(
         self, task_id: str, reason: str = "", request: Any = None, **_: Any
     ) -> None:
-        """Store that a task doesn't run."""
+        """Store the state REVOKED."""
         self.store_result(task_id, TaskRevokedError(reason), states.REVOKED, request=request)
 
-    # Finding
+    # Reading
 
     def get_task_meta(self, task_id: str, **_: object) -> dict[str, Any]:
-        """Return what is known of a task: status, result, traceback, children, date_done."""
+        """Return a task's status, result, traceback, children and date_done."""
         return self._get_task_meta_for(task_id)
 
     def _get_task_meta_for(self, task_id: str) -> dict[str, Any]:
@@ -193,11 +203,11 @@ class Backend:
         return self.get_task_meta(task_id).get("result")
 
     def get_traceback(self, task_id: str) -> Any:
-        """Return where a task failed."""
+        """Return the traceback of a failed task."""
         return self.get_task_meta(task_id).get("traceback")
 
     def get_children(self, task_id: str) -> Any:
-        """Return the results of what a task has called."""
+        """Return the results of the tasks that a task has called."""
         return self.get_task_meta(task_id).get("children")
 
     def forget(self, task_id: str) -> None:
@@ -210,7 +220,7 @@ class Backend:
     # Groups
 
     def save_group(self, group_id: str, result: Any) -> Any:
-        """Store which results a group has."""
+        """Store the list of a group's results."""
         return self._save_group(group_id, result)
 
     def _save_group(self, group_id: str, result: Any) -> Any:
@@ -229,29 +239,29 @@ class Backend:
         return {"result": result_from_tuple(found, self.app)} if is_group else None
 
     def delete_group(self, group_id: str) -> None:
-        """Undo `save_group`."""
+        """Delete a group that `save_group` stored."""
         self._delete_group(group_id)
 
     def _delete_group(self, group_id: str) -> None:
         self._save_group(group_id, None)
 
     def cleanup(self) -> None:
-        """Remove what has expired; the broker does that by itself."""
-        for clean in self.app.cleanups:
-            clean()
+        """Remove expired results from external stores. The broker expires its own results."""
+        for cleanup in self.app.cleanups:
+            cleanup()
 
     def ensure_chords_allowed(self) -> None:
         """Do nothing, because chords need only the broker."""
 
     def process_cleanup(self) -> None:
-        """Nothing is left over in a process."""
+        """Do nothing, because there is no per-process state to clean up."""
 
 
 BaseBackend = BaseDictBackend = Backend
 
 
 class KeyValueStoreBackend(Backend):
-    """The base class of backends that have `get`, `set` and `delete`."""
+    """Base class for result backends built on a key-value store's `get`, `set` and `delete`."""
 
     task_keyprefix = b"celery-task-meta-"
 
@@ -284,13 +294,13 @@ class KeyValueStoreBackend(Backend):
         self.delete(self.get_key_for_task(task_id))
 
     def get(self, key: bytes) -> Any:
-        """Return what is stored."""
+        """Return the value stored under `key`."""
         raise NotImplementedError
 
     def set(self, key: bytes, value: Any) -> Any:
-        """Store something."""
+        """Store `value` under `key`."""
         raise NotImplementedError
 
     def delete(self, key: bytes) -> Any:
-        """Remove what is stored."""
+        """Delete the value stored under `key`."""
         raise NotImplementedError

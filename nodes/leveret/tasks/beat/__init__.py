@@ -1,11 +1,12 @@
-"""The scheduler of periodic tasks, and the classes by which programs write their own.
+"""The scheduler of periodic tasks, and base classes for custom schedulers.
 
-`Beat` is what `leveret beat` and `leveret worker -B` run. The others are Celery's: a `Scheduler`
-that somebody wrote for Celery, such as that of django-celery-beat, is run by `Beat`, too.
+`leveret beat` and `leveret worker -B` run `Beat`. The other classes are Celery's. `Beat` can also
+run a `Scheduler` written for Celery, such as django-celery-beat's.
 """
 
 from __future__ import annotations
 
+from .leader import Beat, PeriodicEntry, configured_entries
 from .scheduler import (
     BeatLazyFunc,
     EmbeddedService,
@@ -15,17 +16,16 @@ from .scheduler import (
     SchedulingError,
     Service,
 )
-from .ticks import Beat, Entry, entries_of
 
 __all__ = [
     "Beat",
     "BeatLazyFunc",
     "EmbeddedService",
-    "Entry",
+    "PeriodicEntry",
     "PersistentScheduler",
     "ScheduleEntry",
     "Scheduler",
     "SchedulingError",
     "Service",
-    "entries_of",
+    "configured_entries",
 ]

@@ -1,7 +1,7 @@
-"""Celery's classes for schedulers: entries that know their last run, and a loop that looks at them.
+"""Celery's scheduler classes: schedule entries, and the loop that checks them.
 
-A program derives from `Scheduler` to keep its periodic tasks in a place of its own, and names the
-class by `beat_scheduler` or `leveret beat -S`.
+To store periodic tasks elsewhere, subclass `Scheduler`, and name the class in `beat_scheduler` or
+`leveret beat -S`.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple, Self
 
 from leveret.tasks import signals
-from leveret.tasks.configuration import named
-from leveret.tasks.current import app_or_default
+from leveret.tasks.config.configuration import import_by_name
 from leveret.tasks.exceptions import ImproperlyConfigured
+from leveret.tasks.runtime.current import app_or_default
 from leveret.tasks.schedules import maybe_schedule
 
 if TYPE_CHECKING:
@@ -32,10 +32,10 @@ if TYPE_CHECKING:
 log = logging.getLogger("leveret.tasks.beat")
 
 INTERVAL_MAX_S: Final = 300.0
-SYNC_S: Final = 180.0
-ALIASES: Final = "celery.beat_schedulers"
-"""The entry points by which packages give their schedulers short names."""
-EDITABLE: Final = ("task", "args", "kwargs", "options", "schedule")
+SYNC_INTERVAL_S: Final = 180.0
+ENTRY_POINT_GROUP: Final = "celery.beat_schedulers"
+"""The entry point group in which packages register short names for their scheduler classes."""
+EDITABLE_FIELDS: Final = ("task", "args", "kwargs", "options", "schedule")
 
 
 class SchedulingError(Exception):
@@ -46,7 +46,7 @@ class BeatLazyFunc:
     """An argument of a periodic task that is computed when the task is sent.
 
     Examples:
-        >>> evaluated([BeatLazyFunc(max, 1, 2), 3])
+        >>> evaluate_lazy_arguments([BeatLazyFunc(max, 1, 2), 3])
         [2, 3]
     """
 
@@ -54,19 +54,19 @@ class BeatLazyFunc:
         self._compute = partial(func, *args, **kwargs)
 
     def __call__(self) -> Any:
-        """Return the value of now."""
+        """Compute the argument's current value."""
         return self._compute()
 
 
-def evaluated(arguments: Any) -> Any:
-    """Return the arguments of a periodic task as they are now: a list or a dictionary."""
+def evaluate_lazy_arguments(arguments: Any) -> Any:
+    """Evaluate each `BeatLazyFunc` in a list or dictionary of arguments."""
     if isinstance(arguments, Mapping):
-        return dict(zip(arguments, evaluated(arguments.values()), strict=True))
+        return dict(zip(arguments, evaluate_lazy_arguments(arguments.values()), strict=True))
     return [one() if isinstance(one, BeatLazyFunc) else one for one in arguments or ()]
 
 
 class ScheduleEntry:
-    """One periodic task, and when it ran last."""
+    """A periodic task's definition, with the time of its last run."""
 
     def __init__(
         self,
@@ -89,19 +89,19 @@ class ScheduleEntry:
         self.total_run_count = total_run_count or 0
 
     def default_now(self) -> datetime:
-        """Return the time, by the schedule's clock if it has one."""
+        """Return the current time from the schedule's clock, or else from the app's."""
         found: datetime = (self.schedule or app_or_default(self.app)).now()
         return found
 
     _default_now = default_now  # packages override it
 
     def is_due(self) -> tuple[bool, float]:
-        """Return whether to run it now, and in how many seconds to ask again."""
+        """Return whether the task is due, and the seconds until the next check."""
         found: tuple[bool, float] = self.schedule.is_due(self.last_run_at)
         return found
 
     def __next__(self) -> Self:
-        """Return the entry as it is after a run."""
+        """Return a copy of the entry with its last run time and run count updated."""
         return type(self)(
             **{
                 **dict(self),
@@ -116,12 +116,12 @@ class ScheduleEntry:
         return iter(vars(self).items())
 
     def update(self, other: ScheduleEntry) -> None:
-        """Take all but the last run from another entry."""
-        vars(self).update({name: getattr(other, name) for name in EDITABLE})
+        """Copy another entry's definition, but keep this entry's run history."""
+        vars(self).update({name: getattr(other, name) for name in EDITABLE_FIELDS})
 
     def editable_fields_equal(self, other: ScheduleEntry) -> bool:
-        """Whether two entries do the same thing at the same times."""
-        return all(getattr(self, name) == getattr(other, name) for name in EDITABLE)
+        """Return whether both entries have the same task, arguments, options and schedule."""
+        return all(getattr(self, name) == getattr(other, name) for name in EDITABLE_FIELDS)
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, ScheduleEntry) and self.editable_fields_equal(other)
@@ -129,14 +129,14 @@ class ScheduleEntry:
     __hash__ = object.__hash__
 
     def __lt__(self, other: ScheduleEntry) -> bool:
-        return id(self) < id(other)  # in a heap, two that are due together need any order
+        return id(self) < id(other)  # an arbitrary tie-breaker for the heap
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__}: {self.name} {self.task} {self.schedule}>"
 
 
 class event_t(NamedTuple):  # noqa: N801 - Celery's name
-    """When an entry is looked at next."""
+    """A heap item: an entry, and the time of its next check."""
 
     time: float
     priority: int
@@ -147,13 +147,14 @@ class Scheduler:
     """Sends the tasks of `schedule`, a dictionary of entries, when they are due.
 
     A subclass may keep its entries anywhere: it overrides `setup_schedule`, `schedule` or `sync`.
-    lazy: only look, and change nothing.
+    lazy: don't call `setup_schedule`.
     """
 
     Entry: ClassVar[type[ScheduleEntry]] = ScheduleEntry
     max_interval: float = INTERVAL_MAX_S
-    """The longest pause, in seconds: changes are noticed afterwards."""
-    sync_every: float = SYNC_S
+    """The longest sleep between checks of the schedule, in seconds. A change to the schedule may go
+    unnoticed for this long."""
+    sync_every: float = SYNC_INTERVAL_S
     sync_every_tasks: int | None = None
     logger = log
 
@@ -188,34 +189,34 @@ class Scheduler:
         self.data = schedule
 
     def get_schedule(self) -> Any:
-        """Return `schedule`."""
+        """Return the schedule entries by name."""
         return self.schedule
 
     def set_schedule(self, schedule: Any) -> None:
-        """Set `schedule`."""
+        """Replace the schedule entries."""
         self.schedule = schedule
 
     @property
     def info(self) -> str:
-        """What is worth knowing at the start."""
+        """A description to log at start-up."""
         return ""
 
     # Entries
 
     def setup_schedule(self) -> None:
-        """Make the entries of the app's configuration, and those that the program added."""
+        """Load the entries from `beat_schedule` and `add_periodic_task`."""
         self.install_default_entries(self.schedule)
         self.merge_inplace({**self.app.conf.beat_schedule, **self.app.periodic})
 
     def install_default_entries(self, data: Any) -> None:
-        """Add entries that every app has: none here, since the broker drops old results itself."""
+        """Add the default entries. There are none, because the broker expires results itself."""
 
     def merge_inplace(self, b: Mapping[str, Any]) -> None:
-        """Have exactly these entries; those that exist keep their last run."""
+        """Replace the entries with those in `b`. Existing entries keep their last run."""
         for name in set(self.schedule) - set(b):
             self.schedule.pop(name, None)
-        for name, written in b.items():
-            entry = self._maybe_entry(name, written)
+        for name, definition in b.items():
+            entry = self._maybe_entry(name, definition)
             if name in self.schedule:
                 self.schedule[name].update(entry)
             else:
@@ -238,24 +239,24 @@ class Scheduler:
         return entry
 
     def schedules_equal(self, old_schedules: Any, new_schedules: Any) -> bool:
-        """Whether nothing has changed."""
+        """Return whether the two schedules are equal."""
         return bool(old_schedules == new_schedules)
 
     # Time
 
     def is_due(self, entry: ScheduleEntry) -> tuple[bool, float]:
-        """Return what the entry says."""
+        """Return whether the entry is due, and the seconds until the next check."""
         return entry.is_due()
 
     def adjust(self, n: float | None, drift: float = -0.010) -> float | None:
-        """Return a pause that is a little shorter, so that nothing is late."""
+        """Shorten a sleep slightly, so that tasks aren't sent late."""
         return n + drift if n and n > 0 else n
 
     def _when(self, entry: ScheduleEntry, next_time_to_run: float) -> float:
         return entry.default_now().timestamp() + (self.adjust(next_time_to_run) or 0)
 
     def populate_heap(self) -> None:
-        """Ask each entry when it is due."""
+        """Rebuild the heap with the next due time of each entry."""
         self._heap = []
         for entry in self.schedule.values():
             is_due, wait_s = entry.is_due()
@@ -275,17 +276,17 @@ class Scheduler:
             pause = self.adjust(wait_s)
             return self.max_interval if pause is None else min(pause, self.max_interval)
         heapq.heappop(self._heap)
-        following = self.reserve(event.entry)
+        next_entry = self.reserve(event.entry)
         self.apply_entry(event.entry)
-        heapq.heappush(self._heap, event_t(self._when(following, wait_s), 5, following))
+        heapq.heappush(self._heap, event_t(self._when(next_entry, wait_s), 5, next_entry))
         return 0
 
     # Sending
 
     def reserve(self, entry: ScheduleEntry) -> ScheduleEntry:
-        """Note that an entry runs now; return it as it is afterwards."""
-        following = self.schedule[entry.name] = next(entry)
-        return following
+        """Record a run of `entry`, and return the updated entry."""
+        next_entry = self.schedule[entry.name] = next(entry)
+        return next_entry
 
     def apply_entry(self, entry: ScheduleEntry, producer: object = None) -> None:
         """Send an entry's task; a failure is logged."""
@@ -311,7 +312,7 @@ class Scheduler:
         entry = self.reserve(entry) if advance else entry
         task = self.app.tasks.get(str(entry.task))
         try:
-            call = evaluated(entry.args), evaluated(entry.kwargs)
+            call = evaluate_lazy_arguments(entry.args), evaluate_lazy_arguments(entry.kwargs)
             if task is not None:
                 return task.apply_async(*call, **entry.options)
             return self.send_task(entry.task, *call, **entry.options)
@@ -328,10 +329,10 @@ class Scheduler:
         """Send a task by its name."""
         return self.app.send_task(*args, **options)
 
-    # Keeping
+    # Persistence
 
     def should_sync(self) -> bool:
-        """Whether it is time to store the last runs."""
+        """Return whether it is time to save the entries' last run times."""
         return (
             self._last_sync is None
             or time.monotonic() - self._last_sync > self.sync_every
@@ -346,15 +347,15 @@ class Scheduler:
             self._tasks_since_sync = 0
 
     def sync(self) -> None:
-        """Store the last runs, if there is a place for them."""
+        """Save the entries' last run times. The base class does nothing."""
 
     def close(self) -> None:
-        """End."""
+        """Save the entries' last run times before shutting down."""
         self.sync()
 
 
 class PersistentScheduler(Scheduler):
-    """Keeps the last runs in a file, `schedule_filename`."""
+    """A scheduler that saves the entries' last run times in the file `schedule_filename`."""
 
     def __init__(self, *args: Any, schedule_filename: str | None = None, **options: Any) -> None:
         self.schedule_filename = schedule_filename or "celerybeat-schedule"
@@ -362,22 +363,22 @@ class PersistentScheduler(Scheduler):
 
     def setup_schedule(self) -> None:
         super().setup_schedule()
-        told: dict[str, Any] = {}
+        last_runs: dict[str, Any] = {}
         with suppress(OSError, ValueError):  # missing, or a file of Celery's own
-            told = json.loads(Path(self.schedule_filename).read_text("utf-8"))
-        for name, (last_run_at, count) in told.items():
+            last_runs = json.loads(Path(self.schedule_filename).read_text("utf-8"))
+        for name, (last_run_at, count) in last_runs.items():
             if name in self.schedule:
                 self.schedule[name].last_run_at = datetime.fromisoformat(last_run_at)
                 self.schedule[name].total_run_count = count
         self.sync()
 
     def sync(self) -> None:
-        """Write the file."""
-        told = {
+        """Write each entry's last run time and run count to the schedule file."""
+        last_runs = {
             name: (entry.last_run_at.isoformat(), entry.total_run_count)
             for name, entry in self.schedule.items()
         }
-        Path(self.schedule_filename).write_text(json.dumps(told), "utf-8")
+        Path(self.schedule_filename).write_text(json.dumps(last_runs), "utf-8")
 
     @property
     def info(self) -> str:
@@ -404,21 +405,23 @@ class Service:
         self._is_shutdown, self._is_stopped = threading.Event(), threading.Event()
 
     def get_scheduler(self, lazy: bool = False) -> Scheduler:  # noqa: FBT001, FBT002 - as in Celery
-        """Make a scheduler.
+        """Create a scheduler.
 
         Raises:
-            ImportError: its class isn't there. ImproperlyConfigured: it is no scheduler.
+            ImportError: its class can't be imported. ImproperlyConfigured: the class isn't a
+                `Scheduler`.
         """
-        kind = self.scheduler_cls
-        if isinstance(kind, str):
-            aliases = {one.name: one.value for one in entry_points(group=ALIASES)}
-            kind = named(aliases.get(kind, kind))
-        if not (isinstance(kind, type) and issubclass(kind, Scheduler)):
+        scheduler_class = self.scheduler_cls
+        if isinstance(scheduler_class, str):
+            aliases = {one.name: one.value for one in entry_points(group=ENTRY_POINT_GROUP)}
+            scheduler_class = import_by_name(aliases.get(scheduler_class, scheduler_class))
+        if not (isinstance(scheduler_class, type) and issubclass(scheduler_class, Scheduler)):
             raise ImproperlyConfigured(
-                f"the scheduler class {kind!r} is not a subclass of leveret.tasks.beat.Scheduler. "
-                "If it was written for Celery, start the command with --as-celery"
+                f"the scheduler class {scheduler_class!r} is not a subclass of "
+                "leveret.tasks.beat.Scheduler. If it was written for Celery, start the command "
+                "with --as-celery"
             )
-        return kind(
+        return scheduler_class(
             app=self.app,
             schedule_filename=self.schedule_filename,
             max_interval=self.max_interval,
@@ -427,20 +430,20 @@ class Service:
 
     @property
     def scheduler(self) -> Scheduler:
-        """The one that runs here."""
+        """The service's scheduler, created on first use."""
         if self._scheduler is None:
             self._scheduler = self.get_scheduler()
         return self._scheduler
 
     def start(self, embedded_process: bool = False) -> None:  # noqa: FBT001, FBT002 - as in Celery
-        """Send what is due, until `stop`."""
+        """Send the start-up signals, then send due tasks until `stop` is called."""
         signals.beat_init.send(self)
         if embedded_process:
             signals.beat_embedded_init.send(self)
         self.run()
 
     def run(self) -> None:
-        """Do as `start`, without its signals."""
+        """Send due tasks until `stop` is called, without sending the start-up signals."""
         try:
             while not self._is_shutdown.is_set():
                 pause_s = self.scheduler.tick()
@@ -457,14 +460,14 @@ class Service:
         self._is_stopped.set()
 
     def stop(self, wait: bool = False) -> None:  # noqa: FBT001, FBT002 - as in Celery
-        """End; wait: until it has."""
+        """Tell the service to stop. With `wait`, block until it has stopped."""
         self._is_shutdown.set()
         if wait:
             self._is_stopped.wait()
 
 
-class _Threaded(threading.Thread):
-    """A service in a thread."""
+class _ServiceThread(threading.Thread):
+    """A thread that runs a `Service`."""
 
     def __init__(self, app: App, **options: Any) -> None:
         super().__init__(name="leveret.tasks beat", daemon=True)
@@ -474,11 +477,11 @@ class _Threaded(threading.Thread):
         self.service.start()
 
     def stop(self) -> None:
-        """End it, and wait until it has."""
+        """Stop the service, and wait until it has stopped."""
         self.service.stop(wait=True)
 
 
-def EmbeddedService(app: App, max_interval: float | None = None, **options: Any) -> _Threaded:  # noqa: N802 - Celery's name
-    """Return a scheduler with `start` and `stop`, which runs beside the program, in a thread."""
+def EmbeddedService(app: App, max_interval: float | None = None, **options: Any) -> _ServiceThread:  # noqa: N802 - Celery's name
+    """Return a scheduler that runs in a background thread, with `start` and `stop`."""
     options.pop("thread", None)
-    return _Threaded(app, max_interval=max_interval, **options)
+    return _ServiceThread(app, max_interval=max_interval, **options)

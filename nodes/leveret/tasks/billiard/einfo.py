@@ -1,11 +1,14 @@
-"""The type of `einfo`, as programs import it from `billiard.einfo`."""
+"""Provides `ExceptionInfo` for programs that import `billiard.einfo`."""
 
 from __future__ import annotations
 
-from leveret.tasks.running import ExceptionInfo
+from leveret.tasks.execution.runner import ExceptionInfo
 
 __all__ = ["ExceptionInfo", "ExceptionWithTraceback"]
 
 
 class ExceptionWithTraceback(Exception):
-    """Celery wraps exceptions in this class, so integrations check for it. Leveret never does."""
+    """A placeholder for Celery's exception wrapper, which integrations check for.
+
+    Leveret never wraps exceptions in it.
+    """

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 
 class Worker:
-    """Leveret's processes don't use this class, but Sentry turns itself off without it."""
+    """A placeholder that Sentry's integration needs.
+
+    Without it, the integration disables itself.
+    """
 
     workloop = None

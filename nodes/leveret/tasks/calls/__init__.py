@@ -1,7 +1,7 @@
-"""How an app calls a signature, which `Producer` does.
+"""Turns signatures into messages and sends them. `Producer` is the entry point.
 
-`planning` gives ids to its tasks, and has `publishing` make their messages, for which `options` are
-checked. A `unique` task is called once.
+`planner` assigns task IDs and decides which messages to send. `message_builder` builds them, after
+`options` has validated the options. `unique` prevents duplicate calls.
 """
 
 from .producer import Producer

@@ -1,4 +1,4 @@
-"""Options of calls: what people write, checked and as it is used. Pure."""
+"""Validates and normalizes the options of a task call."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from uuid import UUID
 
 from leveret.tasks.exceptions import ImproperlyConfigured
 
-OF_THE_TASK: Final = (
+TASK_ATTRIBUTE_OPTIONS: Final = (
     "queue",
     "exchange",
     "routing_key",
@@ -23,145 +23,150 @@ OF_THE_TASK: Final = (
     "soft_time_limit",
     "ignore_result",
 )
-"""Options of a call that a task may have as attributes."""
+"""Call options whose default comes from the task's attribute of the same name."""
 PRIORITY_MAX: Final = 255
-NAME_MAX: Final = 255
-"""Octets of a name in AMQP."""
+NAME_BYTES_MAX: Final = 255
+"""The maximum length of an AMQP name, in bytes."""
 
 
-def _text(name: str, said: object) -> str:
-    if isinstance(said, UUID):
-        return str(said)
-    if not isinstance(said, str) or len(said.encode(errors="replace")) > NAME_MAX:
+def _check_short_string(name: str, value: object) -> str:
+    if isinstance(value, UUID):
+        return str(value)
+    if not isinstance(value, str) or len(value.encode(errors="replace")) > NAME_BYTES_MAX:
         raise TypeError(
-            f"the option {name} must be a string of at most {NAME_MAX} bytes, not {said!r:.80}"
+            f"the option {name} must be a string of at most {NAME_BYTES_MAX} bytes, not "
+            f"{value!r:.80}"
         )
-    return said
+    return value
 
 
-def _place(name: str, said: Any) -> Any:
-    """A queue or an exchange, or its name."""
-    _text(name, getattr(said, "name", said))
-    return said
+def _check_destination(name: str, value: Any) -> Any:
+    """Validate a queue or an exchange, given as an object or by name."""
+    _check_short_string(name, getattr(value, "name", value))
+    return value
 
 
-def _whole(name: str, said: Any) -> int:
-    most = PRIORITY_MAX if name == "priority" else 2**31
+def _check_int(name: str, value: Any) -> int:
+    maximum = PRIORITY_MAX if name == "priority" else 2**31
     try:
-        found = int(said)
+        number = int(value)
     except (TypeError, ValueError):
-        found = -1
-    if not 0 <= found <= most:
-        raise ValueError(f"{name} must be a number from 0 to {most}, not {said!r}")
-    return found
+        number = -1
+    if not 0 <= number <= maximum:
+        raise ValueError(f"{name} must be a number from 0 to {maximum}, not {value!r}")
+    return number
 
 
-def _limit(name: str, said: Any) -> float:
+def _check_time_limit(name: str, value: Any) -> float:
     try:
-        found = float(said)
+        number = float(value)
     except (TypeError, ValueError):
-        found = -1.0
-    if not found >= 0:
-        raise ValueError(f"{name} must be a number of seconds (0 means no limit), not {said!r}")
-    return found
+        number = -1.0
+    if not number >= 0:
+        raise ValueError(f"{name} must be a number of seconds (0 means no limit), not {value!r}")
+    return number
 
 
-def _links(name: str, said: Any) -> Any:
-    for one in said if isinstance(said, list | tuple) else [said]:
+def _check_links(name: str, value: Any) -> Any:
+    for one in value if isinstance(value, list | tuple) else [value]:
         if not isinstance(one, Mapping) or "task" not in one:
             raise TypeError(
                 f"{name} must be a signature, such as add.s(), or a list of signatures, not {one!r}"
             )
-    return said
+    return value
 
 
-def _headers(name: str, said: Any) -> Mapping[str, Any]:
-    if not isinstance(said, Mapping) or not all(isinstance(key, str) for key in said):
-        raise TypeError(f"{name} must be a dictionary with string keys, but it is {said!r}")
-    return said
+def _check_headers(name: str, value: Any) -> Mapping[str, Any]:
+    if not isinstance(value, Mapping) or not all(isinstance(key, str) for key in value):
+        raise TypeError(f"{name} must be a dictionary with string keys, but it is {value!r}")
+    return value
 
 
-def delivery_mode(said: object) -> int:
-    """Return the number that a way of keeping messages stands for.
+def parse_delivery_mode(value: object) -> int:
+    """Convert 'transient' or 'persistent' to the AMQP delivery mode, 1 or 2.
 
     Raises:
-        ImproperlyConfigured: it is none.
+        ImproperlyConfigured: the value is invalid.
     """
-    if said in ("persistent", 2, "2"):
+    if value in ("persistent", 2, "2"):
         return 2
-    if said in ("transient", 1, "1"):
+    if value in ("transient", 1, "1"):
         return 1
-    raise ImproperlyConfigured(f"delivery_mode must be 'persistent' or 'transient', not {said!r}")
+    raise ImproperlyConfigured(f"delivery_mode must be 'persistent' or 'transient', not {value!r}")
 
 
-_CHECKS: Final[dict[str, Callable[[str, Any], Any]]] = {
-    "delivery_mode": lambda _, said: delivery_mode(said),
-    "exchange": _place,
-    "headers": _headers,
-    "link": _links,
-    "link_error": _links,
-    "priority": _whole,
-    "queue": _place,
-    "retries": _whole,
-    "routing_key": _text,
-    "shadow": _text,
-    "soft_time_limit": _limit,
-    "task_id": _text,
-    "time_limit": _limit,
+_VALIDATORS: Final[dict[str, Callable[[str, Any], Any]]] = {
+    "delivery_mode": lambda _, value: parse_delivery_mode(value),
+    "exchange": _check_destination,
+    "headers": _check_headers,
+    "link": _check_links,
+    "link_error": _check_links,
+    "priority": _check_int,
+    "queue": _check_destination,
+    "retries": _check_int,
+    "routing_key": _check_short_string,
+    "shadow": _check_short_string,
+    "soft_time_limit": _check_time_limit,
+    "task_id": _check_short_string,
+    "time_limit": _check_time_limit,
 }
 
 
-PROPERTIES: Final = ("app_id", "message_id", "timestamp", "type", "user_id")
-"""Options that are properties of the message."""
-_OTHERS: Final = (
-    *PROPERTIES,
+PROPERTY_OPTIONS: Final = ("app_id", "message_id", "timestamp", "type", "user_id")
+"""The call options that become AMQP properties of the message."""
+_UNCHECKED_OPTIONS: Final = (
+    *PROPERTY_OPTIONS,
     *("add_to_parent", "argsrepr", "chain", "chord", "connection", "correlation_id", "countdown"),
     *("eta", "group_id", "group_index", "immediate", "immutable", "kwargsrepr", "mandatory"),
     *("parent_id", "producer", "publisher", "raise_on_duplicate", "replaced_task_nesting"),
     *("reply_to", "result_cls", "retry", "retry_policy", "root_id", "router", "stamped_headers"),
     *("task_type", "track_called", "unique_for", "unique_key"),
 )
-_KNOWN: Final = frozenset([*OF_THE_TASK, *_CHECKS, *_OTHERS])
-_LIKENESS: Final = 0.85
-"""How like an option a name is that must be a slip; others are the program's own."""
+_KNOWN_OPTIONS: Final = frozenset([*TASK_ATTRIBUTE_OPTIONS, *_VALIDATORS, *_UNCHECKED_OPTIONS])
+_TYPO_SIMILARITY_MIN: Final = 0.85
+"""The similarity to a known option above which an unknown name is rejected as a typo. Less similar
+names are accepted as custom options."""
 
 
 @lru_cache(1_000)
-def _meant(name: str) -> str | None:
-    """The option that somebody means who writes nearly its name."""
-    return next(iter(difflib.get_close_matches(name, _KNOWN, 1, _LIKENESS)), None)
+def _suggest_option(name: str) -> str | None:
+    """Return the option that `name` is probably a misspelling of, or None."""
+    return next(
+        iter(difflib.get_close_matches(name, _KNOWN_OPTIONS, 1, _TYPO_SIMILARITY_MIN)), None
+    )
 
 
-def without_slips(options: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return the options that somebody writes with a call.
+def reject_misspelled(options: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Check `options` for misspelled names, and return them unchanged.
 
     Raises:
-        TypeError: one of them has nearly the name of another one, which is told.
+        TypeError: a name is very similar to a known option.
 
     Examples:
-        >>> without_slips({"cuntdown": 3})
+        >>> reject_misspelled({"countdwn": 3})
         Traceback (most recent call last):
-        TypeError: there is no option 'cuntdown': did you mean 'countdown'?
+        TypeError: there is no option 'countdwn': did you mean 'countdown'?
     """
-    for name in options.keys() - _KNOWN:
-        if (meant := _meant(name)) and name not in (options.get("stamped_headers") or ()):
-            raise TypeError(f"there is no option {name!r}: did you mean {meant!r}?")
+    for name in options.keys() - _KNOWN_OPTIONS:
+        if (suggestion := _suggest_option(name)) and name not in (
+            options.get("stamped_headers") or ()
+        ):
+            raise TypeError(f"there is no option {name!r}: did you mean {suggestion!r}?")
     return options
 
 
-def checked(options: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the options of a call as they are used; what is None is not said.
+def validate_options(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Validate and convert a call's options, dropping those that are None.
 
     Raises:
-        TypeError, ValueError, ImproperlyConfigured: one of them is wrong; the text says how it is
-            written.
+        TypeError, ValueError, ImproperlyConfigured: an option is invalid.
 
     Examples:
-        >>> checked({"priority": "5", "queue": None, "customer": "hare"})
+        >>> validate_options({"priority": "5", "queue": None, "customer": "hare"})
         {'priority': 5, 'customer': 'hare'}
     """
     return {
-        name: _CHECKS[name](name, value) if name in _CHECKS else value
+        name: _VALIDATORS[name](name, value) if name in _VALIDATORS else value
         for name, value in options.items()
         if value is not None
     }

@@ -1,4 +1,4 @@
-"""How an app calls: signatures become messages, which the broker has when a call returns."""
+"""Sends signatures as messages. A call returns once the broker has confirmed them."""
 
 from __future__ import annotations
 
@@ -8,43 +8,52 @@ from copy import deepcopy
 from typing import Any, Final, TypeVar, cast
 
 from leveret.tasks import states
+from leveret.tasks.calls.memory_broker import is_memory_url, memory_url
 from leveret.tasks.canvas import chunks
-from leveret.tasks.configuration import Configuration, named
+from leveret.tasks.config.configuration import Configuration, import_by_name
 from leveret.tasks.control import Control
-from leveret.tasks.current import running
-from leveret.tasks.endpoint.awaiting import in_thread, in_turns
-from leveret.tasks.endpoint.batch import Batch, Outgoing
-from leveret.tasks.endpoint.replies import Meta
-from leveret.tasks.endpoint.urls import DJANGO_DB, store_of
-from leveret.tasks.memory import is_memory, memory_url
-from leveret.tasks.message import Request
+from leveret.tasks.endpoint.async_bridge import run_cooperatively, run_in_thread
+from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
+from leveret.tasks.endpoint.result_cache import TaskMeta
+from leveret.tasks.endpoint.urls import DJANGO_DB, external_backend
+from leveret.tasks.protocol.message import Request
 from leveret.tasks.result import AnyResult, AsyncResult, GroupResult, ResultSet
-from leveret.tasks.signature import Caller, Signature, signature
+from leveret.tasks.runtime.current import current_call
+from leveret.tasks.signature import Signature, SignatureApp, signature
 
-from . import coming, unique
-from .options import checked, without_slips
-from .planning import Slices, freeze, freeze_one, freezing, gathering, plan_one, planning, whole
-from .publishing import message_of, noted, tell_monitors
-from .unique import Key
+from . import lazy_chord, unique
+from .message_builder import add_sent_events, after_publish_notifier, prepare_message
+from .options import reject_misspelled, validate_options
+from .planner import (
+    Resumable,
+    capturing_batch,
+    freeze,
+    freeze_incrementally,
+    freeze_single_task,
+    plan_messages_incrementally,
+    plan_single_task,
+    run_to_end,
+)
+from .unique import UniqueKey
 
 T = TypeVar("T")
 
 
-def _parent() -> Request | None:
-    """The call in which this code runs."""
-    now = running.get()
-    return None if now is None or now[1].called_directly else now[1]
+def _parent_request() -> Request | None:
+    """Return the request of the running task, or None outside a task or in a direct call."""
+    call = current_call.get()
+    return None if call is None or call[1].called_directly else call[1]
 
 
-def _add_child(result: AnyResult, options: Mapping[str, Any]) -> None:
-    """Add a result to the children of the task that is running, if it wants that."""
-    now = running.get()
-    if now is not None and now[0].trail and options.get("add_to_parent", True):
-        now[1].children.append(result.as_tuple())
+def _record_child_result(result: AnyResult, options: Mapping[str, Any]) -> None:
+    """Add a result to the running task's children, unless `trail` or `add_to_parent` is off."""
+    call = current_call.get()
+    if call is not None and call[0].trail and options.get("add_to_parent", True):
+        call[1].children.append(result.as_tuple())
 
 
-class Producer(Caller):
-    """What an app does with signatures. `App` adds the tasks and the configuration."""
+class Producer(SignatureApp):
+    """The part of an app that sends signatures. `App` adds the tasks and the configuration."""
 
     control: Control
 
@@ -60,7 +69,7 @@ class Producer(Caller):
         return cast("type[T]", type(kind.__name__, (kind,), attributes))
 
     def broker_urls(self, preferred: object = None) -> list[str]:
-        if is_memory(preferred or self.conf.broker_url):
+        if is_memory_url(preferred or self.conf.broker_url):
             return [memory_url()]
         return super().broker_urls(preferred)
 
@@ -68,19 +77,22 @@ class Producer(Caller):
 
     @property
     def tables(self) -> Any:
-        """The module `django.tables`, if this app keeps its results there; otherwise None."""
-        if "django.apps" not in sys.modules or store_of(self.conf.result_backend) != DJANGO_DB:
+        """The module `django.tables`, or None if the app doesn't use django-celery-results."""
+        if (
+            "django.apps" not in sys.modules
+            or external_backend(self.conf.result_backend) != DJANGO_DB
+        ):
             return None
-        tables = named("leveret.tasks.django.tables")
+        tables = import_by_name("leveret.tasks.django.tables")
         return tables if tables.are_installed() else None
 
-    def look_up(self, task_id: str, timeout: float | None = None) -> Meta:
-        if (tables := self.tables) and not self.replies.has_ended(task_id):
-            found: Meta | None = tables.ended(self.conf, task_id)
+    def look_up(self, task_id: str, timeout: float | None = None) -> TaskMeta:
+        if (tables := self.tables) and not self.replies.has_final_state(task_id):
+            found: TaskMeta | None = tables.ended(self.conf, task_id)
             if found is not None and timeout is None:
-                return found  # not kept here, because somebody may edit or delete the row
+                return found  # not cached, because the row may be edited or deleted
             if found is not None:
-                self.replies.take(found, found.date_done and found.date_done.isoformat())
+                self.replies.record(found, found.date_done and found.date_done.isoformat())
         return super().look_up(task_id, timeout)
 
     def keep_result(
@@ -88,7 +100,7 @@ class Producer(Caller):
     ) -> None:
         super().keep_result(id_, value, state, traceback)
         if tables := self.tables:
-            tables.keep(self.conf, Meta(id_, state, value, traceback))
+            tables.keep(self.conf, TaskMeta(id_, state, value, traceback))
 
     def forget_result(self, task_id: str) -> None:
         """Drop a result from this process's memory, and from the table if there is one."""
@@ -98,50 +110,55 @@ class Producer(Caller):
 
     # Calls
 
-    def _batch(
+    def _build_batch(
         self,
         task: Signature,
         args: Sequence[Any],
         kwargs: Mapping[str, Any] | None,
         options: Mapping[str, Any],
-    ) -> Slices[tuple[Any, Batch, Key | None]]:
-        """The result of a call, what it comes to, and the key that it has to have before."""
-        around, key = gathering.get(), None
-        batch = Batch() if around is None else around
-        if not task.is_through:  # or it was made for this call alone
+    ) -> Resumable[tuple[Any, OutgoingBatch, UniqueKey | None]]:
+        """Return a call's result, its messages, and the unique key to acquire before sending."""
+        outer_batch, key = capturing_batch.get(), None
+        batch = OutgoingBatch() if outer_batch is None else outer_batch
+        if not task.is_through:  # otherwise the signature is already a private copy
             task = deepcopy(task.group() if isinstance(task, chunks) else task)
-        task.options.update({**checked(without_slips(options)), **task.stamps})
-        ignores = bool(task.options.get("ignore_result"))
-        result = yield from freezing(task, self, None if ignores else self.reply_to())
+        task.options.update({**validate_options(reject_misspelled(options)), **task.stamps})
+        ignores_result = bool(task.options.get("ignore_result"))
+        result = yield from freeze_incrementally(
+            task, self, None if ignores_result else self.reply_to()
+        )
         if result is not None:
-            parent = _parent() if around is None else None
-            family = {} if parent is None else self._family(parent, task.options)
+            parent = _parent_request() if outer_batch is None else None
+            inherited = {} if parent is None else self._inherited_options(parent, task.options)
             if parent is not None:
-                _add_child(result, options)
-            yield from planning(batch, task, self, args, kwargs, family)
-            if around is None and unique.is_wanted(self, task):
-                key = unique.key_of(self, batch, task)
+                _record_child_result(result, options)
+            yield from plan_messages_incrementally(batch, task, self, args, kwargs, inherited)
+            if outer_batch is None and unique.may_have_key(self, task):
+                key = unique.attach_key(self, batch, task)
         if isinstance(result, GroupResult) and len(result) == 1:
-            # A group of one chain that ends in a group has the values of that.
+            # If a group's only member ends in a group, return that inner group's result.
             return result[0] if isinstance(result[0], GroupResult) else result, batch, key
         return result, batch, key
 
-    def _plain_batch(self, task: Signature) -> tuple[Any, Batch, Key | None]:
-        """Do as `_batch` for the commonest call: `delay`, outside of any task."""
-        batch = Batch()
+    def _build_simple_batch(self, task: Signature) -> tuple[Any, OutgoingBatch, UniqueKey | None]:
+        """Build the batch for a plain `delay` call outside a task.
+
+        This is a fast path of `_build_batch`.
+        """
+        batch = OutgoingBatch()
         if not task.options.get("ignore_result") and (reply_to := self.reply_to()) is not None:
             task.options.setdefault("reply_to", reply_to)
-        result = freeze_one(task, self)
-        plan_one(batch, task, self)
-        key = unique.key_of(self, batch, task) if unique.is_wanted(self, task) else None
+        result = freeze_single_task(task, self)
+        plan_single_task(batch, task, self)
+        key = unique.attach_key(self, batch, task) if unique.may_have_key(self, task) else None
         return result, batch, key
 
-    def _family(self, parent: Request, options: Mapping[str, Any]) -> dict[str, Any]:
-        """What a call has of the task that makes it."""
-        family = {"root_id": parent.root_id, "parent_id": parent.id}
+    def _inherited_options(self, parent: Request, options: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the options that a child task inherits from its parent."""
+        inherited = {"root_id": parent.root_id, "parent_id": parent.id}
         if self.conf.task_inherit_parent_priority:
-            family["priority"] = options.get("priority", parent.priority)
-        return family
+            inherited["priority"] = options.get("priority", parent.priority)
+        return inherited
 
     def call_coming(
         self,
@@ -151,18 +168,20 @@ class Producer(Caller):
         kwargs: Mapping[str, Any] | None,
         options: Mapping[str, Any],
     ) -> Any:
-        """Call a chord while its header is made, and return its result."""
-        options, parent = checked(without_slips(options)), _parent()
+        """Send a chord whose header is generated lazily, and return its result."""
+        options, parent = validate_options(reject_misspelled(options)), _parent_request()
         reply_to = None if options.get("ignore_result") else self.reply_to()
-        family = {} if parent is None else self._family(parent, options)
-        said = {**options, **family}
-        result = coming.call(self, tasks, deepcopy(body), args or (), kwargs, said, reply_to)
+        inherited = {} if parent is None else self._inherited_options(parent, options)
+        merged = {**options, **inherited}
+        result = lazy_chord.send_lazy_chord(
+            self, tasks, deepcopy(body), args or (), kwargs, merged, reply_to
+        )
         if parent is not None:
-            _add_child(result, options)
+            _record_child_result(result, options)
         return result
 
     def frozen(self, task: Signature) -> Any:
-        """Assign IDs to all tasks of a signature, and return its future result."""
+        """Assign IDs to a signature's tasks without sending it, and return its result object."""
         return freeze(task, self, None)
 
     def call(
@@ -172,23 +191,25 @@ class Producer(Caller):
         kwargs: Mapping[str, Any] | None = None,
         **options: Any,
     ) -> Any:
-        """Call a signature, and return its result when the broker has the messages."""
-        if task.is_through and not (options or args or kwargs or running.get() or gathering.get()):
-            result, batch, key = self._plain_batch(task)
+        """Send a signature, and return its result once the broker has confirmed the messages."""
+        if task.is_through and not (
+            options or args or kwargs or current_call.get() or capturing_batch.get()
+        ):
+            result, batch, key = self._build_simple_batch(task)
         else:
-            result, batch, key = whole(self._batch(task, args, kwargs, options))
-        if gathering.get() is not None:
-            return result  # it leaves with the others
+            result, batch, key = run_to_end(self._build_batch(task, args, kwargs, options))
+        if capturing_batch.get() is not None:
+            return result  # it is sent with the capturing batch
         if key is not None:
-            return unique.call(self, batch, key, result)
+            return unique.send_unique(self, batch, key, result)
         self._send(batch)
         return result
 
-    def _send(self, batch: Batch) -> None:
-        tell_monitors(self, batch)
-        tell = noted(batch)
+    def _send(self, batch: OutgoingBatch) -> None:
+        add_sent_events(self, batch)
+        notify_published = after_publish_notifier(batch)
         super()._send(batch)
-        tell()
+        notify_published()
 
     async def call_async(
         self,
@@ -197,20 +218,20 @@ class Producer(Caller):
         kwargs: Mapping[str, Any] | None = None,
         **options: Any,
     ) -> Any:
-        """Like `call`, for trio or asyncio."""
-        if self.has_results and self._postbox is None:
-            await in_thread(self.reply_to)
-        result, batch, key = await in_turns(self._batch(task, args, kwargs, options))
+        """Send a signature from trio or asyncio code, and return its result once confirmed."""
+        if self.has_results and self._result_queue is None:
+            await run_in_thread(self.reply_to)
+        result, batch, key = await run_cooperatively(self._build_batch(task, args, kwargs, options))
         if key is not None:
-            return await unique.call_async(self, batch, key, result)
+            return await unique.send_unique_async(self, batch, key, result)
         await self._send_async(batch)
         return result
 
-    async def _send_async(self, batch: Batch) -> None:
-        tell_monitors(self, batch)
-        tell = noted(batch)
+    async def _send_async(self, batch: OutgoingBatch) -> None:
+        add_sent_events(self, batch)
+        notify_published = after_publish_notifier(batch)
         await super()._send_async(batch)
-        tell()
+        notify_published()
 
     def send_task(
         self,
@@ -233,20 +254,20 @@ class Producer(Caller):
     @property
     def has_own_send_task(self) -> bool:
         """Whether a subclass or a test has replaced `send_task`, so that calls must use it."""
-        return getattr(self.send_task, "__func__", None) is not _SEND_TASK
+        return getattr(self.send_task, "__func__", None) is not _ORIGINAL_SEND_TASK
 
     def signature(self, *args: Any, **options: Any) -> Signature:
-        """Return a signature of this app, see `signature`."""
+        """Create a signature that is bound to this app."""
         return signature(*args, **{"app": self, **options})
 
-    def outgoing(self, task: Signature, *, chain: Sequence[Mapping[str, Any]]) -> Outgoing:
+    def outgoing(self, task: Signature, *, chain: Sequence[Mapping[str, Any]]) -> OutgoingMessage:
         """Return the message for a call of one task.
 
         Raises:
             TypeError: an argument can't be serialized.
             ValueError: an argument or an option is invalid.
         """
-        return message_of(self, task, chain)
+        return prepare_message(self, task, chain)
 
 
-_SEND_TASK: Final = Producer.send_task
+_ORIGINAL_SEND_TASK: Final = Producer.send_task

@@ -1,8 +1,8 @@
-"""Unique tasks: of those with the same key one waits or runs at a time.
+"""Unique tasks: only one task with a given key waits or runs at a time.
 
-A call takes its key, see `keys`, before its message leaves. The task's worker gives the key back
-before it tells how the task ended. It makes sure of the key when the task begins, so that two never
-run together, whatever was killed between.
+The caller acquires the key (see `endpoint.unique_keys`) before it sends the message. The worker
+releases the key before it reports the outcome. The worker also verifies the key when the task
+starts, so that two such tasks never run together, even after a crash.
 """
 
 from __future__ import annotations
@@ -13,127 +13,142 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final
 
 from leveret.client import ClientError, ConnectionClosed, TimedOut
-from leveret.tasks.current import running
-from leveret.tasks.endpoint.keys import (
-    FOR_HEADER,
-    FOR_MAX_S,
-    HEADER,
-    IDLE_MS,
-    PREFIX,
-    check_key,
-    free,
-    marked,
-    named,
-    take,
-    value_of,
+from leveret.tasks.endpoint.unique_keys import (
+    KEY_HEADER,
+    KEY_IDLE_EXPIRY_MS,
+    KEY_QUEUE_PREFIX,
+    KEY_TTL_HEADER,
+    KEY_TTL_MAX_S,
+    acquire_key,
+    check_key_option,
+    key_queue_name,
+    key_value,
+    marker_batch,
+    release_key,
 )
 from leveret.tasks.exceptions import DuplicateTaskError, ImproperlyConfigured, OperationalError
-from leveret.tasks.runnable import Runnable
+from leveret.tasks.runtime.current import current_call
+from leveret.tasks.runtime.runnable import RunnableTask
 
 if TYPE_CHECKING:
-    from leveret.tasks.endpoint.batch import Batch
+    from leveret.tasks.endpoint.batch import OutgoingBatch
     from leveret.tasks.result import AnyResult, AsyncResult
-    from leveret.tasks.signature import Caller, Signature
+    from leveret.tasks.signature import Signature, SignatureApp
 
 log = logging.getLogger("leveret.tasks.unique")
 
-FOR_S: Final = Runnable.unique_for
+DEFAULT_TTL_S: Final = RunnableTask.unique_for
 
 
 @dataclass(frozen=True)
-class Key:
-    """What a call asks for before it is sent.
+class UniqueKey:
+    """The lock that a unique call must acquire before it is sent.
 
-    name: of its queue. raises: whether who calls is to hear of another one as an error.
+    name: the name of the key's queue.
+    raise_on_duplicate: whether to raise an error if another task holds the key.
     """
 
     name: str
     task_id: str
-    for_ms: int
-    raises: bool = False
+    ttl_ms: int
+    raise_on_duplicate: bool = False
 
-    def mark(self) -> Batch:
-        """Return what says that the task has left."""
-        return marked(self.name, self.task_id, self.for_ms)
+    def sent_marker_batch(self) -> OutgoingBatch:
+        """Return a batch with the marker message that records that the key's task has been sent."""
+        return marker_batch(self.name, self.task_id, self.ttl_ms)
 
 
-def call(app: Caller, batch: Batch, key: Key, result: AnyResult) -> AnyResult:
-    """Call a task if its key is free; return its result, or that of the one that has the key.
+def send_unique(
+    app: SignatureApp, batch: OutgoingBatch, key: UniqueKey, result: AnyResult
+) -> AnyResult:
+    """Send a task if its unique key is free, and return its result.
+
+    If another task holds the key, return that task's result instead.
 
     Raises:
-        OperationalError: the broker does not take it. DuplicateTaskError: see `present`.
+        OperationalError: the broker didn't confirm the call.
+        DuplicateTaskError: the key is held, and `raise_on_duplicate` is set.
     """
-    holder = app._ask(take(key.name, key.task_id))
+    holder = app._run_operation(acquire_key(key.name, key.task_id))
     if holder is not None:
-        return present(app, result, key, holder)
+        return handle_duplicate(app, result, key, holder)
     try:
         app._send(batch)
     except OperationalError as error:
         if _is_refusal(error):
-            app._ask(free(key.name, key.task_id))
+            app._run_operation(release_key(key.name, key.task_id))
         raise
-    with suppress(OperationalError):  # the task is on its way; it makes sure of its key itself
-        app._send(key.mark())
+    with suppress(OperationalError):  # the task is sent, and its worker verifies the key
+        app._send(key.sent_marker_batch())
     return result
 
 
-async def call_async(app: Caller, batch: Batch, key: Key, result: AnyResult) -> AnyResult:
-    """Do as `call`, in a task of trio or asyncio."""
-    holder = await app._ask_async(take(key.name, key.task_id))
+async def send_unique_async(
+    app: SignatureApp, batch: OutgoingBatch, key: UniqueKey, result: AnyResult
+) -> AnyResult:
+    """Send a task if its unique key is free. This is the async version of `send_unique`."""
+    holder = await app._run_operation_async(acquire_key(key.name, key.task_id))
     if holder is not None:
-        return present(app, result, key, holder)
+        return handle_duplicate(app, result, key, holder)
     try:
         await app._send_async(batch)
     except OperationalError as error:
         if _is_refusal(error):
-            await app._ask_async(free(key.name, key.task_id))
+            await app._run_operation_async(release_key(key.name, key.task_id))
         raise
     with suppress(OperationalError):
-        await app._send_async(key.mark())
+        await app._send_async(key.sent_marker_batch())
     return result
 
 
 def _is_refusal(error: OperationalError) -> bool:
-    """Whether the broker is there and said no; else the key comes free by itself."""
+    """Return whether the broker definitely refused the call, so that its key can be released.
+
+    After any other error the task may have been sent, so the key is left to expire.
+    """
     cause = error.__cause__
     return isinstance(cause, ClientError) and not isinstance(cause, ConnectionClosed | TimedOut)
 
 
-def present(app: Caller, called: AnyResult, key: Key, holder: str) -> AsyncResult[Any]:
-    """Return the result of the task that has a key, for who called another one.
+def handle_duplicate(
+    app: SignatureApp, duplicate: AnyResult, key: UniqueKey, holder: str
+) -> AsyncResult[Any]:
+    """Return the result of the task that holds the key, in place of the duplicate's.
 
     Raises:
-        DuplicateTaskError: who called wants that.
+        DuplicateTaskError: `raise_on_duplicate` is set.
     """
     log.info(
         "skipped a duplicate task, because the earlier task %s has the same unique key (%s)",
         holder,
         key.name,
     )
-    now = running.get()
-    if now is not None and called.as_tuple() in now[1].children:
-        now[1].children.remove(called.as_tuple())
-    if key.raises:
+    call = current_call.get()
+    if call is not None and duplicate.as_tuple() in call[1].children:
+        call[1].children.remove(duplicate.as_tuple())
+    if key.raise_on_duplicate:
         raise DuplicateTaskError(holder)
-    found: AsyncResult[Any] = app.AsyncResult(holder)
-    if now is not None:
-        now[1].children.append(found.as_tuple())
-    return found
+    holder_result: AsyncResult[Any] = app.AsyncResult(holder)
+    if call is not None:
+        call[1].children.append(holder_result.as_tuple())
+    return holder_result
 
 
-# Which key
+# Computing the key
 
 
-def is_wanted(app: Caller, task: Signature) -> bool:
-    """Whether a call may have a key."""
-    known = app.tasks.find(task.task)
-    return (known is not None and bool(known.unique)) or "unique_key" in task.options
+def may_have_key(app: SignatureApp, task: Signature) -> bool:
+    """Return whether the task is declared unique, or the call has the `unique_key` option."""
+    registered_task = app.tasks.find(task.task)
+    return (
+        registered_task is not None and bool(registered_task.unique)
+    ) or "unique_key" in task.options
 
 
-def key_of(app: Caller, batch: Batch, task: Signature) -> Key | None:
-    """Return the key of a single task's call, which its message names from now on.
+def attach_key(app: SignatureApp, batch: OutgoingBatch, task: Signature) -> UniqueKey | None:
+    """Compute the unique key of a single task's call, and add it to the message's headers.
 
-    None: it has none this time.
+    Return None if this call has no key.
 
     Raises:
         ImproperlyConfigured: `unique`, `unique_for` or `unique_key` cannot be used.
@@ -142,26 +157,35 @@ def key_of(app: Caller, batch: Batch, task: Signature) -> Key | None:
         raise ImproperlyConfigured(
             "unique_key works only for single tasks, not for chains or groups"
         )
-    known, value = app.tasks.find(task.task), task.options.get("unique_key")
+    registered_task, value = app.tasks.find(task.task), task.options.get("unique_key")
     if value is None:
-        if known is None or not known.unique:
+        if registered_task is None or not registered_task.unique:
             return None
-        check_key("unique", known.unique, known.run, known.name)
-        value = value_of(known.unique, known.run, task.args, task.kwargs)
-        if value is None and callable(known.unique):
+        check_key_option(
+            "unique", registered_task.unique, registered_task.run, registered_task.name
+        )
+        value = key_value(registered_task.unique, registered_task.run, task.args, task.kwargs)
+        if value is None and callable(registered_task.unique):
             return None
-    said = task.options.get("unique_for")
-    for_ms = _milliseconds(said or (FOR_S if known is None else known.unique_for))
+    unique_for = task.options.get("unique_for")
+    ttl_ms = _ttl_to_ms(
+        unique_for or (DEFAULT_TTL_S if registered_task is None else registered_task.unique_for)
+    )
     raises = task.options.get("raise_on_duplicate")
     if raises is None:
-        raises = known is not None and known.raise_on_duplicate
+        raises = registered_task is not None and registered_task.raise_on_duplicate
     headers: Any = batch.messages[-1].properties.headers
-    key = Key(named(PREFIX, task.task, value), task.options["task_id"], for_ms, raises=bool(raises))
-    headers.update({HEADER: key.name, FOR_HEADER: for_ms})
-    # Until the task is due nobody can renew it.
-    key = replace(key, for_ms=for_ms + int(headers.get("x-delay") or 0))
-    if key.for_ms > IDLE_MS:
-        days_max = IDLE_MS // 86_400_000
+    key = UniqueKey(
+        key_queue_name(KEY_QUEUE_PREFIX, task.task, value),
+        task.options["task_id"],
+        ttl_ms,
+        raise_on_duplicate=bool(raises),
+    )
+    headers.update({KEY_HEADER: key.name, KEY_TTL_HEADER: ttl_ms})
+    # No worker can renew the key before the task is due, so add the delay.
+    key = replace(key, ttl_ms=ttl_ms + int(headers.get("x-delay") or 0))
+    if key.ttl_ms > KEY_IDLE_EXPIRY_MS:
+        days_max = KEY_IDLE_EXPIRY_MS // 86_400_000
         raise ImproperlyConfigured(
             f"the task {task.task} would hold its unique lock for more than {days_max} days. Use "
             "a shorter countdown, or a shorter unique_for"
@@ -169,13 +193,13 @@ def key_of(app: Caller, batch: Batch, task: Signature) -> Key | None:
     return key
 
 
-def _milliseconds(seconds: object) -> int:
+def _ttl_to_ms(seconds: object) -> int:
     try:
-        found = float(seconds)  # type: ignore[arg-type]  # a TypeError is told
+        ttl_s = float(seconds)  # type: ignore[arg-type]  # a TypeError is handled below
     except (TypeError, ValueError):
-        found = 0.0
-    if not 0 < found <= FOR_MAX_S:
+        ttl_s = 0.0
+    if not 0 < ttl_s <= KEY_TTL_MAX_S:
         raise ImproperlyConfigured(
-            f"unique_for must be a number of seconds, at most {FOR_MAX_S:.0f}, not {seconds!r}"
+            f"unique_for must be a number of seconds, at most {KEY_TTL_MAX_S:.0f}, not {seconds!r}"
         )
-    return max(int(found * 1000), 1)
+    return max(int(ttl_s * 1000), 1)

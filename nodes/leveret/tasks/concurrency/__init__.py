@@ -1,1 +1,1 @@
-"""Programs set options of Celery's pools in here. Leveret has pools of its own."""
+"""A stub for programs that set options in `celery.concurrency`. Leveret has its own pools."""

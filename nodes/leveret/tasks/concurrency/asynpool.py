@@ -1,4 +1,4 @@
-"""Programs set `asynpool.PROC_ALIVE_TIMEOUT`; here, processes may take as long as they need."""
+"""A stub for programs that set `PROC_ALIVE_TIMEOUT`. Leveret has no such timeout."""
 
 from __future__ import annotations
 

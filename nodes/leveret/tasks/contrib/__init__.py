@@ -1,1 +1,1 @@
-"""What programs import from `celery.contrib`, in the same places."""
+"""The modules of `celery.contrib`."""

@@ -1,4 +1,4 @@
-"""Tasks that look from time to time whether they are still wanted.
+"""Tasks that periodically check whether they have been aborted.
 
 @app.task(bind=True, base=AbortableTask)
 def count(self):
@@ -24,33 +24,33 @@ ABORTED: Final = "ABORTED"
 
 
 class AbortableAsyncResult(AsyncResult[T]):
-    """The result of a task that can be asked to end."""
+    """The result of a task that can be aborted."""
 
     def is_aborted(self) -> bool:
-        """Whether somebody has called `abort`."""
+        """Return whether `abort` has been called."""
         return any(state == ABORTED for state, _ in self.history)
 
     def abort(self) -> None:
-        """Ask the task to end; it does when it looks.
+        """Ask the task to stop. It finds out when it next calls `is_aborted`.
 
         Raises:
-            ImproperlyConfigured: there are no results, by which the task would hear of it.
+            ImproperlyConfigured: the app has no result backend to carry the request.
         """
         self.app.keep_result(self.id, None, ABORTED)
 
 
 class AbortableTask(Task[P, R, T]):
-    """The base class of such tasks."""
+    """The base class of tasks that can be aborted."""
 
     def AsyncResult(self, task_id: str) -> AbortableAsyncResult[T]:  # noqa: N802 - Celery's name
-        """Return the result of one of its calls."""
+        """Return the abortable result of the call with this ID."""
         return AbortableAsyncResult(task_id, app=self.app)
 
     def apply_async(self, *args: Any, **options: Any) -> Any:
-        """Do as `Task.apply_async`; the result can be aborted."""
-        made = super().apply_async(*args, **options)
-        return self.AsyncResult(made.id) if type(made) is self.app.AsyncResult else made
+        """Like `Task.apply_async`, but return a result that can be aborted."""
+        result = super().apply_async(*args, **options)
+        return self.AsyncResult(result.id) if type(result) is self.app.AsyncResult else result
 
     def is_aborted(self, *, task_id: str | None = None) -> bool:
-        """Whether the call that runs is wanted no more. This asks the broker."""
+        """Ask the broker whether the running call has been aborted."""
         return self.AsyncResult(task_id or self.request.id).is_aborted()

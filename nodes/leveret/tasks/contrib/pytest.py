@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from leveret.tasks import current
+from leveret.tasks.runtime import current
 
 from .testing.app import TestApp, setup_default_app
 from .testing.worker import start_worker
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Make the marker known."""
+    """Register the `celery` marker."""
     config.addinivalue_line("markers", "celery(**settings): settings of the app for one test")
 
 
@@ -76,7 +76,7 @@ def celery_worker_parameters() -> Mapping[str, Any]:
 
 
 @contextmanager
-def _app(
+def _test_app(
     request: pytest.FixtureRequest,
     config: Mapping[str, Any],
     parameters: Mapping[str, Any],
@@ -93,7 +93,8 @@ def _app(
         yield app
 
 
-# Each asks for the same fixtures as Celery's, which projects import by their names.
+# The following fixtures have the same dependencies as Celery's, because projects import them by
+# name.
 
 
 @pytest.fixture(scope="session")
@@ -105,7 +106,7 @@ def celery_session_app(
     use_celery_app_trap: bool,
 ) -> Generator[App]:
     """One app for all tests."""
-    with _app(request, celery_config, celery_parameters, use_trap=use_celery_app_trap) as app:
+    with _test_app(request, celery_config, celery_parameters, use_trap=use_celery_app_trap) as app:
         if not use_celery_app_trap:
             app.set_current()
         yield app
@@ -120,12 +121,12 @@ def celery_app(
     use_celery_app_trap: bool,
 ) -> Generator[App]:
     """An app for a test."""
-    with _app(request, celery_config, celery_parameters, use_trap=use_celery_app_trap) as app:
+    with _test_app(request, celery_config, celery_parameters, use_trap=use_celery_app_trap) as app:
         yield app
 
 
 @contextmanager
-def _worker(
+def _test_worker(
     app: App, includes: Sequence[str], pool: str, parameters: Mapping[str, Any]
 ) -> Generator[Worker]:
     for name in includes:
@@ -145,7 +146,7 @@ def celery_session_worker(
     """A worker of `celery_session_app`."""
     for task in celery_class_tasks:
         celery_session_app.register_task(task)
-    with _worker(
+    with _test_worker(
         celery_session_app, celery_includes, celery_worker_pool, celery_worker_parameters
     ) as worker:
         yield worker
@@ -159,7 +160,7 @@ def celery_worker(
     celery_worker_parameters: Mapping[str, Any],
 ) -> Generator[Worker]:
     """A worker of `celery_app`, for a test."""
-    with _worker(
+    with _test_worker(
         celery_app, celery_includes, celery_worker_pool, celery_worker_parameters
     ) as worker:
         yield worker

@@ -1,4 +1,4 @@
-"""A debugger in a task: `set_trace()` waits for you on a port, which the log names.
+"""A remote debugger: `set_trace()` logs a port and waits for you to connect.
 
 from leveret.tasks.contrib import rdb
 
@@ -7,8 +7,8 @@ def add(x, y):
     rdb.set_trace()  # then: telnet 127.0.0.1 6900
     return x + y
 
-Whoever reaches the port can run any code, so it only listens on this machine unless CELERY_RDB_HOST
-says otherwise. CELERY_RDB_PORT is the first port that is tried.
+Anyone who reaches the port can run any code, so it only listens on this machine unless
+CELERY_RDB_HOST says otherwise. CELERY_RDB_PORT is the first port that is tried.
 """
 
 from __future__ import annotations
@@ -26,55 +26,55 @@ __all__ = ["Rdb", "debugger", "set_trace"]
 log = logging.getLogger("leveret.tasks")
 
 DEFAULT_PORT: Final = 6899
-PORTS: Final = 100
-"""How many ports are tried: several tasks may wait at the same time."""
+PORT_ATTEMPTS: Final = 100
+"""The number of consecutive ports to try, because several tasks may wait for a debugger at once."""
 
 
 class Rdb(Pdb):
-    """Python's debugger, for one visitor of a port. Leaving it lets the task continue."""
+    """Python's debugger over a TCP connection. Quitting it lets the task continue."""
 
     def __init__(self, host: str | None = None, port: int | None = None) -> None:
         host = host or os.environ.get("CELERY_RDB_HOST") or "127.0.0.1"
         first = port or int(os.environ.get("CELERY_RDB_PORT") or DEFAULT_PORT)
-        listener = _listening(host, first)
+        listener = _listen_on_free_port(host, first)
         log.warning(
             "a task is waiting for a debugger: run telnet %s %d", *listener.getsockname()[:2]
         )
         with listener:
-            self._visitor, _ = listener.accept()
-        # Two files: to write into one drops what was read ahead.
-        self._files = self._visitor.makefile("r"), self._visitor.makefile("w")
+            self._client, _ = listener.accept()
+        # Use two files, because writing to a single one discards its read buffer.
+        self._files = self._client.makefile("r"), self._client.makefile("w")
         super().__init__(stdin=self._files[0], stdout=self._files[1])
         self.prompt = "(rdb) "
 
-    def _leave(self) -> None:
-        for one in (*self._files, self._visitor):
+    def _disconnect(self) -> None:
+        for one in (*self._files, self._client):
             one.close()
 
     def do_continue(self, arg: str) -> bool | None:
         """Let the task continue."""
         self.set_continue()
-        self._leave()
+        self._disconnect()
         return True
 
     do_c = do_cont = do_continue
-    do_q = do_quit = do_exit = do_EOF = do_continue  # noqa: N815 - to end the task isn't meant
+    do_q = do_quit = do_exit = do_EOF = do_continue  # noqa: N815 - quitting must not kill the task
 
 
-def _listening(host: str, first: int) -> socket.socket:
-    for port in range(first, first + PORTS):
+def _listen_on_free_port(host: str, first_port: int) -> socket.socket:
+    for port in range(first_port, first_port + PORT_ATTEMPTS):
         try:
             return socket.create_server((host, port))
         except OSError as error:
-            last = error
-    raise last
+            last_error = error
+    raise last_error
 
 
 def debugger() -> Rdb:
-    """Wait for a visitor, and return his debugger."""
+    """Wait for a connection, and return a debugger attached to it."""
     return Rdb()
 
 
 def set_trace(frame: FrameType | None = None) -> None:
-    """Stop here, and wait for a visitor."""
+    """Pause here, and wait for a debugger to connect."""
     debugger().set_trace(frame or sys._getframe().f_back)

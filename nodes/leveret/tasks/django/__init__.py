@@ -1,4 +1,4 @@
-"""Tasks in Django projects: its own `django.tasks`, calls within transactions, connections.
+"""Django integration: a `django.tasks` backend, an outbox, and connection handling.
 
     INSTALLED_APPS = [..., "leveret.tasks.django"]
     TASKS = {
@@ -8,13 +8,13 @@
         }
     }
 
-A worker for them is started by `leveret -A leveret.tasks.django.app worker`.
+Start a worker with `leveret -A leveret.tasks.django.app worker`.
 """
 
 from __future__ import annotations
 
-from leveret.tasks.modules import DJANGO_SETTINGS as SETTINGS
-from leveret.tasks.modules import has_django as is_used
-from leveret.tasks.modules import set_up_django as set_up
+from leveret.tasks.support.discovery import DJANGO_SETTINGS_ENV_VARIABLE as SETTINGS
+from leveret.tasks.support.discovery import has_django as is_used
+from leveret.tasks.support.discovery import set_up_django as set_up
 
 __all__ = ["SETTINGS", "is_used", "set_up"]

@@ -1,4 +1,4 @@
-"""The app of a Django project that has none of its own.
+"""A ready-made task app for Django projects that don't define their own.
 
 leveret -A leveret.tasks.django.app worker
 """
@@ -20,16 +20,16 @@ try:
 except ImportError:
     from django_tasks import task_backends
 
-_ours = [
+_leveret_backends = [
     backend
     for backend in map(task_backends.__getitem__, getattr(settings, "TASKS", {}))
     if isinstance(backend, LeveretBackend)
 ]
-if not _ours:
+if not _leveret_backends:
     raise ImproperlyConfigured(
         "Django's setting TASKS has no entry whose BACKEND is "
         "'leveret.tasks.django.backend.LeveretBackend'"
     )
 
-app = _ours[0].app
+app = _leveret_backends[0].app
 app.autodiscover_tasks()

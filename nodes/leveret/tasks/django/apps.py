@@ -1,4 +1,4 @@
-"""The Django app: a table for the outbox."""
+"""The Django app configuration, which installs the outbox."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from leveret.tasks.task import register_outbox
 
 
 class LeveretConfig(AppConfig):
-    """Entered by `INSTALLED_APPS = ["leveret.tasks.django"]`."""
+    """The configuration for `INSTALLED_APPS = ["leveret.tasks.django"]`."""
 
     name = "leveret.tasks.django"
     label = "leveret"
@@ -17,9 +17,9 @@ class LeveretConfig(AppConfig):
     default_auto_field = "django.db.models.BigAutoField"
 
     def ready(self) -> None:
-        """Have calls on commit kept by the outbox."""
+        """Route `delay_on_commit` calls through the outbox."""
         from . import outbox  # noqa: PLC0415 - when Django knows the project's apps
 
-        register_outbox(outbox.call)
+        register_outbox(outbox.send_on_commit)
         if any("leveret" in one["BACKEND"] for one in getattr(settings, "TASKS", {}).values()):
-            from . import backend  # noqa: F401, PLC0415 - its task is known to any worker then
+            from . import backend  # noqa: F401, PLC0415 - registers the backend's task in every worker

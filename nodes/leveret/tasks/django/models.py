@@ -1,4 +1,4 @@
-"""The table of the outbox."""
+"""The Django model of the outbox table."""
 
 from __future__ import annotations
 
@@ -6,19 +6,19 @@ from typing import ClassVar
 
 from django.db import models
 
-from leveret.tasks.outbox import TABLE
+from leveret.tasks.calls.outbox import OUTBOX_TABLE_NAME
 
 
 class OutboxCall(models.Model):
-    """A call that waits for its transaction, or for the broker."""
+    """A task call that is stored in the outbox until it has been sent to the broker."""
 
     call = models.TextField()
     error = models.TextField(null=True)  # noqa: DJ001 - as in the table that SQLAlchemy makes
 
     class Meta:
-        """The same table as SQLAlchemy's outbox."""
+        """Uses the same table name as the SQLAlchemy outbox."""
 
-        db_table = TABLE
+        db_table = OUTBOX_TABLE_NAME
         ordering: ClassVar = ["id"]
 
     def __str__(self) -> str:

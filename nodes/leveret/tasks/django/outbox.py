@@ -1,4 +1,4 @@
-"""Calls within Django's transactions: a task is in the queue if, and only if, they commit."""
+"""An outbox for Django: a task is sent if, and only if, the transaction commits."""
 
 from __future__ import annotations
 
@@ -9,17 +9,22 @@ from typing import Any
 from django.apps import apps
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
 
-from leveret.tasks.outbox import Relay, read, send, written
-from leveret.tasks.signature import Caller, Signature
+from leveret.tasks.calls.outbox import (
+    OutboxRelay,
+    deserialize_call,
+    send_stored_call,
+    serialize_call,
+)
+from leveret.tasks.signature import Signature, SignatureApp
 
 
 def is_installed() -> bool:
-    """Whether the project has the table."""
+    """Return whether the outbox's Django app is installed."""
     return bool(apps.is_installed("leveret.tasks.django"))
 
 
-def call(
-    app: Caller,
+def send_on_commit(
+    app: SignatureApp,
     task: Signature,
     args: Sequence[Any] = (),
     kwargs: Mapping[str, Any] | None = None,
@@ -27,54 +32,56 @@ def call(
     using: str | None = None,
     **options: Any,
 ) -> Any:
-    """Have a signature called when the running transaction has committed; return its result.
+    """Send a signature after the current transaction commits, and return its result.
 
     using: the database of the transaction.
     """
     from .models import OutboxCall  # noqa: PLC0415 - when Django is ready
 
     using = using or DEFAULT_DB_ALIAS
-    result, text = written(app, task, args, kwargs, options)
+    result, text = serialize_call(app, task, args, kwargs, options)
     OutboxCall.objects.using(using).create(call=text)
-    transaction.on_commit(relay(app, using).wake, using=using)
+    transaction.on_commit(get_relay(app, using).wake, using=using)
     return result
 
 
-def find(app: Caller, task_id: str, using: str = DEFAULT_DB_ALIAS) -> Signature | None:
-    """Return the call of that id, if it waits."""
+def find_pending_call(
+    app: SignatureApp, task_id: str, using: str = DEFAULT_DB_ALIAS
+) -> Signature | None:
+    """Return the call with this task ID, if it is still in the outbox."""
     from .models import OutboxCall  # noqa: PLC0415 - when Django is ready
 
     for row in OutboxCall.objects.using(using).filter(call__contains=task_id):
-        found = read(row.call, app)
-        if found.id == task_id:
-            return found
+        call = deserialize_call(row.call, app)
+        if call.id == task_id:
+            return call
     return None
 
 
 @cache
-def relay(app: Caller, using: str) -> Relay:
-    """Return what sends the calls of one database."""
-    return Relay(partial(send_one, app, using))
+def get_relay(app: SignatureApp, using: str) -> OutboxRelay:
+    """Return the relay that sends the calls stored in the database `using`."""
+    return OutboxRelay(partial(send_one, app, using))
 
 
-def send_one(app: Caller, using: str = DEFAULT_DB_ALIAS) -> bool:
-    """Send the call that has waited longest; False if there is none.
+def send_one(app: SignatureApp, using: str = DEFAULT_DB_ALIAS) -> bool:
+    """Send the oldest pending call. Return False if there is none.
 
     Raises:
-        OperationalError: the broker did not take it.
+        OperationalError: the broker didn't confirm the call.
     """
     from .models import OutboxCall  # noqa: PLC0415 - when Django is ready
 
-    waiting = OutboxCall.objects.using(using).filter(error=None)
+    pending_rows = OutboxCall.objects.using(using).filter(error=None)
     if connections[using].features.has_select_for_update_skip_locked:
-        waiting = waiting.select_for_update(skip_locked=True)
+        pending_rows = pending_rows.select_for_update(skip_locked=True)
     with transaction.atomic(using=using):
-        found = waiting.first()
-        if found is None:
+        row = pending_rows.first()
+        if row is None:
             return False
-        # Where rows cannot be locked, who deletes one has it.
-        if OutboxCall.objects.using(using).filter(pk=found.pk).delete()[0]:
-            found.error = send(app, found.call)
-            if found.error is not None:
-                found.save(using=using, force_insert=True)
+        # Deleting the row claims it, even in databases without row locks.
+        if OutboxCall.objects.using(using).filter(pk=row.pk).delete()[0]:
+            row.error = send_stored_call(app, row.call)
+            if row.error is not None:
+                row.save(using=using, force_insert=True)
     return True

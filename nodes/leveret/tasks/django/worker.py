@@ -1,4 +1,4 @@
-"""What a worker does in any Django project: it minds the connections, and fills `django-db`."""
+"""Worker setup for Django: database connection handling and the `django-db` backend."""
 
 from __future__ import annotations
 
@@ -15,133 +15,144 @@ from django.db import close_old_connections
 from django.db.models.functions import Now
 
 from leveret.tasks import signals, states
-from leveret.tasks.endpoint.replies import Meta
-from leveret.tasks.endpoint.urls import DJANGO_DB, store_of
-from leveret.tasks.running import told
+from leveret.tasks.endpoint.result_cache import TaskMeta
+from leveret.tasks.endpoint.urls import DJANGO_DB, external_backend
+from leveret.tasks.execution.runner import exception_to_dict
 
 from . import tables
-from .tables import TABLES
+from .tables import RESULTS_APP
 
 if TYPE_CHECKING:
     from leveret.tasks.app import App
-    from leveret.tasks.message import Request
+    from leveret.tasks.protocol.message import Request
     from leveret.tasks.task import Task
 
 log = logging.getLogger("leveret.tasks")
 
-SKIP_CHECKS: Final = "CELERY_SKIP_CHECKS"
+SKIP_CHECKS_ENV_VARIABLE: Final = "CELERY_SKIP_CHECKS"
 """The environment variable that `--skip-checks` sets."""
-_beside: Final = ThreadPoolExecutor(1, "leveret.tasks django-db")
-"""Where results are written that are told in a worker's loop."""
+_background_writer: Final = ThreadPoolExecutor(1, "leveret.tasks django-db")
+"""A thread that writes results to the database for the worker's event loop, which must not
+block."""
 
 
 def prepare(app: App) -> None:
-    """Do so for the tasks that this process runs."""
-    if not os.environ.get(SKIP_CHECKS):
-        # They import the URLs with their views, and so tasks in modules of any name.
+    """Run Django's checks, and connect the signal handlers for this process's tasks."""
+    if not os.environ.get(SKIP_CHECKS_ENV_VARIABLE):
+        # The checks import the URLs and views, which may define tasks in any module.
         run_checks()
     for signal in (signals.task_prerun, signals.task_postrun):
-        signal.connect(_close, dispatch_uid="leveret.tasks.django")
-    if store_of(app.conf.result_backend) == DJANGO_DB:
-        fill_tables(app)
+        signal.connect(_close_stale_connections, dispatch_uid="leveret.tasks.django")
+    if external_backend(app.conf.result_backend) == DJANGO_DB:
+        enable_result_tables(app)
 
 
-def fill_tables(app: App) -> None:
-    """Write the results of this process into the tables of django-celery-results from now on."""
-    if not apps.is_installed(TABLES):
+def enable_result_tables(app: App) -> None:
+    """Start writing this process's task results to the tables of django-celery-results."""
+    if not apps.is_installed(RESULTS_APP):
         log.warning(
             "the result backend %s needs the Django app %s. Add this app to INSTALLED_APPS",
             DJANGO_DB,
-            TABLES,
+            RESULTS_APP,
         )
         return
-    _Results(app).connect()
+    _ResultTableWriter(app).connect()
 
 
-def _close(sender: object, **_: object) -> None:
-    """Have a task begin and end without connections that the database has given up."""
+def _close_stale_connections(sender: object, **_: object) -> None:
+    """Close broken or expired database connections, before and after each task."""
     request = getattr(sender, "request", None)
-    if request is None or not request.is_eager:  # whose caller has the connection
+    if request is None or not request.is_eager:  # an eager task shares its caller's connection
         close_old_connections()
 
 
-class _Results:
+class _ResultTableWriter:
     """Writes the results of tasks into the tables of django-celery-results, for its admin pages."""
 
     def __init__(self, app: App) -> None:
         self._app = app
 
     def connect(self) -> None:
-        """Hear of each state, and of the time to remove old ones."""
-        self._app.cleanups = [self._clean]
+        """Connect the signal handlers, and register the cleanup of expired results."""
+        self._app.cleanups = [self._delete_expired]
         for signal, handler in (
-            (signals.task_prerun, self._started),
-            (signals.state_updated, self._updated),
-            (signals.task_success, self._succeeded),
-            (signals.task_failure, self._failed),
-            (signals.task_retry, self._retried),
-            (signals.task_revoked, self._revoked),
+            (signals.task_prerun, self._on_started),
+            (signals.state_updated, self._on_state_updated),
+            (signals.task_success, self._on_success),
+            (signals.task_failure, self._on_failure),
+            (signals.task_retry, self._on_retry),
+            (signals.task_revoked, self._on_revoked),
         ):
             signal.connect(handler, weak=False, dispatch_uid=f"leveret.tasks.django {signal.name}")
 
-    def _clean(self) -> None:
+    def _delete_expired(self) -> None:
         for model in ("TaskResult", "GroupResult"):
-            found = apps.get_model(TABLES, model).objects
-            found.delete_expired(timedelta(seconds=self._app.conf.result_expires))
+            manager = apps.get_model(RESULTS_APP, model).objects
+            manager.delete_expired(timedelta(seconds=self._app.conf.result_expires))
 
-    def _started(self, sender: Task[..., Any, Any], **_: object) -> None:
+    def _on_started(self, sender: Task[..., Any, Any], **_: object) -> None:
         tracked = sender.track_started
         if self._app.conf.task_track_started if tracked is None else tracked:
-            self._take(sender, sender.request, states.STARTED, None, date_started=Now())
+            self._store_state(sender, sender.request, states.STARTED, None, date_started=Now())
 
-    def _updated(self, sender: Task[..., Any, Any], state: str, meta: object, **_: object) -> None:
-        self._take(sender, sender.request, state, meta, is_asked=True)
+    def _on_state_updated(
+        self, sender: Task[..., Any, Any], state: str, meta: object, **_: object
+    ) -> None:
+        self._store_state(sender, sender.request, state, meta, is_explicit=True)
 
-    def _succeeded(self, sender: Task[..., Any, Any], result: object, **_: object) -> None:
-        self._take(sender, sender.request, states.SUCCESS, result)
+    def _on_success(self, sender: Task[..., Any, Any], result: object, **_: object) -> None:
+        self._store_state(sender, sender.request, states.SUCCESS, result)
 
-    def _failed(
+    def _on_failure(
         self, sender: Task[..., Any, Any], exception: BaseException, einfo: object, **_: object
     ) -> None:
-        self._take(sender, sender.request, states.FAILURE, told(exception), traceback=str(einfo))
+        self._store_state(
+            sender,
+            sender.request,
+            states.FAILURE,
+            exception_to_dict(exception),
+            traceback=str(einfo),
+        )
 
-    def _retried(
+    def _on_retry(
         self, sender: Task[..., Any, Any], reason: BaseException, einfo: object, **_: object
     ) -> None:
-        self._take(sender, sender.request, states.RETRY, told(reason), traceback=str(einfo))
+        self._store_state(
+            sender, sender.request, states.RETRY, exception_to_dict(reason), traceback=str(einfo)
+        )
 
-    def _revoked(self, sender: Task[..., Any, Any], request: Request, **_: object) -> None:
+    def _on_revoked(self, sender: Task[..., Any, Any], request: Request, **_: object) -> None:
         reason = {"exc_type": "TaskRevokedError", "exc_message": ["revoked"]}
-        self._take(sender, request, states.REVOKED, reason)
+        self._store_state(sender, request, states.REVOKED, reason)
 
-    def _take(
+    def _store_state(
         self,
         task: Task[..., Any, Any],
         request: Request,
         state: str,
         value: object,
         *,
-        is_asked: bool = False,
-        **more: object,
+        is_explicit: bool = False,
+        **extra_columns: object,
     ) -> None:
-        """Write a state, unless the task's results are ignored and it hasn't asked for this."""
+        """Write a state. If the task ignores results, write only explicit state updates."""
         conf = self._app.conf
         if request.is_eager and not task.stores_eager_result(conf):
             return
-        if not is_asked and task.is_ignored(conf, request, state):
+        if not is_explicit and task.is_ignored(conf, request, state):
             return
         serializer = conf.result_serializer
-        meta = Meta(request.id, state, value, children=request.children)
-        fields = tables.row(meta, serializer) | more
+        meta = TaskMeta(request.id, state, value, children=request.children)
+        fields = tables.result_columns(meta, serializer) | extra_columns
         if conf.result_extended:
             fields |= {
                 "task_name": request.task,
-                "task_args": tables.written(request.argsrepr, serializer)[2],
-                "task_kwargs": tables.written(request.kwargsrepr, serializer)[2],
+                "task_args": tables.encode_column(request.argsrepr, serializer)[2],
+                "task_kwargs": tables.encode_column(request.kwargsrepr, serializer)[2],
                 "worker": request.hostname,
                 "periodic_task_name": request.headers.get("periodic_task_name"),
             }
         if trio.lowlevel.in_trio_run():
-            _beside.submit(tables.store, fields)
+            _background_writer.submit(tables.store_row, fields)
         else:
-            tables.store(fields)
+            tables.store_row(fields)

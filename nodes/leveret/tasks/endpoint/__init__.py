@@ -1,8 +1,8 @@
-"""An application's end of the broker: connections, and the results that come back to a process.
+"""An app's connections to the broker, and the results that come back to its process.
 
-`Endpoint` has all of it. Threads and asyncio go through `link`, programs on trio through `native`;
-both follow the same `steps` and the same `sender`. Results come into a `postbox`, and are kept in
-`replies`.
+`Endpoint` is the entry point. Threads and asyncio use `blocking_transport`, and trio uses
+`trio_transport`. Both share the logic in `operations` and `publish_planner`. Results arrive through
+a `result_queue`, and are cached in `result_cache`.
 """
 
 from .endpoint import Endpoint

@@ -1,11 +1,11 @@
-"""What a call sends: messages with their places, and the queues that they need."""
+"""The messages that one call sends, and the queues that they need."""
 
 from __future__ import annotations
 
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from leveret.tasks import clock
+from leveret.tasks.config import clock
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -13,15 +13,17 @@ if TYPE_CHECKING:
     from leveret.client import Properties
     from leveret.tasks.routing import Queue
 
-LOT_MAX: Final = 1_000
-"""Messages of one call that are on their way: the next ones leave when the broker has these. So a
-call of very many neither holds up a loop nor is too late for being long."""
+CHUNK_MESSAGES_MAX: Final = 1_000
+"""The maximum number of unconfirmed messages per call. Larger calls are sent in chunks.
+
+This keeps a very large call from blocking the event loop or hitting the publish timeout."""
 
 
-class Outgoing(NamedTuple):
-    """A message, and where it goes. queue: declared before, if it is not known to be there.
+class OutgoingMessage(NamedTuple):
+    """A message with its destination.
 
-    declare: the arguments of the durable queue `routing_key`, which is declared for this message.
+    queue: a queue to declare first, unless it is known to exist.
+    declare: if given, declare the durable queue `routing_key` with these arguments first.
     """
 
     exchange: str
@@ -32,30 +34,33 @@ class Outgoing(NamedTuple):
     declare: Mapping[str, Any] | None = None
 
 
-class Batch:
-    """What one call comes to: queues that it alone needs, then messages that leave together."""
+class OutgoingBatch:
+    """The messages that one task call publishes, and the queues to declare only for that call."""
 
     __slots__ = ("messages", "queues")
 
     def __init__(self) -> None:
         self.queues: list[Queue] = []
-        self.messages: list[Outgoing] = []
+        self.messages: list[OutgoingMessage] = []
 
-    def lots(self) -> Iterator[None]:
-        """Have `messages` be one lot after the other, of `LOT_MAX` at most."""
-        whole = self.messages
-        for start in range(0, len(whole) or bool(self.queues), LOT_MAX):
-            self.messages = whole[start : start + LOT_MAX]
-            if len(whole) > LOT_MAX:
-                _set_delays(self.messages)
+    def step_through_chunks(self) -> Iterator[None]:
+        """Split the messages into chunks, and yield once per chunk with `messages` set to it.
+
+        Each chunk has at most `CHUNK_MESSAGES_MAX` messages.
+        """
+        all_messages = self.messages
+        for start in range(0, len(all_messages) or bool(self.queues), CHUNK_MESSAGES_MAX):
+            self.messages = all_messages[start : start + CHUNK_MESSAGES_MAX]
+            if len(all_messages) > CHUNK_MESSAGES_MAX:
+                _refresh_delays(self.messages)
             yield
 
 
-def _set_delays(messages: Sequence[Outgoing]) -> None:
-    """Have messages come when they are due, though they leave long after they were made."""
+def _refresh_delays(messages: Sequence[OutgoingMessage]) -> None:
+    """Recompute `x-delay` from the ETA, for messages sent long after they were built."""
     now = clock.now()
     for outgoing in messages:
         headers = outgoing.properties.headers or {}
         if "x-delay" in headers and headers.get("eta"):
-            left = datetime.fromisoformat(str(headers["eta"])) - now
-            headers["x-delay"] = max(int(left.total_seconds() * 1000), 0)
+            remaining = datetime.fromisoformat(str(headers["eta"])) - now
+            headers["x-delay"] = max(int(remaining.total_seconds() * 1000), 0)

@@ -1,7 +1,6 @@
-"""An application's end of the broker: its connections, and the results that come back.
+"""`Endpoint`, the base class of `App` that sends messages and receives results.
 
-`App` adds the tasks, and how they are called. What results and signatures know of their app is in
-here, so that they can be read without it.
+It holds everything that results and signatures need from an app, so they don't depend on `App`.
 """
 
 from __future__ import annotations
@@ -15,42 +14,43 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, Self
 
 from leveret.client import connect
-from leveret.tasks import content, states
+from leveret.tasks import states
 from leveret.tasks.exceptions import ImproperlyConfigured
-from leveret.tasks.ids import process_mark
+from leveret.tasks.protocol import serialization
+from leveret.tasks.protocol.ids import process_tag
 from leveret.tasks.routing import Routes
 
-from .awaiting import in_thread
-from .batch import Batch
-from .beside import nursery_beside
-from .link import Link
-from .native import TrioLink
-from .postbox import STREAM, Postbox, postbox
-from .replies import TOLD_AT, Meta, Replies, stated
-from .urls import broker_urls, check_backend, with_parameters
+from .async_bridge import run_in_thread
+from .background import background_nursery
+from .batch import OutgoingBatch
+from .blocking_transport import BlockingTransport
+from .result_cache import TIMESTAMP_HEADER, ResultCache, TaskMeta, state_message
+from .result_queue import RESULT_STREAM, ResultQueue, choose_result_queue
+from .trio_transport import TrioTransport
+from .urls import add_url_parameters, broker_urls, results_enabled
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Iterable
     from types import TracebackType
 
     from leveret.client.core.message import BaseMessage
-    from leveret.tasks.configuration import Configuration
+    from leveret.tasks.config.configuration import Configuration
 
-    from .native import Connect
-    from .steps import Steps
+    from .operations import KeyOperation
+    from .trio_transport import Connect
 
 log = logging.getLogger("leveret.tasks.endpoint")
 
 
 class Revoker(Protocol):
-    """What results need of an app's remote control."""
+    """The part of `app.control` that result objects use to revoke their tasks."""
 
     def revoke(self, task_id: str | Iterable[str], *, terminate: bool, **options: Any) -> object:
-        """Have tasks not run; end those that do, if `terminate`."""
+        """Revoke tasks. With `terminate`, also stop those that are running."""
 
 
 class Endpoint:
-    """Sends messages, and takes the results for this process. Any thread may use it.
+    """Sends messages, and receives the results for this process. It is thread-safe.
 
     main: the app's name.
     """
@@ -60,15 +60,15 @@ class Endpoint:
     def __init__(self, main: str | None, conf: Configuration) -> None:
         self.main = main
         self.conf = conf
-        self.replies = Replies()
+        self.replies = ResultCache()
         self._routes: Routes | None = None
-        self._link: Link | None = None
-        self._native: TrioLink | None = None
+        self._blocking_transport: BlockingTransport | None = None
+        self._trio_transport: TrioTransport | None = None
         self._lock = threading.RLock()
-        """Threads may make the first call together."""
-        self._postbox: tuple[int, Postbox] | None = None
-        self._backend: tuple[object, bool] = None, False
-        """The last value of `result_backend`, and whether it asks for results."""
+        """Guards lazy setup, because several threads may make the first call at once."""
+        self._result_queue: tuple[int, ResultQueue] | None = None
+        self._has_results_cache: tuple[object, bool] = None, False
+        """The last seen value of `result_backend`, and whether that value enables results."""
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.main or '__main__'}>"
@@ -86,14 +86,14 @@ class Endpoint:
 
     def close(self) -> None:
         """Close the connection to the broker. The next call opens a new one."""
-        link, self._link = self._link, None
-        if link is not None:
-            link.close()
-        self._postbox = None
+        transport, self._blocking_transport = self._blocking_transport, None
+        if transport is not None:
+            transport.close()
+        self._result_queue = None
 
     @property
     def routes(self) -> Routes:
-        """The queues, and which task goes where."""
+        """The app's queues and routing rules."""
         if self._routes is None:
             self._routes = Routes(self.conf)
         return self._routes
@@ -101,37 +101,40 @@ class Endpoint:
     @property
     def has_results(self) -> bool:
         """Whether the app stores results."""
-        written = self.conf.result_backend
-        if written is not self._backend[0]:
-            self._backend = written, check_backend(written)
-        return self._backend[1]
+        setting = self.conf.result_backend
+        if setting is not self._has_results_cache[0]:
+            self._has_results_cache = setting, results_enabled(setting)
+        return self._has_results_cache[1]
 
     def broker_urls(self, preferred: object = None) -> list[str]:
-        """Return where the broker is: by a setting for reading or writing alone, or by any."""
+        """Return the broker URLs from `preferred`, or else from the setting `broker_url`."""
         conf, given = self.conf, dict[str, object]()
         if conf.is_set("broker_heartbeat"):
             given["heartbeat"] = conf.broker_heartbeat or 0
         if conf.is_set("broker_connection_timeout") and conf.broker_connection_timeout:
             given["connection_timeout"] = max(int(conf.broker_connection_timeout * 1000), 1)
         urls = broker_urls(preferred or conf.broker_url)
-        return [with_parameters(url, conf.broker_use_ssl, **given) for url in urls]
+        return [add_url_parameters(url, conf.broker_use_ssl, **given) for url in urls]
 
     @property
-    def link(self) -> Link:
-        """This process's connection, opened by the first call."""
+    def link(self) -> BlockingTransport:
+        """The transport that holds this process's connection to the broker.
+
+        It connects on first use.
+        """
         with self._lock:
-            if self._link is None:
-                self._link = Link(
+            if self._blocking_transport is None:
+                self._blocking_transport = BlockingTransport(
                     self.broker_urls(self.conf.broker_write_url),
                     name=f"{self.main or 'tasks'} ({os.path.basename(sys.argv[0])})",  # noqa: PTH119
                     timeout_s=self.conf.task_publish_timeout,
                 )
-            return self._link
+            return self._blocking_transport
 
     @asynccontextmanager
     async def open(
         self, *, name: str = "", connect_to: Connect = connect
-    ) -> AsyncGenerator[TrioLink]:
+    ) -> AsyncGenerator[TrioTransport]:
         """Send tasks from the program's own trio event loop, during an `async with` block.
 
         Outside such a block, a background thread sends them. `connect_to` replaces
@@ -147,18 +150,23 @@ class Endpoint:
         async with (
             connect_to(urls, name=name or self.main or "tasks") as connection,
             connection.channel() as channel,
-            nursery_beside() as nursery,
+            background_nursery() as nursery,
         ):
-            link, before = TrioLink(connection, channel), (self._native, self._postbox)
-            self._native = link
+            transport, previous = (
+                TrioTransport(connection, channel),
+                (self._trio_transport, self._result_queue),
+            )
+            self._trio_transport = transport
             if self.has_results:
-                box = postbox(self.conf, keeps_streams=connection.guarantee == "exactly once")
-                await nursery.start(link.consume, box, self.take_reply)
-                self._postbox = os.getpid(), box
+                result_queue = choose_result_queue(
+                    self.conf, supports_result_stream=connection.guarantee == "exactly once"
+                )
+                await nursery.start(transport.consume_results, result_queue, self.take_reply)
+                self._result_queue = os.getpid(), result_queue
             try:
-                yield link
+                yield transport
             finally:
-                self._native, self._postbox = before
+                self._trio_transport, self._result_queue = previous
                 nursery.cancel_scope.cancel()
 
     # Results
@@ -167,101 +175,115 @@ class Endpoint:
         """Return the address to which workers send this process's results, or None."""
         if not self.has_results:
             return None
-        known = self._postbox
-        if known is not None and known[0] == os.getpid():
-            return known[1].queue.name
+        current = self._result_queue
+        if current is not None and current[0] == os.getpid():
+            return current[1].queue.name
         with self._lock:
-            if self._postbox is None or self._postbox[0] != os.getpid():
-                box = postbox(self.conf, keeps_streams=self.link.keeps_streams)
-                self.link.consume(box, self.take_reply, self._is_deaf)
-                self._postbox = os.getpid(), box
-            return self._postbox[1].queue.name
+            if self._result_queue is None or self._result_queue[0] != os.getpid():
+                result_queue = choose_result_queue(
+                    self.conf, supports_result_stream=self.link.supports_result_stream
+                )
+                self.link.consume_results(result_queue, self.take_reply, self._on_consumer_lost)
+                self._result_queue = os.getpid(), result_queue
+            return self._result_queue[1].queue.name
 
-    def _is_deaf(self, why: Exception) -> None:
-        """Have who waits for results hear that none come, and who asks next listen again."""
-        if self._postbox is not None and self._postbox[0] == os.getpid():
-            self._postbox = None
-            self.replies.fail(why)
+    def _on_consumer_lost(self, error: Exception) -> None:
+        """Fail all callers that are waiting for results.
 
-    def look_up(self, task_id: str, timeout: float | None = None) -> Meta:
-        """Return what the broker has kept of a task that another process called.
+        The next task call starts a new consumer.
+        """
+        if self._result_queue is not None and self._result_queue[0] == os.getpid():
+            self._result_queue = None
+            self.replies.fail_waiters(error)
 
-        timeout: wait so long for its end; None: only what there is by now.
+    def look_up(self, task_id: str, timeout: float | None = None) -> TaskMeta:
+        """Return a task's state, reading it from the broker if this process may not have it.
+
+        timeout: how long to wait for the task to finish. None reads only the current state.
         """
         if (
             self.has_results
-            and (task_id[-12:] != process_mark() or self.replies.may_have_missed(task_id))
-            and not self.replies.has_ended(task_id)
-            and self.reply_to() == STREAM
+            and (task_id[-12:] != process_tag() or self.replies.may_have_missed(task_id))
+            and not self.replies.has_final_state(task_id)
+            and self.reply_to() == RESULT_STREAM
         ):
-            for reply in self.link.read(task_id, timeout):
+            for reply in self.link.read_states(task_id, timeout):
                 self.take_reply(reply)
-                if self.replies.has_ended(task_id):
+                if self.replies.has_final_state(task_id):
                     break
         return self.replies.meta(task_id)
 
     def take_reply(self, reply: BaseMessage) -> None:
-        """Record a state that a worker has reported."""
+        """Decode a worker's result message, and record its task state in the cache."""
         properties = reply.properties
-        if self.replies.has_ended(properties.correlation_id or ""):
-            return  # most results that were told directly come once more, when they are stored
-        accept = content.accepted(self.conf.result_accept_content or self.conf.accept_content)
+        if self.replies.has_final_state(properties.correlation_id or ""):
+            return  # a direct reply usually arrives a second time, once it is stored
+        accept = serialization.content_types(
+            self.conf.result_accept_content or self.conf.accept_content
+        )
         try:
-            meta = Meta.from_wire(content.decode(properties.content_type, reply.body, accept))
-            self.replies.take(meta, reply.headers.get(TOLD_AT))
+            meta = TaskMeta.from_wire(
+                serialization.decode(properties.content_type, reply.body, accept)
+            )
+            self.replies.record(meta, reply.headers.get(TIMESTAMP_HEADER))
         except Exception as error:  # noqa: BLE001 - anybody may write into the stream of results
             log.warning("skipped a result, because it cannot be read: %r", error)
 
     def keep_result(
         self, id_: str, value: object, state: str = states.SUCCESS, traceback: str | None = None
     ) -> None:
-        """Have the broker keep a value as if it were the result of a task.
+        """Store a state and a value in the broker, as the result of the task `id_`.
 
         Raises:
-            ImproperlyConfigured: there are no results.
+            ImproperlyConfigured: the app has no result backend.
         """
-        to = self.reply_to()
-        if to is None:
+        reply_to = self.reply_to()
+        if reply_to is None:
             raise ImproperlyConfigured(
                 "this app does not store results: create the app with backend='rpc://'"
             )
-        meta = Meta(id_, state, value, traceback)
-        outgoing = stated(meta, to, id_, self.conf.result_serializer)
-        # The task of another process may have ended already, and then that state counts.
-        if to != STREAM or id_[-12:] == process_mark():
-            self.replies.take(meta, (outgoing.properties.headers or {})[TOLD_AT])
-        batch = Batch()
+        meta = TaskMeta(id_, state, value, traceback)
+        outgoing = state_message(meta, reply_to, id_, self.conf.result_serializer)
+        # Don't cache the state of another process's task, because the broker may already hold a
+        # final state for it.
+        if reply_to != RESULT_STREAM or id_[-12:] == process_tag():
+            self.replies.record(meta, (outgoing.properties.headers or {})[TIMESTAMP_HEADER])
+        batch = OutgoingBatch()
         batch.messages.append(outgoing)
         self._send(batch)
 
     # Sending
 
-    def _send(self, batch: Batch) -> None:
+    def _send(self, batch: OutgoingBatch) -> None:
         """Publish messages, and wait until the broker has them.
 
         Raises:
-            OperationalError: it has not, in time.
+            OperationalError: the broker didn't confirm them in time.
         """
-        if self._native is not None and not self._native.is_here:
-            self._native.call_from_thread(batch, self.conf.task_publish_timeout)
+        if self._trio_transport is not None and not self._trio_transport.is_in_loop_thread:
+            self._trio_transport.send_call_from_thread(batch, self.conf.task_publish_timeout)
         else:
             self.link.send(batch)
 
-    async def _send_async(self, batch: Batch) -> None:
-        """Do as `_send`, in a task of trio or asyncio."""
-        if self._native is not None and self._native.is_here:
-            await self._native.call(batch, self.conf.task_publish_timeout)
+    async def _send_async(self, batch: OutgoingBatch) -> None:
+        """Publish messages from trio or asyncio code, and wait until the broker has them."""
+        if self._trio_transport is not None and self._trio_transport.is_in_loop_thread:
+            await self._trio_transport.send_call(batch, self.conf.task_publish_timeout)
         else:
             await self.link.send_async(batch)
 
-    def _ask(self, steps: Steps) -> str | None:
-        """Ask the broker something step by step; return what comes of it."""
-        if self._native is not None and not self._native.is_here:
-            return self._native.ask_from_thread(steps, self.conf.task_publish_timeout)
-        return self.link.follow(steps)
+    def _run_operation(self, steps: KeyOperation) -> str | None:
+        """Run a multi-step broker operation, and return its result."""
+        if self._trio_transport is not None and not self._trio_transport.is_in_loop_thread:
+            return self._trio_transport.run_operation_from_thread(
+                steps, self.conf.task_publish_timeout
+            )
+        return self.link.run_operation(steps)
 
-    async def _ask_async(self, steps: Steps) -> str | None:
-        """Do as `_ask`, in a task of trio or asyncio."""
-        if self._native is not None and self._native.is_here:
-            return await self._native.ask(steps, self.conf.task_publish_timeout)
-        return await in_thread(partial(self.link.follow, steps))
+    async def _run_operation_async(self, steps: KeyOperation) -> str | None:
+        """Run a multi-step broker operation from trio or asyncio code, and return its result."""
+        if self._trio_transport is not None and self._trio_transport.is_in_loop_thread:
+            return await self._trio_transport.run_operation_with_timeout(
+                steps, self.conf.task_publish_timeout
+            )
+        return await run_in_thread(partial(self.link.run_operation, steps))

@@ -1,4 +1,4 @@
-"""The broker's URL as Celery's users write it, for `leveret.client`. Pure."""
+"""Converts Celery's broker and backend URLs to what `leveret.client` expects."""
 
 from __future__ import annotations
 
@@ -10,11 +10,13 @@ from urllib.parse import urlencode
 
 from leveret.tasks.exceptions import ImproperlyConfigured
 
-DEFAULT: Final = "amqp://guest:guest@localhost:5672//"
+DEFAULT_BROKER_URL: Final = "amqp://guest:guest@localhost:5672//"
 _SCHEMES: Final = {"amqp": "amqp", "pyamqp": "amqp", "amqps": "amqps", "librabbitmq": "amqp"}
-_REPLIES: Final = frozenset({"rpc", "amqp", "amqps", "pyamqp", "leveret", "disabled"})
-"""Ways to write that the broker keeps results."""
-_STORES: Final = frozenset(
+_BROKER_BACKEND_SCHEMES: Final = frozenset(
+    {"rpc", "amqp", "amqps", "pyamqp", "leveret", "disabled"}
+)
+"""The `result_backend` schemes that don't name an external store."""
+_CELERY_BACKEND_SCHEMES: Final = frozenset(
     {
         *("arangodb", "azureblockblob", "cache", "cassandra", "consul", "cosmosdbsql"),
         *("couchbase", "couchdb", "database", "db", "django-cache", "django-db", "dynamodb"),
@@ -22,110 +24,117 @@ _STORES: Final = frozenset(
         *("riak", "s3", "sentinel"),
     }
 )
-"""Stores that a project may name, because Celery has them."""
+"""The URL schemes of Celery's external result stores, which a project's `result_backend` may
+use."""
 
 DJANGO_DB: Final = "django-db"
 
-_TLS: Final = {
+_TLS_URL_PARAMETERS: Final = {
     "ca_certs": "cacertfile",
     "certfile": "certfile",
     "keyfile": "keyfile",
     "server_hostname": "server_name_indication",
 }
-"""Options of `broker_use_ssl`, and the URL's parameters that say the same."""
-_TLS_PASSED_OVER: Final = {"ssl_version", "do_handshake_on_connect", "suppress_ragged_eofs"}
-_UNVERIFIED: Final = (ssl.CERT_NONE, "CERT_NONE", "none")
+"""The URL parameter for each option of `broker_use_ssl`."""
+_IGNORED_TLS_OPTIONS: Final = {"ssl_version", "do_handshake_on_connect", "suppress_ragged_eofs"}
+_CERT_NONE_VALUES: Final = (ssl.CERT_NONE, "CERT_NONE", "none")
 
 
-def broker_urls(written: object) -> list[str]:
-    """Return the URLs of one or several brokers, which may stand in one text with `;` between.
+def broker_urls(setting: object) -> list[str]:
+    """Return normalized broker URLs from a list, or from a string separated by `;`.
 
     Raises:
-        ImproperlyConfigured: one of them is of another kind of broker.
+        ImproperlyConfigured: a URL isn't for an AMQP broker.
 
     Examples:
         >>> broker_urls("pyamqp://ann:pw@a//;b:5673")
         ['amqp://ann:pw@a/%2F', 'amqp://b:5673/%2F']
     """
-    parts: Iterable[object] = written if isinstance(written, list | tuple) else [written or DEFAULT]
+    parts: Iterable[object] = (
+        setting if isinstance(setting, list | tuple) else [setting or DEFAULT_BROKER_URL]
+    )
     urls = [one.strip() for part in parts for one in str(part).split(";") if one.strip()]
-    return [_broker_url(url) for url in urls or [DEFAULT]]
+    return [_normalize_url(url) for url in urls or [DEFAULT_BROKER_URL]]
 
 
-def _broker_url(url: str) -> str:
+def _normalize_url(url: str) -> str:
     scheme, separator, rest = url.partition("://")
     if not separator:
         scheme, rest = "amqp", url
-    known = _SCHEMES.get(scheme.lower())
-    if known is None:
+    amqp_scheme = _SCHEMES.get(scheme.lower())
+    if amqp_scheme is None:
         raise ImproperlyConfigured(
             f"the broker URL begins with {scheme}://, but tasks need a broker that speaks AMQP. "
             "Set broker_url to your Leveret node, such as amqp://guest:guest@localhost:5672//"
         )
-    place, slash, path = rest.partition("/")
-    path, mark, query = path.partition("?")
+    authority, slash, path = rest.partition("/")
+    path, question_mark, query = path.partition("?")
     if not slash or path in {"", "/"}:
         # kombu's `//`, and no path at all, are the virtual host "/".
         path = "%2F"
-    return f"{known}://{place}/{re.sub('/', '%2F', path)}{mark}{query}"
+    return f"{amqp_scheme}://{authority}/{re.sub('/', '%2F', path)}{question_mark}{query}"
 
 
-def with_parameters(url: str, tls: object = None, **given: object) -> str:
-    """Return a broker's URL with what settings say of the connection; the URL itself goes before.
+def add_url_parameters(url: str, tls: object = None, **parameters: object) -> str:
+    """Add connection settings to a broker URL. Parameters already in the URL win.
 
-    tls: as `broker_use_ssl`: whether, or a dictionary such as {"ca_certs": "ca.pem"}.
+    tls: the value of `broker_use_ssl`: a bool, or a dictionary such as {"ca_certs": "ca.pem"}.
 
     Raises:
-        ImproperlyConfigured: an option of TLS is not known.
+        ImproperlyConfigured: a TLS option is unknown.
 
     Examples:
-        >>> with_parameters("amqp://a/%2F", {"ca_certs": "ca.pem"}, heartbeat=10)
+        >>> add_url_parameters("amqp://a/%2F", {"ca_certs": "ca.pem"}, heartbeat=10)
         'amqps://a/%2F?heartbeat=10&cacertfile=ca.pem'
     """
     if tls:
         url = re.sub("^amqp:", "amqps:", url)
-        given.update(_of_tls(tls if isinstance(tls, Mapping) else {}))
+        parameters.update(_tls_parameters(tls if isinstance(tls, Mapping) else {}))
     address, _, query = url.partition("?")
-    known = {pair.partition("=")[0] for pair in query.split("&")}
-    added = urlencode({name: value for name, value in given.items() if name not in known})
+    existing_names = {pair.partition("=")[0] for pair in query.split("&")}
+    added = urlencode(
+        {name: value for name, value in parameters.items() if name not in existing_names}
+    )
     query = "&".join(part for part in (query, added) if part)
     return f"{address}?{query}" if query else address
 
 
-def _of_tls(options: Mapping[str, object]) -> dict[str, object]:
-    found: dict[str, object] = {}
+def _tls_parameters(options: Mapping[str, object]) -> dict[str, object]:
+    parameters: dict[str, object] = {}
     for name, value in options.items():
         if name == "cert_reqs":
-            found["verify"] = "verify_none" if value in _UNVERIFIED else "verify_peer"
-        elif name in _TLS:
+            parameters["verify"] = "verify_none" if value in _CERT_NONE_VALUES else "verify_peer"
+        elif name in _TLS_URL_PARAMETERS:
             if value is not None:
-                found[_TLS[name]] = value
-        elif name not in _TLS_PASSED_OVER:
+                parameters[_TLS_URL_PARAMETERS[name]] = value
+        elif name not in _IGNORED_TLS_OPTIONS:
             raise ImproperlyConfigured(
                 f"broker_use_ssl: {name!r} is not known; the known options are: cert_reqs, "
-                f"{', '.join(_TLS)}"
+                f"{', '.join(_TLS_URL_PARAMETERS)}"
             )
-    return found
+    return parameters
 
 
-def store_of(written: object) -> str | None:
-    """Return the store that `result_backend` names, if it isn't the broker, which keeps results.
+def external_backend(setting: object) -> str | None:
+    """Return the external store that `result_backend` names, or None for the broker.
 
     Raises:
-        ImproperlyConfigured: it names none that Celery has.
+        ImproperlyConfigured: Celery has no such backend.
 
     Examples:
-        >>> store_of("redis://localhost"), store_of("rpc://")
+        >>> external_backend("redis://localhost"), external_backend("rpc://")
         ('redis', None)
     """
-    if isinstance(written, list | tuple):  # a comma too many, which Celery lets pass
-        written = written[0] if written else None
-    scheme = str(written or "rpc").partition(":")[0].lower()
-    if scheme in _REPLIES:
+    if isinstance(setting, list | tuple):  # a stray trailing comma, which Celery tolerates
+        setting = setting[0] if setting else None
+    scheme = str(setting or "rpc").partition(":")[0].lower()
+    if scheme in _BROKER_BACKEND_SCHEMES:
         return None
-    if re.match(r"django_celery_results\..*\bDatabaseBackend$", str(written)):
+    if re.match(r"django_celery_results\..*\bDatabaseBackend$", str(setting)):
         return DJANGO_DB
-    if scheme.partition("+")[0] not in _STORES and "." not in scheme:  # or a class by its name
+    if (
+        scheme.partition("+")[0] not in _CELERY_BACKEND_SCHEMES and "." not in scheme
+    ):  # or a class by its name
         raise ImproperlyConfigured(
             f"Leveret does not support the result_backend {scheme!r}. Set it to 'rpc://' to keep "
             "results in the broker"
@@ -133,11 +142,11 @@ def store_of(written: object) -> str | None:
     return scheme
 
 
-def check_backend(written: object) -> bool:
+def results_enabled(setting: object) -> bool:
     """Return whether the setting `result_backend` asks for results.
 
     Raises:
         ImproperlyConfigured: it isn't valid.
     """
-    store_of(written)
-    return bool(written) and not str(written).lower().startswith("disabled")
+    external_backend(setting)
+    return bool(setting) and not str(setting).lower().startswith("disabled")

@@ -1,4 +1,4 @@
-"""What workers tell monitors, put together: which workers there are, what became of each task.
+"""Monitoring events, and the state of workers and tasks that is built from them.
 
     def watch(app):
         state = app.events.State()
@@ -13,7 +13,7 @@
             )
             receiver.capture()
 
-Workers tell of tasks with `-E`, those of Celery, too.
+Workers send task events if started with `-E`. Celery's own workers work too.
 """
 
 from __future__ import annotations
@@ -29,8 +29,9 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Self, TypeGuard, TypeVar
 from uuid import uuid4
 
-from leveret.tasks import clock, states
-from leveret.tasks.current import app_or_default
+from leveret.tasks import states
+from leveret.tasks.config import clock
+from leveret.tasks.runtime.current import app_or_default
 from leveret.tasks.utils.nodenames import anon_nodename
 from leveret.tasks.utils.time import utcoffset
 
@@ -40,16 +41,21 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 EXCHANGE: Final = "celeryev"
-QUEUE: Final[Mapping[str, Any]] = {"durable": False, "exclusive": True, "auto_delete": True}
-"""How a monitor declares its queue: its events go with it."""
+MONITOR_QUEUE_OPTIONS: Final[Mapping[str, Any]] = {
+    "durable": False,
+    "exclusive": True,
+    "auto_delete": True,
+}
+"""The options of a monitor's queue, which is deleted when the monitor disconnects."""
 TASKS_MAX: Final = 10_000
-"""Tasks that a state remembers; beyond it the oldest are forgotten."""
-NUMBER_MAX: Final = 2**53
-"""A larger one is neither a time nor a count."""
-SILENT_S: Final = 8.0
-"""A worker that does not say for so long that it lives is taken for lost."""
+"""The maximum number of tasks that a `State` keeps. Beyond it, the oldest tasks are dropped."""
+EVENT_NUMBER_MAX: Final = 2**53
+"""The largest number accepted in an event. Larger numbers can't be times or counts, and are
+ignored."""
+WORKER_TIMEOUT_S: Final = 8.0
+"""A worker counts as offline after this long without an event."""
 
-_STATES: Final = {
+_STATE_BY_EVENT: Final = {
     "sent": states.PENDING,
     "received": states.RECEIVED,
     "started": states.STARTED,
@@ -61,29 +67,29 @@ _STATES: Final = {
 }
 
 
-def queue_name() -> str:
-    """Return a name for the queue of one monitor."""
+def monitor_queue_name() -> str:
+    """Return a new unique name for a monitor's event queue."""
     return f"celeryev.{uuid4()}"
 
 
-def events_in(body: bytes) -> list[dict[str, Any]]:
-    """Return the events of a message: one, or those of several tasks together; none if it is none.
+def parse_events(body: bytes) -> list[dict[str, Any]]:
+    """Return the valid events in a message body, which holds one event or a list of events.
 
     Examples:
-        >>> events_in(b'{"type": "worker-online"}'), events_in(b"hare")
+        >>> parse_events(b'{"type": "worker-online"}'), parse_events(b"hare")
         ([{'type': 'worker-online'}], [])
     """
     try:
-        told = json.loads(body)
+        decoded = json.loads(body)
     except (ValueError, RecursionError):
         return []
-    several = told if isinstance(told, list) else [told]
-    return [one for one in several if isinstance(one, dict) and isinstance(one.get("type"), str)]
+    candidates = decoded if isinstance(decoded, list) else [decoded]
+    return [one for one in candidates if isinstance(one, dict) and isinstance(one.get("type"), str)]
 
 
 @dataclass
 class Worker:
-    """A worker, by what it told last."""
+    """A worker's state, according to its latest events."""
 
     hostname: str
     heard_at: float = 0.0
@@ -104,13 +110,13 @@ class Worker:
 
     @property
     def alive(self) -> bool:
-        """Whether it said lately that it lives."""
-        return self.is_online and clock.now().timestamp() - self.heard_at < SILENT_S
+        """Whether the worker is online and has sent an event recently."""
+        return self.is_online and clock.now().timestamp() - self.heard_at < WORKER_TIMEOUT_S
 
 
 @dataclass
 class Task:
-    """A task, by all that was told of it; times are seconds since 1970."""
+    """A task's state, according to its events. Times are in seconds since 1970."""
 
     uuid: str
     name: str | None = None
@@ -125,7 +131,7 @@ class Task:
     eta: str | None = None
     expires: str | None = None
     hostname: str | None = None
-    """The sender of the latest event."""
+    """The name of the worker or caller that sent the task's latest event."""
     exchange: str | None = None
     routing_key: str | None = None
     sent: float | None = None
@@ -141,10 +147,11 @@ class Task:
     exception: str | None = None
     traceback: str | None = None
     progress: dict[str, Any] = field(default_factory=dict)
-    """What the task told with `update_state`."""
+    """The metadata that the task passed to `update_state`."""
 
     queue: ClassVar[str]
-    """Exists only after a `task-sent` event, because monitors ask for it with `getattr`."""
+    """The task's queue. The attribute exists only after a `task-sent` event, because monitors test
+    for it with `getattr`."""
 
     @property
     def id(self) -> str:
@@ -152,34 +159,37 @@ class Task:
         return self.uuid
 
     def as_dict(self) -> dict[str, Any]:
-        """Return all fields, with the worker as its name."""
+        """Return all fields as a dictionary, with the worker replaced by its hostname."""
         return {**vars(self), "worker": self.worker and self.worker.hostname}
 
     @property
     def ready(self) -> bool:
-        """Whether it is over."""
+        """Whether the task has finished."""
         return self.state in states.READY_STATES
 
     def info(self) -> dict[str, Any]:
-        """Return what is known beside its name and its worker."""
+        """Return the task's details, without its ID, name, state and worker."""
         known = {one.name: getattr(self, one.name) for one in fields(self)}
         hidden = {"uuid", "name", "worker", "hostname", "timestamp", "state"}
         return {key: value for key, value in known.items() if value and key not in hidden}
 
 
-_TEXTS: Final = frozenset(
+_STRING_FIELDS: Final = frozenset(
     one.name for one in (*fields(Worker), *fields(Task)) if str(one.type).startswith("str")
 )
-_LISTS: Final = frozenset({"loadavg"})
-_OF_WORKER: Final = frozenset(one.name for one in fields(Worker)) - {"heard_at", "is_online"}
-_OF_TASK: Final = frozenset(one.name for one in fields(Task)) - {
+_LIST_FIELDS: Final = frozenset({"loadavg"})
+_WORKER_EVENT_FIELDS: Final = frozenset(one.name for one in fields(Worker)) - {
+    "heard_at",
+    "is_online",
+}
+_TASK_EVENT_FIELDS: Final = frozenset(one.name for one in fields(Task)) - {
     *("uuid", "state", "worker", "progress", "timestamp"),
-    *_STATES,
+    *_STATE_BY_EVENT,
 }
 
 
 class State:
-    """The workers and the latest tasks, as far as their events tell.
+    """The state of the workers and the latest tasks, built from events.
 
     Examples:
         >>> state = State()
@@ -194,89 +204,89 @@ class State:
     ) -> None:
         self.workers: dict[str, Worker] = {}
         self.tasks: OrderedDict[str, Task] = OrderedDict()
-        """By id; of which something was told last is the last one."""
+        """The tasks by ID, ordered by their latest event, oldest first."""
         self.counts: Counter[str] = Counter()
-        """Events by type."""
+        """The number of events of each type."""
         self._tasks_max = max_tasks_in_memory or tasks_max
         self._lock = threading.RLock()
 
     def event(
         self, event: Mapping[str, Any], *, is_fresh: bool = True
     ) -> tuple[tuple[Worker | Task | None, bool], str]:
-        """Take an event; return its worker or task, whether that is new, and what happened.
+        """Apply an event. Return ((worker or task, whether it is new), the event's subject).
 
-        is_fresh: False: it stood somewhere, and does not say that its worker lives.
+        is_fresh: pass False for a stored event, which doesn't show that its worker is alive.
         """
         with self._lock:
-            return self._event(event, is_fresh=is_fresh)
+            return self._apply_event(event, is_fresh=is_fresh)
 
-    def _event(
+    def _apply_event(
         self, event: Mapping[str, Any], *, is_fresh: bool
     ) -> tuple[tuple[Worker | Task | None, bool], str]:
-        kind = event["type"]
-        self.counts[kind] += 1
-        group, _, what = kind.partition("-")
+        event_type = event["type"]
+        self.counts[event_type] += 1
+        group, _, subject = event_type.partition("-")
         hostname = str(event.get("hostname", "?"))
         if group == "worker":
             is_new = hostname not in self.workers
-            worker = self._worker(hostname)
-            worker.is_online = what != "offline"
-            _take(worker, event, _OF_WORKER)
-            return (worker, is_new), what
+            worker = self._touch_worker(hostname)
+            worker.is_online = subject != "offline"
+            _copy_fields(worker, event, _WORKER_EVENT_FIELDS)
+            return (worker, is_new), subject
         if group == "task" and event.get("uuid"):
             is_new = str(event["uuid"]) not in self.tasks
             if not is_fresh:
-                worker_of = self.workers.get(hostname)
-            else:  # what is sent is told by who called
-                worker_of = None if what == "sent" else self._worker(hostname)
-            self._task(event, what, worker_of)
-            return (self.tasks.get(str(event["uuid"])), is_new), what
-        return (None, False), what
+                task_worker = self.workers.get(hostname)
+            else:  # `task-sent` comes from the caller, not from a worker
+                task_worker = None if subject == "sent" else self._touch_worker(hostname)
+            self._update_task(event, subject, task_worker)
+            return (self.tasks.get(str(event["uuid"])), is_new), subject
+        return (None, False), subject
 
-    def _worker(self, hostname: str) -> Worker:
+    def _touch_worker(self, hostname: str) -> Worker:
         worker = self.workers.setdefault(hostname, Worker(hostname))
         worker.heard_at = clock.now().timestamp()
         return worker
 
-    def _task(self, event: Mapping[str, Any], what: str, worker: Worker | None) -> None:
+    def _update_task(self, event: Mapping[str, Any], subject: str, worker: Worker | None) -> None:
         uuid = str(event["uuid"])
         task = self.tasks.setdefault(uuid, Task(uuid))
         self.tasks.move_to_end(uuid)
         if len(self.tasks) > self._tasks_max:
             self.tasks.popitem(last=False)
         at = event.get("timestamp")
-        task.timestamp = at if is_number(at) else clock.now().timestamp()
+        task.timestamp = at if is_plausible_number(at) else clock.now().timestamp()
         task.worker = worker or task.worker
-        _take(task, event, _OF_TASK)
-        if what == "sent":  # it may arrive after the worker's events, so the state stays
+        _copy_fields(task, event, _TASK_EVENT_FIELDS)
+        if subject == "sent":  # it may arrive after the worker's events, so the state stays
             task.sent = task.timestamp
             if isinstance(queue := event.get("queue"), str):
                 vars(task)["queue"] = queue
-        elif what in _STATES:
+        elif subject in _STATE_BY_EVENT:
             if task.state != states.SUCCESS:  # which is final; another worker may still run it
-                task.state = _STATES[what]
-            setattr(task, what, task.timestamp)
+                task.state = _STATE_BY_EVENT[subject]
+            setattr(task, subject, task.timestamp)
         elif not task.ready:
-            task.state = str(event.get("state") or what.upper())
-            if isinstance(told := event.get("meta"), dict):
-                task.progress = told
+            task.state = str(event.get("state") or subject.upper())
+            if isinstance(decoded := event.get("meta"), dict):
+                task.progress = decoded
 
     @property
     def event_count(self) -> int:
-        """How many events have come."""
+        """The total number of events received."""
         return self.counts.total()
 
     @property
     def task_count(self) -> int:
-        """How many events were about tasks that a worker has received."""
+        """The number of `task-received` events."""
         return self.counts["task-received"]
 
     def freeze_while(
         self, fun: Callable[..., T], *args: Any, clear_after: bool = False, **kwargs: Any
     ) -> T:
-        """Return what a function gives, to which the state doesn't change meanwhile.
+        """Call `fun` while no events are applied, and return its value.
 
-        clear_after: then forget the tasks that have ended.
+        clear_after: forget the finished tasks afterwards.
         """
         with self._lock:
             try:
@@ -286,7 +296,10 @@ class State:
                     self.clear()
 
     def clear(self, ready: bool = True) -> None:  # noqa: FBT001, FBT002 - as in Celery
-        """Forget all tasks and counts; or, if `ready`, keep the tasks that haven't ended."""
+        """Forget the event counts and the finished tasks.
+
+        If `ready` is false, forget the unfinished tasks too.
+        """
         with self._lock:
             kept = [one for one in self.tasks.items() if ready and not one[1].ready]
             self.tasks.clear()
@@ -294,49 +307,52 @@ class State:
             self.counts.clear()
 
     def alive_workers(self) -> list[Worker]:
-        """Return the workers that said lately that they live."""
+        """Return the workers that are alive."""
         return [worker for worker in self.workers.values() if worker.alive]
 
     def tasks_by_timestamp(self, limit: int | None = None) -> Iterator[tuple[str, Task]]:
-        """Yield the tasks with their ids, starting with the one that has the latest event."""
+        """Yield (ID, task) pairs, starting with the task that has the most recent event."""
         return islice(reversed(self.tasks.items()), limit)
 
     tasks_by_time = itertasks = tasks_by_timestamp
 
     def tasks_by_type(self, name: str, limit: int | None = None) -> Iterator[tuple[str, Task]]:
-        """Yield the tasks that have a name, with their ids."""
+        """Yield (ID, task) for each task with the given name, most recent first."""
         return islice((one for one in self.tasks_by_time() if one[1].name == name), limit)
 
     def tasks_by_worker(
         self, hostname: str, limit: int | None = None
     ) -> Iterator[tuple[str, Task]]:
-        """Yield the tasks of a worker, with their ids."""
+        """Yield (ID, task) for each task of the given worker, most recent first."""
         worker = self.workers.get(hostname)
         found = (one for one in self.tasks_by_time() if worker and one[1].worker is worker)
         return islice(found, limit)
 
     def task_types(self) -> list[str]:
-        """Return the names of the known tasks, in order."""
+        """Return the sorted names of the known tasks."""
         return sorted({task.name for task in self.tasks.values() if task.name})
 
 
-def _take(seen: object, event: Mapping[str, Any], names: frozenset[str]) -> None:
-    """Note these fields; anybody may write events, so a text becomes one, and NaN is no number."""
+def _copy_fields(target: object, event: Mapping[str, Any], names: frozenset[str]) -> None:
+    """Copy the event fields listed in `names` to `target`.
+
+    Values of the wrong type are converted or skipped, because events are untrusted.
+    """
     for name in names & event.keys():
         value = event[name]
-        if name in _TEXTS and value is not None:
-            setattr(seen, name, str(value))
-        elif isinstance(value, list) if name in _LISTS else is_number(value):
-            setattr(seen, name, value)
+        if name in _STRING_FIELDS and value is not None:
+            setattr(target, name, str(value))
+        elif isinstance(value, list) if name in _LIST_FIELDS else is_plausible_number(value):
+            setattr(target, name, value)
 
 
-def is_number(value: object) -> TypeGuard[float]:
-    """Whether a value from somebody's event can be a time or a count."""
-    return isinstance(value, int | float) and abs(value) <= NUMBER_MAX
+def is_plausible_number(value: object) -> TypeGuard[float]:
+    """Return whether a value in an untrusted event is a plausible time or count."""
+    return isinstance(value, int | float) and abs(value) <= EVENT_NUMBER_MAX
 
 
 class Receiver:
-    """Gives events to handlers by their type; `*` is for those that have none of their own."""
+    """Dispatches events to handlers by type. The handler for `*` gets all other types."""
 
     def __init__(
         self,
@@ -368,16 +384,16 @@ class Receiver:
     def itercapture(
         self, limit: int | None = None, timeout: float | None = None, **_: object
     ) -> Iterator[dict[str, Any]]:
-        """Do the same as `capture`, and yield each event after its handler has run."""
+        """Handle events as `capture` does, and yield each event after its handler has run."""
         channel, count = self._channel, 0
         channel.declare_exchange(self._exchange, "topic")
-        queue = channel.declare_queue(queue_name(), **QUEUE)
+        queue = channel.declare_queue(monitor_queue_name(), **MONITOR_QUEUE_OPTIONS)
         channel.bind_queue(queue, self._exchange, self._routing_key)
         with channel.consume(
             queue, no_ack=True, timeout_s=float("inf") if timeout is None else timeout
         ) as messages:
             for message in messages:
-                for event in events_in(message.body):
+                for event in parse_events(message.body):
                     event["local_received"] = clock.now().timestamp()
                     self.process(event)
                     yield event
@@ -387,7 +403,7 @@ class Receiver:
         raise TimeoutError(f"no event arrived for {timeout:g} s")
 
     def process(self, event: dict[str, Any]) -> None:
-        """Give one event to its handler."""
+        """Call the handler for the event's type."""
         handler = self.handlers.get(event["type"]) or self.handlers.get("*")
         if handler is not None:
             handler(event)
@@ -437,7 +453,7 @@ class EventDispatcher:
 
 
 class Events:
-    """`app.events`: what a program needs to watch workers."""
+    """`app.events`: the classes for sending and receiving monitoring events."""
 
     State = State
 
@@ -446,7 +462,7 @@ class Events:
 
     @property
     def Receiver(self) -> Callable[..., Receiver]:  # noqa: N802 - Celery's name
-        """What gives events to handlers."""
+        """The receiver class, bound to this app."""
         return partial(Receiver, app=self.app)
 
     @property

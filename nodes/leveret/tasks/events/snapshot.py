@@ -1,4 +1,4 @@
-"""A camera: takes the state of workers and tasks at intervals, for a program to store it.
+"""Cameras, which take regular snapshots of worker and task state for you to store.
 
 class Camera(Polaroid):
     def on_shutter(self, state):
@@ -23,10 +23,13 @@ __all__ = ["Polaroid", "evcam"]
 
 
 class Polaroid:
-    """Calls `on_shutter` with the state every `freq` seconds, while in a `with`."""
+    """Takes a snapshot of the state every `freq` seconds, and passes it to `on_shutter`.
+
+    Use it as a context manager to start and stop the snapshots.
+    """
 
     clear_after = False
-    """Whether tasks that have ended are forgotten after each picture."""
+    """Whether finished tasks are forgotten after each snapshot."""
     shutter_signal = Signal("shutter")
     cleanup_signal = Signal("cleanup")
     cleanup_freq = 3600.0
@@ -43,43 +46,43 @@ class Polaroid:
         del maxrate, timer  # Celery's
         self.state, self.freq, self.app = state, freq, app
         self.cleanup_freq = cleanup_freq
-        self._is_over = threading.Event()
+        self._stopped = threading.Event()
         self._threads: list[threading.Thread] = []
 
     def on_shutter(self, state: State) -> None:
-        """Store a picture; a camera of yours does it here."""
+        """Store a snapshot. Override this in your camera."""
 
     def on_cleanup(self) -> None:
-        """Delete old pictures; called every `cleanup_freq` seconds."""
+        """Delete old snapshots. Called every `cleanup_freq` seconds."""
 
     def shutter(self) -> None:
-        """Take a picture now."""
+        """Take a snapshot now."""
         self.shutter_signal.send(self, state=self.state)
         self.state.freeze_while(self.on_shutter, self.state, clear_after=self.clear_after)
 
     capture = shutter
 
     def cleanup(self) -> None:
-        """Delete old pictures now."""
+        """Delete old snapshots now."""
         self.cleanup_signal.send(self)
         self.on_cleanup()
 
     def install(self) -> None:
-        """Begin."""
-        for do, pause_s in ((self.shutter, self.freq), (self.cleanup, self.cleanup_freq)):
-            thread = threading.Thread(target=self._repeat, args=(do, pause_s), daemon=True)
+        """Start the snapshot and cleanup threads."""
+        for action, pause_s in ((self.shutter, self.freq), (self.cleanup, self.cleanup_freq)):
+            thread = threading.Thread(target=self._repeat, args=(action, pause_s), daemon=True)
             self._threads.append(thread)
             thread.start()
 
     def cancel(self) -> None:
-        """End, when the present picture is stored."""
-        self._is_over.set()
+        """Stop the threads, after the current snapshot has been stored."""
+        self._stopped.set()
         for thread in self._threads:
             thread.join()
 
-    def _repeat(self, do: Any, pause_s: float) -> None:
-        while not self._is_over.wait(pause_s):
-            do()
+    def _repeat(self, action: Any, pause_s: float) -> None:
+        while not self._stopped.wait(pause_s):
+            action()
 
     def __enter__(self) -> Self:
         self.install()

@@ -1,4 +1,4 @@
-"""What is known of workers and tasks, as programs import it from `celery.events.state`."""
+"""Provides `State`, `Task` and `Worker` for programs that import `celery.events.state`."""
 
 from __future__ import annotations
 

@@ -1,13 +1,13 @@
-"""What Celery projects import from kombu, in the same places.
+"""The parts of kombu that Celery projects import, at the same paths.
 
-`install_as_celery()` also has `import kombu` find this. Programs that speak to a broker themselves
-are better served by `leveret.client`; kombu itself works with a Leveret broker, too.
+After `install_as_celery()`, `import kombu` returns this package. To use a broker directly, prefer
+`leveret.client`. The real kombu works with a Leveret broker too.
 """
 
 from __future__ import annotations
 
 from leveret.tasks.bootsteps import Consumer
-from leveret.tasks.ids import new_id as uuid
+from leveret.tasks.protocol.ids import new_id as uuid
 from leveret.tasks.routing import Exchange, Queue, binding
 
 from .connection import Connection, Message, Producer
@@ -15,4 +15,4 @@ from .connection import Connection, Message, Producer
 __all__ = ["Connection", "Consumer", "Exchange", "Message", "Producer", "Queue", "binding", "uuid"]
 
 __version__ = "5.6.0"
-"""The version of kombu whose interface this is a part of."""
+"""The version of kombu that this package is partly compatible with."""

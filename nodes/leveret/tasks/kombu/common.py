@@ -1,8 +1,8 @@
-"""What programs import from `kombu.common`."""
+"""Provides the names that programs import from `kombu.common`."""
 
 from __future__ import annotations
 
-from leveret.tasks.ids import new_id as uuid
+from leveret.tasks.protocol.ids import new_id as uuid
 from leveret.tasks.routing import Broadcast
 
 __all__ = ["Broadcast", "uuid"]

@@ -1,6 +1,7 @@
-"""Connections as Celery projects use kombu's.
+"""The subset of kombu's `Connection` that Celery projects use.
 
-They check that the broker is there, count what waits in a queue, or send a message that is no task.
+Projects use it to check that the broker is up, to count a queue's messages, or to send messages
+that aren't tasks.
 """
 
 from __future__ import annotations
@@ -13,18 +14,18 @@ from urllib.parse import unquote, urlsplit
 
 from leveret.client import ChannelClosed, ClientError, Properties, blocking
 from leveret.client.address import without_password
-from leveret.tasks import content
-from leveret.tasks.endpoint.link import declare as declare_in
-from leveret.tasks.endpoint.link import declare_exchange
+from leveret.tasks.endpoint.blocking_transport import declare_bound_queue as declare_in
+from leveret.tasks.endpoint.blocking_transport import declare_exchange
 from leveret.tasks.endpoint.urls import broker_urls
 from leveret.tasks.exceptions import OperationalError
+from leveret.tasks.protocol import serialization
 from leveret.tasks.routing import Exchange, Queue
 
 from .exceptions import ChannelError
 
 
 class queue_declare_ok_t(NamedTuple):  # noqa: N801 - the name that py-amqp gives it
-    """A queue, and how much is in it."""
+    """The reply to `queue_declare`: the queue's name and its counts."""
 
     queue: str
     message_count: int
@@ -32,9 +33,10 @@ class queue_declare_ok_t(NamedTuple):  # noqa: N801 - the name that py-amqp give
 
 
 class Connection:
-    """A connection that is made when it is needed; `with` closes it.
+    """A connection that is opened on first use. Leaving a `with` block closes it.
 
-    hostname: the broker's URL. opened: returns a channel; without it one is opened by the URL.
+    hostname: the broker's URL. opened: a function that returns a channel to use instead of
+        connecting to the URL.
 
     Examples:
         >>> def waiting(url: str) -> int:
@@ -53,9 +55,9 @@ class Connection:
         **_: object,
     ) -> None:
         self._urls = broker_urls(hostname)
-        self._opened = opened
+        self._open_channel = opened
         self._timeout_s = connect_timeout
-        self._owned: blocking.Connection | None = None
+        self._own_connection: blocking.Connection | None = None
         self._channel: blocking.Channel | None = None
 
     def __enter__(self) -> Self:
@@ -70,46 +72,46 @@ class Connection:
         self.release()
 
     def __getattr__(self, name: str) -> Any:
-        """What a channel of `leveret.client.blocking` has, a connection of an app has, too."""
+        """Forward other attributes to the underlying `leveret.client.blocking` channel."""
         if name.startswith("_"):
             raise AttributeError(name)
         return getattr(self.connect(), name)
 
     @property
     def connected(self) -> bool:
-        """Whether there is a connection."""
+        """Whether the connection has been opened."""
         return self._channel is not None
 
     def connect(self) -> blocking.Channel:
-        """Connect, unless that is done.
+        """Connect if necessary, and return the underlying channel.
 
         Raises:
-            OperationalError: there is no broker.
+            OperationalError: the broker is unreachable.
         """
         if self._channel is None:
             try:
-                if self._opened is not None:
-                    self._channel = self._opened()
+                if self._open_channel is not None:
+                    self._channel = self._open_channel()
                 else:
-                    self._owned = blocking.connect(self._urls, timeout_s=self._timeout_s)
-                    self._channel = self._owned.channel()
+                    self._own_connection = blocking.connect(self._urls, timeout_s=self._timeout_s)
+                    self._channel = self._own_connection.channel()
             except ClientError as error:
                 raise OperationalError(str(error)) from error
         return self._channel
 
     def ensure_connection(self, *_: object, **__: object) -> Self:
-        """Connect.
+        """Connect if necessary, and return this connection.
 
         Raises:
-            OperationalError: there is no broker.
+            OperationalError: the broker is unreachable.
         """
         self.connect()
         return self
 
     def release(self) -> None:
-        """Close it."""
+        """Close the connection."""
         channel, self._channel = self._channel, None
-        owned, self._owned = self._owned, None
+        owned, self._own_connection = self._own_connection, None
         if channel is not None:
             channel.close()
         if owned is not None:
@@ -122,18 +124,18 @@ class Connection:
         return Connection(self._urls, connect_timeout=self._timeout_s)
 
     def as_uri(self, include_password: bool = False) -> str:  # noqa: FBT001, FBT002 - as in kombu
-        """Return where the broker is."""
+        """Return the broker's URL, with the password masked by default."""
         return self._urls[0] if include_password else without_password(self._urls[0], "**")
 
     def info(self) -> dict[str, object]:
         """Return the parts of the URL."""
-        found = urlsplit(self._urls[0])
+        url = urlsplit(self._urls[0])
         return {
             "transport": "amqp",
-            "hostname": found.hostname,
-            "port": found.port,
-            "userid": found.username,
-            "virtual_host": unquote(found.path[1:]),
+            "hostname": url.hostname,
+            "port": url.port,
+            "userid": url.username,
+            "virtual_host": unquote(url.path[1:]),
         }
 
     def channel(self) -> Channel:
@@ -143,7 +145,7 @@ class Connection:
     default_channel = property(channel)
 
     def Producer(self, *args: Any, **options: Any) -> Producer:  # noqa: N802 - kombu's name
-        """Return what sends messages."""
+        """Return a producer that uses this connection."""
         return Producer(self, *args, **options)
 
 
@@ -160,8 +162,8 @@ class Channel:
         self.close()
 
     @contextmanager
-    def _open(self) -> Generator[blocking.Channel]:
-        """Yield the client's channel, and raise `ChannelError` if the broker refuses something."""
+    def _client_channel(self) -> Generator[blocking.Channel]:
+        """Yield the client's channel, and convert the broker's refusals to `ChannelError`."""
         try:
             yield self.connection.connect()
         except ChannelClosed as error:
@@ -170,7 +172,7 @@ class Channel:
 
     def declare(self, entity: Queue | Exchange) -> None:
         """Create an exchange, or a queue with its exchanges and bindings."""
-        with self._open() as channel:
+        with self._client_channel() as channel:
             if not isinstance(entity, Exchange):
                 declare_in(channel, entity)
             elif entity.name and not entity.no_declare:
@@ -182,59 +184,59 @@ class Channel:
         passive: bool = False,  # noqa: FBT001, FBT002 - as in py-amqp
         **options: Any,
     ) -> queue_declare_ok_t:
-        """Create a queue. With `passive`, only look at it."""
-        given = _only(options, "durable", "exclusive", "auto_delete", "arguments")
-        with self._open() as channel:
+        """Declare a queue, and return its name and counts. With `passive`, don't create it."""
+        given = _pick_options(options, "durable", "exclusive", "auto_delete", "arguments")
+        with self._client_channel() as channel:
             found = channel.declare_queue(queue, passive=passive, **given)
         return queue_declare_ok_t(found.name, found.message_count, found.consumer_count)
 
     def exchange_declare(self, exchange: str, type: str = "direct", **options: Any) -> None:  # noqa: A002 - as in py-amqp
         """Create an exchange. With `passive`, only check that it exists."""
-        given = _only(options, "passive", "durable", "auto_delete", "arguments")
-        with self._open() as channel:
+        given = _pick_options(options, "passive", "durable", "auto_delete", "arguments")
+        with self._client_channel() as channel:
             channel.declare_exchange(exchange, type, **given)
 
     def queue_bind(
         self, queue: str, exchange: str = "", routing_key: str = "", **options: Any
     ) -> None:
         """Bind a queue to an exchange."""
-        with self._open() as channel:
-            channel.bind_queue(queue, exchange, routing_key, **_only(options, "arguments"))
+        with self._client_channel() as channel:
+            channel.bind_queue(queue, exchange, routing_key, **_pick_options(options, "arguments"))
 
     def basic_get(self, queue: str, no_ack: bool = False) -> Message | None:  # noqa: FBT001, FBT002
         """Return the next message of a queue, or None if the queue is empty."""
-        with self._open() as channel:
+        with self._client_channel() as channel:
             found = channel.get(queue, no_ack=no_ack)
         return None if found is None else Message(found)
 
     def queue_purge(self, queue: str, **_: object) -> int:
         """Delete the waiting messages, and return how many there were."""
-        with self._open() as channel:
+        with self._client_channel() as channel:
             return channel.purge_queue(queue)
 
     def queue_delete(self, queue: str, **options: Any) -> int:
         """Delete a queue, and return how many messages were in it."""
-        with self._open() as channel:
-            return channel.delete_queue(queue, **_only(options, "if_unused", "if_empty"))
+        with self._client_channel() as channel:
+            return channel.delete_queue(queue, **_pick_options(options, "if_unused", "if_empty"))
 
     def exchange_delete(self, exchange: str, **_: object) -> None:
         """Delete an exchange."""
-        with self._open() as channel:
+        with self._client_channel() as channel:
             channel.delete_exchange(exchange)
 
     def close(self) -> None:
         """Do nothing, because the channel is closed with its connection."""
 
 
-def _only(options: dict[str, Any], *names: str) -> dict[str, Any]:
+def _pick_options(options: dict[str, Any], *names: str) -> dict[str, Any]:
     return {name: options[name] for name in names if name in options}
 
 
 class Message:
-    """A message that was fetched; settle it once, unless it was fetched with `no_ack`."""
+    """A fetched message. Acknowledge or reject it once, unless it was fetched with `no_ack`."""
 
     def __init__(self, found: blocking.Message) -> None:
-        self._found = found
+        self._message = found
         self.body = found.body
         self.headers = dict(found.headers)
         self.content_type = found.properties.content_type
@@ -246,31 +248,31 @@ class Message:
         self.delivery_info = {"exchange": found.exchange, "routing_key": found.routing_key}
 
     def decode(self) -> Any:
-        """Return the value.
+        """Return the deserialized body.
 
         Raises:
             ContentDisallowed: it is neither JSON nor MessagePack.
         """
-        accept = content.accepted(["json", "msgpack"])
-        return content.decode(self.content_type, self.body, accept)
+        accept = serialization.content_types(["json", "msgpack"])
+        return serialization.decode(self.content_type, self.body, accept)
 
     payload = property(decode)
 
     def ack(self) -> None:
-        """Be done with it."""
-        self._found.ack()
+        """Acknowledge the message."""
+        self._message.ack()
 
     def reject(self, requeue: bool = False) -> None:  # noqa: FBT001, FBT002 - as in kombu
-        """Refuse it, for a dead-letter exchange if its queue has one."""
-        self._found.reject(requeue=requeue)
+        """Reject the message. Unless requeued, it goes to the dead-letter exchange, if any."""
+        self._message.reject(requeue=requeue)
 
     def requeue(self) -> None:
-        """Give it back."""
+        """Return the message to its queue."""
         self.reject(requeue=True)
 
 
 class Producer:
-    """Sends messages that are no tasks.
+    """Publishes plain messages, as opposed to tasks.
 
     Examples:
         >>> def tell(connection: Connection) -> None:
@@ -294,7 +296,7 @@ class Producer:
         return self
 
     def __exit__(self, *_: object) -> None:
-        """The connection stays."""
+        """Do nothing, so that the connection stays open."""
 
     def publish(
         self,
@@ -315,24 +317,24 @@ class Producer:
     ) -> None:
         """Send a message, and wait until the broker has it.
 
-        declare: queues to make before. expiration: in seconds.
+        declare: queues and exchanges to declare first. expiration: in seconds.
         """
         for entity in declare or ():
             self.connection.channel().declare(entity)
         if content_type and isinstance(body, str | bytes):
-            octets = body.encode() if isinstance(body, str) else body
-            written = content.Content(content_type, "utf-8", octets)
+            data = body.encode() if isinstance(body, str) else body
+            encoded = serialization.EncodedBody(content_type, "utf-8", data)
         else:
-            written = content.encode(body, serializer or self._serializer)
-        to = self._exchange if exchange is None else exchange
+            encoded = serialization.encode(body, serializer or self._serializer)
+        target_exchange = self._exchange if exchange is None else exchange
         self.connection.connect().publish(
-            written.body,
+            encoded.body,
             self._routing_key if routing_key is None else routing_key,
-            exchange=to if isinstance(to, str) else to.name,
+            exchange=target_exchange if isinstance(target_exchange, str) else target_exchange.name,
             mandatory=mandatory,
             properties=Properties(
-                content_type=written.content_type,
-                content_encoding=written.content_encoding,
+                content_type=encoded.content_type,
+                content_encoding=encoded.content_encoding,
                 headers=headers,
                 delivery_mode=2,
                 priority=priority,

@@ -1,4 +1,4 @@
-"""Queues and exchanges, as programs import them from `kombu.entity`."""
+"""Provides `Queue` and `Exchange` for programs that import `kombu.entity`."""
 
 from __future__ import annotations
 

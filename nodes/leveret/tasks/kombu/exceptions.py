@@ -1,4 +1,4 @@
-"""What calls raise, by kombu's names."""
+"""Exceptions, with the same names as in kombu."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ __all__ = [
 ]
 
 EncodeError = TypeError
-"""An argument has no form in the serializer."""
+"""Raised if an argument can't be serialized."""
 
 
 class ChannelError(KombuError):
-    """The broker refuses something, such as to show a queue that doesn't exist."""
+    """The broker refused a request, for example because the queue doesn't exist."""
 
     def __init__(self, message: str) -> None:
         super().__init__(message)

@@ -1,10 +1,10 @@
-"""What programs import from `celery.utils`, in the same places."""
+"""The helpers of `celery.utils`, at the same paths."""
 
 from __future__ import annotations
 
 from functools import cached_property
 
-from leveret.tasks.ids import new_id
+from leveret.tasks.protocol.ids import new_id
 
 from .functional import chunks, memoize, noop
 from .imports import (

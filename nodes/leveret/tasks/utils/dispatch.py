@@ -1,4 +1,4 @@
-"""The class of signals, for programs that define their own."""
+"""Provides the `Signal` class for programs that define their own signals."""
 
 from __future__ import annotations
 

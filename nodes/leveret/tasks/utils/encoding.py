@@ -1,4 +1,4 @@
-"""Texts and bytes, where packages for Celery 4 import them from."""
+"""Conversions between `str` and `bytes`, as in Celery 4's `celery.utils.encoding`."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ __all__ = ["bytes_to_str", "ensure_bytes", "safe_repr", "safe_str", "str_to_byte
 
 
 def bytes_to_str(value: Any) -> Any:
-    """Return bytes as text; anything else as it is."""
+    """Decode bytes to a string. Return any other value unchanged."""
     return value.decode(errors="replace") if isinstance(value, bytes) else value
 
 
 def str_to_bytes(value: Any) -> Any:
-    """Return text as bytes; anything else as it is."""
+    """Encode a string to bytes. Return any other value unchanged."""
     return value.encode() if isinstance(value, str) else value
 
 
@@ -23,12 +23,12 @@ def ensure_bytes(value: Any) -> bytes:
 
 
 def safe_str(value: Any, errors: str = "replace") -> str:
-    """Return a value as text, whatever it is."""
+    """Convert any value to `str`, even if its `__str__` raises."""
     return value.decode(errors=errors) if isinstance(value, bytes) else safe_repr(value, str)
 
 
 def safe_repr(value: Any, write: Any = repr) -> str:
-    """Return a value as Python writes it; of one that can't be written, its class."""
+    """Return `repr(value)`, or a placeholder with its class if that raises."""
     try:
         return str(write(value))
     except Exception as error:  # noqa: BLE001 - the class may raise anything

@@ -1,4 +1,4 @@
-"""Small functions, as programs import them from `celery.utils.functional`."""
+"""Functional helpers, as in `celery.utils.functional`."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from operator import attrgetter
 from threading import RLock
 from typing import Any, TypeVar
 
-from leveret.tasks.parameters import signature_of
+from leveret.tasks.support.introspection import signature_of
 
 T = TypeVar("T")
 
 
 def noop(*_args: object, **_kwargs: object) -> None:
-    """Do nothing, whatever is given."""
+    """Do nothing, and accept any arguments."""
 
 
 def chunks(it: Iterable[T], n: int) -> Iterator[list[T]]:
@@ -33,17 +33,20 @@ def chunks(it: Iterable[T], n: int) -> Iterator[list[T]]:
 
 
 def first(predicate: Callable[[T], object] | None, it: Iterable[T]) -> T | None:
-    """Return the first value that fits, or without a predicate the first that isn't None."""
+    """Return the first value that satisfies `predicate`, or None.
+
+    Without a predicate, return the first value that isn't None.
+    """
     return next((one for one in it if (predicate(one) if predicate else one is not None)), None)
 
 
 def is_list(value: object) -> bool:
-    """Whether a value holds others that are iterated one by one: text and mappings don't."""
+    """Return whether `value` is an iterable other than a string, bytes or a dictionary."""
     return isinstance(value, Iterable) and not isinstance(value, str | bytes | dict)
 
 
 def maybe_list(value: Any) -> Any:
-    """Return a single value in a list; None and lists stay what they are."""
+    """Wrap a single value in a list. Return None and lists unchanged."""
     return value if value is None or is_list(value) else [value]
 
 
@@ -55,12 +58,13 @@ def uniq(it: Iterable[T]) -> Iterator[T]:
 def memoize(
     maxsize: int | None = None, keyfun: Callable[..., Hashable] | None = None
 ) -> Callable[[Callable[..., T]], Callable[..., T]]:
-    """Keep what a function returns for the same arguments; `function.clear()` forgets it all.
+    """Cache a function's results by its arguments. `function.clear()` empties the cache.
 
-    maxsize: the number of values that are kept. keyfun: makes the key of the arguments.
+    maxsize: the maximum number of results to keep.
+    keyfun: computes the cache key from the arguments.
     """
 
-    def kept(function: Callable[..., T]) -> Callable[..., T]:
+    def decorate(function: Callable[..., T]) -> Callable[..., T]:
         cache: dict[Hashable, T] = {}
 
         @wraps(function)
@@ -75,11 +79,11 @@ def memoize(
         call.clear = cache.clear  # type: ignore[attr-defined]
         return call
 
-    return kept
+    return decorate
 
 
 class LRUCache(OrderedDict[Any, Any]):
-    """A dictionary that forgets what was used longest ago. limit: how many values it keeps.
+    """A dictionary that evicts the least recently used item when it exceeds `limit`.
 
     Examples:
         >>> cache = LRUCache(limit=2)
@@ -107,7 +111,7 @@ class LRUCache(OrderedDict[Any, Any]):
 
 
 class lazy:  # noqa: N801 - Celery's name
-    """A call that is made when its value is needed, each time anew.
+    """A deferred call, which is evaluated again each time its value is needed.
 
     Examples:
         >>> word = lazy(str.upper, "hare")
@@ -138,20 +142,20 @@ class lazy:  # noqa: N801 - Celery's name
 
 
 class mlazy(lazy):  # noqa: N801 - Celery's name
-    """A call that is made once, when its value is needed."""
+    """A deferred call that is evaluated only once."""
 
     evaluated = False
     _value: Any = None
 
     def evaluate(self) -> Any:
-        """Return the value; make the call if that wasn't done yet."""
+        """Return the call's value, making the call only the first time."""
         if not self.evaluated:
             self._value, self.evaluated = super().evaluate(), True
         return self._value
 
 
 def maybe_evaluate(value: Any) -> Any:
-    """Return the value of a `lazy`, and anything else as it is."""
+    """Evaluate a `lazy` value. Return any other value unchanged."""
     return value() if isinstance(value, lazy) else value
 
 
@@ -161,9 +165,9 @@ def evaluate_promises(it: Iterable[Any]) -> Iterator[Any]:
 
 
 def firstmethod(method: str, on_call: Callable[..., Any] | None = None) -> Callable[..., Any]:
-    """Return a function that calls this method of each object in a list, until one isn't None."""
+    """Return a function that calls `method` on objects, and returns the first non-None result."""
 
-    def found(it: Iterable[Any], *args: Any, **kwargs: Any) -> Any:
+    def call_first(it: Iterable[Any], *args: Any, **kwargs: Any) -> Any:
         for one in it:
             call = getattr(maybe_evaluate(one), method, None)
             if call is not None:
@@ -172,11 +176,11 @@ def firstmethod(method: str, on_call: Callable[..., Any] | None = None) -> Calla
                     return value
         return None
 
-    return found
+    return call_first
 
 
 def padlist(container: Iterable[T], size: int, default: Any = None) -> Iterator[T | Any]:
-    """Yield `size` values, with the default in place of those that are missing."""
+    """Yield the first `size` values of `container`, padded with `default` if it has fewer."""
     values = list(container)[:size]
     yield from (*values, *[default] * (size - len(values)))
 
@@ -187,7 +191,7 @@ def mattrgetter(*attrs: str) -> Callable[[Any], dict[str, Any]]:
 
 
 def lookahead(it: Iterable[T]) -> Iterator[tuple[T, T | None]]:
-    """Yield each value with the next one; the last one with None."""
+    """Yield (value, next value) pairs. The last value is paired with None."""
     values = list(it)
     yield from zip(values, [*values[1:], None], strict=True)
 
@@ -203,7 +207,7 @@ def dictfilter(d: Mapping[str, Any] | None = None, **kw: Any) -> dict[str, Any]:
 
 
 def maybe(typ: Callable[[Any], T], val: Any) -> T | None:
-    """Return a value as another type; None stays None."""
+    """Return `typ(val)`, or None if `val` is None."""
     return typ(val) if val is not None else None
 
 
@@ -213,26 +217,29 @@ def pass1(arg: T, *_args: object, **_kwargs: object) -> T:
 
 
 def fun_accepts_kwargs(fun: Callable[..., Any]) -> bool:
-    """Whether a function takes arguments of any name."""
+    """Return whether a function accepts `**kwargs`."""
     parameters = signature_of(fun).parameters.values()
     return any(one.kind is inspect.Parameter.VAR_KEYWORD for one in parameters)
 
 
 def fun_takes_argument(name: str, fun: Callable[..., Any], position: int | None = None) -> bool:
-    """Whether a function can take an argument: by its name, or at this position."""
-    names, takes_more = _positional(fun)
+    """Return whether a function accepts the argument `name`, or an argument at `position`."""
+    names, takes_more = _positional_parameters(fun)
     is_named = len(names) >= position if position else name in names
     return is_named or takes_more or fun_accepts_kwargs(fun)
 
 
 def arity_greater(fun: Callable[..., Any], n: int) -> bool:
-    """Whether a function takes more than so many positional arguments."""
-    names, takes_more = _positional(fun)
+    """Return whether a function accepts more than `n` positional arguments."""
+    names, takes_more = _positional_parameters(fun)
     return takes_more or len(names) > n
 
 
-def _positional(fun: Callable[..., Any]) -> tuple[list[str], bool]:
-    """Return the positional parameters, with `self` as in Celery, and whether there is `*args`."""
+def _positional_parameters(fun: Callable[..., Any]) -> tuple[list[str], bool]:
+    """Return the names of a function's positional parameters, and whether it takes `*args`.
+
+    As in Celery, the names include `self`.
+    """
     unbound = fun.__func__ if inspect.ismethod(fun) else fun
     parameters = signature_of(unbound).parameters.values()
     names = [one.name for one in parameters if one.kind <= one.POSITIONAL_OR_KEYWORD]
@@ -240,9 +247,9 @@ def _positional(fun: Callable[..., Any]) -> tuple[list[str], bool]:
 
 
 def head_from_fun(fun: Callable[..., Any], bound: bool = False) -> Callable[..., None]:  # noqa: FBT001, FBT002
-    """Return a function that takes the arguments of another, and only checks them.
+    """Return a function that only checks its arguments against the signature of `fun`.
 
-    bound: the first one isn't given.
+    bound: leave out the first parameter.
 
     Raises:
         TypeError: by that function, if the arguments don't fit.

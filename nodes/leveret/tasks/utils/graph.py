@@ -1,4 +1,4 @@
-"""What depends on what, as programs import it from `celery.utils.graph`."""
+"""A dependency graph, as in `celery.utils.graph`."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ __all__ = ["CycleError", "DependencyGraph"]
 
 
 class DependencyGraph:
-    """Things, each with those that it depends on.
+    """A directed graph of nodes and their dependencies.
 
     Examples:
         >>> graph = DependencyGraph([("soup", ["carrots", "water"]), ("carrots", ["field"])])
@@ -25,50 +25,54 @@ class DependencyGraph:
             self.update(it)
 
     def update(self, it: Iterable[tuple[Any, Iterable[Any]]]) -> None:
-        """Add things with what they depend on."""
-        for thing, others in it:
-            self.add_arc(thing)
-            for other in others:
+        """Add (node, dependencies) pairs."""
+        for node, dependencies in it:
+            self.add_arc(node)
+            for other in dependencies:
                 self.add_arc(other)
-                self.add_edge(thing, other)
+                self.add_edge(node, other)
 
     def add_arc(self, obj: Any) -> None:
-        """Add a thing."""
+        """Add a node."""
         self.adjacent.setdefault(obj, [])
 
     def add_edge(self, A: Any, B: Any) -> None:  # noqa: N803 - Celery's names
-        """Say that A depends on B."""
+        """Record that A depends on B."""
         self[A].append(B)
 
     def connect(self, graph: DependencyGraph) -> None:
-        """Add all of another graph."""
+        """Add all nodes and edges of another graph."""
         self.adjacent.update(graph.adjacent)
 
     def topsort(self) -> list[Any]:
-        """Return the things, each after all that it depends on.
+        """Return the nodes, each after all of its dependencies.
 
         Raises:
-            CycleError: things depend on each other.
+            CycleError: the graph has a cycle.
         """
         return list(TopologicalSorter(self.adjacent).static_order())
 
     def valency_of(self, obj: Any) -> int:
-        """Return how many things one depends on, directly or not."""
+        """Return the number of a node's direct and indirect dependencies."""
         found = Counter(self[obj])
         return sum(found.values()) + sum(self.valency_of(one) for one in found if one in self)
 
     def edges(self) -> list[Any]:
-        """Return the things that depend on others."""
-        return [thing for thing, others in self.adjacent.items() if others]
+        """Return the nodes that have dependencies."""
+        return [node for node, dependencies in self.adjacent.items() if dependencies]
 
     def to_dot(self, fh: TextIO) -> None:
         """Write the graph in the language of Graphviz."""
-        lines = [f'  "{thing}"\n' for thing, others in self.items() if not others]
-        lines += [f'  "{thing}" -> "{one}"\n' for thing, others in self.items() for one in others]
+        lines = [f'  "{node}"\n' for node, dependencies in self.items() if not dependencies]
+        lines += [
+            f'  "{node}" -> "{one}"\n'
+            for node, dependencies in self.items()
+            for one in dependencies
+        ]
         fh.writelines(["digraph dependencies {\n", *lines, "}\n"])
 
     def items(self) -> Iterable[tuple[Any, list[Any]]]:
-        """Return each thing with those that it depends on."""
+        """Return (node, dependencies) pairs."""
         return self.adjacent.items()
 
     iteritems = items
@@ -86,4 +90,4 @@ class DependencyGraph:
         return obj in self.adjacent
 
     def __repr__(self) -> str:
-        return "\n".join(f"{thing}: {others}" for thing, others in self.items())
+        return "\n".join(f"{node}: {dependencies}" for node, dependencies in self.items())

@@ -1,4 +1,4 @@
-"""Finding things by their names, as programs import it from `celery.utils.imports`."""
+"""Import helpers, as in `celery.utils.imports`."""
 
 from __future__ import annotations
 
@@ -10,42 +10,42 @@ from contextlib import contextmanager
 from types import ModuleType
 from typing import Any
 
-from leveret.tasks.configuration import named
-from leveret.tasks.current import app_or_default
+from leveret.tasks.config.configuration import import_by_name
+from leveret.tasks.runtime.current import app_or_default
 
 
 def qualname(value: Any) -> str:
-    """Return the module and the name of a class or a function, or of an object's class."""
+    """Return `module.qualname` for a class or function, or for the class of any other object."""
     found = value if hasattr(value, "__qualname__") else type(value)
     return f"{found.__module__}.{found.__qualname__}"
 
 
 def symbol_by_name(name: Any, aliases: Mapping[str, str] | None = None, **_: object) -> Any:
-    """Return what `package.module:name` or `package.module.name` names; anything else as it is.
+    """Import `package.module:name` or `package.module.name`. Return non-strings unchanged.
 
     Raises:
-        ImportError: there is no such thing.
+        ImportError: the module or attribute doesn't exist.
     """
-    return named((aliases or {}).get(name, name)) if isinstance(name, str) else name
+    return import_by_name((aliases or {}).get(name, name)) if isinstance(name, str) else name
 
 
 def instantiate(name: Any, *args: Any, **kwargs: Any) -> Any:
-    """Make an object of a class, which may be named."""
+    """Instantiate a class, given as an object or as an import path."""
     return symbol_by_name(name)(*args, **kwargs)
 
 
 @contextmanager
 def cwd_in_path() -> Generator[None]:
-    """Have modules found in the current folder, too."""
-    here = os.getcwd()  # noqa: PTH109 - a text, as the path has
-    is_new = here not in sys.path
+    """Add the current directory to `sys.path` for the duration of the block."""
+    cwd = os.getcwd()  # noqa: PTH109 - a text, as the path has
+    is_new = cwd not in sys.path
     if is_new:
-        sys.path.insert(0, here)
+        sys.path.insert(0, cwd)
     try:
         yield
     finally:
-        if is_new and here in sys.path:
-            sys.path.remove(here)
+        if is_new and cwd in sys.path:
+            sys.path.remove(cwd)
 
 
 def import_from_cwd(module: str, **_: object) -> ModuleType:

@@ -1,4 +1,4 @@
-"""Loggers for tasks: each line says in which task it was written.
+"""Loggers for tasks: each record includes the name and ID of its task.
 
 from leveret.tasks.utils.log import get_task_logger
 
@@ -15,19 +15,19 @@ from collections.abc import Generator, Iterable
 from contextlib import contextmanager
 from typing import Any, Final
 
-from leveret.tasks.current import running
+from leveret.tasks.runtime.current import current_call
 
 base_logger: Final = logging.getLogger("celery")
 """The parent of all loggers that `get_logger` returns."""
 task_logger: Final = logging.getLogger("celery.task")
-"""The parent of all loggers of tasks: what is set for it is set for all of them."""
+"""The parent of all task loggers. Its configuration applies to all of them."""
 LOG_LEVELS: Final[dict[Any, Any]] = dict(logging.getLevelNamesMapping())
 LOG_LEVELS.update((number, name) for name, number in list(LOG_LEVELS.items()))
 """Levels by name, and names by level."""
 
 
 def mlevel(level: int | str | None) -> int | None:
-    """Return the number of a level, which may be named."""
+    """Convert a level name to its number. Return numbers and None unchanged."""
     return logging.getLevelNamesMapping()[level.upper()] if isinstance(level, str) else level
 
 
@@ -39,17 +39,17 @@ def get_logger(name: str) -> logging.Logger:
     return logger
 
 
-class _InTask(logging.Filter):
-    """Adds `task_name` and `task_id` to what is written within a task."""
+class _TaskContextFilter(logging.Filter):
+    """Adds `task_name` and `task_id` to records that are logged inside a task."""
 
     def filter(self, record: logging.LogRecord) -> bool:
-        now = running.get()
-        if now is not None:
-            record.task_name, record.task_id = now[1].task, now[1].id
+        call = current_call.get()
+        if call is not None:
+            record.task_name, record.task_id = call[1].task, call[1].id
         return True
 
 
-_in_task: Final = _InTask()
+_task_context_filter: Final = _TaskContextFilter()
 
 
 def get_task_logger(name: str) -> logging.Logger:
@@ -62,7 +62,7 @@ def get_task_logger(name: str) -> logging.Logger:
     logger = logging.getLogger(name)
     if logger is not task_logger:
         logger.parent = task_logger
-    logger.addFilter(_in_task)
+    logger.addFilter(_task_context_filter)
     return logger
 
 
@@ -84,13 +84,16 @@ _is_in_sighandler: Final = threading.Event()
 
 
 def set_in_sighandler(value: bool) -> None:  # noqa: FBT001 - as in Celery
-    """Say whether this is a signal handler, where a log's lock may be taken already."""
+    """Record whether a signal handler is running.
+
+    In a signal handler, logging could deadlock because the logging lock may already be held.
+    """
     _is_in_sighandler.set() if value else _is_in_sighandler.clear()
 
 
 @contextmanager
 def in_sighandler() -> Generator[None]:
-    """Have `LoggingProxy` write past the log meanwhile."""
+    """Make `LoggingProxy` write directly to stderr during the block."""
     set_in_sighandler(value=True)
     try:
         yield
@@ -99,7 +102,7 @@ def in_sighandler() -> Generator[None]:
 
 
 class LoggingProxy:
-    """A file of which each line goes to a logger: for `sys.stdout`, for example."""
+    """A file-like object that sends what is written to a logger, for example as `sys.stdout`."""
 
     mode = "w"
     closed = False
@@ -107,35 +110,35 @@ class LoggingProxy:
     def __init__(self, logger: logging.Logger, loglevel: int | str | None = None) -> None:
         self.logger = logger
         self.loglevel = mlevel(loglevel or logger.level) or logging.ERROR
-        self._here = threading.local()
+        self._thread_state = threading.local()
 
     def write(self, data: str) -> int:
-        """Log a text; what the log itself writes meanwhile is dropped."""
+        """Log `data`. Recursive writes from the logger's own handlers are dropped."""
         text = data.rstrip("\n")
         if _is_in_sighandler.is_set():
             print(text, file=sys.__stderr__)
-        elif text and not self.closed and not getattr(self._here, "writes", False):
-            self._here.writes = True
+        elif text and not self.closed and not getattr(self._thread_state, "writes", False):
+            self._thread_state.writes = True
             try:
                 self.logger.log(self.loglevel, text)
             finally:
-                self._here.writes = False
+                self._thread_state.writes = False
         return len(data)
 
     def writelines(self, lines: Iterable[str]) -> None:
-        """Log several texts."""
+        """Log each of the lines."""
         for line in lines:
             self.write(line)
 
     def flush(self) -> None:
-        """Nothing waits."""
+        """Do nothing, because nothing is buffered."""
 
     def close(self) -> None:
-        """Log nothing more."""
+        """Close the proxy, so that later writes are dropped."""
         self.closed = True
 
     def isatty(self) -> bool:
-        """Whether it is a terminal."""
+        """Return False."""
         return False
 
 
@@ -145,5 +148,5 @@ def get_multiprocessing_logger() -> logging.Logger:
 
 
 def reset_multiprocessing_logger() -> None:
-    """Have that logger made anew when it is needed."""
+    """Discard the logger of `multiprocessing`, so that it is created again on next use."""
     multiprocessing.util._logger = None  # type: ignore[attr-defined]

@@ -1,4 +1,4 @@
-"""Names of workers, as programs import them from `celery.utils.nodenames`."""
+"""Helpers for worker names, as in `celery.utils.nodenames`."""
 
 from __future__ import annotations
 
@@ -11,27 +11,27 @@ DIRECT = Exchange("C.dq2")
 
 
 def nodename(name: str, hostname: str) -> str:
-    """Return the name of a worker."""
+    """Join `name` and `hostname` into a worker name of the form `name@hostname`."""
     return f"{name}@{hostname}"
 
 
 def nodesplit(name: str) -> tuple[str | None, str]:
-    """Return the two parts of a worker's name."""
+    """Split a worker name into (name, host). Without an `@`, the name is None."""
     before, at, host = name.partition("@")
     return (before, host) if at else (None, name)
 
 
 def anon_nodename(hostname: str | None = None, prefix: str = "gen") -> str:
-    """Return a name for this process."""
+    """Return a node name for this process, of the form `gen<pid>@<host>`."""
     return nodename(f"{prefix}{os.getpid()}", hostname or gethostname())
 
 
 def default_nodename(hostname: str | None) -> str:
-    """Return a worker's whole name, of which a part may be given."""
+    """Complete a partial worker name to `name@host`."""
     name, host = nodesplit(hostname or "")
     return nodename(name or "celery", host or gethostname())
 
 
 def worker_direct(hostname: str | Queue) -> Queue:
-    """Return the queue of one worker, which it consumes if `worker_direct` is on."""
+    """Return a worker's dedicated queue, which it consumes if the setting `worker_direct` is on."""
     return hostname if isinstance(hostname, Queue) else Queue(f"{hostname}.dq2", DIRECT, hostname)

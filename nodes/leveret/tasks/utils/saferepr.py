@@ -1,15 +1,15 @@
-"""Values as text of a limited length, as programs import it from `celery.utils.saferepr`."""
+"""A `repr` with a length limit, as in `celery.utils.saferepr`."""
 
 from __future__ import annotations
 
-from leveret.tasks.message import REPR_MAX, shortened
+from leveret.tasks.protocol.message import REPR_LENGTH_MAX, truncated_repr
 
 
 def saferepr(o: object, maxlen: int | None = None, **_: object) -> str:
-    """Return how a value is written in Python, cut to `maxlen` characters.
+    """Return the `repr` of a value, truncated to `maxlen` characters.
 
     Examples:
         >>> saferepr("hare" * 9, maxlen=8)
-        "'hare..."
+        "'hare...".
     """
-    return shortened(o, maxlen or REPR_MAX)
+    return truncated_repr(o, maxlen or REPR_LENGTH_MAX)

@@ -1,4 +1,4 @@
-"""Small functions for texts, as programs import them from `celery.utils.text`."""
+"""Text helpers, as in `celery.utils.text`."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ dedent = textwrap.dedent
 
 
 def str_to_list(s: Any) -> Any:
-    """Return the parts of a text with commas between; anything else as it is."""
+    """Split a comma-separated string. Return other values unchanged."""
     return [part.strip() for part in s.split(",")] if isinstance(s, str) else s
 
 
 def abbr(S: str, max: int, ellipsis: str | bool = "...") -> str:  # noqa: A002, FBT001, N803
-    """Return a text that is cut after `max` characters, the ellipsis among them."""
+    """Truncate a string to `max` characters, including the ellipsis."""
     end = ellipsis if isinstance(ellipsis, str) else ""
     return S if len(S) <= max else S[: max - len(end)] + end
 
 
 def truncate(s: str, maxlen: int = 128, suffix: str = "...") -> str:
-    """Return a text that is cut at the end of a word.
+    """Truncate a string to about `maxlen` characters at a word boundary, and append `suffix`.
 
     Examples:
         >>> truncate("hares eat clover", 12)
@@ -33,28 +33,28 @@ def truncate(s: str, maxlen: int = 128, suffix: str = "...") -> str:
 
 
 def pluralize(n: float, text: str, suffix: str = "s") -> str:
-    """Return a word, with its ending if there are several."""
+    """Return `text`, with `suffix` appended unless `n` is 1."""
     return text + suffix if n != 1 else text
 
 
 def pretty(value: Any, width: int = 80, nl_width: int = 80, sep: str = "\n", **kw: Any) -> str:
-    """Return a value as lines."""
+    """Pretty-print a value. Long values and dictionaries start on a new line."""
     text = pformat(value, width=nl_width, **kw)
     return f"{sep}{text}" if len(text) > width or isinstance(value, dict) else text
 
 
 def indent(t: str, indent: int = 0, sep: str = "\n") -> str:
-    """Return a text with so many spaces before each line."""
+    """Indent each line by `indent` spaces."""
     return sep.join(" " * indent + line for line in t.split(sep))
 
 
 def join(items: Iterable[str], sep: str = " ") -> str:
-    """Return all texts that aren't empty as one."""
+    """Join the non-empty strings."""
     return sep.join(one for one in items if one)
 
 
 def simple_format(s: str, keys: dict[str, Any], pattern: re.Pattern[str] | None = None) -> str:
-    """Return a text in which `%name` is replaced; a value may be a function."""
+    """Replace placeholders such as `%n` with values from `keys`. Callable values are called."""
 
     def replaced(found: re.Match[str]) -> str:
         value = keys[found.group(1)]
@@ -64,10 +64,10 @@ def simple_format(s: str, keys: dict[str, Any], pattern: re.Pattern[str] | None 
 
 
 def ensure_sep(sep: str, s: str, n: int = 2) -> str:
-    """Return a text that ends with so many separators."""
+    """Append `sep` until the string contains it `n` times."""
     return s + sep * max(n - s.count(sep), 0)
 
 
 def fill_paragraphs(s: str, width: int, sep: str = "\n") -> str:
-    """Return a text whose lines are as wide as there is room."""
+    """Wrap each paragraph to `width` columns."""
     return sep.join(textwrap.fill(part, width) for part in s.split(sep))

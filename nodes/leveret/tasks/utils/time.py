@@ -1,4 +1,4 @@
-"""Times and time zones, as programs import them from `celery.utils.time`."""
+"""Helpers for times and time zones, as in `celery.utils.time`."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from datetime import UTC, date, datetime, timedelta, tzinfo
 from typing import Final
 from zoneinfo import ZoneInfo
 
-from leveret.tasks.clock import local_zone
-from leveret.tasks.crontabs import weekday, yearmonth
-from leveret.tasks.rates import per_second
+from leveret.tasks.config.clock import local_timezone_name
+from leveret.tasks.config.crontab_fields import weekday, yearmonth
+from leveret.tasks.config.rates import parse_rate
 
 __all__ = [
     "LocalTimezone",
@@ -38,7 +38,7 @@ __all__ = [
 
 
 class LocalTimezone(tzinfo):
-    """The machine's time zone, by the C library."""
+    """The machine's local time zone, as the C library reports it."""
 
     def utcoffset(self, moment: datetime | None) -> timedelta:
         seconds = time.mktime(moment.replace(tzinfo=None).timetuple()) if moment else time.time()
@@ -51,40 +51,40 @@ class LocalTimezone(tzinfo):
         return time.tzname[bool(self.dst(moment))]
 
 
-class _Zone:
-    """`timezone`: the zones that programs ask for."""
+class _TimezoneHelpers:
+    """The class of `timezone`, with Celery's time zone helpers."""
 
     utc: Final = ZoneInfo("UTC")
 
     @property
     def local(self) -> tzinfo:
-        """The machine's zone."""
-        return ZoneInfo(local_zone())
+        """The machine's local time zone."""
+        return ZoneInfo(local_timezone_name())
 
     def get_timezone(self, zone: str | tzinfo) -> tzinfo:
-        """Return the zone of that name."""
+        """Return the time zone with the given name. Return a `tzinfo` unchanged."""
         return ZoneInfo(zone) if isinstance(zone, str) else zone
 
     def tz_or_local(self, zone: str | tzinfo | None = None) -> tzinfo:
-        """Return that zone, or the machine's."""
+        """Return the given time zone, or the machine's local zone if `zone` is None."""
         return self.local if zone is None else self.get_timezone(zone)
 
     def to_local(
         self, moment: datetime, local: tzinfo | None = None, orig: tzinfo | None = None
     ) -> datetime:
-        """Return a time in a local zone; one without a zone is in `orig`, or else in UTC."""
+        """Convert a time to the zone `local`. A naive time is in `orig`, by default UTC."""
         return maybe_make_aware(moment, orig or UTC).astimezone(self.tz_or_local(local))
 
     def to_system(self, moment: datetime) -> datetime:
-        """Return a time in the machine's zone."""
+        """Convert a datetime to the machine's local time zone."""
         return moment.astimezone()
 
     def to_local_fallback(self, moment: datetime) -> datetime:
-        """Return a time in the machine's zone, which is also that of a time without one."""
+        """Convert a time to the machine's zone. A naive time is assumed to be in that zone."""
         return self.to_local(moment, orig=self.local)
 
 
-timezone: Final = _Zone()
+timezone: Final = _TimezoneHelpers()
 
 
 def maybe_timedelta(delta: float | timedelta | None) -> timedelta | None:
@@ -93,7 +93,7 @@ def maybe_timedelta(delta: float | timedelta | None) -> timedelta | None:
 
 
 def delta_resolution(moment: datetime, delta: timedelta) -> datetime:
-    """Return a time cut to days, hours or minutes: the largest that `delta` has one of.
+    """Truncate a time to days, hours or minutes: the largest unit that fits in `delta`.
 
     Examples:
         >>> delta_resolution(datetime(2030, 1, 2, 7, 30, 5), timedelta(hours=2)).isoformat()
@@ -114,7 +114,10 @@ def remaining(
     now: datetime | None = None,
     relative: bool = False,  # noqa: FBT001, FBT002 - as in Celery
 ) -> timedelta:
-    """Return how long it is until `ends_in` after `start`; relative: cut by `delta_resolution`."""
+    """Return the time from now until `start + ends_in`.
+
+    If `relative` is true, the end time is first truncated with `delta_resolution`.
+    """
     end = start + ends_in
     if relative:
         end = delta_resolution(end, ends_in).replace(microsecond=0)
@@ -122,8 +125,8 @@ def remaining(
 
 
 def rate(written: str | float | None) -> float:
-    """Return how many a second `100/m`, `2/h` or `0.5/s` is; 0 is no limit."""
-    return per_second(written) or 0
+    """Convert a rate such as `100/m` or `0.5/s` to a number per second. 0 means unlimited."""
+    return parse_rate(written) or 0
 
 
 _UNITS: Final = (("day", 86_400), ("hour", 3600), ("minute", 60), ("second", 1))
@@ -136,7 +139,7 @@ def humanize_seconds(
     now: str = "now",
     microseconds: bool = False,  # noqa: FBT001, FBT002 - as in Celery
 ) -> str:
-    """Return seconds for people.
+    """Format a duration in seconds as readable text.
 
     Examples:
         >>> humanize_seconds(60), humanize_seconds(7200, "in", " "), humanize_seconds(0)
@@ -150,29 +153,29 @@ def humanize_seconds(
 
 
 def maybe_iso8601(moment: datetime | str | None) -> datetime | None:
-    """Return a time that may be written as text."""
+    """Parse an ISO 8601 string. Return a datetime or None unchanged."""
     if isinstance(moment, str):
         return datetime.fromisoformat(moment) if moment else None
     return moment
 
 
 def is_naive(moment: datetime) -> bool:
-    """Whether a time names no zone."""
+    """Return whether a datetime has no time zone."""
     return moment.utcoffset() is None
 
 
 def make_aware(moment: datetime, tz: tzinfo) -> datetime:
-    """Return the time that a clock in that zone shows so."""
+    """Attach the time zone `tz` to a naive datetime."""
     return moment.replace(tzinfo=tz)
 
 
 def localize(moment: datetime, tz: tzinfo) -> datetime:
-    """Return a time as it is in another zone."""
+    """Convert a datetime to the time zone `tz`."""
     return moment.astimezone(tz)
 
 
 def to_utc(moment: datetime) -> datetime:
-    """Return the time that a clock in UTC shows so."""
+    """Attach UTC to a naive datetime."""
     return make_aware(moment, timezone.utc)
 
 
@@ -181,7 +184,7 @@ def maybe_make_aware(
     tz: tzinfo | None = None,
     naive_as_utc: bool = True,  # noqa: FBT001, FBT002 - as in Celery
 ) -> datetime:
-    """Return a time with a zone: one without is in UTC, and is given in `tz`."""
+    """Make a naive datetime aware, in `tz`. By default, its value is interpreted as UTC."""
     if not is_naive(moment):
         return moment
     zone = tz or timezone.utc
@@ -189,7 +192,7 @@ def maybe_make_aware(
 
 
 class ffwd:  # noqa: N801 - Celery's name
-    """What is added to a time so that it has these fields: the next Monday, the first at seven.
+    """An offset that moves a datetime to the given fields, such as Monday at 7:00.
 
     Examples:
         >>> (datetime(2030, 1, 2, 12, 0) + ffwd(weekday=0, hour=7)).isoformat()
@@ -212,12 +215,12 @@ class ffwd:  # noqa: N801 - Celery's name
 
 
 def utcoffset() -> float:
-    """Return how many hours the local time is behind UTC; negative east of it."""
+    """Return the number of hours that local time is behind UTC. It is negative east of UTC."""
     return -time.localtime().tm_gmtoff / 3600
 
 
 def adjust_timestamp(ts: float, offset: float, here: Callable[[], float] = utcoffset) -> float:
-    """Return a time of day in seconds, told at another offset, as it is here."""
+    """Convert a timestamp from the UTC offset `offset`, in hours, to the local offset."""
     return ts - (offset - here()) * 3600
 
 
@@ -227,6 +230,6 @@ def get_exponential_backoff_interval(
     maximum: int,
     full_jitter: bool = False,  # noqa: FBT001, FBT002 - as in Celery
 ) -> int:
-    """Return the seconds before the next try; full_jitter: any number up to them."""
-    most: int = max(min(maximum, factor * 2**retries), 0)
-    return random.randrange(most + 1) if full_jitter else most  # noqa: S311 - for no secret
+    """Return the seconds before the next retry. `full_jitter` picks a random delay up to that."""
+    delay_max: int = max(min(maximum, factor * 2**retries), 0)
+    return random.randrange(delay_max + 1) if full_jitter else delay_max  # noqa: S311 - not used for security

@@ -1,4 +1,4 @@
-"""Workers: they take the messages of tasks, run them, and tell how they ended."""
+"""Workers, which consume task messages, run the tasks, and report the results."""
 
 from .embedded import WorkController
 from .worker import Worker

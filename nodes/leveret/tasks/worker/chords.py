@@ -1,9 +1,9 @@
-"""The values of a chord: who has the last one sends the body.
+"""Collects the results ("parts") of a chord's header tasks, and sends the chord's body.
 
-The chord's queue has room for all parts but one and refuses what is beyond, so the broker does the
-counting: a part that is taken is just that, and the one that is refused is the last. Its worker
-takes the others out, sends the body, and deletes the queue. It acknowledges its own task behind
-that, so if it dies somebody else runs the task again and comes to the same point.
+The chord's queue has room for all parts but one, so the broker does the counting: the part that it
+refuses is the last. That part's worker consumes the others, sends the body and deletes the queue.
+It acknowledges its own task only afterwards, so if it dies, another worker reruns the task and
+reaches the same point.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Any, Final
 import trio
 
 from leveret.client import AccessRefused, NotFound, Properties, PublishRefused, Unroutable
-from leveret.tasks import content
-from leveret.tasks.calls.planning import PARTS, SEVERAL, plan
-from leveret.tasks.endpoint.batch import Batch
+from leveret.tasks.calls.planner import CHORD_QUEUE_PREFIX, MULTI_PART_HEADER, plan_messages
+from leveret.tasks.endpoint.batch import OutgoingBatch
+from leveret.tasks.protocol import serialization
 from leveret.tasks.signature import signature
 
 if TYPE_CHECKING:
@@ -24,72 +24,86 @@ if TYPE_CHECKING:
 
     from leveret.client import Message
     from leveret.tasks.app import App
-    from leveret.tasks.endpoint.native import TrioLink
-    from leveret.tasks.message import Request
+    from leveret.tasks.endpoint.trio_transport import TrioTransport
+    from leveret.tasks.protocol.message import Request
 
-    Send = Callable[[Batch], Awaitable[None]]
+    SendBatch = Callable[[OutgoingBatch], Awaitable[None]]
 
 log = logging.getLogger("leveret.tasks.worker")
 
-INDEX: Final = "index"
-AGAIN_S: Final = 0.1
-"""Before a part is offered again, when somebody else looks at the queue or the broker was away."""
+GROUP_INDEX_HEADER: Final = "index"
+RETRY_DELAY_S: Final = 0.1
+"""The delay before retrying while another worker has exclusive use of the chord's queue, or while
+parts are missing."""
 
 
-async def hand_in(app: App, link: TrioLink, request: Request, value: object, send: Send) -> None:
-    """Hand in the value of a part, and send the body by `send` if it is the last one."""
+async def submit_chord_result(
+    app: App, transport: TrioTransport, request: Request, value: object, send: SendBatch
+) -> None:
+    """Publish a header task's result to the chord's queue.
+
+    If it is the chord's last result, send the chord's body with `send`.
+    """
     assert request.chord is not None
-    name = f"{PARTS}{request.group}"
-    kind, encoding, body = content.encode(value, app.conf.result_serializer)
+    name = f"{CHORD_QUEUE_PREFIX}{request.group}"
+    content_type, encoding, body = serialization.encode(value, app.conf.result_serializer)
     properties = Properties(
-        content_type=kind,
+        content_type=content_type,
         content_encoding=encoding,
         delivery_mode=2,
-        headers={INDEX: request.group_index, SEVERAL: SEVERAL in request.headers},
+        headers={
+            GROUP_INDEX_HEADER: request.group_index,
+            MULTI_PART_HEADER: MULTI_PART_HEADER in request.headers,
+        },
     )
     while True:
         try:
-            await link.channel.publish(body, name, properties=properties, mandatory=True)
+            await transport.channel.publish(body, name, properties=properties, mandatory=True)
         except Unroutable:
             return  # the body was sent, or a part has failed
         except PublishRefused:
-            if await _gather(app, link, request, value, send):
+            if await _try_complete_chord(app, transport, request, value, send):
                 return
-            await trio.sleep(AGAIN_S)
+            await trio.sleep(RETRY_DELAY_S)
         else:
             return
 
 
-async def _gather(app: App, link: TrioLink, request: Request, value: object, send: Send) -> bool:
-    """Send the body if all other parts are there; whether the chord is over."""
+async def _try_complete_chord(
+    app: App, transport: TrioTransport, request: Request, value: object, send: SendBatch
+) -> bool:
+    """Send the body if all other parts have arrived. Return whether the chord is finished."""
     assert request.chord is not None
-    name = f"{PARTS}{request.group}"
+    name = f"{CHORD_QUEUE_PREFIX}{request.group}"
     size = int(request.chord.get("chord_size") or 0)
-    mine = request.group_index or 0
-    held: dict[int, Message] = {}
-    async with link.connection.channel() as channel:
+    own_index = request.group_index or 0
+    parts: dict[int, Message] = {}
+    async with transport.connection.channel() as channel:
         try:
-            left = (await channel.declare_queue(name, passive=True)).message_count
+            remaining = (await channel.declare_queue(name, passive=True)).message_count
             async with channel.consume(name, exclusive=True, prefetch=0) as deliveries:
-                while left:
+                while remaining:
                     part = await anext(deliveries)
-                    left -= 1
-                    index = part.headers[INDEX]
+                    remaining -= 1
+                    index = part.headers[GROUP_INDEX_HEADER]
                     assert isinstance(index, int), "as it was handed in"
-                    if index in held:
-                        # Of a task that ran twice; it keeps the place of one that is missing. Or
-                        # the connection was lost: then this acknowledges nothing.
-                        await held[index].ack()
-                    held[index] = part
-                if len(held.keys() | {mine}) < size:
-                    if mine in held:  # of an earlier run of this task
-                        await held[mine].ack()
+                    if index in parts:
+                        # A duplicate from a task that ran twice takes up the slot of a missing
+                        # part, so drop it. If it is a redelivery after a reconnect, this ack has no
+                        # effect.
+                        await parts[index].ack()
+                    parts[index] = part
+                if len(parts.keys() | {own_index}) < size:
+                    if own_index in parts:  # from an earlier run of this task
+                        await parts[own_index].ack()
                     return False
-                values = {**_values(app, held), mine: value}
-                several = {index for index, part in held.items() if part.headers.get(SEVERAL)}
-                if SEVERAL in request.headers:
-                    several.add(mine)
-                await send(_body(app, request, values, several))
+                values = {**_decode_parts(app, parts), own_index: value}
+                list_part_indexes = {
+                    index for index, part in parts.items() if part.headers.get(MULTI_PART_HEADER)
+                }
+                if MULTI_PART_HEADER in request.headers:
+                    list_part_indexes.add(own_index)
+                await send(_plan_body(app, request, values, list_part_indexes))
         except NotFound:
             return True
         except AccessRefused:
@@ -98,42 +112,50 @@ async def _gather(app: App, link: TrioLink, request: Request, value: object, sen
     return True
 
 
-def _values(app: App, held: dict[int, Message]) -> dict[int, Any]:
-    accept = content.accepted(app.conf.result_accept_content or app.conf.accept_content)
+def _decode_parts(app: App, parts: dict[int, Message]) -> dict[int, Any]:
+    accept = serialization.content_types(app.conf.result_accept_content or app.conf.accept_content)
     return {
-        index: content.decode(part.properties.content_type, part.body, accept)
-        for index, part in held.items()
+        index: serialization.decode(part.properties.content_type, part.body, accept)
+        for index, part in parts.items()
     }
 
 
-def _body(app: App, request: Request, values: dict[int, Any], several: set[int]) -> Batch:
-    """What the last part calls. several: the parts that have lists of values."""
+def _plan_body(
+    app: App, request: Request, values: dict[int, Any], list_part_indexes: set[int]
+) -> OutgoingBatch:
+    """Return the messages that call the chord's body with the header's results.
+
+    list_part_indexes: the indexes in `values` that hold several results, which are added one by
+        one.
+    """
     assert request.chord is not None
-    batch = Batch()
-    family = {"root_id": request.root_id, "parent_id": request.id}
+    batch = OutgoingBatch()
+    inherited = {"root_id": request.root_id, "parent_id": request.id}
     body = signature(request.chord, app=app)
-    told: list[Any] = []
+    results: list[Any] = []
     for index in sorted(values):
-        told += values[index] if index in several else [values[index]]
-    request.as_the_task(plan, batch, body, app, (told,), {}, family)
+        results += values[index] if index in list_part_indexes else [values[index]]
+    request.run_in_saved_context(plan_messages, batch, body, app, (results,), {}, inherited)
     return batch
 
 
-async def give_up(link: TrioLink, group: str | None, tell: Callable[[], Awaitable[None]]) -> None:
-    """End the chord of a group of which a part failed: what comes later finds no queue.
+async def fail_chord(
+    transport: TrioTransport, group: str | None, on_first_failure: Callable[[], Awaitable[None]]
+) -> None:
+    """Abort a chord after a part has failed, by deleting its queue.
 
-    tell: called once, by whichever part is the first; nobody else ends the chord meanwhile.
+    on_first_failure: called only by the first part that fails, while it has the queue exclusively.
     """
-    name = f"{PARTS}{group}"
+    name = f"{CHORD_QUEUE_PREFIX}{group}"
     while True:
-        async with link.connection.channel() as channel:
+        async with transport.connection.channel() as channel:
             try:
                 async with channel.consume(name, exclusive=True, prefetch=1):
-                    await tell()
-                    await channel.delete_queue(name)  # before another one may consume it
+                    await on_first_failure()
+                    await channel.delete_queue(name)  # while we still consume it exclusively
             except NotFound:
                 return  # another part has ended it
             except AccessRefused:
-                await trio.sleep(AGAIN_S)
+                await trio.sleep(RETRY_DELAY_S)
             else:
                 return

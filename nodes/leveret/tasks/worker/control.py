@@ -1,7 +1,7 @@
-"""What a worker answers to `inspect` and `control`, in the words of Celery's remote control.
+"""The worker's side of Celery's remote control: `inspect` and `control` commands.
 
-Requests come by a fanout exchange to a queue of the worker's own; answers go to a queue of who
-asked. Spec: kombu's pidbox.
+Requests arrive through a fanout exchange in the worker's own queue, and replies go to the
+requester's queue. The protocol is kombu's pidbox.
 """
 
 from __future__ import annotations
@@ -21,53 +21,55 @@ from typing import TYPE_CHECKING, Any, Final
 import trio
 
 from leveret.client import Properties
-from leveret.tasks import content
 from leveret.tasks.control import (
-    REVOKED,
-    REVOKED_ARGUMENTS,
-    STAMPS,
+    REVOCATION_STREAM,
+    REVOCATION_STREAM_ARGUMENTS,
+    STAMPS_HEADER,
     accepted,
     requests_of,
     stamps_of,
 )
-from leveret.tasks.events import NUMBER_MAX
+from leveret.tasks.events import EVENT_NUMBER_MAX
 from leveret.tasks.exceptions import ImproperlyConfigured
-from leveret.tasks.ids import new_id
+from leveret.tasks.protocol import serialization
+from leveret.tasks.protocol.ids import new_id
 from leveret.tasks.routing import Exchange
 
-from .suspects import SUSPECTS
+from .poison_tasks import SUSPECTS_HEADER
 
 if TYPE_CHECKING:
     from leveret.client import Channel, Message
 
-    from .controlled import Controlled
+    from .worker_state import WorkerState
 
 log = logging.getLogger("leveret.tasks.worker")
 
-QUEUE_ARGUMENTS: Final = {"x-expires": 10_000, "x-message-ttl": 300_000}
+CONTROL_QUEUE_ARGUMENTS: Final = {"x-expires": 10_000, "x-message-ttl": 300_000}
 
-Verb = Callable[["Controlled", dict[str, Any]], object]
-VERBS: Final[dict[str, Verb]] = {}
-MARK: Final = "mark"
-"""The header by which a worker finds the end of what was revoked before its start."""
-_OF_KOMBU: Final = (
+CommandHandler = Callable[["WorkerState", dict[str, Any]], object]
+COMMANDS: Final[dict[str, CommandHandler]] = {}
+MARKER_HEADER: Final = "mark"
+"""The header of a marker message that a worker publishes to the revocation stream at start-up. When
+the marker comes back, the worker has read all earlier revocations."""
+_KOMBU_QUEUE_FIELDS: Final = (
     *("binding_arguments", "consumer_arguments", "expires", "max_length"),
     *("max_length_bytes", "message_ttl", "no_declare"),
 )
-"""What kombu tells of a queue beside, so that monitors look for it."""
-MATCHED_WITHIN_S: Final = 1.0
-NOTHING: Final = object()
-"""What a verb gives that is not answered."""
+"""Additional queue fields that kombu reports in `active_queues`, and that monitors therefore
+expect."""
+REGEX_TIMEOUT_S: Final = 1.0
+NO_REPLY: Final = object()
+"""A command returns this to send no reply."""
 
 
-def verb(function: Verb) -> Verb:
-    """Have workers answer to the function's name."""
-    VERBS[function.__name__.removesuffix("_")] = function
+def remote_command(function: CommandHandler) -> CommandHandler:
+    """Register a remote-control command under the function's name."""
+    COMMANDS[function.__name__.removesuffix("_")] = function
     return function
 
 
 class Panel:
-    """The commands that a program adds to its workers, as in Celery.
+    """The registry of remote-control commands, to which programs can add, as in Celery.
 
     Examples:
         >>> @Panel.register(name="greet")
@@ -78,23 +80,23 @@ class Panel:
         >>> del Panel.data["greet"]
     """
 
-    data = VERBS
+    data = COMMANDS
 
     @classmethod
     def register(
         cls, function: Any = None, /, *, name: str = "", alias: str = "", **_: object
     ) -> Any:
-        """Have workers run a function when its name is asked for.
+        """Register a function as a remote-control command.
 
-        It gets `state`, which has `app`, `hostname` and `consumer` (the worker), and what the
-        asker gave as named arguments; it runs in the worker's loop.
+        The function gets `state`, which has `app`, `hostname` and `consumer` (the worker), and the
+        request's arguments as keywords. It runs in the worker's event loop.
         """
         if function is None:
             return partial(cls.register, name=name, alias=alias)
 
-        def run(worker: Controlled, said: dict[str, Any]) -> object:
+        def run(worker: WorkerState, arguments: dict[str, Any]) -> object:
             state = SimpleNamespace(app=worker.app, hostname=worker.hostname, consumer=worker)
-            return function(state, **said)
+            return function(state, **arguments)
 
         cls.data[name or function.__name__] = run
         if alias:
@@ -105,18 +107,21 @@ class Panel:
 control_command = inspect_command = Panel.register
 
 
-async def is_meant(request: Mapping[str, Any], hostname: str) -> bool:
-    """Whether a request is for this worker: by its name, by a pattern, or for all."""
+async def is_addressed_to(request: Mapping[str, Any], hostname: str) -> bool:
+    """Return whether a control request is addressed to this worker.
+
+    A request may name workers, give a pattern, or go to all workers.
+    """
     pattern = request.get("pattern")
     if not pattern:
         destination = request.get("destination")
         return not destination or hostname in destination
     if request.get("matcher") != "pcre":
         return fnmatch.fnmatchcase(hostname, pattern)
-    # Some expressions take hours, and nothing else would run here meanwhile.
-    look = "import re, sys; sys.exit(re.search(*sys.argv[1:]) is None)"
-    with trio.move_on_after(MATCHED_WITHIN_S):
-        command = [sys.executable, "-ISc", look, pattern, hostname]
+    # Match in a subprocess: a regex can take hours, and would block the event loop.
+    script = "import re, sys; sys.exit(re.search(*sys.argv[1:]) is None)"
+    with trio.move_on_after(REGEX_TIMEOUT_S):
+        command = [sys.executable, "-ISc", script, pattern, hostname]
         return (await trio.run_process(command, check=False, capture_stderr=True)).returncode == 0
     log.warning(
         "skipped a control request, because its regular expression is too slow: %r",
@@ -125,48 +130,58 @@ async def is_meant(request: Mapping[str, Any], hostname: str) -> bool:
     return False
 
 
-async def serve(worker: Controlled, channel: Channel) -> None:
-    """Answer requests until cancelled."""
+async def serve_control_requests(worker: WorkerState, channel: Channel) -> None:
+    """Consume and answer remote-control requests, until cancelled."""
     exchange = requests_of(worker.app.conf)
     await channel.declare_exchange(exchange, "fanout", durable=False)
     name = f"{worker.hostname}.{exchange}"
-    await channel.declare_queue(name, durable=False, auto_delete=True, arguments=QUEUE_ARGUMENTS)
+    await channel.declare_queue(
+        name, durable=False, auto_delete=True, arguments=CONTROL_QUEUE_ARGUMENTS
+    )
     await channel.bind_queue(name, exchange)
     async for message in channel.consume(name, no_ack=True):
         try:
-            await _answer(worker, channel, message)
-        except Exception as error:  # noqa: BLE001 - anybody may write there, and all workers read it
+            await _handle_request(worker, channel, message)
+        except Exception as error:  # noqa: BLE001 - one bad message must not crash every worker
             log.warning("could not answer a control request: %r", error)
 
 
-async def follow_revoked(worker: Controlled, channel: Channel) -> None:
-    """Learn which tasks are revoked, those of before the worker's start first, until cancelled."""
-    await channel.declare_queue(REVOKED, arguments=REVOKED_ARGUMENTS)
-    # For other workers it revokes nothing.
-    mark = new_id()
-    await channel.publish(b"", REVOKED, properties=Properties(headers={STAMPS: "{}", MARK: mark}))
-    async for message in channel.consume(REVOKED, offset="first"):
+async def consume_revocation_stream(worker: WorkerState, channel: Channel) -> None:
+    """Apply the stored task revocations and crash reports, then new ones, until cancelled."""
+    await channel.declare_queue(REVOCATION_STREAM, arguments=REVOCATION_STREAM_ARGUMENTS)
+    # The marker has empty stamps, so other workers revoke nothing.
+    marker = new_id()
+    await channel.publish(
+        b"",
+        REVOCATION_STREAM,
+        properties=Properties(headers={STAMPS_HEADER: "{}", MARKER_HEADER: marker}),
+    )
+    async for message in channel.consume(REVOCATION_STREAM, offset="first"):
         try:
-            if message.headers.get(MARK) == mark:
-                worker.knows_revoked.set()
-            elif SUSPECTS in message.headers:
-                worker.registry.suspects.heard(json.loads(str(message.headers[SUSPECTS])))
-            elif message.headers.get(STAMPS):
-                worker.registry.revoke_stamped(stamps_of(json.loads(str(message.headers[STAMPS]))))
+            if message.headers.get(MARKER_HEADER) == marker:
+                worker.revocations_loaded.set()
+            elif SUSPECTS_HEADER in message.headers:
+                worker.registry.crash_counts.apply_report(
+                    json.loads(str(message.headers[SUSPECTS_HEADER]))
+                )
+            elif message.headers.get(STAMPS_HEADER):
+                worker.registry.revoke_stamped(
+                    stamps_of(json.loads(str(message.headers[STAMPS_HEADER])))
+                )
             else:
                 worker.registry.revoke([message.body.decode()])
-        except Exception as error:  # noqa: BLE001 - anybody may write there, and all workers read it
+        except Exception as error:  # noqa: BLE001 - one bad message must not crash every worker
             log.warning("skipped a request to revoke tasks, because it cannot be read: %r", error)
         await message.ack()
 
 
-async def _answer(worker: Controlled, channel: Channel, message: Message) -> None:
+async def _handle_request(worker: WorkerState, channel: Channel, message: Message) -> None:
     conf = worker.app.conf
-    request = content.decode(message.properties.content_type, message.body, accepted(conf))
-    worker.events.clock.heard(message.headers.get("clock"))
-    if not await is_meant(request, worker.hostname):
+    request = serialization.decode(message.properties.content_type, message.body, accepted(conf))
+    worker.events.clock.adjust(message.headers.get("clock"))
+    if not await is_addressed_to(request, worker.hostname):
         return
-    function = VERBS.get(request["method"])
+    function = COMMANDS.get(request["method"])
     if function is None:
         reply: object = {"error": f"no such command: {request['method']!r}"}
     else:
@@ -176,94 +191,100 @@ async def _answer(worker: Controlled, channel: Channel, message: Message) -> Non
                 reply = await reply
         except ImproperlyConfigured as error:
             reply = {"error": str(error)}
-        except Exception as error:  # noqa: BLE001 - who asked hears of it, the worker goes on
+        except Exception as error:  # noqa: BLE001 - reported to the requester
             reply = {"error": repr(error)}
-    to = request.get("reply_to")
-    if to and reply is not NOTHING:
-        # What has no other form is told as Python writes it.
+    reply_to = request.get("reply_to")
+    if reply_to and reply is not NO_REPLY:
+        # Values that JSON doesn't support are sent as their `repr`.
         plain = json.loads(json.dumps({worker.hostname: reply}, default=repr))
-        written = content.encode(plain, conf.task_serializer)
+        encoded = serialization.encode(plain, conf.task_serializer)
         headers = {"ticket": request.get("ticket"), "clock": worker.events.clock.forward()}
         await channel.publish(
-            written.body,
-            to["routing_key"],
-            exchange=to["exchange"],
-            properties=written.headed(headers),
+            encoded.body,
+            reply_to["routing_key"],
+            exchange=reply_to["exchange"],
+            properties=encoded.to_properties(headers),
         )
 
 
-# Looking
+# Inspect commands
 
 
-@verb
-def ping(_worker: Controlled, _said: dict[str, Any]) -> object:
+@remote_command
+def ping(_worker: WorkerState, _arguments: dict[str, Any]) -> object:
     """Say that it lives."""
     return {"ok": "pong"}
 
 
-@verb
-def active(worker: Controlled, _said: dict[str, Any]) -> object:
+@remote_command
+def active(worker: WorkerState, _arguments: dict[str, Any]) -> object:
     """The tasks that run."""
-    return [worker.registry.told(request) for request, _ in list(worker.registry.active.values())]
+    return [
+        worker.registry.describe(request) for request, _ in list(worker.registry.active.values())
+    ]
 
 
-@verb
-def reserved(worker: Controlled, _said: dict[str, Any]) -> object:
+@remote_command
+def reserved(worker: WorkerState, _arguments: dict[str, Any]) -> object:
     """The tasks that wait for a place."""
-    return [worker.registry.told(request) for request in list(worker.registry.reserved.values())]
+    return [
+        worker.registry.describe(request) for request in list(worker.registry.reserved.values())
+    ]
 
 
-@verb
-def scheduled(worker: Controlled, _said: dict[str, Any]) -> object:
+@remote_command
+def scheduled(worker: WorkerState, _arguments: dict[str, Any]) -> object:
     """The tasks that wait for their time."""
     return [
         {
             "eta": request.eta.isoformat() if request.eta else None,
             "priority": 6,
-            "request": worker.registry.told(request),
+            "request": worker.registry.describe(request),
         }
         for request in worker.registry.scheduled.values()
     ]
 
 
-@verb
-def query_task(worker: Controlled, said: dict[str, Any]) -> object:
+@remote_command
+def query_task(worker: WorkerState, arguments: dict[str, Any]) -> object:
     """Where tasks are, by their ids."""
-    found = {id_: worker.registry.find(id_) for id_ in _ids(said.get("ids"))}
+    found = {id_: worker.registry.find(id_) for id_ in _as_id_list(arguments.get("ids"))}
     return {
-        id_: [one[0], worker.registry.told(one[1])] for id_, one in found.items() if one is not None
+        id_: [one[0], worker.registry.describe(one[1])]
+        for id_, one in found.items()
+        if one is not None
     }
 
 
-@verb
-def revoked(worker: Controlled, _said: dict[str, Any]) -> object:
+@remote_command
+def revoked(worker: WorkerState, _arguments: dict[str, Any]) -> object:
     """The ids of the tasks that are revoked."""
     return list(worker.registry.revoked)
 
 
-@verb
-def registered(worker: Controlled, said: dict[str, Any]) -> object:
+@remote_command
+def registered(worker: WorkerState, arguments: dict[str, Any]) -> object:
     """The tasks that it knows."""
     tasks = worker.app.tasks
-    names = [name for name in tasks.names() if said.get("builtins") or name[:7] != "celery."]
-    wanted = said.get("taskinfoitems") or ()
-    told = []
+    names = [name for name in tasks.names() if arguments.get("builtins") or name[:7] != "celery."]
+    wanted = arguments.get("taskinfoitems") or ()
+    lines = []
     for name in names:
         values = {item: getattr(tasks[name], item, None) for item in wanted}
         items = " ".join(f"{item}={value}" for item, value in values.items() if value is not None)
-        told.append(f"{name} [{items}]" if items else name)
-    return told
+        lines.append(f"{name} [{items}]" if items else name)
+    return lines
 
 
-@verb
-def active_queues(worker: Controlled, _said: dict[str, Any]) -> object:
+@remote_command
+def active_queues(worker: WorkerState, _arguments: dict[str, Any]) -> object:
     """The queues that it consumes."""
     return [
         {
-            **dict.fromkeys(_OF_KOMBU),
+            **dict.fromkeys(_KOMBU_QUEUE_FIELDS),
             "name": queue.name,
             "bindings": [],
-            "exchange": queue.exchange and _described(queue.exchange),
+            "exchange": queue.exchange and _describe_exchange(queue.exchange),
             "routing_key": queue.routing_key,
             "queue_arguments": dict(queue.queue_arguments) or None,
             "durable": queue.durable,
@@ -277,18 +298,18 @@ def active_queues(worker: Controlled, _said: dict[str, Any]) -> object:
     ]
 
 
-def _described(exchange: Exchange) -> dict[str, Any]:
-    """Return an exchange as kombu describes it."""
+def _describe_exchange(exchange: Exchange) -> dict[str, Any]:
+    """Return an exchange's fields as a dictionary in kombu's format."""
     arguments = dict(exchange.arguments) or None
     return {**vars(exchange), "arguments": arguments, "passive": False}
 
 
-@verb
-def stats(worker: Controlled, _said: dict[str, Any]) -> object:
+@remote_command
+def stats(worker: WorkerState, _arguments: dict[str, Any]) -> object:
     """Counts, and what it uses of its machine."""
     used = resource.getrusage(resource.RUSAGE_SELF)
     return {
-        "total": dict(worker.registry.total),
+        "total": dict(worker.registry.received_counts),
         "pid": worker.pid,
         "clock": str(worker.events.clock.value),
         "uptime": round(time.monotonic() - worker.started_at),
@@ -303,155 +324,156 @@ def stats(worker: Controlled, _said: dict[str, Any]) -> object:
     }
 
 
-@verb
-def conf(worker: Controlled, said: dict[str, Any]) -> object:
+@remote_command
+def conf(worker: WorkerState, arguments: dict[str, Any]) -> object:
     """Its configuration; what is secret is masked."""
-    return worker.app.conf.table(with_defaults=bool(said.get("with_defaults")))
+    return worker.app.conf.table(with_defaults=bool(arguments.get("with_defaults")))
 
 
-@verb
-def clock(worker: Controlled, _said: dict[str, Any]) -> object:
+@remote_command
+def clock(worker: WorkerState, _arguments: dict[str, Any]) -> object:
     """Its logical clock."""
     return {"clock": worker.events.clock.value}
 
 
-@verb
-def report(worker: Controlled, _said: dict[str, Any]) -> object:
+@remote_command
+def report(worker: WorkerState, _arguments: dict[str, Any]) -> object:
     """Its version and configuration, for a report."""
     return {"ok": worker.app.bugreport()}
 
 
-@verb
-def hello(worker: Controlled, said: dict[str, Any]) -> object:
+@remote_command
+def hello(worker: WorkerState, arguments: dict[str, Any]) -> object:
     """Exchange what is revoked with another worker."""
-    if said.get("from_node") == worker.hostname:
-        return NOTHING
-    worker.registry.revoke(said.get("revoked") or ())
+    if arguments.get("from_node") == worker.hostname:
+        return NO_REPLY
+    worker.registry.revoke(arguments.get("revoked") or ())
     return {"revoked": dict(worker.registry.revoked), "clock": worker.events.clock.forward()}
 
 
-# Acting
+# Control commands
 
 
-def _ids(said: Any) -> list[str]:
-    return [said] if isinstance(said, str) else list(said or ())
+def _as_id_list(ids: Any) -> list[str]:
+    return [ids] if isinstance(ids, str) else list(ids or ())
 
 
-@verb
-def revoke(worker: Controlled, said: dict[str, Any]) -> object:
+@remote_command
+def revoke(worker: WorkerState, arguments: dict[str, Any]) -> object:
     """Have tasks not run."""
-    ids = _ids(said.get("task_id"))
-    worker.registry.revoke(ids, terminate=bool(said.get("terminate")))
+    ids = _as_id_list(arguments.get("task_id"))
+    worker.registry.revoke(ids, terminate=bool(arguments.get("terminate")))
     return {"ok": f"tasks {', '.join(ids)} flagged as revoked"}
 
 
-@verb
-def revoke_by_stamped_headers(worker: Controlled, said: dict[str, Any]) -> object:
+@remote_command
+def revoke_by_stamped_headers(worker: WorkerState, arguments: dict[str, Any]) -> object:
     """Have tasks not run that have one of these stamps: NAME=VALUE."""
-    stamps = stamps_of(said.get("headers"))
-    ended = worker.registry.revoke_stamped(stamps, terminate=bool(said.get("terminate")))
+    stamps = stamps_of(arguments.get("headers"))
+    ended = worker.registry.revoke_stamped(stamps, terminate=bool(arguments.get("terminate")))
     what = f"{len(ended)} running tasks ended" if ended else "but not terminated"
     return {"ok": f"headers {stamps} flagged as revoked, {what}"}
 
 
-@verb
-def terminate(worker: Controlled, said: dict[str, Any]) -> object:
+@remote_command
+def terminate(worker: WorkerState, arguments: dict[str, Any]) -> object:
     """Have tasks not run, and end those that do."""
-    return revoke(worker, {**said, "terminate": True})
+    return revoke(worker, {**arguments, "terminate": True})
 
 
-@verb
-def rate_limit(worker: Controlled, said: dict[str, Any]) -> object:
+@remote_command
+def rate_limit(worker: WorkerState, arguments: dict[str, Any]) -> object:
     """Limit how many of a task run in a time: TASK 10/m."""
-    task = worker.app.tasks.find(said["task_name"])
+    task = worker.app.tasks.find(arguments["task_name"])
     if task is None:
         return {"error": "unknown task"}
     try:
-        worker.limit_rate(task, said.get("rate_limit"))
+        worker.set_rate_limit(task, arguments.get("rate_limit"))
     except ImproperlyConfigured as error:
         return {"error": f"Invalid rate limit string: {error}"}
     return {"ok": "new rate limit set successfully" if task.rate_limit else "rate limit disabled"}
 
 
-@verb
-def time_limit(worker: Controlled, said: dict[str, Any]) -> object:
+@remote_command
+def time_limit(worker: WorkerState, arguments: dict[str, Any]) -> object:
     """Limit how long a task may run, in seconds: TASK SOFT HARD."""
-    task = worker.app.tasks.find(said["task_name"])
+    task = worker.app.tasks.find(arguments["task_name"])
     if task is None:
         return {"error": "unknown task"}
-    limits = [said.get(name) or None for name in ("hard", "soft")]
+    limits = [arguments.get(name) or None for name in ("hard", "soft")]
     if not all(
-        one is None or (isinstance(one, int | float) and 0 < one < NUMBER_MAX) for one in limits
+        one is None or (isinstance(one, int | float) and 0 < one < EVENT_NUMBER_MAX)
+        for one in limits
     ):
         return {"error": f"time limits are seconds, not {limits}"}
     task.time_limit, task.soft_time_limit = limits
     return {"ok": "time limits set successfully"}
 
 
-@verb
-async def add_consumer(worker: Controlled, said: dict[str, Any]) -> object:
+@remote_command
+async def add_consumer(worker: WorkerState, arguments: dict[str, Any]) -> object:
     """Consume one more queue."""
-    name = said["queue"]
+    name = arguments["queue"]
     queue = worker.app.routes.queue(name)
-    if any(said.get(part) for part in ("exchange", "exchange_type", "routing_key")):
-        kind = said.get("exchange_type") or "direct"
-        exchange = Exchange(said.get("exchange") or name, type=kind)
-        queue = replace(queue, exchange=exchange, routing_key=said.get("routing_key") or name)
+    if any(arguments.get(part) for part in ("exchange", "exchange_type", "routing_key")):
+        kind = arguments.get("exchange_type") or "direct"
+        exchange = Exchange(arguments.get("exchange") or name, type=kind)
+        queue = replace(queue, exchange=exchange, routing_key=arguments.get("routing_key") or name)
     added = await worker.add_queue(queue)
     return {"ok": f"add consumer {name}" if added else f"already consuming from {name}"}
 
 
-@verb
-def cancel_consumer(worker: Controlled, said: dict[str, Any]) -> object:
+@remote_command
+def cancel_consumer(worker: WorkerState, arguments: dict[str, Any]) -> object:
     """Consume a queue no longer."""
-    worker.drop_queue(said["queue"])
-    return {"ok": f"no longer consuming from {said['queue']}"}
+    worker.drop_queue(arguments["queue"])
+    return {"ok": f"no longer consuming from {arguments['queue']}"}
 
 
-@verb
-def pool_grow(worker: Controlled, said: dict[str, Any]) -> object:
+@remote_command
+def pool_grow(worker: WorkerState, arguments: dict[str, Any]) -> object:
     """Run more tasks at a time."""
-    worker.resize(int(said.get("n") or 1))
+    worker.resize(int(arguments.get("n") or 1))
     return {"ok": "pool will grow"}
 
 
-@verb
-def pool_shrink(worker: Controlled, said: dict[str, Any]) -> object:
+@remote_command
+def pool_shrink(worker: WorkerState, arguments: dict[str, Any]) -> object:
     """Run fewer tasks at a time."""
-    worker.resize(-int(said.get("n") or 1))
+    worker.resize(-int(arguments.get("n") or 1))
     return {"ok": "pool will shrink"}
 
 
-@verb
-def autoscale(worker: Controlled, said: dict[str, Any]) -> object:
+@remote_command
+def autoscale(worker: WorkerState, arguments: dict[str, Any]) -> object:
     """Run as many tasks at a time as are needed, within bounds: MAX MIN."""
-    most, least = said.get("max"), said.get("min") or 1
-    worker.scale(most, least)
+    most, least = arguments.get("max"), arguments.get("min") or 1
+    worker.set_autoscale(most, least)
     return {"ok": f"autoscale now max={most} min={least}"}
 
 
-@verb
-def enable_events(worker: Controlled, _said: dict[str, Any]) -> object:
+@remote_command
+def enable_events(worker: WorkerState, _arguments: dict[str, Any]) -> object:
     """Tell monitors of each task."""
-    worker.events.is_on, was_on = True, worker.events.is_on
+    worker.events.task_events_enabled, was_on = True, worker.events.task_events_enabled
     return {"ok": "task events already enabled" if was_on else "task events enabled"}
 
 
-@verb
-def disable_events(worker: Controlled, _said: dict[str, Any]) -> object:
+@remote_command
+def disable_events(worker: WorkerState, _arguments: dict[str, Any]) -> object:
     """Tell monitors nothing."""
-    worker.events.is_on, was_on = False, worker.events.is_on
+    worker.events.task_events_enabled, was_on = False, worker.events.task_events_enabled
     return {"ok": "task events disabled" if was_on else "task events already disabled"}
 
 
-@verb
-def heartbeat(_worker: Controlled, _said: dict[str, Any]) -> object:
+@remote_command
+def heartbeat(_worker: WorkerState, _arguments: dict[str, Any]) -> object:
     """Send a heartbeat."""
-    return NOTHING  # the next one comes within seconds
+    return NO_REPLY  # the next one comes within seconds
 
 
-@verb
-def shutdown(worker: Controlled, _said: dict[str, Any]) -> object:
+@remote_command
+def shutdown(worker: WorkerState, _arguments: dict[str, Any]) -> object:
     """Stop, when the running tasks have ended."""
     worker.stop()
-    return NOTHING
+    return NO_REPLY

@@ -14,35 +14,39 @@ if TYPE_CHECKING:
     from leveret.client import Channel, Message
 
 
-class _Batch:
+class _AckBatch:
     def __init__(self) -> None:
         self.messages: list[Message] = []
         self.outcomes: list[bool | None] = []
         self.answered = trio.Event()
 
 
-class EarlyAcks:
-    """For the deliveries of one channel."""
+class EarlyAckBatcher:
+    """Batches the confirmed acknowledgements for one channel's deliveries."""
 
     def __init__(self, channel: Channel, nursery: trio.Nursery) -> None:
         self._channel = channel
         self._nursery = nursery
-        self._next = _Batch()
+        self._next_batch = _AckBatch()
         self._is_sending = False
 
     async def ack(self, message: Message) -> bool | None:
-        """Return whether the task may start here; see `Channel.ack_confirmed`."""
-        batch, index = self._next, len(self._next.messages)
+        """Acknowledge a message, and wait for the broker to confirm the acknowledgement.
+
+        Return True if the task may start here, False if another worker may have the message, or
+        None if the connection broke before the answer.
+        """
+        batch, index = self._next_batch, len(self._next_batch.messages)
         batch.messages.append(message)
         if not self._is_sending:
             self._is_sending = True
-            self._nursery.start_soon(self._send)
+            self._nursery.start_soon(self._send_batches)
         await batch.answered.wait()
         return batch.outcomes[index]
 
-    async def _send(self) -> None:
-        while self._next.messages:
-            batch, self._next = self._next, _Batch()
+    async def _send_batches(self) -> None:
+        while self._next_batch.messages:
+            batch, self._next_batch = self._next_batch, _AckBatch()
             batch.outcomes = await self._channel.ack_confirmed(batch.messages)
             batch.answered.set()
         self._is_sending = False

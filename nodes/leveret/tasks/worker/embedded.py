@@ -1,4 +1,4 @@
-"""A worker inside another program, which starts and stops it from its own threads."""
+"""A worker that is embedded in another program, which starts and stops it from threads."""
 
 from __future__ import annotations
 
@@ -8,26 +8,35 @@ from typing import Any, Final
 
 import trio
 
-from leveret.tasks.current import app_or_default
+from leveret.tasks.runtime.current import app_or_default
 from leveret.tasks.utils.nodenames import anon_nodename
 
 from .worker import Worker
 
-OPTIONS: Final = ("queues", "concurrency", "beat", "events", "autoscale", "hostname", "heartbeats")
+SUPPORTED_OPTIONS: Final = (
+    "queues",
+    "concurrency",
+    "beat",
+    "events",
+    "autoscale",
+    "hostname",
+    "heartbeats",
+)
 
 
 class WorkController:
-    """Runs a worker in the thread that calls `start`. Its functions run in threads.
+    """Runs a worker in the thread that calls `start`. Tasks run in threads, not in processes.
 
-    Celery's options that are not in `OPTIONS` are accepted and have no effect.
+    Celery's options that are not in `SUPPORTED_OPTIONS` are accepted and have no effect.
     """
 
     def __init__(self, app: Any = None, **options: Any) -> None:
         self.app = app_or_default(app)
         self.options = options
         self.ready: Future[Worker] = Future()
-        """Done when the worker takes tasks, or could not start."""
-        self._token: trio.lowlevel.TrioToken | None = None
+        """A future that resolves to the worker once it consumes tasks, or to the error if it
+        couldn't start."""
+        self._trio_token: trio.lowlevel.TrioToken | None = None
 
     def start(self) -> None:
         """Run the worker until `stop` is called."""
@@ -39,10 +48,10 @@ class WorkController:
             raise
 
     async def _run(self) -> None:
-        self._token = trio.lowlevel.current_trio_token()
+        self._trio_token = trio.lowlevel.current_trio_token()
         self.app.set_current()
         self.app.finalize()
-        given = {name: self.options[name] for name in OPTIONS if name in self.options}
+        given = {name: self.options[name] for name in SUPPORTED_OPTIONS if name in self.options}
         worker = Worker(self.app, **{"hostname": anon_nodename(), **given})
         async with trio.open_nursery() as nursery:
             await nursery.start(worker.run)
@@ -50,9 +59,9 @@ class WorkController:
 
     def stop(self) -> None:
         """Make `start` return as soon as the running tasks have ended."""
-        self.ready.add_done_callback(self._stop)
+        self.ready.add_done_callback(self._stop_when_ready)
 
-    def _stop(self, ready: Future[Worker]) -> None:
-        if self._token is not None and ready.exception() is None:
+    def _stop_when_ready(self, ready: Future[Worker]) -> None:
+        if self._trio_token is not None and ready.exception() is None:
             with suppress(trio.RunFinishedError):
-                self._token.run_sync_soon(ready.result().stop)
+                self._trio_token.run_sync_soon(ready.result().stop)

@@ -1,6 +1,6 @@
-"""What a worker tells monitors (`celery events`, Flower): itself, and each task's life.
+"""Sends a worker's monitoring events, for tools such as `celery events` and Flower.
 
-Events are for who listens now: they are not stored, and nobody waits for them.
+Events reach only the monitors that are connected. They aren't stored or confirmed.
 """
 
 from __future__ import annotations
@@ -13,79 +13,89 @@ from typing import TYPE_CHECKING, Any, Final
 import trio
 
 from leveret.client import ClientError, Properties
-from leveret.tasks import message, signals, states
-from leveret.tasks.events import NUMBER_MAX
+from leveret.tasks import signals, states
+from leveret.tasks.events import EVENT_NUMBER_MAX
 from leveret.tasks.exceptions import Retry
+from leveret.tasks.protocol import message
+from leveret.tasks.support.version import version
 from leveret.tasks.utils.time import utcoffset
-from leveret.tasks.version import version
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from leveret.client import Channel
-    from leveret.tasks.message import Request
-    from leveret.tasks.running import Ended
+    from leveret.tasks.execution.runner import TaskOutcome
+    from leveret.tasks.protocol.message import Request
 
-    from .registry import Registry
+    from .request_tracker import RequestTracker
 
-EXPIRED: Final = "expired"
-TERMINATED: Final = "terminated"
-"""Why a task was revoked, apart from somebody's word before it ran."""
-REPR_MAX: Final = 200
-"""Characters of a value in the log, and for monitors."""
-SOFTWARE: Final = "leveret"
-TOGETHER_S: Final = 0.5
-"""How long a task's event waits for others."""
-TOGETHER_MAX: Final = 24
-HEARTBEAT_S: Final = 2.0
-HELD_MAX: Final = 1_000
-"""Events that wait to be sent; beyond it the newest are dropped."""
+REASON_EXPIRED: Final = "expired"
+REASON_TERMINATED: Final = "terminated"
+"""The revocation reason of a task that was stopped while it was running."""
+EVENT_REPR_LENGTH_MAX: Final = 200
+"""The maximum length of a value in an event."""
+SOFTWARE_NAME: Final = "leveret"
+BATCH_DELAY_S: Final = 0.5
+"""How long a task event waits to be batched with others."""
+BATCH_EVENTS_MAX: Final = 24
+HEARTBEAT_INTERVAL_S: Final = 2.0
+PENDING_EVENTS_MAX: Final = 1_000
+"""The maximum number of events that may wait to be sent. Further events are dropped."""
 
 
-class Clock:
-    """A Lamport clock: what a worker says is behind all that it had heard."""
+class LamportClock:
+    """A logical clock, which orders a worker's events after everything it has received."""
 
     def __init__(self) -> None:
         self.value = 0
 
     def forward(self) -> int:
-        """Return the time of something that happens now."""
+        """Advance the clock for a local event, and return the new time."""
         self.value += 1
         return self.value
 
-    def heard(self, value: object) -> None:
-        """Note the time of somebody else."""
-        if isinstance(value, int) and value < NUMBER_MAX:
+    def adjust(self, value: object) -> None:
+        """Advance the clock past a time received from another process."""
+        if isinstance(value, int) and value < EVENT_NUMBER_MAX:
             self.value = max(self.value, value) + 1
 
 
-class Events:
-    """Sends the events of one worker. is_on: those of tasks, too."""
+class EventSender:
+    """Batches and sends one worker's monitoring events.
+
+    Task events are sent only if `task_events_enabled` is true.
+    """
 
     def __init__(
-        self, hostname: str, registry: Registry, *, exchange: str, pid: int, is_on: bool
+        self,
+        hostname: str,
+        registry: RequestTracker,
+        *,
+        exchange: str,
+        pid: int,
+        task_events_enabled: bool,
     ) -> None:
-        self.clock = Clock()
-        self.is_on = is_on
-        self.silent: frozenset[str] = frozenset()
-        """Names of tasks that have no events."""
+        self.clock = LamportClock()
+        self.task_events_enabled = task_events_enabled
+        self.muted_tasks: frozenset[str] = frozenset()
+        """The names of the tasks that have `send_events=False`."""
         self._hostname = hostname
         self._exchange = exchange
         self._pid = pid
         self._registry = registry
         self._heartbeat_s = 0.0
-        self._held: list[dict[str, Any]] = []
-        self._some, self._full = trio.Event(), trio.Event()
+        self._pending_events: list[dict[str, Any]] = []
+        self._has_pending, self._batch_full = trio.Event(), trio.Event()
 
-    def task(self, kind: str, request: Request, **fields: object) -> None:
-        """Note an event of a task."""
-        if self.is_on and request.task not in self.silent:
-            self.tell(f"task-{kind}", request, fields)
+    def add_task_event(self, kind: str, request: Request, **fields: object) -> None:
+        """Queue a task event, if events are enabled for the task."""
+        if self.task_events_enabled and request.task not in self.muted_tasks:
+            self.add_event(f"task-{kind}", request, fields)
 
-    def received(self, request: Request) -> None:
-        """Note that a task has come."""
-        if self.is_on:
-            self.task(
+    def task_received(self, request: Request) -> None:
+        """Queue a `task-received` event."""
+        if self.task_events_enabled:
+            self.add_task_event(
                 "received",
                 request,
                 name=request.shadow or request.task,
@@ -98,37 +108,42 @@ class Events:
                 expires=request.expires and request.expires.isoformat(),
             )
 
-    def ended(self, request: Request, ended: Ended) -> None:
-        """Note how a task has ended."""
-        if not self.is_on:
+    def task_finished(self, request: Request, outcome: TaskOutcome) -> None:
+        """Queue the event for a task's outcome."""
+        if not self.task_events_enabled:
             return
-        is_retry = isinstance(ended.value, Retry) and ended.value.exc is not None
-        value = message.shortened(ended.value.exc if is_retry else ended.value, REPR_MAX)
-        match ended.state:
+        is_retry = isinstance(outcome.value, Retry) and outcome.value.exc is not None
+        value = message.truncated_repr(
+            outcome.value.exc if is_retry else outcome.value, EVENT_REPR_LENGTH_MAX
+        )
+        match outcome.state:
             case states.SUCCESS:
-                self.task("succeeded", request, result=value, runtime=ended.runtime_s)
+                self.add_task_event("succeeded", request, result=value, runtime=outcome.runtime_s)
             case states.FAILURE | states.RETRY:
-                kind = "failed" if ended.is_failure else "retried"
-                self.task(kind, request, exception=value, traceback=ended.traceback)
+                kind = "failed" if outcome.is_failure else "retried"
+                self.add_task_event(kind, request, exception=value, traceback=outcome.traceback)
             case states.REVOKED:
-                why = ended.value.args[0]
-                said = {"terminated": why == TERMINATED, "expired": why == EXPIRED}
-                self.task("revoked", request, signum=None, **said)
+                reason = outcome.value.args[0]
+                details = {
+                    "terminated": reason == REASON_TERMINATED,
+                    "expired": reason == REASON_EXPIRED,
+                }
+                self.add_task_event("revoked", request, signum=None, **details)
             case states.REJECTED:
-                self.task("rejected", request, requeue=ended.value.requeue)
+                self.add_task_event("rejected", request, requeue=outcome.value.requeue)
 
-    def tell(self, type_: str, request: Request, fields: Mapping[str, object]) -> None:
-        """Note an event of a task whose name is the program's own, also if the others are off."""
-        if len(self._held) < HELD_MAX:
-            self._held.append(self._event(type_, {"uuid": request.id, **fields}))
-            self._some.set()
-            if len(self._held) >= TOGETHER_MAX:
-                self._full.set()
+    def add_event(self, type_: str, request: Request, fields: Mapping[str, object]) -> None:
+        """Queue an event of any type, even if task events are off."""
+        if len(self._pending_events) < PENDING_EVENTS_MAX:
+            self._pending_events.append(self._make_event(type_, {"uuid": request.id, **fields}))
+            self._has_pending.set()
+            if len(self._pending_events) >= BATCH_EVENTS_MAX:
+                self._batch_full.set()
 
-    def _event(self, kind: str, fields: Mapping[str, object]) -> dict[str, Any]:
+    def _make_event(self, kind: str, fields: Mapping[str, object]) -> dict[str, Any]:
         return {
             "hostname": self._hostname,
-            # Westwards, and with summer time, as Celery's monitors take it.
+            # Hours west of UTC, including daylight saving time, as Celery's monitors expect.
             "utcoffset": utcoffset(),
             "pid": self._pid,
             "clock": self.clock.forward(),
@@ -137,52 +152,52 @@ class Events:
             "type": kind,
         }
 
-    def _worker(self, kind: str) -> dict[str, Any]:
-        return self._event(
+    def _worker_event(self, kind: str) -> dict[str, Any]:
+        return self._make_event(
             f"worker-{kind}",
             {
                 "freq": self._heartbeat_s,
                 "active": len(self._registry.active),
-                "processed": sum(self._registry.total.values()),
+                "processed": sum(self._registry.received_counts.values()),
                 "loadavg": [round(load, 2) for load in os.getloadavg()],
-                "sw_ident": SOFTWARE,
+                "sw_ident": SOFTWARE_NAME,
                 "sw_ver": version(),
                 "sw_sys": os.uname().sysname,
             },
         )
 
     async def run(self, channel: Channel, *, heartbeat_s: float) -> None:
-        """Send what there is, until cancelled.
+        """Send heartbeats and queued events, until cancelled.
 
-        heartbeat_s: the time between heartbeats; 0: there are none.
+        heartbeat_s: the interval between heartbeats. 0 turns them off.
         """
         self._heartbeat_s = heartbeat_s
         await channel.declare_exchange(self._exchange, "topic")
         if not heartbeat_s:
-            await self._send_tasks(channel)
+            await self._send_task_events(channel)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._send_tasks, channel)
-            await self._send(channel, "worker.online", self._worker("online"))
+            nursery.start_soon(self._send_task_events, channel)
+            await self._send(channel, "worker.online", self._worker_event("online"))
             try:
                 while True:
                     await trio.sleep(heartbeat_s)
-                    await self._send(channel, "worker.heartbeat", self._worker("heartbeat"))
+                    await self._send(channel, "worker.heartbeat", self._worker_event("heartbeat"))
                     signals.heartbeat_sent.send(self)
             finally:
                 with trio.move_on_after(1, shield=True):
-                    await self._send(channel, "worker.offline", self._worker("offline"))
+                    await self._send(channel, "worker.offline", self._worker_event("offline"))
 
-    async def _send_tasks(self, channel: Channel) -> None:
-        """Send the events of tasks, those of half a second together."""
+    async def _send_task_events(self, channel: Channel) -> None:
+        """Send task events in batches."""
         while True:
-            await self._some.wait()
-            with trio.move_on_after(TOGETHER_S):
-                await self._full.wait()
-            held, self._held = self._held, []
-            self._some, self._full = trio.Event(), trio.Event()
-            await self._send(channel, "task.multi", held)
+            await self._has_pending.wait()
+            with trio.move_on_after(BATCH_DELAY_S):
+                await self._batch_full.wait()
+            batch, self._pending_events = self._pending_events, []
+            self._has_pending, self._batch_full = trio.Event(), trio.Event()
+            await self._send(channel, "task.multi", batch)
 
-    async def _send(self, channel: Channel, key: str, body: object) -> None:
+    async def _send(self, channel: Channel, routing_key: str, body: object) -> None:
         properties = Properties(
             content_type="application/json",
             content_encoding="utf-8",
@@ -192,9 +207,9 @@ class Events:
         try:
             await channel.publish(
                 json.dumps(body, default=repr).encode(),
-                key,
+                routing_key,
                 exchange=self._exchange,
                 properties=properties,
             )
         except ClientError:
-            return  # the connection says so itself, and the next event is as good
+            return  # the connection logs the error, and events may be lost

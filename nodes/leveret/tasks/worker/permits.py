@@ -1,12 +1,12 @@
-"""What tasks wait for that are limited over all workers: permits, which are messages.
+"""Cluster-wide task limits, enforced with permits that are messages in a queue.
 
-A limit has a queue with as many permits as tasks may run at a time. Who runs one holds a permit
-unacknowledged, so that it returns with the worker's connection, whatever becomes of the worker. For
-a rate the permit is replaced at once by one that comes when its time is over: the broker keeps the
-pace, also while no worker runs.
+Each limit has a queue with one permit per task that may run at once. A worker holds a permit
+unacknowledged while the task runs, so the permit returns if the worker dies. For a rate limit, the
+worker replaces the permit with a delayed one. So the broker enforces the rate, even while no worker
+is running.
 
-There must be just so many permits. So the queue is filled before anybody knows of it, and a key, as
-unique tasks have them, says which queue it is: who fills another one at the same time is second.
+The number of permits must be exact. So a worker fills a new queue first, and then publishes its
+name through a key, like those of unique tasks. If two workers race, the loser deletes its queue.
 """
 
 from __future__ import annotations
@@ -30,68 +30,77 @@ from leveret.client import (
     Queue,
     TransactionLost,
 )
-from leveret.tasks.endpoint.keys import check_key, declared, free, named, take, value_of
+from leveret.tasks.config.rates import parse_rate
+from leveret.tasks.endpoint.unique_keys import (
+    acquire_key,
+    check_key_option,
+    declare_key_queue,
+    key_queue_name,
+    key_value,
+    release_key,
+)
 from leveret.tasks.exceptions import ImproperlyConfigured, InvalidTaskError
-from leveret.tasks.rates import per_second
 
-from .holding import GivenBack
+from .held_messages import RequeueMessage
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from leveret.client import Deliveries, Guarantee, Message
-    from leveret.tasks.endpoint.native import TrioLink
-    from leveret.tasks.endpoint.steps import Steps
-    from leveret.tasks.message import Request
+    from leveret.tasks.endpoint.operations import KeyOperation
+    from leveret.tasks.endpoint.trio_transport import TrioTransport
+    from leveret.tasks.protocol.message import Request
     from leveret.tasks.task import Task
 
-    from .holding import Holding
+    from .held_messages import HeldMessages
 
 log = logging.getLogger("leveret.tasks.worker")
 
-PREFIX: Final = "celery.limit."
-WAITING_MAX: Final = 1_000
-"""Tasks that wait here for permits; the broker keeps what is beyond."""
-IDLE_S: Final = 600.0
-"""How long a limit is remembered that nobody uses."""
-KEEP_S: Final = IDLE_S / 4
-AGAIN_S: Final = 5.0
-"""Before somebody tries again who could not have a permit for another reason."""
-POOLS_MAX: Final = 1_000
-"""Limits that this worker remembers though none of its tasks needs them."""
-TOGETHER_MAX: Final = 50
-"""Turns that are taken in one transaction."""
+LIMIT_QUEUE_PREFIX: Final = "celery.limit."
+WAITING_TASKS_MAX: Final = 1_000
+"""The maximum number of tasks that wait for permits in one worker. Further tasks go back to the
+broker."""
+IDLE_EXPIRY_S: Final = 600.0
+"""How long the broker keeps the queues of a limit that no worker uses."""
+REFRESH_INTERVAL_S: Final = IDLE_EXPIRY_S / 4
+REQUEUE_DELAY_S: Final = 5.0
+"""The delay before requeuing a task whose permit request failed."""
+CACHED_POOLS_MAX: Final = 1_000
+"""The maximum number of unused permit pools that a worker caches."""
+PERMITS_PER_TRANSACTION_MAX: Final = 50
 
 
 @dataclass(frozen=True)
-class Limit:
-    """How many permits there are.
+class ClusterLimit:
+    """A cluster-wide limit, as a number of permits.
 
-    for_s: how long after its begin a task needs one; None: while it runs.
+    period_s: how long a permit is unavailable after a task starts. None means while the task runs.
     """
 
     permits: int
-    for_s: float | None = None
+    period_s: float | None = None
 
     @property
-    def idle_ms(self) -> int:
-        """How long it is remembered."""
-        return int(max(IDLE_S, 4 * (self.for_s or 0.0)) * 1000)
+    def idle_expiry_ms(self) -> int:
+        """How long the broker keeps the limit while it is unused."""
+        return int(max(IDLE_EXPIRY_S, 4 * (self.period_s or 0.0)) * 1000)
 
 
-def check(tasks: Iterable[Task[..., Any, Any]]) -> None:
-    """Have a worker not begin that could not keep the limits of its tasks.
+def check_limits(tasks: Iterable[Task[..., Any, Any]]) -> None:
+    """Validate the tasks' cluster-wide limits, so that a misconfigured worker doesn't start.
 
     Raises:
-        ImproperlyConfigured: one of them is none; the text says why.
+        ImproperlyConfigured: a limit is invalid.
     """
     for task in tasks:
         if limits_of(task):
-            check_key("limit_by", task.limit_by, task.run, task.name)
+            check_key_option("limit_by", task.limit_by, task.run, task.name)
 
 
-def check_broker(tasks: Iterable[Task[..., Any, Any]], guarantee: Guarantee) -> None:
-    """Do the same about a broker that does not delay messages."""
+def check_broker_supports_limits(
+    tasks: Iterable[Task[..., Any, Any]], guarantee: Guarantee
+) -> None:
+    """Raise ImproperlyConfigured if a task needs delayed messages but the broker has none."""
     limited = next((task.name for task in tasks if task.cluster_rate_limit), None)
     if limited is not None and guarantee != "exactly once":
         raise ImproperlyConfigured(
@@ -100,130 +109,136 @@ def check_broker(tasks: Iterable[Task[..., Any, Any]], guarantee: Guarantee) -> 
         )
 
 
-def limits_of(task: Task[..., Any, Any]) -> list[Limit]:
-    """Return the limits of a task over all workers.
+def limits_of(task: Task[..., Any, Any]) -> list[ClusterLimit]:
+    """Return a task's cluster-wide limits.
 
     Raises:
-        ImproperlyConfigured: `at_most` or `cluster_rate_limit` is none.
+        ImproperlyConfigured: `at_most` or `cluster_rate_limit` is invalid.
     """
-    found = []
+    limits = []
     if task.at_most is not None:
         if not isinstance(task.at_most, int) or task.at_most < 1:
             raise ImproperlyConfigured(
                 f"the concurrency limit 'at_most' of the task {task.name} must be 1 or more, not "
                 f"{task.at_most}"
             )
-        found.append(Limit(task.at_most))
-    rate = per_second(task.cluster_rate_limit)
+        limits.append(ClusterLimit(task.at_most))
+    rate = parse_rate(task.cluster_rate_limit)
     if rate:
-        # Evenly, but for what begins within a second: a permit costs a turn of the broker.
+        # Allow bursts of up to one second's tasks, because each permit costs a round trip.
         permits = ceil(rate)
-        found.append(Limit(permits, permits / rate))
-    return found
+        limits.append(ClusterLimit(permits, permits / rate))
+    return limits
 
 
 @dataclass(eq=False)
 class Permit:
-    """What a task holds while it runs."""
+    """The permits and the worker slot that a limited task holds while it runs."""
 
-    places: trio.CapacityLimiter
-    behind: AsyncExitStack = field(default_factory=AsyncExitStack)
+    slots: trio.CapacityLimiter
+    cleanup: AsyncExitStack = field(default_factory=AsyncExitStack)
     deliveries: Deliveries | None = None
-    """Consumes as long, so that the broker does not forget the queue."""
+    """The consumer of the permit queue. It stays open while the task runs, so that the queue
+    doesn't expire."""
 
-    has_place: bool = False
+    has_slot: bool = False
 
-    def take_place(self) -> bool:
-        """Have a place if one is free; whether it has."""
-        if not self.has_place:
+    def try_take_slot(self) -> bool:
+        """Take a slot if one is free, and return whether the permit now has one."""
+        if not self.has_slot:
             with suppress(trio.WouldBlock):
-                self.places.acquire_on_behalf_of_nowait(self)
-                self.has_place = True
-        return self.has_place
+                self.slots.acquire_on_behalf_of_nowait(self)
+                self.has_slot = True
+        return self.has_slot
 
-    def leave_place(self) -> None:
-        """Have none."""
-        if self.has_place:
-            self.has_place = False
-            self.places.release_on_behalf_of(self)
+    def release_slot(self) -> None:
+        if self.has_slot:
+            self.has_slot = False
+            self.slots.release_on_behalf_of(self)
 
-    async def until_free(self) -> None:
-        """Wait until there is a place, and leave it."""
-        if not self.take_place():
-            await self.places.acquire_on_behalf_of(self)
-            self.has_place = True
-        self.leave_place()
+    async def wait_for_free_slot(self) -> None:
+        """Wait until a slot is free, but don't keep it."""
+        if not self.try_take_slot():
+            await self.slots.acquire_on_behalf_of(self)
+            self.has_slot = True
+        self.release_slot()
 
-    async def give_back(self) -> None:
-        """Let somebody else have it."""
-        self.leave_place()
-        await self.behind.aclose()
+    async def release(self) -> None:
+        """Release the slot, and return the permits to their queues."""
+        self.release_slot()
+        await self.cleanup.aclose()
 
 
-class Turn(NamedTuple):
-    """One that waits for a rate."""
+class RateWaiter(NamedTuple):
+    """A task that is waiting for a rate permit."""
 
     permit: Permit
     delivery: Message
-    has_come: trio.Event
+    granted: trio.Event
 
 
 @dataclass
-class Pool:
-    """The permits of one limit and key, as this worker knows them."""
+class PermitPool:
+    """A worker's view of the permits for one limit and key."""
 
     name: str
-    limit: Limit
+    limit: ClusterLimit
     queue: str = ""
-    """Where they are."""
-    known_at: float = -IDLE_S
-    """When the broker said so."""
-    users: int = 0
+    """The name of the queue that holds the permits."""
+    refreshed_at: float = -IDLE_EXPIRY_S
+    """When `queue` was last looked up in the broker."""
+    user_count: int = 0
     lock: trio.Lock = field(default_factory=trio.Lock)
-    """Of the one that waits for the broker; the others wait for it, in their order."""
-    turns: deque[Turn] = field(default_factory=deque)
-    """Of those that wait for a rate."""
-    keeping: trio.CancelScope | None = None
+    """A lock that lets only one task at a time ask the broker for a permit. The other tasks wait in
+    order."""
+    rate_waiters: deque[RateWaiter] = field(default_factory=deque)
+    """The tasks that are waiting for a rate permit."""
+    refresh_scope: trio.CancelScope | None = None
 
 
-class Permits:
-    """Knows what limited tasks wait for.
+class ClusterLimiter:
+    """Acquires the permits for tasks that have cluster-wide limits.
 
-    nursery: where it is seen to that no limit is forgotten while a task runs.
+    nursery: runs the refreshes that keep limits from expiring while tasks run.
     """
 
     def __init__(
         self,
-        link: TrioLink,
-        holding: Holding,
+        transport: TrioTransport,
+        held_messages: HeldMessages,
         nursery: trio.Nursery,
-        places: trio.CapacityLimiter,
+        slots: trio.CapacityLimiter,
     ) -> None:
-        self._link = link
-        self._holding = holding
+        self._transport = transport
+        self._held_messages = held_messages
         self._nursery = nursery
-        self._places = places
-        self._pools: OrderedDict[str, Pool] = OrderedDict()
-        self.waiting = 0
-        """Tasks that wait here."""
+        self._slots = slots
+        self._pools: OrderedDict[str, PermitPool] = OrderedDict()
+        self.waiting_count = 0
+        """The number of tasks that are waiting for permits."""
 
-    async def take(
+    async def acquire(
         self, task: Task[..., Any, Any], request: Request, delivery: Message
     ) -> Permit | None:
-        """Wait until a task may begin; return its permit, with a place, to be given back.
+        """Wait until a task may start. Return its permit and slot, which the caller must release.
 
-        None: it has no limit this time, and no place yet. It holds none while it waits, and the
-        broker sends other messages. Nor does it ask for a permit while all places are taken:
-        another worker may have one.
+        Return None, without a slot, if this call has no limit. A waiting task holds no slot, and
+        doesn't block other deliveries. It asks for a permit only while a slot is free, because
+        otherwise another worker could use the permit sooner.
 
         Raises:
-            GivenBack: somebody else is to have the message.
-            InvalidTaskError: `limit_by` does not say by what.
+            RequeueMessage: the message must go back to the broker.
+            InvalidTaskError: `limit_by` failed to compute a key.
         """
         try:
-            key = value_of(task.limit_by, task.run, request.args, request.kwargs)
+            key = key_value(task.limit_by, task.run, request.args, request.kwargs)
             pools = [
-                Pool(named(PREFIX, task.name, [key, limit.permits, limit.for_s]), limit)
+                PermitPool(
+                    key_queue_name(
+                        LIMIT_QUEUE_PREFIX, task.name, [key, limit.permits, limit.period_s]
+                    ),
+                    limit,
+                )
                 for limit in limits_of(task)
             ]
         except Exception as error:
@@ -232,18 +247,22 @@ class Permits:
             ) from error
         if key is None and callable(task.limit_by):
             return None
-        permit = Permit(self._places)
-        self.waiting += 1
+        permit = Permit(self._slots)
+        self.waiting_count += 1
         try:
-            for made in pools:
-                pool = self._pools.setdefault(made.name, made)
-                if pool.limit.for_s is None:
-                    await self._holding.until(partial(self._hold, pool, permit))
+            for new_pool in pools:
+                pool = self._pools.setdefault(new_pool.name, new_pool)
+                if pool.limit.period_s is None:
+                    await self._held_messages.hold_until(
+                        partial(self._acquire_concurrency_permit, pool, permit)
+                    )
                 else:
-                    turn = Turn(permit, delivery, trio.Event())
-                    await self._holding.until(partial(self._turn, pool, turn))
+                    waiter = RateWaiter(permit, delivery, trio.Event())
+                    await self._held_messages.hold_until(
+                        partial(self._acquire_rate_permit, pool, waiter)
+                    )
         except ClientError as error:
-            await permit.give_back()
+            await permit.release()
             log.warning(
                 "could not check the rate and concurrency limits of task %s, so the task returns "
                 "to its queue. Reason: %s",
@@ -251,133 +270,144 @@ class Permits:
                 error,
             )
             if not isinstance(error, ConnectionClosed):
-                await self._holding.wait(AGAIN_S)
-            raise GivenBack from error
+                await self._held_messages.hold_for(REQUEUE_DELAY_S)
+            raise RequeueMessage from error
         except BaseException:
-            await permit.give_back()
+            await permit.release()
             raise
         finally:
-            self.waiting -= 1
+            self.waiting_count -= 1
         return permit
 
-    async def _hold(self, pool: Pool, permit: Permit) -> None:
-        """Take a permit for as long as the task runs."""
-        self._enter(pool)
-        permit.behind.callback(self._leave, pool)
+    async def _acquire_concurrency_permit(self, pool: PermitPool, permit: Permit) -> None:
+        """Take a permit from the broker, and hold it for as long as the task runs."""
+        self._add_user(pool)
+        permit.cleanup.callback(self._remove_user, pool)
         async with pool.lock:
             while True:
-                await permit.until_free()
-                queue = await self._known(pool)
-                # By a channel of its own: what happens to others does not give it back.
-                channel = self._link.connection.channel()
-                async with AsyncExitStack() as trial:
-                    await trial.enter_async_context(channel)
+                await permit.wait_for_free_slot()
+                queue = await self._permit_queue(pool)
+                # Use a separate channel, so that errors on others don't release the permit.
+                channel = self._transport.connection.channel()
+                async with AsyncExitStack() as stack:
+                    await stack.enter_async_context(channel)
                     deliveries = channel.consume(queue, prefetch=1)
                     try:
                         await anext(deliveries)
                     except NotFound:
-                        await self._forget(pool)
+                        await self._reset_pool(pool)
                         continue
-                    if permit.take_place():
+                    if permit.try_take_slot():
                         permit.deliveries = deliveries
-                        permit.behind.push_async_exit(trial.pop_all())
+                        permit.cleanup.push_async_exit(stack.pop_all())
                         return
 
-    async def _turn(self, pool: Pool, turn: Turn) -> None:
-        """Take a permit that comes again when the time of the rate is over.
+    async def _acquire_rate_permit(self, pool: PermitPool, waiter: RateWaiter) -> None:
+        """Take a rate permit, which the broker makes available again after the rate's period.
 
         Raises:
-            GivenBack: the broker gives the message again, so the permit is for another one.
+            RequeueMessage: the connection was lost, so the broker redelivers the message.
         """
-        pool.turns.append(turn)
-        self._enter(pool)
+        pool.rate_waiters.append(waiter)
+        self._add_user(pool)
         try:
-            while not turn.has_come.is_set():
+            while not waiter.granted.is_set():
                 async with pool.lock:
-                    if turn.has_come.is_set():
+                    if waiter.granted.is_set():
                         break
-                    if turn.delivery.is_stale:
-                        raise GivenBack
-                    await turn.permit.until_free()
+                    if waiter.delivery.is_stale:
+                        raise RequeueMessage
+                    await waiter.permit.wait_for_free_slot()
                     try:
-                        await self._have_turns(pool)
+                        await self._grant_rate_permits(pool)
                     except NotFound:
-                        await self._forget(pool)
+                        await self._reset_pool(pool)
                     except TransactionLost:
                         continue
         finally:
-            self._leave(pool)
-            if not turn.has_come.is_set():
-                pool.turns.remove(turn)
+            self._remove_user(pool)
+            if not waiter.granted.is_set():
+                pool.rate_waiters.remove(waiter)
 
-    async def _have_turns(self, pool: Pool) -> None:
-        """Let as many begin as there are permits."""
-        assert pool.limit.for_s is not None
-        queue = await self._known(pool)
-        later = Properties(delivery_mode=2, headers={"x-delay": int(pool.limit.for_s * 1000)})
+    async def _grant_rate_permits(self, pool: PermitPool) -> None:
+        """Grant the available rate permits to waiting tasks, in one transaction."""
+        assert pool.limit.period_s is not None
+        queue = await self._permit_queue(pool)
+        delayed_properties = Properties(
+            delivery_mode=2, headers={"x-delay": int(pool.limit.period_s * 1000)}
+        )
         async with (
-            self._link.connection.channel(transactional=True) as channel,
-            channel.consume(queue, prefetch=TOGETHER_MAX) as deliveries,
+            self._transport.connection.channel(transactional=True) as channel,
+            channel.consume(queue, prefetch=PERMITS_PER_TRANSACTION_MAX) as deliveries,
         ):
-            begun: list[Turn] = []
+            granted: list[RateWaiter] = []
             try:
-                while not begun or (deliveries.buffered and len(begun) < len(pool.turns)):
+                while not granted or (
+                    deliveries.buffered and len(granted) < len(pool.rate_waiters)
+                ):
                     token = await anext(deliveries)
-                    waiting = (one for one in pool.turns if not one.delivery.is_stale)
-                    turn = next((one for one in waiting if one not in begun), None)
-                    if turn is None or not turn.permit.take_place():
-                        break  # it returns with the consumer
-                    begun.append(turn)
-                    await channel.publish(b"", queue, properties=later)
+                    waiting = (one for one in pool.rate_waiters if not one.delivery.is_stale)
+                    waiter = next((one for one in waiting if one not in granted), None)
+                    if waiter is None or not waiter.permit.try_take_slot():
+                        break  # the permit returns when the consumer closes
+                    granted.append(waiter)
+                    await channel.publish(b"", queue, properties=delayed_properties)
                     await token.ack()
-                if begun:
+                if granted:
                     await channel.commit()
             except BaseException:
-                for turn in begun:
-                    turn.permit.leave_place()
+                for waiter in granted:
+                    waiter.permit.release_slot()
                 raise
-            for turn in begun:
-                turn.has_come.set()
+            for waiter in granted:
+                waiter.granted.set()
                 with suppress(ValueError):  # it was cancelled meanwhile
-                    pool.turns.remove(turn)
+                    pool.rate_waiters.remove(waiter)
 
-    async def _known(self, pool: Pool) -> str:
-        """Return where the permits are, made if there are none yet."""
-        if not pool.queue or trio.current_time() - pool.known_at > KEEP_S:
-            pool.queue = await self._link.follow(_found(pool.name, pool.limit)) or ""
-            pool.known_at = trio.current_time()
+    async def _permit_queue(self, pool: PermitPool) -> str:
+        """Return the name of the permit queue, creating the queue if necessary."""
+        if not pool.queue or trio.current_time() - pool.refreshed_at > REFRESH_INTERVAL_S:
+            pool.queue = (
+                await self._transport.run_operation(
+                    _find_or_create_permit_queue(pool.name, pool.limit)
+                )
+                or ""
+            )
+            pool.refreshed_at = trio.current_time()
         return pool.queue
 
-    async def _forget(self, pool: Pool) -> None:
-        """Have permits made anew: somebody has deleted them."""
+    async def _reset_pool(self, pool: PermitPool) -> None:
+        """Release the key of a deleted permit queue, so that the queue is created again."""
         queue, pool.queue = pool.queue, ""
-        await self._link.follow(free(pool.name, queue, pool.limit.idle_ms))
+        await self._transport.run_operation(
+            release_key(pool.name, queue, pool.limit.idle_expiry_ms)
+        )
 
-    def _enter(self, pool: Pool) -> None:
-        pool.users += 1
-        if pool.users == 1:
+    def _add_user(self, pool: PermitPool) -> None:
+        pool.user_count += 1
+        if pool.user_count == 1:
             self._pools.pop(pool.name, None)
             self._pools[pool.name] = pool
-            pool.keeping = trio.CancelScope()
-            self._nursery.start_soon(self._keep, pool, pool.keeping)
+            pool.refresh_scope = trio.CancelScope()
+            self._nursery.start_soon(self._refresh_periodically, pool, pool.refresh_scope)
 
-    def _leave(self, pool: Pool) -> None:
-        pool.users -= 1
-        if not pool.users and pool.keeping is not None:
-            pool.keeping.cancel()
-            while len(self._pools) > POOLS_MAX:
+    def _remove_user(self, pool: PermitPool) -> None:
+        pool.user_count -= 1
+        if not pool.user_count and pool.refresh_scope is not None:
+            pool.refresh_scope.cancel()
+            while len(self._pools) > CACHED_POOLS_MAX:
                 oldest = next(iter(self._pools.values()))
-                if oldest.users:
+                if oldest.user_count:
                     break
                 del self._pools[oldest.name]
 
-    async def _keep(self, pool: Pool, scope: trio.CancelScope) -> None:
-        """Have the broker remember a limit as long as tasks run by it."""
+    async def _refresh_periodically(self, pool: PermitPool, scope: trio.CancelScope) -> None:
+        """Keep a limit from expiring in the broker while tasks use it."""
         with scope:
             while True:
-                await trio.sleep(KEEP_S)
+                await trio.sleep(REFRESH_INTERVAL_S)
                 try:
-                    await self._link.follow(_kept(pool))
+                    await self._transport.run_operation(_refresh_key(pool))
                 except ClientError as error:
                     log.info(
                         "could not refresh a task's rate or concurrency limit on the broker; "
@@ -387,19 +417,18 @@ class Permits:
                     )
 
 
-def _found(name: str, limit: Limit) -> Steps:
-    """Return the queue with the permits of a limit, made if there is none."""
-    mark = None
+def _find_or_create_permit_queue(name: str, limit: ClusterLimit) -> KeyOperation:
+    marker = None
     with suppress(NotFound):
-        mark = yield "get", {"queue": name}
-    if mark is not None:
-        yield mark.nack, {}
-        return str(mark.properties.correlation_id)
+        marker = yield "get", {"queue": name}
+    if marker is not None:
+        yield marker.nack, {}
+        return str(marker.properties.correlation_id)
     queue = f"{name}.{token_hex(4)}"
-    # Two permits in place of one, as a node may leave them that dies, are one when nobody waits.
+    # A node crash can duplicate a permit. The length limit drops it once the queue is full.
     arguments = {
         "x-queue-type": "classic",
-        "x-expires": 2 * limit.idle_ms,
+        "x-expires": 2 * limit.idle_expiry_ms,
         "x-max-length": limit.permits,
     }
     (yield "declare_queue", {"name": queue, "arguments": arguments}).forget()
@@ -408,21 +437,24 @@ def _found(name: str, limit: Limit) -> Steps:
     for error in errors:
         if error is not None:
             raise error
-    other = yield from take(name, queue, limit.idle_ms)
-    if other is None:
-        yield "publish", {"body": b"", "routing_key": name, "properties": _naming(queue)}
+    existing_queue = yield from acquire_key(name, queue, limit.idle_expiry_ms)
+    if existing_queue is None:
+        yield "publish", {"body": b"", "routing_key": name, "properties": _marker_properties(queue)}
         return queue
     yield "delete_queue", {"queue": queue}
-    return other
+    return existing_queue
 
 
-def _naming(queue: str) -> Properties:
+def _marker_properties(queue: str) -> Properties:
     return Properties(delivery_mode=2, correlation_id=queue)
 
 
-def _kept(pool: Pool) -> Steps:
-    """Use what says where the permits are, so that it is not forgotten."""
-    found = yield from declared(pool.name, pool.queue, pool.limit.idle_ms)
-    if isinstance(found, Queue) and not found.message_count:
-        yield "publish", {"body": b"", "routing_key": pool.name, "properties": _naming(pool.queue)}
+def _refresh_key(pool: PermitPool) -> KeyOperation:
+    """Redeclare the key that names the permit queue, and restore its marker if it is missing."""
+    key_queue = yield from declare_key_queue(pool.name, pool.queue, pool.limit.idle_expiry_ms)
+    if isinstance(key_queue, Queue) and not key_queue.message_count:
+        yield (
+            "publish",
+            {"body": b"", "routing_key": pool.name, "properties": _marker_properties(pool.queue)},
+        )
     return None

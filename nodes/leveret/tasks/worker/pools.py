@@ -1,9 +1,9 @@
-"""Where tasks run: `async def` in the worker's own loop, functions in threads or processes.
+"""Chooses where tasks run: `async def` in the event loop, others in threads or processes.
 
-A time limit ends an `async def` by cancellation: its `finally` blocks run. In a thread the soft
-limit is raised within the function, but not while that waits for a socket; at the hard one the
-worker goes on without it, since Python cannot end a thread. So a function with a limit has a
-process, if the worker can have any.
+A time limit cancels an `async def`, so its `finally` blocks run. In a thread, the soft limit raises
+an exception in the function, but not while it is blocked on a socket. At the hard limit the thread
+is abandoned, because Python can't kill threads. So a function with a time limit runs in a process,
+if the worker has any.
 """
 
 from __future__ import annotations
@@ -24,181 +24,200 @@ from leveret.tasks.exceptions import (
     TimeLimitExceeded,
     WorkerLostError,
 )
-from leveret.tasks.message import Request
-from leveret.tasks.running import Ended, ended_from_outside, run, run_in_loop
+from leveret.tasks.execution.runner import (
+    TaskOutcome,
+    fail_externally,
+    run_task,
+    run_with_time_limits,
+)
+from leveret.tasks.protocol.message import Request
 from leveret.tasks.task import Task
 
-from . import lanes
-from .processes import Limits, Processes
-from .scaling import PLACES_MAX
+from . import thread_pool
+from .autoscale import CONCURRENCY_MAX
+from .processes import ProcessPool, TimeLimits
 
-__all__ = ["PROCESSES", "THREADS", "THREADS_EACH", "Limits", "Pools"]
+__all__ = ["PROCESSES", "THREADS", "THREADS_PER_SLOT", "ExecutionPools", "TimeLimits"]
 
 THREADS: Final = "threads"
 PROCESSES: Final = "processes"
-THREADS_EACH: Final = 10
-"""For each place: that many may be given up, and still run, before none is left."""
+THREADS_PER_SLOT: Final = 10
+"""The maximum number of threads per concurrency slot. It leaves room for threads that were
+abandoned at a hard time limit and are still running."""
 
 
-class Pools:
-    """The places of one worker.
+class ExecutionPools:
+    """A worker's concurrency slots, threads and processes.
 
-    concurrency: tasks at a time, in all of them together. processes: for tasks that are to have
-    one of their own, which are those of the pool "processes" and those with a limit of time;
-    None: they run in threads, too. functions: where functions run that do not say.
+    concurrency: the number of tasks that run at once, in all pools together.
+    processes: runs the tasks of the pool "processes" and those with a time limit. With None, they
+        run in threads.
+    default_pool: the pool for tasks that don't choose one.
     """
 
     def __init__(
-        self, concurrency: int, *, processes: Processes | None = None, functions: str = THREADS
+        self, concurrency: int, *, processes: ProcessPool | None = None, default_pool: str = THREADS
     ) -> None:
         self._processes = processes
-        self._functions = functions
+        self._default_pool = default_pool
         self._slots = trio.CapacityLimiter(concurrency)
-        self._threads = trio.CapacityLimiter(THREADS_EACH * concurrency)
-        """Threads that were given up at a hard limit do not hold the others' place."""
-        self._alone = trio.CapacityLimiter(min(concurrency, os.cpu_count() or 1))
-        """Each has a process for itself, and memory may be what is short."""
-        self._only = trio.CapacityLimiter(1)
-        self.runs_here = False
-        """Tasks run in the worker's own process, at least some."""
+        self._thread_limiter = trio.CapacityLimiter(THREADS_PER_SLOT * concurrency)
+        """Limits the number of threads. It is separate from the slots, so that threads abandoned at
+        a hard time limit don't block other tasks."""
+        self._isolated_limiter = trio.CapacityLimiter(min(concurrency, os.cpu_count() or 1))
+        """Limits isolated tasks, because each needs its own process and memory may be short."""
+        self._exclusive_limiter = trio.CapacityLimiter(1)
+        self.runs_in_worker_process = False
+        """Whether any tasks run in the worker's own process."""
 
     @property
-    def running(self) -> int:
-        """Tasks that run now."""
+    def running_count(self) -> int:
+        """The number of slots in use."""
         return self._slots.borrowed_tokens
 
     @property
     def has_processes(self) -> bool:
-        """Whether tasks may have processes of their own."""
+        """Whether the worker can run tasks in child processes."""
         return self._processes is not None
 
     @property
-    def is_of_processes(self) -> bool:
+    def defaults_to_processes(self) -> bool:
         """Whether functions run in processes by default."""
-        return self._functions == PROCESSES
+        return self._default_pool == PROCESSES
 
-    def alone(self, runs: int) -> trio.CapacityLimiter:
-        """Return what a task holds that runs alone because it may kill its process.
+    def isolation_limiter(self, runs: int) -> trio.CapacityLimiter:
+        """Return the limiter for a task that runs isolated because it may crash its process.
 
-        runs: how often it has begun. If that didn't help to find who is to blame, because all
-        processes died together, one such task runs at a time.
+        runs: how often it has started without finishing. If isolation didn't find the culprit,
+            because all processes died together, such tasks run one at a time.
         """
-        return self._alone if runs < 2 else self._only
+        return self._isolated_limiter if runs < 2 else self._exclusive_limiter
 
-    def place(self) -> trio.CapacityLimiter:
-        """Return what a task holds while it runs: `async with pools.place()`."""
+    def slot_limiter(self) -> trio.CapacityLimiter:
+        """Return the limiter to hold while a task runs: `async with pools.slot_limiter()`."""
         return self._slots
 
-    def resize(self, by: int) -> int:
-        """Have more places, or fewer; return how many there are."""
-        places = int(self._slots.total_tokens) + by
-        self._slots.total_tokens = min(max(places, 1), PLACES_MAX)
-        self._threads.total_tokens = THREADS_EACH * self._slots.total_tokens
+    def resize(self, delta: int) -> int:
+        """Change the number of slots by `delta`, and return the new number."""
+        slots = int(self._slots.total_tokens) + delta
+        self._slots.total_tokens = min(max(slots, 1), CONCURRENCY_MAX)
+        self._thread_limiter.total_tokens = THREADS_PER_SLOT * self._slots.total_tokens
         return int(self._slots.total_tokens)
 
-    def open_lanes(self, nursery: trio.Nursery) -> lanes.Lanes:
-        """Return threads for the functions that `shares_threads` names."""
-        return lanes.Lanes(nursery, self._slots, self._threads)
+    def open_thread_pool(self, nursery: trio.Nursery) -> thread_pool.ThreadPool:
+        """Return a thread pool that uses this worker's slots."""
+        return thread_pool.ThreadPool(nursery, self._slots, self._thread_limiter)
 
-    def shares_threads(self, task: Task[..., Any, Any], limits: Limits) -> bool:
-        """Whether a task is a function that may run in the thread that ran the one before."""
+    def can_use_thread_pool(self, task: Task[..., Any, Any], limits: TimeLimits) -> bool:
+        """Return whether a task may run in the shared thread pool."""
         return not task.is_async and limits == (None, None)
 
-    def has_process(self, task: Task[..., Any, Any], limits: Limits) -> bool:
-        """Whether a task runs in a process of the worker's and not in the worker's own."""
+    def runs_in_child(self, task: Task[..., Any, Any], limits: TimeLimits) -> bool:
+        """Return whether a task runs in a child process."""
         if task.is_async:
             return False
-        pool = task.pool or (self._functions if limits == (None, None) else PROCESSES)
+        pool = task.pool or (self._default_pool if limits == (None, None) else PROCESSES)
         return pool == PROCESSES and self._processes is not None
 
-    async def begin(self, tasks: Iterable[Task[..., Any, Any]], limits: Limits) -> None:
-        """Have processes ready, if functions run in them, since to start one takes long.
+    async def warm_up(self, tasks: Iterable[Task[..., Any, Any]], limits: TimeLimits) -> None:
+        """Start child processes in advance if any task needs them, because starting is slow.
 
-        limits: of tasks that do not say.
+        limits: the default time limits.
         """
         tasks = list(tasks)
-        self.runs_here = self._functions == THREADS or any(task.is_async for task in tasks)
+        self.runs_in_worker_process = self._default_pool == THREADS or any(
+            task.is_async for task in tasks
+        )
         hard, soft = limits
         if self._processes is not None and any(
-            self.has_process(task, (task.time_limit or hard, task.soft_time_limit or soft))
+            self.runs_in_child(task, (task.time_limit or hard, task.soft_time_limit or soft))
             for task in tasks
         ):
-            await self._processes.begin(min(int(self._slots.total_tokens), os.cpu_count() or 1))
+            await self._processes.prestart(min(int(self._slots.total_tokens), os.cpu_count() or 1))
 
     async def run(
         self,
         task: Task[..., Any, Any],
         request: Request,
-        limits: Limits,
+        limits: TimeLimits,
         *,
-        lost_again: bool = False,
-        is_alone: bool = False,
-    ) -> Ended:
-        """Run a task that has its place, and return how it ended.
+        requeue_if_lost: bool = False,
+        is_isolated: bool = False,
+    ) -> TaskOutcome:
+        """Run a task that already holds a slot, and return its outcome.
 
-        lost_again: one whose process died is given back, and nobody is told of a failure. is_alone:
-        it has a process of its own, whatever it says.
+        requeue_if_lost: if its process dies, requeue the task instead of failing it.
+        is_isolated: run it in a child process, regardless of its options.
         """
-        if self._processes is not None and (is_alone or self.has_process(task, limits)):
-            ended = await self._processes.run(request, limits)
-            if lost_again and isinstance(ended, WorkerLostError):
-                return Ended(states.REJECTED, Reject(ended, requeue=True))
-            return ended if isinstance(ended, Ended) else await given_up(task, request, ended)
+        if self._processes is not None and (is_isolated or self.runs_in_child(task, limits)):
+            outcome = await self._processes.run(request, limits)
+            if requeue_if_lost and isinstance(outcome, WorkerLostError):
+                return TaskOutcome(states.REJECTED, Reject(outcome, requeue=True))
+            return (
+                outcome
+                if isinstance(outcome, TaskOutcome)
+                else await fail_abandoned_task(task, request, outcome)
+            )
         if task.is_async:
-            return await run_in_loop(task, request, limits)
+            return await run_with_time_limits(task, request, limits)
         return await self._run_in_thread(task, request, limits)
 
     async def _run_in_thread(
-        self, task: Task[..., Any, Any], request: Request, limits: Limits
-    ) -> Ended:
+        self, task: Task[..., Any, Any], request: Request, limits: TimeLimits
+    ) -> TaskOutcome:
         hard, soft = limits
         if hard is None and soft is None:
-            return await lanes.in_thread(
-                run, task, request, limiter=self._threads, abandon_on_cancel=True
+            return await thread_pool.run_sync_in_thread(
+                run_task, task, request, limiter=self._thread_limiter, abandon_on_cancel=True
             )
-        interruption = _Interruption()
-        ended: Ended | None = None
+        interrupter = _SoftLimitInterrupter()
+        outcome: TaskOutcome | None = None
         with trio.move_on_after(float("inf") if hard is None else hard):
             async with trio.open_nursery() as nursery:
                 if soft is not None:
-                    nursery.start_soon(_interrupt_after, interruption, soft)
-                ended = await lanes.in_thread(
-                    partial(interruption.run, task, request),
-                    limiter=self._threads,
+                    nursery.start_soon(_interrupt_after, interrupter, soft)
+                outcome = await thread_pool.run_sync_in_thread(
+                    partial(interrupter.run, task, request),
+                    limiter=self._thread_limiter,
                     abandon_on_cancel=True,
                 )
                 nursery.cancel_scope.cancel()
-        return ended or await given_up(task, request, TimeLimitExceeded(hard))
+        return outcome or await fail_abandoned_task(task, request, TimeLimitExceeded(hard))
 
 
-async def given_up(task: Task[..., Any, Any], request: Request, error: Exception) -> Ended:
-    """Return the end of a function that is given up; its hooks may wait, so they have a thread."""
-    return await trio.to_thread.run_sync(ended_from_outside, task, request, error)
+async def fail_abandoned_task(
+    task: Task[..., Any, Any], request: Request, error: Exception
+) -> TaskOutcome:
+    """Return the failure outcome of a killed or abandoned task.
+
+    The task's hooks run in a thread, because they may block.
+    """
+    return await trio.to_thread.run_sync(fail_externally, task, request, error)
 
 
-class _Interruption:
-    """Raises the soft limit within a thread, as long as that runs this task."""
+class _SoftLimitInterrupter:
+    """Raises `SoftTimeLimitExceeded` in a thread, as long as it still runs this task."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._thread: int | None = None
+        self._thread_id: int | None = None
 
-    def run(self, task: Task[..., Any, Any], request: Request) -> Ended:
-        self._thread = threading.get_ident()
+    def run(self, task: Task[..., Any, Any], request: Request) -> TaskOutcome:
+        self._thread_id = threading.get_ident()
         try:
-            return run(task, request)
+            return run_task(task, request)
         finally:
             with self._lock:
-                self._thread = None
+                self._thread_id = None
 
     def interrupt(self) -> None:
         with self._lock:
-            if self._thread is not None:
+            if self._thread_id is not None:
                 ctypes.pythonapi.PyThreadState_SetAsyncExc(
-                    ctypes.c_ulong(self._thread), ctypes.py_object(SoftTimeLimitExceeded)
+                    ctypes.c_ulong(self._thread_id), ctypes.py_object(SoftTimeLimitExceeded)
                 )
 
 
-async def _interrupt_after(interruption: _Interruption, soft_s: float) -> None:
+async def _interrupt_after(interrupter: _SoftLimitInterrupter, soft_s: float) -> None:
     await trio.sleep(soft_s)
-    interruption.interrupt()
+    interrupter.interrupt()

@@ -1,7 +1,7 @@
-"""Tasks in processes: for what computes, what leaks, and what has to be ended at its time.
+"""A process pool for tasks that are CPU-bound, leak memory, or must be killed on time.
 
-Each child imports the app anew and runs one task at a time. One that dies, or is killed at a hard
-time limit, costs the task that it ran, and is replaced.
+Each child imports the app and runs one task at a time. If a child dies or is killed at a hard time
+limit, only its task is lost, and the child is replaced.
 """
 
 from __future__ import annotations
@@ -24,31 +24,37 @@ from typing import Any, Final
 import trio
 
 from leveret.tasks import signals, states
+from leveret.tasks.app.loader import find_app
 from leveret.tasks.exceptions import SoftTimeLimitExceeded, TimeLimitExceeded, WorkerLostError
-from leveret.tasks.finding import find_app
-from leveret.tasks.message import Request
-from leveret.tasks.running import Ended, run, run_in_loop, told
+from leveret.tasks.execution.runner import (
+    TaskOutcome,
+    exception_to_dict,
+    run_task,
+    run_with_time_limits,
+)
+from leveret.tasks.protocol.message import Request
 
 log = logging.getLogger("leveret.tasks.worker")
 
-_spawning = multiprocessing.get_context("spawn")
-"""A fork would take the worker's loop, its threads and its sockets along."""
+_spawn_context = multiprocessing.get_context("spawn")
+"""Children are spawned instead of forked, so that they don't inherit the worker's event loop,
+threads and sockets."""
 
-Limits = tuple[float | None, float | None]
-"""Hard and soft limit of time, in seconds."""
-TELL: Final = "tell"
-LEAVE_S: Final = 2.0
-"""How long children may take to end, with what the program does then."""
-ENDED: Final = "ended"
-LOG: Final = "log"
-READY: Final = "ready"
+TimeLimits = tuple[float | None, float | None]
+"""The hard and the soft time limit, in seconds."""
+STATE_MESSAGE: Final = "tell"
+EXIT_TIMEOUT_S: Final = 2.0
+"""How long children may take to exit, including the program's shutdown handlers."""
+OUTCOME_MESSAGE: Final = "ended"
+LOG_MESSAGE: Final = "log"
+READY_MESSAGE: Final = "ready"
 
 
-def how_ended(code: int | None) -> str:
-    """Return in words how a process ended.
+def describe_exit(code: int | None) -> str:
+    """Describe a process's exit code in words.
 
     Examples:
-        >>> how_ended(-9), how_ended(7)
+        >>> describe_exit(-9), describe_exit(7)
         ('signal 9 (SIGKILL)', 'exit code 7')
     """
     if code is None or code >= 0:
@@ -57,269 +63,279 @@ def how_ended(code: int | None) -> str:
     return f"signal {-code}{names.get(-code, '')}"
 
 
-class _Child:
-    """One process, and the pipe to it."""
+class _ChildProcess:
+    """A child process and the pipe to it."""
 
-    def __init__(self, app: str) -> None:
-        self._pipe, end = _spawning.Pipe()
+    def __init__(self, app_path: str) -> None:
+        self._pipe, child_end = _spawn_context.Pipe()
         level = logging.getLogger().level
-        self.process = _spawning.Process(target=_serve, args=(app, end, level), daemon=True)
+        self.process = _spawn_context.Process(
+            target=_child_main, args=(app_path, child_end, level), daemon=True
+        )
         self.process.start()
-        end.close()
-        self.runs = 0
+        child_end.close()
+        self.task_count = 0
         self.memory_kib = 0
 
-    def get_ready(self) -> None:
-        """Wait until it has imported the app.
+    def wait_ready(self) -> None:
+        """Block until the child has imported the app.
 
         Raises:
-            EOFError: it is gone.
+            EOFError: the child has died.
         """
-        while (said := self._pipe.recv())[0] != READY:
-            logging.getLogger(said[1].name).handle(said[1])
+        while (payload := self._pipe.recv())[0] != READY_MESSAGE:
+            logging.getLogger(payload[1].name).handle(payload[1])
 
-    def run(self, request: Request, soft_s: float | None) -> Ended:
-        """Have the child run a task; waits.
+    def run(self, request: Request, soft_s: float | None) -> TaskOutcome:
+        """Run a task in the child, and block until it has finished.
 
         Raises:
-            EOFError: it is gone.
+            EOFError: the child has died.
         """
-        self.runs += 1
-        tell = request.tell
-        self._pipe.send((request.copy(tell=None), soft_s))
+        self.task_count += 1
+        report_state = request.report_state
+        self._pipe.send((request.copy(report_state=None), soft_s))
         while True:
-            what, said = self._pipe.recv()
-            if what == ENDED:
-                ended, self.memory_kib, request.children, request.added = said
-                assert isinstance(ended, Ended)
-                return ended
-            if what == LOG:
-                logging.getLogger(said.name).handle(said)
-            elif tell is not None:
-                tell(*said)
+            kind, payload = self._pipe.recv()
+            if kind == OUTCOME_MESSAGE:
+                outcome, self.memory_kib, request.children, request.added_to_chord = payload
+                assert isinstance(outcome, TaskOutcome)
+                return outcome
+            if kind == LOG_MESSAGE:
+                logging.getLogger(payload.name).handle(payload)
+            elif report_state is not None:
+                report_state(*payload)
 
-    def lost(self) -> WorkerLostError:
-        """Return why it is gone."""
+    def worker_lost_error(self) -> WorkerLostError:
+        """Return an error that describes how the child died."""
         self.process.join(1)
-        return WorkerLostError(f"Worker exited prematurely: {how_ended(self.process.exitcode)}")
+        return WorkerLostError(f"Worker exited prematurely: {describe_exit(self.process.exitcode)}")
 
-    def leave(self) -> None:
-        """Have it end by itself, since nobody sends it tasks any more."""
+    def request_exit(self) -> None:
+        """Close the pipe, which makes the child exit."""
         self._pipe.close()
 
-    def end(self) -> None:
-        """Kill it."""
+    def kill(self) -> None:
+        """Kill the child, and wait for it."""
         self.process.kill()
         self.process.join()
         self._pipe.close()
 
 
-class Processes:
-    """Children for the functions of one worker; each is started when it is needed, or by `begin`.
+class ProcessPool:
+    """A worker's child processes, which are started on demand or by `prestart`.
 
-    app: where they find the app, as behind `-A`. runs_max, memory_max_kib: a child that has run so
-    many tasks, or has come to use so much, is replaced.
+    app: the app's import path, as for `-A`.
+    runs_max, memory_max_kib: a child is replaced after this many tasks, or above this memory use.
     """
 
     def __init__(
         self, app: str, *, runs_max: int | None = None, memory_max_kib: int | None = None
     ) -> None:
-        self._app = app
+        self._app_path = app
         self._runs_max = runs_max or float("inf")
         self._memory_max_kib = memory_max_kib or float("inf")
-        self._leaving: list[_Child] = []
-        self._idle: deque[_Child] = deque()
-        self._all: set[_Child] = set()
-        self._threads = trio.CapacityLimiter(float("inf"))
+        self._exiting_children: list[_ChildProcess] = []
+        self._idle_children: deque[_ChildProcess] = deque()
+        self._children: set[_ChildProcess] = set()
+        self._thread_limiter = trio.CapacityLimiter(float("inf"))
 
     @property
     def pids(self) -> list[int]:
         """The process IDs of the children."""
-        return sorted(child.process.pid or 0 for child in self._all)
+        return sorted(child.process.pid or 0 for child in self._children)
 
-    async def begin(self, count: int) -> None:
+    async def prestart(self, count: int) -> None:
         """Start children for the first tasks; return when they have imported the app."""
 
-        async def begin_one() -> None:
-            with suppress(WorkerLostError):  # the first task will tell it
-                self._idle.append(await self._start())
+        async def start_one() -> None:
+            with suppress(WorkerLostError):  # the first task will report the error
+                self._idle_children.append(await self._start_child())
 
         async with trio.open_nursery() as nursery:
             for _ in range(count):
-                nursery.start_soon(begin_one)
+                nursery.start_soon(start_one)
 
-    async def run(self, request: Request, limits: Limits) -> Ended | Exception:
-        """Run a task in a child, and return how it ended, or why the child is gone.
+    async def run(self, request: Request, limits: TimeLimits) -> TaskOutcome | Exception:
+        """Run a task in a child. Return its outcome, or an error if the child died or was killed.
 
-        Cancelled, the child is killed.
+        Cancellation kills the child.
         """
         hard, soft = limits
-        ended: Ended | None = None
+        outcome: TaskOutcome | None = None
         try:
-            child = self._idle.popleft() if self._idle else await self._start()
+            child = (
+                self._idle_children.popleft() if self._idle_children else await self._start_child()
+            )
         except WorkerLostError as error:
             return error
         try:
             with trio.move_on_after(float("inf") if hard is None else hard):
-                ended = await trio.to_thread.run_sync(
-                    child.run, request, soft, limiter=self._threads, abandon_on_cancel=True
+                outcome = await trio.to_thread.run_sync(
+                    child.run, request, soft, limiter=self._thread_limiter, abandon_on_cancel=True
                 )
         except (EOFError, OSError):
-            return child.lost()
+            return child.worker_lost_error()
         finally:
-            if ended is None:
-                self._all.discard(child)
-                child.end()
-            elif child.runs >= self._runs_max or child.memory_kib > self._memory_max_kib:
-                self._let_go(child)
+            if outcome is None:
+                self._children.discard(child)
+                child.kill()
+            elif child.task_count >= self._runs_max or child.memory_kib > self._memory_max_kib:
+                self._retire(child)
             else:
-                self._idle.append(child)
-        return TimeLimitExceeded(hard) if ended is None else ended
+                self._idle_children.append(child)
+        return TimeLimitExceeded(hard) if outcome is None else outcome
 
-    def _let_go(self, child: _Child) -> None:
-        self._all.discard(child)
-        child.leave()
-        self._leaving = [one for one in self._leaving if one.process.is_alive()]
-        self._leaving.append(child)
+    def _retire(self, child: _ChildProcess) -> None:
+        self._children.discard(child)
+        child.request_exit()
+        self._exiting_children = [one for one in self._exiting_children if one.process.is_alive()]
+        self._exiting_children.append(child)
 
-    def keep(self, most: int) -> None:
-        """Let go of children that are idle, if there are more than `most`."""
-        while self._idle and len(self._all) > most:
-            self._let_go(self._idle.popleft())
+    def shrink_to(self, size: int) -> None:
+        """Retire idle children while there are more than `size` children."""
+        while self._idle_children and len(self._children) > size:
+            self._retire(self._idle_children.popleft())
 
-    async def _start(self) -> _Child:
-        """Return a child that has imported the app, which is no part of a task's time.
+    async def _start_child(self) -> _ChildProcess:
+        """Start a child and wait for it to import the app. Time limits don't include this.
 
         Raises:
-            WorkerLostError: it ended meanwhile.
+            WorkerLostError: the child died while starting.
         """
         signals.worker_before_create_process.send(self)
-        child: _Child = await trio.to_thread.run_sync(_Child, self._app, limiter=self._threads)
-        self._all.add(child)
+        child: _ChildProcess = await trio.to_thread.run_sync(
+            _ChildProcess, self._app_path, limiter=self._thread_limiter
+        )
+        self._children.add(child)
         is_ready = False
         try:
             await trio.to_thread.run_sync(
-                child.get_ready, limiter=self._threads, abandon_on_cancel=True
+                child.wait_ready, limiter=self._thread_limiter, abandon_on_cancel=True
             )
             is_ready = True
         except (EOFError, OSError):
-            raise child.lost() from None
+            raise child.worker_lost_error() from None
         finally:
             if not is_ready:
-                self._all.discard(child)
-                child.end()
+                self._children.discard(child)
+                child.kill()
         return child
 
     def close(self) -> None:
-        """End all children; those that have no task may do so by themselves."""
-        self.keep(0)
-        deadline = time.monotonic() + LEAVE_S
-        for child in self._leaving:
+        """Stop all children. Idle ones get time to exit cleanly, and the rest are killed."""
+        self.shrink_to(0)
+        deadline = time.monotonic() + EXIT_TIMEOUT_S
+        for child in self._exiting_children:
             child.process.join(max(deadline - time.monotonic(), 0))
-        for child in {*self._all, *self._leaving}:
-            child.end()
-        self._leaving.clear()
-        self._all.clear()
-        self._idle.clear()
+        for child in {*self._children, *self._exiting_children}:
+            child.kill()
+        self._exiting_children.clear()
+        self._children.clear()
+        self._idle_children.clear()
 
 
-# In the child
+# Code that runs in the child process
 
 
-class _Parent(QueueHandler):
-    """What a child tells its parent: among it what tasks log, for the parent's log."""
+class _ParentPipe(QueueHandler):
+    """The child's end of the pipe. As a log handler, it also forwards log records."""
 
     def __init__(self, pipe: Connection) -> None:
-        super().__init__(pipe)  # type: ignore[arg-type]  # `enqueue` alone uses it
+        super().__init__(pipe)  # type: ignore[arg-type]  # only `enqueue` uses it
         self._pipe = pipe
 
     def enqueue(self, record: logging.LogRecord) -> None:
-        self._pipe.send((LOG, record))
+        self._pipe.send((LOG_MESSAGE, record))
 
-    def send(self, what: str, said: object) -> None:
-        """Send something else; threads of the task may log meanwhile."""
+    def send(self, kind: str, payload: object) -> None:
+        """Send a message under the handler's lock, because the task's threads may be logging."""
         self.acquire()
         try:
-            self._pipe.send((what, said))
+            self._pipe.send((kind, payload))
         finally:
             self.release()
 
 
-def _serve(app_name: str, pipe: Connection, level: int) -> None:
-    """Run tasks until the parent is gone."""
-    parent = _Parent(pipe)
+def _child_main(app_name: str, pipe: Connection, log_level: int) -> None:
+    """Run tasks until the parent closes the pipe."""
+    parent = _ParentPipe(pipe)
     logging.getLogger().addHandler(parent)
-    logging.getLogger().setLevel(level)
-    # Systemd and Ctrl-C reach all processes of a group, but only the worker is to act: it lets
-    # running tasks end. Not SIG_IGN, or programs that tasks start would ignore them, too.
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGQUIT, signal.SIGHUP):
-        signal.signal(number, lambda *_: None)
-    Thread(target=_end_with_parent, daemon=True).start()
-    signal.signal(signal.SIGALRM, _interrupt)
+    logging.getLogger().setLevel(log_level)
+    # Systemd and Ctrl-C signal the whole process group, but only the worker should react, so that
+    # running tasks can finish. Don't use SIG_IGN, because subprocesses of tasks would inherit it.
+    for signal_number in (signal.SIGINT, signal.SIGTERM, signal.SIGQUIT, signal.SIGHUP):
+        signal.signal(signal_number, lambda *_: None)
+    Thread(target=_exit_with_parent, daemon=True).start()
+    signal.signal(signal.SIGALRM, _raise_soft_limit)
     app = find_app(app_name)
     app.import_modules()
     app.on_after_fork.send(app)
     signals.worker_process_init.send(None)
-    parent.send(READY, None)
+    parent.send(READY_MESSAGE, None)
     with suppress(EOFError, BrokenPipeError):
         while True:
             request, soft_s = pipe.recv()
-            request.tell = _teller(parent)
+            request.report_state = _state_reporter(parent)
             task = app.tasks[request.task]
             signal.setitimer(signal.ITIMER_REAL, 0 if task.is_async else soft_s or 0)
             try:
                 if task.is_async:
-                    ended = trio.run(run_in_loop, task, request, (None, soft_s))
+                    outcome = trio.run(run_with_time_limits, task, request, (None, soft_s))
                 else:
-                    ended = run(task, request)
-            except SoftTimeLimitExceeded as error:  # between the task and its end
-                ended = Ended(states.FAILURE, error, f"{error}\n")
+                    outcome = run_task(task, request)
+            except SoftTimeLimitExceeded as error:  # raised just after the task returned
+                outcome = TaskOutcome(states.FAILURE, error, f"{error}\n")
             finally:
                 signal.setitimer(signal.ITIMER_REAL, 0)
-            request.tell = None
+            request.report_state = None
             memory_kib = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-            called = request.children, request.added
-            parent.send(ENDED, (_portable(ended), memory_kib, *called))
+            called = request.children, request.added_to_chord
+            parent.send(OUTCOME_MESSAGE, (_make_picklable(outcome), memory_kib, *called))
     signals.worker_process_shutdown.send(None, pid=os.getpid(), exitcode=0)
 
 
-def _end_with_parent() -> None:
-    """Leave no task behind that nobody waits for: the broker gives it to another worker."""
+def _exit_with_parent() -> None:
+    """Wait for the parent process to die, then exit, because the broker will redeliver the task."""
     parent = multiprocessing.parent_process()
     assert parent is not None
     parent.join()
     os._exit(1)
 
 
-def _interrupt(_signal: int, _frame: Any) -> None:
+def _raise_soft_limit(_signal: int, _frame: Any) -> None:
     raise SoftTimeLimitExceeded
 
 
-def _teller(parent: _Parent) -> Callable[[str, Any], None]:
-    return lambda state, meta: parent.send(TELL, (state, meta))
+def _state_reporter(parent: _ParentPipe) -> Callable[[str, Any], None]:
+    return lambda state, meta: parent.send(STATE_MESSAGE, (state, meta))
 
 
-class _Untravelled(Exception):
-    """Stands for an exception that cannot be pickled; it is told by the other one's name."""
+class _UnpicklableError(Exception):
+    """Replaces an exception that can't be pickled. Results show the original's name."""
 
     def __init__(self, error: BaseException | dict[str, Any]) -> None:
-        self.told = error if isinstance(error, dict) else told(error)
-        super().__init__(self.told)
+        self.serialized_exception = error if isinstance(error, dict) else exception_to_dict(error)
+        super().__init__(self.serialized_exception)
 
     def __str__(self) -> str:
-        return f"{self.told['exc_type']}: {self.told['exc_message']}"
+        return (
+            f"{self.serialized_exception['exc_type']}: {self.serialized_exception['exc_message']}"
+        )
 
 
-def _portable(ended: Ended) -> Ended:
-    """The end of a task as it can travel to the parent."""
+def _make_picklable(outcome: TaskOutcome) -> TaskOutcome:
+    """Return the outcome in a form that can be pickled for the parent."""
     try:
-        pickle.loads(pickle.dumps(ended))  # noqa: S301 - our own, of a moment ago
-    except Exception as reason:  # noqa: BLE001 - a value may refuse in any way
-        if not isinstance(ended.value, BaseException):
+        pickle.loads(pickle.dumps(outcome))  # noqa: S301 - we have just pickled it
+    except Exception as reason:  # noqa: BLE001 - pickling may raise anything
+        if not isinstance(outcome.value, BaseException):
             error: BaseException = TypeError(
                 "the task's return value cannot be sent from the task's process to the worker: "
                 f"{reason}"
             )
-            return Ended(states.FAILURE, error, f"{error}\n", ended.runtime_s)
-        return Ended(ended.state, _Untravelled(ended.value), ended.traceback, ended.runtime_s)
-    return ended
+            return TaskOutcome(states.FAILURE, error, f"{error}\n", outcome.runtime_s)
+        return TaskOutcome(
+            outcome.state, _UnpicklableError(outcome.value), outcome.traceback, outcome.runtime_s
+        )
+    return outcome

@@ -1,6 +1,7 @@
 """Hooks that run in the worker itself, like those of `celery.worker.request.Request`.
 
-Unlike the hooks of a task, they also see time limits. Set `Request` of a task class to a subclass.
+Unlike a task's own hooks, they are also notified of time limits. To use them, subclass `Request`,
+and assign the subclass to the task's `Request` attribute.
 """
 
 from __future__ import annotations
@@ -12,11 +13,11 @@ import time
 from typing import Any, cast
 
 from leveret.tasks import states
-from leveret.tasks.configuration import named
-from leveret.tasks.context import Context
+from leveret.tasks.config.configuration import import_by_name
 from leveret.tasks.exceptions import SoftTimeLimitExceeded, TimeLimitExceeded
-from leveret.tasks.message import Request as Call
-from leveret.tasks.running import Ended, ExceptionInfo
+from leveret.tasks.execution.runner import ExceptionInfo, TaskOutcome
+from leveret.tasks.protocol.message import Request as Call
+from leveret.tasks.runtime.context import Context
 
 __all__ = ["Request"]
 
@@ -24,11 +25,15 @@ log = logging.getLogger("leveret.tasks.worker")
 
 
 class Request:
-    """One call of a task, with the attributes of `task.request`; `task` is the task itself."""
+    """The worker's view of one task call, with hooks that a subclass can override.
+
+    It has the attributes of `task.request`, except that `task` is the task object instead of its
+    name.
+    """
 
     def __init__(self, message: Any, *, task: Any, app: Any = None, **_: object) -> None:
         # Tests pass a message with `headers` and a decoded `body`, as Celery's worker does.
-        self._call = message if type(message) is Call else _call_in(message)
+        self._call = message if type(message) is Call else _request_from_message(message)
         self.task = task
         self.app = app or getattr(task, "app", None)
 
@@ -56,8 +61,11 @@ class Request:
         """Called when the task has failed, also if its process died."""
 
 
-def _call_in(message: Any) -> Call:
-    """Return the call that a message describes, if its body is decoded."""
+def _request_from_message(message: Any) -> Call:
+    """Build a request from a message whose body is already decoded.
+
+    Any other object is returned unchanged.
+    """
     body = getattr(message, "body", None)
     if not isinstance(body, list | tuple):
         return cast("Call", message)
@@ -66,11 +74,16 @@ def _call_in(message: Any) -> Call:
     return Context(values, hostname=socket.gethostname())
 
 
-def accepted(task: Any, request: Call) -> Request | None:
-    """Create the task's own `Request` for a call that starts; return None if that fails."""
+def start_request_hooks(task: Any, request: Call) -> Request | None:
+    """Instantiate the task's custom `Request` class, and call its `on_accepted` hook.
+
+    Return the instance, or None if either step raises.
+    """
     try:
-        kind = named(task.Request) if isinstance(task.Request, str) else task.Request
-        hooks: Request = kind(request, task=task, app=task.app, hostname=request.hostname)
+        request_class = (
+            import_by_name(task.Request) if isinstance(task.Request, str) else task.Request
+        )
+        hooks: Request = request_class(request, task=task, app=task.app, hostname=request.hostname)
         hooks.on_accepted(os.getpid(), time.monotonic())
     except Exception:
         log.exception(
@@ -81,19 +94,21 @@ def accepted(task: Any, request: Call) -> Request | None:
     return hooks
 
 
-def finished(hooks: Request, ended: Ended, limits: tuple[float | None, float | None]) -> None:
-    """Call the hooks for the end of a call."""
+def finish_request_hooks(
+    hooks: Request, outcome: TaskOutcome, limits: tuple[float | None, float | None]
+) -> None:
+    """Call the `Request` hooks that match a task's outcome."""
     try:
-        if ended.state == states.SUCCESS:
-            hooks.on_success((0, ended.value, ended.runtime_s))
+        if outcome.state == states.SUCCESS:
+            hooks.on_success((0, outcome.value, outcome.runtime_s))
             return
-        info = ExceptionInfo(ended.value, ended.traceback or "")
-        if isinstance(ended.value, SoftTimeLimitExceeded | TimeLimitExceeded):
-            is_soft = isinstance(ended.value, SoftTimeLimitExceeded)
+        info = ExceptionInfo(outcome.value, outcome.traceback or "")
+        if isinstance(outcome.value, SoftTimeLimitExceeded | TimeLimitExceeded):
+            is_soft = isinstance(outcome.value, SoftTimeLimitExceeded)
             hooks.on_timeout(is_soft, limits[is_soft])
-        if ended.state == states.RETRY:
+        if outcome.state == states.RETRY:
             hooks.on_retry(info)
-        elif ended.is_failure:
+        elif outcome.is_failure:
             hooks.on_failure(info)
     except Exception:
         log.exception("the Request class of task %s raised an exception", hooks.task.name)

@@ -1,4 +1,4 @@
-"""A worker: it consumes queues, and runs what comes, as much at a time as it has places for."""
+"""The worker, which consumes queues and runs their tasks, up to its concurrency limit."""
 
 from __future__ import annotations
 
@@ -24,56 +24,66 @@ from leveret.client import (
 from leveret.tasks import signals
 from leveret.tasks.app import App
 from leveret.tasks.beat import Beat
-from leveret.tasks.endpoint.native import TrioLink, declare, is_over, patient
+from leveret.tasks.config.rates import parse_rate
+from leveret.tasks.endpoint.trio_transport import (
+    TrioTransport,
+    connect_with_retry,
+    declare_bound_queue,
+    is_closed,
+)
 from leveret.tasks.exceptions import ImproperlyConfigured
-from leveret.tasks.rates import per_second
 from leveret.tasks.routing import Queue
 from leveret.tasks.utils.nodenames import worker_direct
-from leveret.tasks.workflows.runs import THREADS_MAX, serve
+from leveret.tasks.workflows.wakeup_consumer import STEP_THREADS_MAX, serve_workflows
 
-from . import control, lanes, permits
-from .answers import Answers
-from .claims import Claims
-from .controlled import Controlled
-from .early_acks import EarlyAcks
-from .events import HEARTBEAT_S
-from .execution import Execution
-from .holding import Holding
-from .pools import PROCESSES, THREADS, Pools
-from .processes import Processes
-from .program_steps import Steps, take
-from .record import Lost, Record
-from .scaling import LOOK_S, Scaling, bounds
-from .suspects import send_dead
+from . import control, permits, thread_pool
+from .autoscale import CHECK_INTERVAL_S, Autoscaler, parse_bounds
+from .bootstep_runner import BootstepRunner, run_consumer
+from .crash_journal import CrashJournal, CrashReport
+from .direct_reply import DirectReplySender
+from .early_acks import EarlyAckBatcher
+from .events import HEARTBEAT_INTERVAL_S
+from .executor import TaskExecutor
+from .held_messages import HeldMessages
+from .leases import Leases
+from .poison_tasks import publish_crash_report
+from .pools import PROCESSES, THREADS, ExecutionPools
+from .processes import ProcessPool
+from .worker_state import WorkerState
 
 log = logging.getLogger("leveret.tasks.worker")
 
 ASYNC_CONCURRENCY: Final = 100
-"""Tasks at a time of an app whose tasks are all `async def`."""
-AGAIN_S: Final = 1.0
-"""Before a queue that has gone is made again."""
-AWAY_S: Final = 10.0
-"""How long a worker that stops waits for a broker that is away."""
-AT_ONCE: Final = {"x-durability": "written"}
-"""A task begins while the disk syncs it: its caller hears of its result, or that it is stored."""
-REVOKED_S: Final = 10.0
-"""How long a starting worker waits for what was revoked."""
-CREDIT_S: Final = 0.25
-"""How soon behind a task the worker looks how far ahead it should have messages."""
+"""The default concurrency if all of an app's tasks are `async def`."""
+RETRY_DELAY_S: Final = 1.0
+"""The delay before a failed consumer or channel is restarted."""
+SHUTDOWN_BROKER_TIMEOUT_S: Final = 10.0
+"""How long a stopping worker waits for an unreachable broker."""
+DELIVER_BEFORE_SYNC_ARGUMENTS: Final = {"x-durability": "written"}
+"""The consumer arguments that let the broker deliver a task before its message is synced to disk.
+This is safe, because the caller still waits for either a confirm or a result."""
+REVOCATIONS_TIMEOUT_S: Final = 10.0
+"""How long a starting worker waits for the list of revoked tasks."""
+PREFETCH_UPDATE_DELAY_S: Final = 0.25
+"""The delay between a task's end and the next check of the prefetch count."""
 
 
-class Worker(Controlled):
+class Worker(WorkerState):
     """Runs the tasks of an app.
 
-    queues: names of the queues to consume; None: all of the app. concurrency: tasks at a time;
-    None: as many as there are processors, or `ASYNC_CONCURRENCY` if all tasks are `async def`.
-    beat: also send the periodic tasks; any number of workers may. events: tell monitors of each
-    task. autoscale: the most and the fewest tasks at a time, instead of `concurrency`.
-    heartbeats: whether monitors hear that the worker lives, or every how many seconds.
-    pool: where functions run, "threads" or "processes". app_name: where processes find the app, as
-    behind `-A`; without it there are none. connect_to: as `leveret.client.connect`. record: where
-    the next process of this worker finds what ran, should this one die. lost: what the one before
-    has left there. pid: the process that signals are for, if it isn't this one.
+    queues: the names of the queues to consume, by default all of the app's.
+    concurrency: how many tasks run at once. The default is the number of CPUs, or
+        `ASYNC_CONCURRENCY` if all tasks are `async def`.
+    autoscale: the maximum and minimum concurrency, instead of `concurrency`.
+    beat: also send the periodic tasks. Any number of workers may do this.
+    events: send task events to monitors.
+    heartbeats: whether to send heartbeat events, or their interval in seconds.
+    pool: where functions run, "threads" or "processes".
+    app_name: the app's import path, as for `-A`. Child processes require it.
+    connect_to: a replacement for `leveret.client.connect`.
+    record: the crash journal, which the next process reads if this one dies.
+    lost: the crash report of the previous process.
+    pid: the process to send signals to, if it isn't this one.
     """
 
     def __init__(
@@ -90,16 +100,16 @@ class Worker(Controlled):
         pool: str = THREADS,
         app_name: str | None = None,
         connect_to: Callable[..., Connection] = connect,
-        record: Record | None = None,
-        lost: Lost | None = None,
+        record: CrashJournal | None = None,
+        lost: CrashReport | None = None,
         pid: int | None = None,
     ) -> None:
-        scaling = Scaling(bounds(*autoscale)) if autoscale else None
+        scaling = Autoscaler(parse_bounds(*autoscale)) if autoscale else None
         if scaling is not None:
-            concurrency = scaling.within.least
-        concurrency = concurrency or app.conf.worker_concurrency or _places(app)
+            concurrency = scaling.bounds.minimum
+        concurrency = concurrency or app.conf.worker_concurrency or _default_concurrency(app)
         processes = (
-            Processes(
+            ProcessPool(
                 app_name,
                 runs_max=app.conf.worker_max_tasks_per_child,
                 memory_max_kib=app.conf.worker_max_memory_per_child,
@@ -113,37 +123,38 @@ class Worker(Controlled):
                 "which module contains it. Pass that module as app_name, for example Worker(app, "
                 "app_name='proj')"
             )
-        named = [app.routes.queue(name) for name in queues or ()]
+        named_queues = [app.routes.queue(name) for name in queues or ()]
         super().__init__(
             app,
             hostname=hostname or f"celery@{socket.gethostname()}",
-            queues=named or list(app.routes.queues.values()),
+            queues=named_queues or list(app.routes.queues.values()),
             concurrency=concurrency,
             scaling=scaling,
             events=app.conf.worker_send_task_events if events is None else events,
-            pools=Pools(concurrency, processes=processes, functions=pool),
+            pools=ExecutionPools(concurrency, processes=processes, default_pool=pool),
             processes=processes,
             pid=pid or os.getpid(),
         )
         for task in app.tasks.values():
-            per_second(task.rate_limit or app.conf.task_default_rate_limit)  # or it is told now
-        permits.check(app.tasks.values())
-        self.events.silent = frozenset(
+            # Raises now if the rate is invalid.
+            parse_rate(task.rate_limit or app.conf.task_default_rate_limit)
+        permits.check_limits(app.tasks.values())
+        self.events.muted_tasks = frozenset(
             one.name for one in app.tasks.values() if not one.send_events
         )
-        self._heartbeat_s = HEARTBEAT_S if heartbeats is True else float(heartbeats)
+        self._heartbeat_s = HEARTBEAT_INTERVAL_S if heartbeats is True else float(heartbeats)
         self._beat = Beat(app) if beat else None
         self.options: dict[str, Any] = {}
-        """What the bootsteps get as keyword arguments."""
+        """The keyword arguments for the bootsteps."""
         self._connect = connect_to
-        self._record = record
-        self._lost = lost or Lost()
+        self._journal = record
+        self._crash_report = lost or CrashReport()
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Work until `stop`; cancelled, running tasks are given back to the broker.
+        """Run until `stop` is called. Cancellation returns running tasks to the broker.
 
         Raises:
-            ClientError: there is no broker, or it does not want this worker.
+            ClientError: the broker is unreachable, or refuses this worker.
         """
         signals.worker_init.send(self)
         routes = self.app.routes
@@ -152,84 +163,114 @@ class Worker(Controlled):
         self.queues += [
             one for one in map(routes.queue, routes.queues.added) if one not in self.queues
         ]
-        is_patient = self.app.conf.broker_connection_retry_on_startup
-        connect_to = patient(self._connect, until=self._stop) if is_patient else self._connect
+        retries_on_startup = self.app.conf.broker_connection_retry_on_startup
+        connect_to = (
+            connect_with_retry(self._connect, until=self._stop_requested)
+            if retries_on_startup
+            else self._connect
+        )
         async with (
-            self._children(),
-            self.app.open(name=self.hostname, connect_to=connect_to) as link,
-            link.connection.channel() as taking,
-            trio.open_nursery() as beside,
+            self._closing_child_processes(),
+            self.app.open(name=self.hostname, connect_to=connect_to) as transport,
+            transport.connection.channel() as task_channel,
+            trio.open_nursery() as background,
         ):
-            claims = Claims(link, self.registry)
-            answers = Answers(link, self.registry, self._credit, beside, self._record)
-            if self._record is not None:
-                self._record.urls = self.app.broker_urls(self.app.conf.broker_write_url)
-            if self._lost.how:
+            leases = Leases(transport, self.registry)
+            direct_replies = DirectReplySender(
+                transport, self.registry, self._prefetch, background, self._journal
+            )
+            if self._journal is not None:
+                self._journal.urls = self.app.broker_urls(self.app.conf.broker_write_url)
+            if self._crash_report.exit_reason:
                 log.error(
-                    "the worker's process died (%s), so a new process replaces it", self._lost.how
+                    "the worker's process died (%s), so a new process replaces it",
+                    self._crash_report.exit_reason,
                 )
-            if not self._lost.is_told:
-                await send_dead(link.channel, self._lost)
-            permits.check_broker(self.app.tasks.values(), link.connection.guarantee)
+            if not self._crash_report.is_published:
+                await publish_crash_report(transport.channel, self._crash_report)
+            permits.check_broker_supports_limits(
+                self.app.tasks.values(), transport.connection.guarantee
+            )
             for work in (
                 partial(self.events.run, heartbeat_s=self._heartbeat_s),
-                partial(control.serve, self),
-                partial(control.follow_revoked, self),
-                claims.keep,
-                answers.keep,
+                partial(control.serve_control_requests, self),
+                partial(control.consume_revocation_stream, self),
+                leases.run,
+                direct_replies.run,
             ):
-                beside.start_soon(_keep_on, link.connection, work)
+                background.start_soon(_run_with_restarts, transport.connection, work)
             if self._beat is not None:
                 signals.beat_embedded_init.send(self._beat)
-                beside.start_soon(self._beat.run, link)
-            async with self._steps(link, beside), trio.open_nursery() as running:
-                holding = Holding(self._credit, self._has_resized)
-                execution = Execution(
+                background.start_soon(self._beat.run, transport)
+            async with (
+                self._run_bootsteps(transport, background),
+                trio.open_nursery() as task_nursery,
+            ):
+                held_messages = HeldMessages(self._prefetch, self._notify_resized)
+                executor = TaskExecutor(
                     self.app,
-                    link,
+                    transport,
                     pools=self._pools,
-                    credit=self._credit,
+                    prefetch=self._prefetch,
                     hostname=self.hostname,
-                    nursery=running,
+                    nursery=task_nursery,
                     registry=self.registry,
-                    paces=self._paces,
+                    rate_limiters=self._rate_limiters,
                     events=self.events,
-                    holding=holding,
-                    claims=claims,
-                    answers=answers,
-                    early_acks=EarlyAcks(taking, running),
-                    record=self._record,
+                    held_messages=held_messages,
+                    leases=leases,
+                    direct_replies=direct_replies,
+                    early_acks=EarlyAckBatcher(task_channel, task_nursery),
+                    journal=self._journal,
                 )
                 conf = self.app.conf
                 limits = conf.task_time_limit, conf.task_soft_time_limit
-                await self._pools.begin(_own_tasks(self.app), limits)
-                if self._pools.runs_here:
+                await self._pools.warm_up(_user_tasks(self.app), limits)
+                if self._pools.runs_in_worker_process:
                     signals.worker_process_init.send(None)
-                for task in self._lost.acknowledged:
-                    running.start_soon(execution.lose, task, self._lost.how)
-                running.start_soon(self._serve_workflows, link)
-                await self._take(link, taking, execution, running, task_status)
-                holding.give_back()
-                execution.close()
-                beside.start_soon(self._leave_without_broker, link.connection, running.cancel_scope)
-            beside.cancel_scope.cancel()
-        if self._pools.runs_here:
+                for task in self._crash_report.acknowledged_tasks:
+                    task_nursery.start_soon(
+                        executor.report_lost_task, task, self._crash_report.exit_reason
+                    )
+                task_nursery.start_soon(self._serve_workflows, transport)
+                await self._consume_queues(
+                    transport, task_channel, executor, task_nursery, task_status
+                )
+                held_messages.requeue_all()
+                executor.close()
+                background.start_soon(
+                    self._cancel_if_broker_unreachable,
+                    transport.connection,
+                    task_nursery.cancel_scope,
+                )
+            background.cancel_scope.cancel()
+        if self._pools.runs_in_worker_process:
             signals.worker_process_shutdown.send(None, pid=os.getpid(), exitcode=0)
         signals.worker_shutdown.send(self)
 
-    async def _serve_workflows(self, link: TrioLink) -> None:
-        """Continue runs until the worker stops. Their steps have threads of their own."""
+    async def _serve_workflows(self, transport: TrioTransport) -> None:
+        """Execute workflow runs until the worker stops. Their steps have their own threads."""
         async with trio.open_nursery() as nursery:
-            places, limit = trio.CapacityLimiter(THREADS_MAX), trio.CapacityLimiter(THREADS_MAX)
-            threads = lanes.Lanes(nursery, places, limit)
-            await serve(self.app.workflows.values(), link, in_thread=threads.run, stop=self._stop)
+            slots, limit = (
+                trio.CapacityLimiter(STEP_THREADS_MAX),
+                trio.CapacityLimiter(STEP_THREADS_MAX),
+            )
+            threads = thread_pool.ThreadPool(nursery, slots, limit)
+            await serve_workflows(
+                self.app.workflows.values(),
+                transport,
+                in_thread=threads.run,
+                stop=self._stop_requested,
+            )
             threads.close()
 
-    async def _leave_without_broker(self, connection: Connection, scope: trio.CancelScope) -> None:
-        """Let a worker stop whose broker is gone: nobody takes the results of its last tasks."""
+    async def _cancel_if_broker_unreachable(
+        self, connection: Connection, scope: trio.CancelScope
+    ) -> None:
+        """Cancel the shutdown's remaining work if the broker stays unreachable."""
         since = trio.current_time()
-        while trio.current_time() - since < AWAY_S:
-            await trio.sleep(LOOK_S)
+        while trio.current_time() - since < SHUTDOWN_BROKER_TIMEOUT_S:
+            await trio.sleep(CHECK_INTERVAL_S)
             if connection.is_connected or self.registry.active:
                 since = trio.current_time()
         log.warning(
@@ -239,60 +280,69 @@ class Worker(Controlled):
         scope.cancel()
 
     @asynccontextmanager
-    async def _steps(self, link: TrioLink, beside: trio.Nursery) -> AsyncGenerator[None]:
-        """Have the program's own parts of the worker begin and end."""
-        steps = Steps(self.app, self, self.options)
+    async def _run_bootsteps(
+        self, transport: TrioTransport, background: trio.Nursery
+    ) -> AsyncGenerator[None]:
+        """Start the bootsteps and their consumers, and stop the steps on exit."""
+        steps = BootstepRunner(self.app, self, self.options)
         try:
             for consumer in steps.start():
-                beside.start_soon(_keep_on, link.connection, partial(take, self.app, consumer))
+                background.start_soon(
+                    _run_with_restarts,
+                    transport.connection,
+                    partial(run_consumer, self.app, consumer),
+                )
             yield
         finally:
             steps.stop()
 
     @asynccontextmanager
-    async def _children(self) -> AsyncGenerator[None]:
-        """Have no process left behind."""
+    async def _closing_child_processes(self) -> AsyncGenerator[None]:
+        """Stop all child processes on exit."""
         try:
             yield
         finally:
             if self._processes is not None:
                 self._processes.close()
 
-    async def _take(
+    async def _consume_queues(
         self,
-        link: TrioLink,
+        transport: TrioTransport,
         channel: Channel,
-        execution: Execution,
-        running: trio.Nursery,
+        executor: TaskExecutor,
+        task_nursery: trio.Nursery,
         task_status: trio.TaskStatus[None],
     ) -> None:
-        """Consume the queues until the worker is to stop."""
-        with trio.move_on_after(REVOKED_S) as waiting:
-            await self.knows_revoked.wait()
-        if waiting.cancelled_caught:
+        """Consume the task queues until `stop` is called."""
+        with trio.move_on_after(REVOCATIONS_TIMEOUT_S) as timeout_scope:
+            await self.revocations_loaded.wait()
+        if timeout_scope.cancelled_caught:
             log.warning(
                 "the list of revoked tasks did not load in time. The worker starts without it, so "
                 "it might run a revoked task"
             )
-        await self._allow(channel)
+        await self._update_prefetch(channel)
         async with trio.open_nursery() as consuming:
 
             async def consume(queue: Queue, task_status: trio.TaskStatus[None]) -> None:
                 with trio.CancelScope() as scope:
                     while True:
                         try:
-                            await link.declare(queue)
+                            await transport.declare(queue)
                             async with channel.consume(
                                 queue.name,
                                 prefetch=0,
-                                arguments={**AT_ONCE, **(queue.consumer_arguments or {})},
+                                arguments={
+                                    **DELIVER_BEFORE_SYNC_ARGUMENTS,
+                                    **(queue.consumer_arguments or {}),
+                                },
                             ) as deliveries:
-                                if queue.name not in self._consumers:
-                                    self._consumers[queue.name] = scope
+                                if queue.name not in self._consumer_scopes:
+                                    self._consumer_scopes[queue.name] = scope
                                     task_status.started()
                                 await deliveries.hand_to(
-                                    lambda message: running.start_soon(
-                                        execution.handle, message, queue.name
+                                    lambda message: task_nursery.start_soon(
+                                        executor.handle, message, queue.name
                                     )
                                 )
                         except ConsumerCancelled:
@@ -300,12 +350,12 @@ class Worker(Controlled):
                                 "queue %s was deleted, so the worker declares it again", queue.name
                             )
                         except ChannelClosed as error:
-                            if queue.name not in self._consumers:
+                            if queue.name not in self._consumer_scopes:
                                 raise
-                            # Somebody made it otherwise meanwhile; the other queues go on.
+                            # It was redeclared with other arguments. The other queues continue.
                             log.error("cannot consume from queue %s: %s", queue.name, error)  # noqa: TRY400
-                        except ConnectionClosed as error:  # without a majority of its nodes
-                            if is_over(link.connection):
+                        except ConnectionClosed as error:  # the cluster has no quorum
+                            if is_closed(transport.connection):
                                 raise
                             log.warning(
                                 "the worker is restarting its consumer for queue %s after an "
@@ -313,102 +363,104 @@ class Worker(Controlled):
                                 queue.name,
                                 error,
                             )
-                        link.forget(queue)
-                        await trio.sleep(AGAIN_S)
-                self._consumers.pop(queue.name, None)
+                        transport.forget_declaration(queue)
+                        await trio.sleep(RETRY_DELAY_S)
+                self._consumer_scopes.pop(queue.name, None)
 
             for queue in self.queues:
                 await consuming.start(consume, queue)
 
-            async def begin(queue: Queue) -> None:
-                # By a channel of its own, which a refusal closes.
-                async with link.connection.channel() as trial:
-                    await declare(trial, queue)
+            async def start_consuming(queue: Queue) -> None:
+                # Declare it on a separate channel, because a refusal closes the channel.
+                async with transport.connection.channel() as declare_channel:
+                    await declare_bound_queue(declare_channel, queue)
                 await consuming.start(consume, queue)
 
-            self._begin = begin
-            consuming.start_soon(self._keep_credit, channel, execution)
-            consuming.start_soon(self._follow_size, channel)
-            consuming.start_soon(self._keep_size)
+            self._start_consuming = start_consuming
+            consuming.start_soon(self._adapt_prefetch, channel, executor)
+            consuming.start_soon(self._update_prefetch_on_resize, channel)
+            consuming.start_soon(self._autoscale)
             task_status.started()
-            if self._record is not None:
-                self._record.begin()
+            if self._journal is not None:
+                self._journal.mark_ready()
             signals.worker_ready.send(self)
-            log.info("%s ready.", self.hostname)  # scripts wait for these words of Celery's
-            await self._stop.wait()
+            log.info("%s ready.", self.hostname)  # scripts wait for this exact Celery message
+            await self._stop_requested.wait()
             signals.worker_shutting_down.send(self, sig=None, how="Warm", exitcode=0)
-            self._begin = None
+            self._start_consuming = None
             consuming.cancel_scope.cancel()
 
-    async def _allow(self, channel: Channel) -> None:
-        self.prefetch_count = self._credit.count
-        # AMQP has no larger number; none at all is nearer to it than fewer.
+    async def _update_prefetch(self, channel: Channel) -> None:
+        self.prefetch_count = self._prefetch.count
+        # AMQP's prefetch count has 16 bits. Above that, use 0, which means unlimited.
         await channel.set_prefetch(self.prefetch_count if self.prefetch_count < 1 << 16 else 0)
 
-    async def _keep_credit(self, channel: Channel, execution: Execution) -> None:
-        """Have the broker send as far ahead as the tasks are quick."""
+    async def _adapt_prefetch(self, channel: Channel, executor: TaskExecutor) -> None:
+        """Adjust the prefetch count to the speed of recent tasks."""
         while True:
-            await execution.ran.wait()
-            execution.ran = trio.Event()
-            await trio.sleep(CREDIT_S)
-            if not 0.8 * self.prefetch_count <= self._credit.count <= 1.25 * self.prefetch_count:
-                await self._allow(channel)
+            await executor.task_ran.wait()
+            executor.task_ran = trio.Event()
+            await trio.sleep(PREFETCH_UPDATE_DELAY_S)
+            if not 0.8 * self.prefetch_count <= self._prefetch.count <= 1.25 * self.prefetch_count:
+                await self._update_prefetch(channel)
 
-    def _has_resized(self) -> None:
+    def _notify_resized(self) -> None:
         self._resized.set()
 
-    async def _follow_size(self, channel: Channel) -> None:
-        """Have the broker send as many messages as there are places, while tasks run, too."""
+    async def _update_prefetch_on_resize(self, channel: Channel) -> None:
+        """Update the prefetch count when the concurrency or the held message count changes."""
         while True:
             await self._resized.wait()
             self._resized = trio.Event()
-            await self._allow(channel)
+            await self._update_prefetch(channel)
 
-    async def _keep_size(self) -> None:
-        """Have as many places as are needed, if that is wanted."""
+    async def _autoscale(self) -> None:
+        """Periodically resize the pool to the load, if autoscaling is on."""
         while True:
-            await trio.sleep(LOOK_S)
-            if self._scaling is not None:
+            await trio.sleep(CHECK_INTERVAL_S)
+            if self._autoscaler is not None:
                 running = len(self.registry.active)
-                places = self._scaling.places(
-                    now=trio.current_time(), places=self.concurrency, running=running
+                slots = self._autoscaler.target_slots(
+                    now=trio.current_time(), slots=self.concurrency, running=running
                 )
-                if places != self.concurrency:
-                    self.resize(places - self.concurrency)
+                if slots != self.concurrency:
+                    self.resize(slots - self.concurrency)
                     log.info(
                         "the worker now runs up to %d tasks at a time",
-                        places,
+                        slots,
                         extra={"running": running},
                     )
 
 
-async def _keep_on(connection: Connection, work: Callable[[Channel], Awaitable[None]]) -> None:
-    """Do what is beside the tasks, by a channel of its own, until cancelled.
+async def _run_with_restarts(
+    connection: Connection, work: Callable[[Channel], Awaitable[None]]
+) -> None:
+    """Run background work on its own channel, and restart it after errors, until cancelled.
 
-    A queue of this worker alone goes with the node on which it is, or with a consumer that is taken
-    for the last one. Then it begins anew: tasks go on meanwhile.
+    A worker's private queue can disappear with its node, or through auto-delete. Tasks keep running
+    during the restart.
     """
     while True:
         try:
             async with connection.channel(confirms=False) as channel:
                 await work(channel)
         except* ClientError as errors:
-            if is_over(connection):
+            if is_closed(connection):
                 raise
             log.info(
                 "one of the worker's channels failed, so the worker opens a new one; running "
                 "tasks are not affected",
                 extra={"why": str(errors.exceptions[0])},
             )
-        await trio.sleep(AGAIN_S)
+        await trio.sleep(RETRY_DELAY_S)
 
 
-def _own_tasks(app: App) -> list[Any]:
+def _user_tasks(app: App) -> list[Any]:
     return [task for name, task in app.tasks.items() if not name.startswith("celery.")]
 
 
-def _places(app: App) -> int:
-    own = _own_tasks(app)
+def _default_concurrency(app: App) -> int:
+    own = _user_tasks(app)
     if own and all(task.is_async for task in own):
         return ASYNC_CONCURRENCY
     return os.cpu_count() or 1

@@ -1,4 +1,4 @@
-"""Workflows: functions that continue where they were if a worker or a node dies.
+"""Workflows: functions that resume where they left off if a worker or a node dies.
 
     @app.workflow
     async def order(flow, order_id):

@@ -1,10 +1,11 @@
-"""A run in the memory of a worker, from a wake-up until the run has nothing to do but wait.
+"""Executes one workflow run in a worker's memory, from a wake-up until the run is idle.
 
-The code moves on only when the worker reads a record, even if it has written this record itself.
-So a worker that has lost the run can finish a step, but can't begin the next one.
+A wake-up is a message that tells a worker to continue a run. The run's code advances only when the
+worker reads a history record, even one that the worker wrote itself. So a worker that has lost its
+lock on the run can finish a step, but can't begin the next one.
 
-The worker keeps one wake-up unacknowledged until it leaves. If the worker dies, the broker gives
-this wake-up to another worker.
+The worker keeps one wake-up unacknowledged until it releases the run. If the worker dies, the
+broker gives this wake-up to another worker.
 """
 
 from __future__ import annotations
@@ -23,206 +24,234 @@ from leveret.client import ClientError
 from leveret.histories import records
 from leveret.histories.records import Record
 from leveret.tasks import states
-from leveret.tasks.endpoint.native import TrioLink
-from leveret.tasks.endpoint.replies import Meta
+from leveret.tasks.endpoint.result_cache import TaskMeta
+from leveret.tasks.endpoint.trio_transport import TrioTransport
 from leveret.tasks.exceptions import WorkerLostError
 
 from . import messages
-from .errors import Mismatch, reason_of
-from .reader import RECORDS_AT_ONCE, Delivered, Reader
+from .errors import Mismatch, pause_reason
+from .reader import RECORDS_PER_CHECKPOINT, DeliveredRecord, HistoryReader
 from .replay import Replay
-from .steps import InThread, Steps
-from .writer import UNWRITABLE, Writer, meta_of
+from .steps import StepExecutor, ThreadRunner
+from .writer import UNSTORABLE_ERRORS, RunWriter, to_task_meta
 
 if TYPE_CHECKING:
     from .workflow import Workflow
 
 log = logging.getLogger("leveret.tasks.workflows")
 
-LINGER_S: Final = 1.0
+IDLE_LINGER_S: Final = 1.0
 """How long an idle run stays in memory if its next record may come soon. This saves a replay."""
-TURN_S: Final = 5.0
-"""After this time, a busy run makes room for other runs that wait for a worker."""
-REDELIVERED_MAX: Final = 10
-"""If a run has more redelivered wake-ups, its worker replaces them with a new one."""
-DEATHS_MAX: Final = 10
-"""A run is paused if so many of its workers die in a row, without any progress."""
-RECHECK_MAX_S: Final = 60
-"""The longest time until a worker tries a paused run again."""
-DEADLY_DOUBLINGS_MAX: Final = 8
-"""How often this time doubles for a run whose workers keep dying: up to about eight hours."""
-_MOVES: Final = frozenset({records.DONE, records.FAILED, records.SIGNAL, records.CANCEL})
+TIME_SLICE_S: Final = 5.0
+"""How long a busy workflow run may keep its place in the worker while other runs are waiting."""
+REDELIVERED_WAKEUPS_MAX: Final = 10
+"""The maximum number of redelivered wake-up messages that a worker holds for a run. Beyond it, they
+are replaced with one new wake-up."""
+WORKER_CRASHES_MAX: Final = 10
+"""The number of consecutive worker crashes, without any progress, after which a run is paused."""
+RECHECK_DELAY_MAX_S: Final = 60
+"""The maximum delay before a worker retries a paused run."""
+CRASH_BACKOFF_DOUBLINGS_MAX: Final = 8
+"""The maximum number of times that the retry delay doubles for a run whose workers keep dying. The
+longest delay is about eight hours."""
+_PROGRESS_RECORD_KINDS: Final = frozenset(
+    {records.STEP_DONE, records.STEP_FAILED, records.SIGNAL, records.CANCEL}
+)
 
 
 @dataclass(frozen=True)
-class Surroundings:
-    """What a run needs from its worker."""
+class WorkerServices:
+    """The services that a worker provides to the workflow runs that it executes."""
 
-    link: TrioLink
-    in_thread: InThread
+    transport: TrioTransport
+    in_thread: ThreadRunner
     stop: trio.Event
-    """Set when the worker stops; then no further step begins."""
-    is_crowded: Callable[[], bool]
-    """Whether other runs may be waiting for a place in this worker."""
+    """An event that is set when the worker stops. No new step begins after that."""
+    has_waiting_runs: Callable[[], bool]
+    """A function that returns whether other workflow runs may be waiting for this worker."""
 
 
 class Activation:
-    """See the module. run: the queue with the history. wakeups: may grow at any time."""
+    """Executes one workflow run until it finishes, pauses or has to wait.
 
-    forgets: ClassVar[bool] = False
-    """Whether to leave after each step, so that a test replays the run from every point."""
+    run: the name of the queue with the run's history.
+    wakeups: the run's wake-up messages. The list may grow at any time.
+    """
+
+    replays_every_step: ClassVar[bool] = False
+    """Whether to end the activation after each step, so that a test replays the run from every
+    point."""
 
     def __init__(
-        self, workflow: Workflow[..., Any], run: str, wakeups: list[Delivered], worker: Surroundings
+        self,
+        workflow: Workflow[..., Any],
+        run: str,
+        wakeups: list[DeliveredRecord],
+        worker: WorkerServices,
     ) -> None:
-        self.reader = Reader(worker.stop)
+        self.reader = HistoryReader(worker.stop)
         self._history = self.reader.history
         self._workflow = workflow
-        self._run = run
+        self._history_queue = run
         self._wakeups = wakeups
         self._worker = worker
-        self._writer = Writer(workflow.app, worker.link, run)
+        self._writer = RunWriter(workflow.app, worker.transport, run)
         self._replay = Replay(self._history, workflow.app.conf)
-        self._broken: BaseException | None = None
-        """Why the code can't continue the run."""
-        self._is_reported = True
-        """False from the run's end until everybody knows about it. Then the marks stay."""
+        self._pause_error: BaseException | None = None
+        """The error that prevents the code from continuing the run."""
+        self._is_end_reported = True
+        """False while the run's end is being reported. If reporting fails, the marker records must
+        stay in the history, so that the next worker reports the end again."""
 
-    async def run(self) -> list[Delivered]:
-        """Continue the run, and return the wake-ups that are done. Others need a new activation.
+    async def run(self) -> list[DeliveredRecord]:
+        """Continue the run, and return the wake-up messages that were fully handled.
+
+        Any other wake-ups need a new activation.
 
         Raises:
             AccessRefused: another worker has the run. NotFound: the run doesn't exist.
-            ClientError: the broker doesn't take part.
+            ClientError: a request to the broker failed.
         """
-        reader, done = self.reader, None
-        async with reader.holding(self._worker.link.connection, self._run):
+        reader, handled_wakeups = self.reader, None
+        async with reader.lock_run(self._worker.transport.connection, self._history_queue):
             try:
                 is_loaded = await reader.load(self._writer, self._wakeups)
-                done = await self._continue() if is_loaded else []
+                handled_wakeups = await self._continue_run() if is_loaded else []
             except ClientError as error:
                 reader.error = error
             finally:
                 self._replay.scheduler.close()
-            if self._is_reported and reader.is_loaded:
-                await reader.remove_marks()
-        if not done and reader.error is not None:
+            if self._is_end_reported and reader.is_loaded:
+                await reader.remove_markers()
+        if not handled_wakeups and reader.error is not None:
             raise reader.error
-        return done or []
+        return handled_wakeups or []
 
-    async def _continue(self) -> list[Delivered]:
+    async def _continue_run(self) -> list[DeliveredRecord]:
         history = self._history
         self._writer.epoch = history.epoch
         if history.start is None:
-            return await self._without_start()
-        if history.end is not None:
-            return await self._after_end(history.end)
-        if self._is_deadly():
-            reason = f"{DEATHS_MAX} workers in a row died while they were executing this run"
+            return await self._handle_missing_start()
+        if history.end_record is not None:
+            return await self._handle_finished_run(history.end_record)
+        if self._is_crashing_workers():
+            reason = (
+                f"{WORKER_CRASHES_MAX} workers in a row died while they were executing this run"
+            )
             return await self._pause(WorkerLostError(reason))
-        await self._catch_up()
-        if self._broken is None and history.is_listed:
-            await self._list_as(None)
+        await self._replay_new_records()
+        if self._pause_error is None and history.may_be_listed:
+            await self._set_listed_state(None)
             await self._writer.write(Record(records.RESUMED))
-        done = await self._do_steps()
-        if done is not None:
-            return done
-        if self._broken is not None:
-            return await self._pause(self._broken)
+        handled_wakeups = await self._execute_steps()
+        if handled_wakeups is not None:
+            return handled_wakeups
+        if self._pause_error is not None:
+            return await self._pause(self._pause_error)
         assert self._replay.scheduler.outcome is not None
-        return await self._end(self._replay.scheduler.outcome)
+        return await self._finish_run(self._replay.scheduler.outcome)
 
-    def _is_deadly(self) -> bool:
-        """Say whether the run seems to kill its workers, and it isn't time for another try."""
-        pauses = self._history.pauses
+    def _is_crashing_workers(self) -> bool:
+        """Return whether the run seems to crash its workers, and no retry is due yet."""
+        pauses = self._history.recent_pauses
         if not pauses or pauses[-1].name != WorkerLostError.__name__:
-            return self.reader.deaths >= DEATHS_MAX
-        is_tried = self._woken_by(records.RESUME) or self._woken_by(records.RECHECK)
-        return self.reader.deaths > 0 or (self._history.pause is not None and not is_tried)
+            return self.reader.recent_crash_count >= WORKER_CRASHES_MAX
+        is_tried = self._wakeups_of_kind(records.RESUME) or self._wakeups_of_kind(records.RECHECK)
+        return self.reader.recent_crash_count > 0 or (
+            self._history.pause_record is not None and not is_tried
+        )
 
-    async def _catch_up(self) -> None:
-        """Feed the new records to the code. Whatever goes wrong there pauses the run."""
+    async def _replay_new_records(self) -> None:
+        """Feed the new history records to the workflow's code. Any error pauses the run."""
         try:
-            if not self._replay.scheduler.has_begun:
-                self._workflow.begin(self._replay, records.split(self._run)[1])
-            while not self._replay.catch_up(RECORDS_AT_ONCE):
+            if not self._replay.scheduler.has_started:
+                self._workflow.begin(
+                    self._replay, records.split_history_queue_name(self._history_queue)[1]
+                )
+            while not self._replay.catch_up(RECORDS_PER_CHECKPOINT):
                 await trio.lowlevel.checkpoint()
         except (Exception, SystemExit) as error:  # noqa: BLE001 - shown as the reason
-            self._broken = error
+            self._pause_error = error
 
-    def _woken_by(self, kind: str) -> list[Record]:
+    def _wakeups_of_kind(self, kind: str) -> list[Record]:
         return [wakeup.record for wakeup in self._wakeups if wakeup.record.kind == kind]
 
-    # A run that continues
+    # Executing the steps of an active run
 
-    async def _do_steps(self) -> list[Delivered] | None:
-        """Do steps until the run is idle. Return None if it has ended, or can't continue."""
+    async def _execute_steps(self) -> list[DeliveredRecord] | None:
+        """Execute steps until the run is idle, and return the wake-ups that were handled.
+
+        Return None if the run has ended or must be paused.
+        """
         reader = self.reader
-        steps = Steps(self._replay, reader, self._writer, self._worker.in_thread)
+        steps = StepExecutor(self._replay, reader, self._writer, self._worker.in_thread)
         try:
-            done = await self._follow(steps)
+            handled_wakeups = await self._step_loop(steps)
         except ClientError as error:
-            reader.error, done = error, []
-        while steps.running:  # their outcomes still count
+            reader.error, handled_wakeups = error, []
+        while steps.running_action_count:  # their outcomes still count
             await reader.wait()
-        return done
+        return handled_wakeups
 
-    async def _follow(self, steps: Steps) -> list[Delivered] | None:
+    async def _step_loop(self, steps: StepExecutor) -> list[DeliveredRecord] | None:
         reader, replay = self.reader, self._replay
-        began_s = active_s = trio.current_time()
-        while not reader.must_leave:
-            if self._broken is not None:
+        started_s = last_active_s = trio.current_time()
+        while not reader.must_release_run:
+            if self._pause_error is not None:
                 return None
-            while replay.new_versions:
-                await self._writer.write(replay.new_versions.pop(0))
+            while replay.unstored_versions:
+                await self._writer.write(replay.unstored_versions.pop(0))
             if replay.scheduler.outcome is not None:
-                steps.advance()  # closes its last steps
+                steps.start_next_actions()  # closes its last steps
                 return None
             await self._answer_queries()
             await self._ack_spare_wakeups()
             now_s = trio.current_time()
-            is_late = now_s > began_s + TURN_S and not steps.calling
-            if reader.must_leave or (is_late and self._worker.is_crowded()):
+            is_slice_over = now_s > started_s + TIME_SLICE_S and not steps.running_function_count
+            if reader.must_release_run or (is_slice_over and self._worker.has_waiting_runs()):
                 break
-            steps.advance()
+            steps.start_next_actions()
             due_ms = steps.next_timer_ms
             wait_s = math.inf if due_ms is None else max(due_ms - messages.now_ms(), 1) / 1000
-            if steps.is_idle and not reader.arrived:
-                left_s = active_s + LINGER_S - now_s
-                if left_s <= 0 or not self._expects_news(has_timer=wait_s <= left_s):
+            if steps.is_idle and not reader.unread_messages:
+                linger_remaining_s = last_active_s + IDLE_LINGER_S - now_s
+                if linger_remaining_s <= 0 or not self._expects_record_soon(
+                    has_timer=wait_s <= linger_remaining_s
+                ):
                     return list(self._wakeups)
-                wait_s = min(wait_s, left_s)
+                wait_s = min(wait_s, linger_remaining_s)
             await reader.wait(wait_s)
-            if reader.arrived and not reader.must_leave:
-                active_s = trio.current_time()
-                if not await self._take_records():
+            if reader.unread_messages and not reader.must_release_run:
+                last_active_s = trio.current_time()
+                if not await self._apply_new_records():
                     break
         return []
 
-    async def _take_records(self) -> bool:
-        """Continue with the records that have arrived. Return False if a new replay is needed."""
-        has_moved = False
-        while self.reader.arrived:
-            has_moved |= self.reader.read().record.kind in _MOVES
-        if self._history.epoch != self._writer.epoch or self._history.end is not None:
+    async def _apply_new_records(self) -> bool:
+        """Apply the history records that have arrived. Return False if a new replay is needed."""
+        has_progressed = False
+        while self.reader.unread_messages:
+            has_progressed |= self.reader.read_next().record.kind in _PROGRESS_RECORD_KINDS
+        if self._history.epoch != self._writer.epoch or self._history.end_record is not None:
             return False
-        await self._catch_up()
-        return not (has_moved and self.forgets)
+        await self._replay_new_records()
+        return not (has_progressed and self.replays_every_step)
 
-    def _expects_news(self, *, has_timer: bool) -> bool:
-        """Say whether an idle run should stay in memory for a moment."""
-        if self._worker.is_crowded():
+    def _expects_record_soon(self, *, has_timer: bool) -> bool:
+        """Return whether an idle run should stay in memory for a moment."""
+        if self._worker.has_waiting_runs():
             return False
         return (
             has_timer
-            or any(step.call is not None for step in self._replay.scheduler.open.values())
-            or any(one.id and not self._history.knows(one.id) for one, _ in self._wakeups)
+            or any(step.call is not None for step in self._replay.scheduler.open_steps.values())
+            or any(one.id and not self._history.has_record(one.id) for one, _ in self._wakeups)
         )
 
     async def _ack_spare_wakeups(self) -> None:
-        """Keep one wake-up. Hundreds of them would keep other runs from reaching this worker.
+        """Acknowledge all but one of the run's wake-ups, to free up the prefetch count.
 
-        A redelivered one won't do: an earlier worker's acknowledgement may still remove it.
+        The kept wake-up must not be a redelivered one, because an earlier worker's acknowledgement
+        may still remove it.
         """
         if len(self._wakeups) < 2:
             return
@@ -231,13 +260,13 @@ class Activation:
             one
             for one in self._wakeups
             if one is not kept
-            and (one.record.kind == records.TIMER or self._history.knows(one.record.id))
+            and (one.record.kind == records.TIMER or self._history.has_record(one.record.id))
         ]
         if kept is None:
-            if len(spare) <= REDELIVERED_MAX:
+            if len(spare) <= REDELIVERED_WAKEUPS_MAX:
                 return
             await self._writer.wake_at(Record(records.TIMER), messages.now_ms())
-            del spare[0]  # `run` tells by its wake-ups whether the run is idle
+            del spare[0]  # `run` needs a wake-up to see that the run is idle
         for wakeup in spare:
             if kept is None or not kept.message.is_stale:
                 self._wakeups.remove(wakeup)
@@ -250,137 +279,151 @@ class Activation:
             await query.ack()
 
     async def _answer_query(self, query: Record) -> None:
-        known, end = self._replay.queries, self._history.end
+        handlers, end = self._replay.query_handlers, self._history.end_record
         if not query.name:
-            state = records.IS_RUNNING if self._broken is None else records.IS_PAUSED
+            state = records.STATE_RUNNING if self._pause_error is None else records.STATE_PAUSED
             await self._writer.reply(query, state if end is None else end.name)
-        elif self._broken is not None:
-            await self._writer.refuse(query, f"can't be replayed: {self._broken}")
-        elif query.name not in known:
-            names = ", ".join(sorted(known)) or "none"
+        elif self._pause_error is not None:
+            await self._writer.refuse(query, f"can't be replayed: {self._pause_error}")
+        elif query.name not in handlers:
+            names = ", ".join(sorted(handlers)) or "none"
             await self._writer.refuse(query, f"has no query {query.name!r} (it has: {names})")
         else:
             try:
-                value = known[query.name](*self._replay.value(query))
-            except Exception as error:  # noqa: BLE001 - the program's own
+                value = handlers[query.name](*self._replay.decode_body(query))
+            except Exception as error:  # noqa: BLE001 - raised by the user's query function
                 value = error
             await self._writer.reply(query, value)
 
-    # A run that doesn't continue
+    # Pausing and finishing a run
 
-    async def _list_as(self, state: str | None) -> None:
-        """List the run in this state. None: it is running again."""
+    async def _set_listed_state(self, state: str | None) -> None:
+        """Update the bindings through which the run is listed by state. None means running."""
         channel, name = self.reader.channel, self._workflow.name
         if state is None:
-            for old in (records.IS_PAUSED, records.FAILURE):
-                await channel.unbind_queue(self._run, records.listing(name, old))
+            for old in (records.STATE_PAUSED, records.FAILURE):
+                await channel.unbind_queue(
+                    self._history_queue, records.listing_exchange_name(name, old)
+                )
             return
         try:
-            await channel.bind_queue(self._run, records.listing(name, state))
+            await channel.bind_queue(
+                self._history_queue, records.listing_exchange_name(name, state)
+            )
         finally:
             # Otherwise the client would bind the queue again after each reconnect.
-            channel.forget_queue(self._run)
+            channel.forget_queue(self._history_queue)
 
-    async def _pause(self, error: BaseException) -> list[Delivered]:
-        """Record why the run can't continue, and try again later, when the code may be fixed."""
-        done, pause, self._broken = list(self._wakeups), self._history.pause, error
-        # Workers with different code give different reasons, which must not fill the history.
+    async def _pause(self, error: BaseException) -> list[DeliveredRecord]:
+        """Pause the run, record why, and schedule a retry in case the code gets fixed."""
+        handled_wakeups, pause, self._pause_error = (
+            list(self._wakeups),
+            self._history.pause_record,
+            error,
+        )
+        # Record a pause only if its error type is new. Workers with different code give different
+        # reasons, which would fill the history.
         is_new = pause is None or pause.name != type(error).__name__
-        rechecks = self._woken_by(records.RECHECK)
+        rechecks = self._wakeups_of_kind(records.RECHECK)
         if is_new or rechecks:
             count = 1 + max((recheck.after for recheck in rechecks), default=-1)
-            due_ms = messages.now_ms() + int(1000 * self._recheck_s(error, count))
+            due_ms = messages.now_ms() + int(1000 * self._recheck_delay_s(error, count))
             await self._writer.wake_at(Record(records.RECHECK, after=count), due_ms)
-        if is_new or self._woken_by(records.RESUME):
-            reason = reason_of(error)
-            log.error("the workflow run %s is paused. Reason: %s", self._run, reason)
+        if is_new or self._wakeups_of_kind(records.RESUME):
+            reason = pause_reason(error)
+            log.error("the workflow run %s is paused. Reason: %s", self._history_queue, reason)
             body = reason.encode(errors="replace")
             await self._writer.write(Record(records.PAUSED, name=type(error).__name__, body=body))
-        if self._history.retries:  # it may still be listed as failed
-            failed = records.listing(self._workflow.name, records.FAILURE)
-            await self.reader.channel.unbind_queue(self._run, failed)
-        await self._list_as(records.IS_PAUSED)
+        if self._history.retry_count:  # it may still be listed as failed
+            failed = records.listing_exchange_name(self._workflow.name, records.FAILURE)
+            await self.reader.channel.unbind_queue(self._history_queue, failed)
+        await self._set_listed_state(records.STATE_PAUSED)
         await self._answer_queries()
-        return done
+        return handled_wakeups
 
-    def _recheck_s(self, error: BaseException, count: int) -> float:
+    def _recheck_delay_s(self, error: BaseException, count: int) -> float:
         if not isinstance(error, WorkerLostError):
-            return float(min(2 ** min(count, 16), RECHECK_MAX_S))
-        # All runs in a worker die with the guilty one, so each is tried at its own time.
-        spread = 1 + zlib.crc32(self._run.encode()) / 2**32
-        doublings = min(count + len(self._history.pauses), DEADLY_DOUBLINGS_MAX)
-        return float(RECHECK_MAX_S * 2**doublings * spread)
+            return float(min(2 ** min(count, 16), RECHECK_DELAY_MAX_S))
+        # All runs in a worker die together with the run that crashed it, so retry each run at a
+        # different time.
+        spread = 1 + zlib.crc32(self._history_queue.encode()) / 2**32
+        doublings = min(count + len(self._history.recent_pauses), CRASH_BACKOFF_DOUBLINGS_MAX)
+        return float(RECHECK_DELAY_MAX_S * 2**doublings * spread)
 
-    async def _without_start(self) -> list[Delivered]:
-        """Wait for the start, which may still be on its way. A cancel deletes the history."""
-        if self._history.is_beginning_lost:
+    async def _handle_missing_start(self) -> list[DeliveredRecord]:
+        """Handle a history that has no start record, which may still be on its way.
+
+        If the run is cancelled before it starts, delete its history.
+        """
+        if self._history.is_start_missing:
             lost = "the start of the history was deleted, for example by a purge or by a policy"
             return await self._pause(Mismatch(lost))
-        done = list(self._wakeups)
-        if self._woken_by(records.CANCEL) and not self._woken_by(records.START):
-            await self.reader.channel.delete_queue(self._run)
-        return done
+        handled_wakeups = list(self._wakeups)
+        if self._wakeups_of_kind(records.CANCEL) and not self._wakeups_of_kind(records.START):
+            await self.reader.channel.delete_queue(self._history_queue)
+        return handled_wakeups
 
-    async def _end(self, outcome: Outcome[Any]) -> list[Delivered]:
-        """Record the result, and report it."""
-        done, self._is_reported = list(self._wakeups), False
+    async def _finish_run(self, outcome: Outcome[Any]) -> list[DeliveredRecord]:
+        """Write the run's result to the history, and send it to the waiting callers."""
+        handled_wakeups, self._is_end_reported = list(self._wakeups), False
         if isinstance(outcome, Error):
-            meta = meta_of(outcome.error)
+            meta = to_task_meta(outcome.error)
         else:
-            meta = Meta("", states.SUCCESS, outcome.unwrap())
+            meta = TaskMeta("", states.SUCCESS, outcome.unwrap())
         try:
             await self._write_end(meta)
-        except UNWRITABLE as error:
-            meta = meta_of(error)
+        except UNSTORABLE_ERRORS as error:
+            meta = to_task_meta(error)
             await self._write_end(meta)
         await self._report_end(meta)
         await self._answer_queries()
-        return done
+        return handled_wakeups
 
-    async def _write_end(self, meta: Meta) -> None:
+    async def _write_end(self, meta: TaskMeta) -> None:
         end = Record(records.ENDED, name=meta.status)
-        messages.with_value(end, meta.to_wire(), self._workflow.app.conf.result_serializer)
+        messages.set_record_value(end, meta.to_wire(), self._workflow.app.conf.result_serializer)
         await self._writer.write(end)
         self._history.add(end)
 
-    async def _report_end(self, meta: Meta) -> None:
+    async def _report_end(self, meta: TaskMeta) -> None:
         history = self._history
         assert history.start is not None
-        for request in list(history.requests.values()):
-            await self._report(request, meta)
-        await self._list_as(meta.status)
+        for request in list(history.pending_requests.values()):
+            await self._reply_with_outcome(request, meta)
+        await self._set_listed_state(meta.status)
         expiry = Record(records.EXPIRE, epoch=history.epoch, request=history.start.id)
         await self._writer.wake_at(expiry, messages.now_ms() + int(self._workflow.keep_s * 1000))
-        self._is_reported = True
+        self._is_end_reported = True
 
-    async def _report(self, request: Record, meta: Meta) -> None:
+    async def _reply_with_outcome(self, request: Record, meta: TaskMeta) -> None:
         if request.kind == records.SIGNAL:
             await self._writer.refuse(request, "has ended without answering this update")
         else:
             await self._writer.reply(request, meta)
 
-    async def _after_end(self, end: Record) -> list[Delivered]:
+    async def _handle_finished_run(self, end: Record) -> list[DeliveredRecord]:
         """Answer late requests, and delete the history when it has expired."""
-        done, history = list(self._wakeups), self._history
+        handled_wakeups, history = list(self._wakeups), self._history
         assert history.start is not None
         current = history.epoch, history.start.id
-        expiries = self._woken_by(records.EXPIRE)
+        expiries = self._wakeups_of_kind(records.EXPIRE)
         try:
-            meta = Meta.from_wire(self._replay.value(end))
+            meta = TaskMeta.from_wire(self._replay.decode_body(end))
         except Exception as error:  # noqa: BLE001 - the app may accept other content by now
-            meta = meta_of(error)
-        # A worker may have died before it had told everybody. The run's first one leaves no mark.
-        is_start_unsettled = any(record.id == history.start.id for record, _ in done)
-        if self.reader.marks or is_start_unsettled:
-            self._is_reported = False
+            meta = to_task_meta(error)
+        # Report the end again if a worker may have died before reporting it. Such a worker leaves a
+        # marker record, or an unacknowledged start wake-up if it was the run's first worker.
+        is_start_unsettled = any(record.id == history.start.id for record, _ in handled_wakeups)
+        if self.reader.other_workers_markers or is_start_unsettled:
+            self._is_end_reported = False
             await self._report_end(meta)
         else:
-            for record, _ in done:
-                if record.id in history.requests:
-                    await self._report(record, meta)
+            for record, _ in handled_wakeups:
+                if record.id in history.pending_requests:
+                    await self._reply_with_outcome(record, meta)
         if any(query.record.name for query in self.reader.queries):
-            await self._catch_up()
+            await self._replay_new_records()
         await self._answer_queries()
         if any((one.epoch, one.request) == current for one in expiries):
-            await self.reader.channel.delete_queue(self._run)
-        return done
+            await self.reader.channel.delete_queue(self._history_queue)
+        return handled_wakeups

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from traceback import format_exception
 
-from leveret.histories.records import split
+from leveret.histories.records import split_history_queue_name
 from leveret.tasks.exceptions import CeleryError, WorkerLostError
 
 
 class Cancelled(Exception):
-    """The run was cancelled, or another branch of the nursery has failed. Raised once a branch."""
+    """Raised once in each branch when the run is cancelled, or a sibling branch has failed."""
 
 
 class Mismatch(CeleryError):
-    """The code doesn't fit the run's history, so the run is paused."""
+    """The workflow's code doesn't match the run's recorded history, so the run is paused."""
 
 
 class NoAnswer(CeleryError):
@@ -25,13 +25,13 @@ class UnknownRun(CeleryError, LookupError):
 
     @classmethod
     def named(cls, run: str) -> UnknownRun:
-        """Return the error for the queue `run`, which doesn't exist."""
-        workflow, id_ = split(run)
+        """Create the error for a missing run, given the name of the run's history queue."""
+        workflow, id_ = split_history_queue_name(run)
         return cls(f"workflow {workflow} has no run {id_}, or this run has expired")
 
 
-def reason_of(error: BaseException) -> str:
-    """Say why code can't continue a run. An unexpected error comes with its stack."""
+def pause_reason(error: BaseException) -> str:
+    """Describe why a run can't continue. Unexpected errors include their traceback."""
     if isinstance(error, Mismatch | WorkerLostError):
         return str(error)
     return f"{error!r}\n{''.join(format_exception(error))}"

@@ -1,4 +1,4 @@
-"""Records as the messages that an app publishes."""
+"""Builds the messages that carry workflow records."""
 
 from __future__ import annotations
 
@@ -7,73 +7,85 @@ from typing import Final
 
 from leveret.histories import records
 from leveret.histories.records import Record
-from leveret.tasks import clock, content, states
-from leveret.tasks.endpoint.batch import Outgoing
+from leveret.tasks import states
+from leveret.tasks.config import clock
+from leveret.tasks.endpoint.batch import OutgoingMessage
+from leveret.tasks.protocol import serialization
 from leveret.tasks.routing import Queue
 
-_ARGUMENTS: Final = {"x-queue-type": "classic"}
-"""Of histories and queues of wake-ups. The default type of the virtual host won't do."""
-_OUTCOMES: Final = {
-    states.SUCCESS: records.DONE,
-    states.RETRY: records.TRIED,
-    **dict.fromkeys(states.PROPAGATE_STATES, records.FAILED),
+_QUEUE_ARGUMENTS: Final = {"x-queue-type": "classic"}
+"""The arguments of history and wake-up queues, which must be classic queues regardless of the
+vhost's default type."""
+_RECORD_KIND_BY_STATE: Final = {
+    states.SUCCESS: records.STEP_DONE,
+    states.RETRY: records.ATTEMPT_FAILED,
+    **dict.fromkeys(states.PROPAGATE_STATES, records.STEP_FAILED),
 }
 
 
 def now_ms() -> int:
-    """Return the milliseconds since 1970."""
+    """Return the current time in milliseconds since 1970."""
     return int(clock.now().timestamp() * 1000)
 
 
 @lru_cache(maxsize=1024)
-def wakeups_of(workflow: str) -> Queue:
-    """Return the queue that wakes the runs of a workflow."""
-    return Queue(records.wakeups(workflow), queue_arguments=_ARGUMENTS)
+def wakeup_queue(workflow: str) -> Queue:
+    """Return the queue of wake-up messages, which tell workers to continue a workflow's runs."""
+    return Queue(records.wakeup_queue_name(workflow), queue_arguments=_QUEUE_ARGUMENTS)
 
 
-def with_value(record: Record, value: object, serializer: str) -> Record:
+def set_record_value(record: Record, value: object, serializer: str) -> Record:
     """Put a value into the body of a record.
 
     Raises:
         TypeError, ValueError: the serializer can't write the value.
     """
-    record.content_type, _, record.body = content.encode(value, serializer)
+    record.content_type, _, record.body = serialization.encode(value, serializer)
     return record
 
 
-def to_history(record: Record, run: str) -> Outgoing:
-    """Return the message that stores a record, and wakes nobody."""
-    return Outgoing("", run, record.properties(now_ms()), record.body)
+def history_message(record: Record, run: str) -> OutgoingMessage:
+    """Return a message that appends a record to a run's history without waking the run."""
+    return OutgoingMessage("", run, record.properties(now_ms()), record.body)
 
 
-def to_run(record: Record, run: str) -> Outgoing:
-    """Return the message that stores a record, and wakes its run. A start creates the history."""
-    queue = wakeups_of(records.split(run)[0])
+def history_and_wakeup_message(record: Record, run: str) -> OutgoingMessage:
+    """Return a message that appends a record to a run's history and also wakes the run.
+
+    The message for a START record also declares the history queue.
+    """
+    queue = wakeup_queue(records.split_history_queue_name(run)[0])
     properties = record.properties(now_ms(), run=run, CC=[queue.name])
-    declare = _ARGUMENTS if record.kind == records.START else None
-    return Outgoing("", run, properties, record.body, queue, declare)
+    declare = _QUEUE_ARGUMENTS if record.kind == records.START else None
+    return OutgoingMessage("", run, properties, record.body, queue, declare)
 
 
-def to_workers(record: Record, run: str, after_ms: int = 0) -> Outgoing:
-    """Return the message that only wakes a run, now or later."""
-    queue = wakeups_of(records.split(run)[0])
+def wakeup_message(record: Record, run: str, after_ms: int = 0) -> OutgoingMessage:
+    """Return a message that wakes a run after `after_ms`, without adding to its history."""
+    queue = wakeup_queue(records.split_history_queue_name(run)[0])
     delay = {"x-delay": after_ms} if after_ms > 0 else {}
     properties = record.properties(now_ms(), run=run, **delay)
-    return Outgoing("", queue.name, properties, record.body, queue)
+    return OutgoingMessage("", queue.name, properties, record.body, queue)
 
 
-def routed(result: Outgoing, key: str, state: str) -> list[Outgoing]:
-    """Return the messages for a result: itself, or a record if a run has asked for it."""
+def convert_result_for_destination(
+    result: OutgoingMessage, key: str, state: str
+) -> list[OutgoingMessage]:
+    """Return the messages to publish for a task's result.
+
+    A result for a workflow run is converted to a history record, or dropped if it only reports
+    progress. Any other result is returned unchanged.
+    """
     run = result.routing_key
-    if not records.is_history(run):
+    if not records.is_history_queue(run):
         return [result]
-    kind = _OUTCOMES.get(state)
+    kind = _RECORD_KIND_BY_STATE.get(state)
     if kind is None:
         return []  # progress would only fill the history
     record = Record(
         kind, request=key, content_type=result.properties.content_type, body=result.body
     )
-    if kind == records.TRIED:
-        return [to_history(record, run)]
+    if kind == records.ATTEMPT_FAILED:
+        return [history_message(record, run)]
     record.id = key
-    return [to_run(record, run)]
+    return [history_and_wakeup_message(record, run)]

@@ -1,6 +1,6 @@
-"""The coroutines of one run, which only its records move on. Pure.
+"""A deterministic scheduler for a run's coroutines, driven only by its records.
 
-The same records in the same order must bring the code to the same place, so that another worker
+The same records in the same order must bring the code to the same point, so that another worker
 can continue the run. trio starts sibling tasks in random order, so this module has its own small
 scheduler: it runs the coroutines one after the other, until all of them wait for a record.
 """
@@ -22,65 +22,71 @@ from leveret.histories.records import Record
 
 from .errors import Cancelled, Mismatch
 
-CANCELLED: Final = "the run was cancelled"
-_HERE: Final = str(Path(__file__).parent)
+CANCELLED_MESSAGE: Final = "the run was cancelled"
+_PACKAGE_DIRECTORY: Final = str(Path(__file__).parent)
 
 
-Kind = Literal["function", "task", "workflow", "sleep", "signal", "answer", "restart"]
+StepKind = Literal["function", "task", "workflow", "sleep", "signal", "answer", "restart"]
 
 
 @dataclass(eq=False, slots=True)
 class Step:
     """A step that a branch waits for.
 
-    place: its position. 2 is the run's second step. 2.1.3 is the third step of the first branch
-    of the nursery that is the second step. name: what a replay compares with the history.
+    step_id: its position. 2 is the run's second step. 2.1.3 is the third step of the first branch
+        of the nursery that is the second step.
+    name: the name that a replay compares with the history.
     """
 
-    place: str
-    kind: Kind
+    step_id: str
+    kind: StepKind
     name: str
     call: partial[Any] | None = None
-    """What to call, with the arguments."""
+    """The callable to run, with its arguments."""
     signal: str | None = None
     seconds: float | None = None
     update: Record | None = None
-    """The update that it answers."""
-    after: int = 0
-    """The number of the record that led to it."""
-    begun: Record | None = None
+    """The update that this step answers."""
+    after_record_number: int = 0
+    """The position in the history of the record that led to this step."""
+    begun_record: Record | None = None
     is_sent: bool = False
     is_cancelled: bool = False
-    """Whether its branch was cancelled. The branch still waits for a call to end."""
-    closed_by: int = 0
-    """The number of the record that has ended it."""
+    """Whether the step's branch was cancelled. The branch still waits until the step's call has
+    finished."""
+    closing_record_number: int = 0
+    """The position in the history of the record that ended this step."""
 
 
 @dataclass(eq=False)
 class Branch:
-    """A coroutine of the run."""
+    """One concurrent coroutine of a workflow run: the main function, or a child in a nursery."""
 
-    place: str
+    branch_id: str
     coroutine: Coroutine[Any, Any, Any]
-    ended: Callable[[Branch, Outcome[Any]], None]
-    steps: int = 0
-    """How many steps it has begun."""
-    waits: Step | Join | None = None
-    is_to_cancel: bool = False
-    """`Cancelled` is raised in it as soon as it waits."""
-    has_heard: bool = False
-    """Whether it was cancelled before. The steps that clean up must not be cancelled, too."""
-    signal: Record | None = None
-    """The signal that it received last, unless it has answered it."""
+    on_done: Callable[[Branch, Outcome[Any]], None]
+    step_count: int = 0
+    """How many steps the branch has started."""
+    waiting_for: Step | NurseryJoin | None = None
+    is_cancel_pending: bool = False
+    """Whether to raise `Cancelled` in the branch at its next wait."""
+    was_cancelled: bool = False
+    """Whether the branch has been cancelled. Its clean-up steps must not be cancelled again."""
+    unanswered_signal: Record | None = None
+    """The last signal that the branch received, until the branch answers it."""
 
-    def next_place(self) -> str:
-        """Name the step that it begins next."""
-        return f"{self.place}.{self.steps + 1}" if self.place else str(self.steps + 1)
+    def peek_step_id(self) -> str:
+        """Return the ID of the branch's next step."""
+        return (
+            f"{self.branch_id}.{self.step_count + 1}"
+            if self.branch_id
+            else str(self.step_count + 1)
+        )
 
 
 @dataclass(eq=False)
-class Join:
-    """Waits for the branches of a nursery."""
+class NurseryJoin:
+    """The object that a branch waits on until all branches of its nursery have finished."""
 
     branches: dict[Branch, None] = field(default_factory=dict)
     is_cancelled: bool = False
@@ -88,245 +94,252 @@ class Join:
 
 
 @coroutine
-def wait(wanted: Step | Join) -> Generator[Step | Join, Any, Any]:
-    """Suspend the running branch, and return the outcome that it has waited for."""
-    return (yield wanted)
+def suspend_branch(awaited: Step | NurseryJoin) -> Generator[Step | NurseryJoin, Any, Any]:
+    """Suspend the running branch until `awaited` completes, and return the result."""
+    return (yield awaited)
 
 
-class Scheduler:
-    """Runs the branches. Its user gives it outcomes, and carries out the steps in `changed`."""
+class BranchScheduler:
+    """Runs the coroutines (branches) of a workflow run in a deterministic order.
+
+    The caller executes the steps in `changed_steps`, and supplies their outcomes.
+    """
 
     def __init__(self) -> None:
-        self.open: dict[str, Step] = {}
-        """The steps without an outcome, by place."""
-        self.changed: OrderedDict[Step, None] = OrderedDict()
-        """Steps that were opened, changed or closed since the user last removed them."""
+        self.open_steps: dict[str, Step] = {}
+        """The steps without an outcome, by step ID."""
+        self.changed_steps: OrderedDict[Step, None] = OrderedDict()
+        """The steps that were opened, changed or closed. The step executor removes each one when it
+        handles it."""
         self.outcome: Outcome[Any] | None = None
         """The result of the whole run."""
-        self.position = 0
-        """The number of the record that moves the code on."""
-        self.current: Branch | None = None
+        self.record_number = 0
+        """The position in the history of the record that is being applied."""
+        self.current_branch: Branch | None = None
         """The branch whose code runs now."""
-        self.unread: dict[str, deque[tuple[Record, object]]] = {}
+        self.unread_signals: dict[str, deque[tuple[Record, object]]] = {}
         """Signals that no branch has waited for yet, by name."""
-        self._waiting: dict[str, Branch] = {}
-        self._listening: dict[str, dict[Step, None]] = {}
-        self._over: set[str] = set()
-        """The places of steps that have an outcome, or no longer need one."""
-        self._ready: deque[tuple[Branch, Outcome[Any]]] = deque()
+        self._branch_by_step_id: dict[str, Branch] = {}
+        self._signal_waiters: dict[str, dict[Step, None]] = {}
+        self._finished_step_ids: set[str] = set()
+        """The IDs of steps that have an outcome, or no longer need one."""
+        self._ready_branches: deque[tuple[Branch, Outcome[Any]]] = deque()
         self._root: Branch | None = None
-        self._alive: dict[Branch, None] = {}
+        self._live_branches: dict[Branch, None] = {}
 
-    # Records
+    # Methods that apply history records
 
     @property
-    def has_begun(self) -> bool:
+    def has_started(self) -> bool:
         """Whether the workflow's function was called."""
         return self._root is not None
 
-    def begin(self, main: Coroutine[Any, Any, Any]) -> None:
+    def start_root(self, main: Coroutine[Any, Any, Any]) -> None:
         """Run the workflow's function up to its first steps."""
-        self._root = Branch("", main, self._end)
-        self.start(self._root)
-        self._go()
+        self._root = Branch("", main, self._on_root_done)
+        self.start_branch(self._root)
+        self._run_ready()
 
-    def find(self, place: str, name: str) -> Step | None:
-        """Return the step that a record is about, or None if the step is over.
+    def find_step(self, step_id: str, name: str) -> Step | None:
+        """Return the open step that a history record refers to, or None if the step has finished.
 
         Raises:
             Mismatch: the code has another step there, or none.
         """
-        if place in self._over:
+        if step_id in self._finished_step_ids:
             return None
-        step = self.open.get(place)
+        step = self.open_steps.get(step_id)
         if step is None or step.name != name:
-            raise Mismatch(self._differs(place, name, step))
+            raise Mismatch(self._describe_mismatch(step_id, name, step))
         return step
 
-    def settle(self, step: Step, outcome: Outcome[Any]) -> None:
-        """Continue with the outcome of a step."""
+    def complete_step(self, step: Step, outcome: Outcome[Any]) -> None:
+        """Resume the branch that waits for `step` with the step's outcome."""
         if step.is_cancelled and isinstance(outcome, Error):
-            # One exception is enough: a second one would interrupt the clean-up.
-            self._waiting[step.place].is_to_cancel = False
-            outcome = Error(Cancelled(CANCELLED))
+            # Raise `Cancelled` only once, because a second exception would interrupt the clean-up.
+            self._branch_by_step_id[step.step_id].is_cancel_pending = False
+            outcome = Error(Cancelled(CANCELLED_MESSAGE))
         self._resume(step, outcome)
-        self._go()
+        self._run_ready()
 
-    def signal(self, record: Record, payload: object) -> None:
-        """Give a signal to the first branch that waits for it, or keep it for the next one."""
-        step = next(iter(self._listening.get(record.name, ())), None)
+    def deliver_signal(self, record: Record, payload: object) -> None:
+        """Pass a signal to the first branch that waits for it, or store it until a branch does."""
+        step = next(iter(self._signal_waiters.get(record.name, ())), None)
         if step is None:
-            self.unread.setdefault(record.name, deque()).append((record, payload))
+            self.unread_signals.setdefault(record.name, deque()).append((record, payload))
         else:
-            self._waiting[step.place].signal = record
-            self.settle(step, Value(payload))
+            self._branch_by_step_id[step.step_id].unanswered_signal = record
+            self.complete_step(step, Value(payload))
 
     def cancel(self, *, is_forced: bool) -> None:
-        """Raise `Cancelled` in the run. is_forced: at once, and even if it is cleaning up."""
+        """Raise `Cancelled` in the run.
+
+        is_forced: don't wait for running calls, and interrupt the run even while it is cleaning up.
+        """
         if self._root is None or self.outcome is not None:
             return
-        abandoned = list(self.open.values()) if is_forced else []
+        abandoned = list(self.open_steps.values()) if is_forced else []
         self.cancel_branch(self._root)
         for step in abandoned:
-            if step.place in self.open:
-                self._waiting[step.place].is_to_cancel = False
-                self._resume(step, Error(Cancelled(CANCELLED)))
-        self._go()
+            if step.step_id in self.open_steps:
+                self._branch_by_step_id[step.step_id].is_cancel_pending = False
+                self._resume(step, Error(Cancelled(CANCELLED_MESSAGE)))
+        self._run_ready()
 
     def close(self) -> None:
         """Close the coroutines; another replay will continue the run."""
-        self._ready.clear()
-        for branch in reversed(self._alive):
+        self._ready_branches.clear()
+        for branch in reversed(self._live_branches):
             with suppress(Exception):  # a `finally` that wants a step gets none
                 branch.coroutine.close()
 
-    # For the code of the run
+    # Methods that the workflow's code calls through `Flow` and `Nursery`
 
-    def start(self, branch: Branch) -> None:
-        """Start a branch when it is its turn."""
-        self._alive[branch] = None
-        self._ready.append((branch, Value(None)))
+    def start_branch(self, branch: Branch) -> None:
+        """Schedule a new branch to start after the branches that are already ready."""
+        self._live_branches[branch] = None
+        self._ready_branches.append((branch, Value(None)))
 
     @property
-    def branch(self) -> Branch:
+    def running_branch(self) -> Branch:
         """The branch whose code runs now.
 
         Raises:
             RuntimeError: the caller is not the code of the run.
         """
-        if self.current is None:
+        if self.current_branch is None:
             raise RuntimeError("the `flow` object can be used only inside its workflow's function")
-        return self.current
+        return self.current_branch
 
     @property
     def has_branches(self) -> bool:
         """Whether a branch of a nursery is still running."""
-        return len(self._alive) > 1
+        return len(self._live_branches) > 1
 
-    def next_place(self) -> str:
-        """Return the place of the step that the running branch begins now."""
-        branch = self.branch
-        place = branch.next_place()
-        branch.steps += 1
-        return place
+    def next_step_id(self) -> str:
+        """Allocate the ID of the running branch's next step."""
+        branch = self.running_branch
+        step_id = branch.peek_step_id()
+        branch.step_count += 1
+        return step_id
 
-    def take_signal(self, name: str, place: str) -> Outcome[Any] | None:
+    def take_signal(self, name: str, step_id: str) -> Outcome[Any] | None:
         """Take the oldest unread signal of this name, unless the branch is being cancelled."""
-        unread = self.unread.get(name)
-        if not unread or self.branch.is_to_cancel:
+        unread = self.unread_signals.get(name)
+        if not unread or self.running_branch.is_cancel_pending:
             return None
-        self._over.add(place)
-        self.branch.signal, payload = unread.popleft()
+        self._finished_step_ids.add(step_id)
+        self.running_branch.unanswered_signal, payload = unread.popleft()
         return Value(payload)
 
     def cancel_branch(self, branch: Branch) -> None:
         """Raise `Cancelled` in a branch, but only the first time."""
-        if not branch.has_heard:
-            branch.has_heard = True
+        if not branch.was_cancelled:
+            branch.was_cancelled = True
             self.interrupt(branch)
 
     def interrupt(self, branch: Branch) -> None:
         """Raise `Cancelled` in a branch, or in the branches that it waits for.
 
-        A call ends first, because the code can undo only what it knows about.
+        A running call finishes first, because the code can only undo work that it knows about.
         """
-        waits = branch.waits
-        if isinstance(waits, Join):
-            waits.is_cancelled = True
-            for one in list(waits.branches):
+        awaited = branch.waiting_for
+        if isinstance(awaited, NurseryJoin):
+            awaited.is_cancelled = True
+            for one in list(awaited.branches):
                 self.cancel_branch(one)
-        elif waits is None:
-            branch.is_to_cancel = True
-        elif waits.call is None:
-            self._resume(waits, Error(Cancelled(CANCELLED)))
+        elif awaited is None:
+            branch.is_cancel_pending = True
+        elif awaited.call is None:
+            self._resume(awaited, Error(Cancelled(CANCELLED_MESSAGE)))
         else:
-            branch.is_to_cancel = waits.is_cancelled = True
-            self.changed[waits] = None
+            branch.is_cancel_pending = awaited.is_cancelled = True
+            self.changed_steps[awaited] = None
 
-    def joined(self, branch: Branch) -> None:
-        """Continue a branch that has waited for others."""
-        branch.waits = None
-        self._ready.append((branch, Value(None)))
+    def resume_after_join(self, branch: Branch) -> None:
+        """Resume a branch whose nursery's branches have all finished."""
+        branch.waiting_for = None
+        self._ready_branches.append((branch, Value(None)))
 
     def _resume(self, step: Step, outcome: Outcome[Any]) -> None:
-        branch = self._waiting.pop(step.place)
-        del self.open[step.place]
-        self._over.add(step.place)
-        self.changed[step] = None
-        step.closed_by = self.position
+        branch = self._branch_by_step_id.pop(step.step_id)
+        del self.open_steps[step.step_id]
+        self._finished_step_ids.add(step.step_id)
+        self.changed_steps[step] = None
+        step.closing_record_number = self.record_number
         step.is_cancelled |= isinstance(outcome, Error) and isinstance(outcome.error, Cancelled)
         if step.signal is not None:
-            del self._listening[step.signal][step]
-        branch.waits = None
-        self._ready.append((branch, outcome))
+            del self._signal_waiters[step.signal][step]
+        branch.waiting_for = None
+        self._ready_branches.append((branch, outcome))
 
-    def _go(self) -> None:
+    def _run_ready(self) -> None:
         """Run the branches until all of them wait."""
-        while self._ready:
-            branch, given = self._ready.popleft()
-            self.current = branch
+        while self._ready_branches:
+            branch, outcome = self._ready_branches.popleft()
+            self.current_branch = branch
             try:
-                wanted: object = given.send(branch.coroutine)  # type: ignore[arg-type]  # it has the methods
+                awaited: object = outcome.send(branch.coroutine)  # type: ignore[arg-type]  # it has the methods
             except StopIteration as end:
-                self._ended(branch, Value(end.value))
-            except Exception as error:  # noqa: BLE001 - the program's own
-                self._ended(branch, Error(error))
+                self._finish_branch(branch, Value(end.value))
+            except Exception as error:  # noqa: BLE001 - raised by the user's workflow
+                self._finish_branch(branch, Error(error))
             else:
-                self._wait(branch, wanted)
+                self._suspend(branch, awaited)
             finally:
-                self.current = None
+                self.current_branch = None
 
-    def _ended(self, branch: Branch, outcome: Outcome[Any]) -> None:
-        del self._alive[branch]
-        branch.ended(branch, outcome)
+    def _finish_branch(self, branch: Branch, outcome: Outcome[Any]) -> None:
+        del self._live_branches[branch]
+        branch.on_done(branch, outcome)
 
-    def _wait(self, branch: Branch, wanted: object) -> None:
-        if isinstance(wanted, Step):
-            self.open[wanted.place] = wanted
-            self._waiting[wanted.place] = branch
-            self.changed[wanted] = None
-            if wanted.signal is not None:
-                self._listening.setdefault(wanted.signal, {})[wanted] = None
-            branch.waits, wanted.after = wanted, self.position
-        elif isinstance(wanted, Join):
-            branch.waits = wanted
+    def _suspend(self, branch: Branch, awaited: object) -> None:
+        if isinstance(awaited, Step):
+            self.open_steps[awaited.step_id] = awaited
+            self._branch_by_step_id[awaited.step_id] = branch
+            self.changed_steps[awaited] = None
+            if awaited.signal is not None:
+                self._signal_waiters.setdefault(awaited.signal, {})[awaited] = None
+            branch.waiting_for, awaited.after_record_number = awaited, self.record_number
+        elif isinstance(awaited, NurseryJoin):
+            branch.waiting_for = awaited
         else:
             refused = RuntimeError(
                 "a workflow can await only methods of flow: use flow.sleep instead of trio.sleep, "
                 "flow.open_nursery instead of trio.open_nursery, and flow.call for everything else"
             )
-            self._ready.appendleft((branch, Error(refused)))
+            self._ready_branches.appendleft((branch, Error(refused)))
             return
-        if branch.is_to_cancel:
-            branch.is_to_cancel = False
-            if isinstance(wanted, Step):
-                self._resume(wanted, Error(Cancelled(CANCELLED)))
+        if branch.is_cancel_pending:
+            branch.is_cancel_pending = False
+            if isinstance(awaited, Step):
+                self._resume(awaited, Error(Cancelled(CANCELLED_MESSAGE)))
             else:
                 self.interrupt(branch)
 
-    def _end(self, _: Branch, outcome: Outcome[Any]) -> None:
+    def _on_root_done(self, _: Branch, outcome: Outcome[Any]) -> None:
         self.outcome = outcome
 
-    def _differs(self, place: str, name: str, step: Step | None) -> str:
-        said = f"the history has {name!r} as step {place}, but the code "
+    def _describe_mismatch(self, step_id: str, name: str, step: Step | None) -> str:
+        prefix = f"the history has {name!r} as step {step_id}, but the code "
         if step is None and isinstance(self.outcome, Error):
-            return f"{said}raises {self.outcome.error!r} before it"
+            return f"{prefix}raises {self.outcome.error!r} before it"
         if step is None and self.outcome is not None:
-            return f"{said}ends before it"
+            return f"{prefix}ends before it"
         if step is None:
-            step = next(iter(self.open.values()), None)
+            step = next(iter(self.open_steps.values()), None)
         if step is None:
-            return f"{said}doesn't get there"
-        line = _line_of(self._waiting[step.place].coroutine)
-        return f"{said}has {step.name!r} as step {step.place} ({line})"
+            return f"{prefix}doesn't get there"
+        line = _awaiting_line(self._branch_by_step_id[step.step_id].coroutine)
+        return f"{prefix}has {step.name!r} as step {step.step_id} ({line})"
 
 
-def _line_of(waiting: Any) -> str:
-    """Return where the program's own code waits."""
-    found = "unknown line"
+def _awaiting_line(waiting: Any) -> str:
+    """Return the file and line at which the user's code is suspended."""
+    location = "unknown line"
     while waiting is not None:
         frame = getattr(waiting, "cr_frame", None)
-        if frame is not None and not frame.f_code.co_filename.startswith(_HERE):
-            found = f"{frame.f_code.co_filename}:{frame.f_lineno}"
+        if frame is not None and not frame.f_code.co_filename.startswith(_PACKAGE_DIRECTORY):
+            location = f"{frame.f_code.co_filename}:{frame.f_lineno}"
         waiting = getattr(waiting, "cr_await", None)
-    return found
+    return location

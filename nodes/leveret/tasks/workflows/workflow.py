@@ -1,6 +1,7 @@
-"""Workflows as programs see them: they start runs, and send messages to these runs.
+"""The caller's side of workflows: starting runs, and sending them messages.
 
-A start, a query or an update has an ID like a task's, and its answer comes like a task's result.
+Each start, query or update gets a task ID, and its reply arrives in the same way as a task's
+result.
 """
 
 from __future__ import annotations
@@ -9,38 +10,38 @@ from collections.abc import Callable, Coroutine, Generator
 from typing import Any, Concatenate, Final, Generic, ParamSpec, TypeVar
 
 from leveret.client import NotFound
-from leveret.client.errors import is_passing
+from leveret.client.errors import is_transient
 from leveret.client.tracing import traceparent
 from leveret.histories import records
 from leveret.histories.history import History
 from leveret.histories.records import Record
-from leveret.tasks.endpoint.batch import Batch
-from leveret.tasks.endpoint.steps import Steps
+from leveret.tasks.endpoint.batch import OutgoingBatch
+from leveret.tasks.endpoint.operations import KeyOperation
 from leveret.tasks.exceptions import ImproperlyConfigured
-from leveret.tasks.ids import new_id
+from leveret.tasks.protocol.ids import new_id
 from leveret.tasks.result import AsyncResult
 from leveret.tasks.routing import Queue
-from leveret.tasks.signature import Caller
+from leveret.tasks.signature import SignatureApp
 
 from . import messages
-from .errors import UnknownRun, reason_of
-from .flow import WAIT_MAX_S, Definition, Flow
+from .errors import UnknownRun, pause_reason
+from .flow import WAIT_MAX_S, Flow, WorkflowDefinition
 from .replay import Replay
-from .sources import Source, Translate
+from .signal_sources import MessageToSignal, SignalSource
 
 P = ParamSpec("P")
 T = TypeVar("T")
-F = TypeVar("F", bound=Translate)
-ANSWER_WITHIN_S: Final = 30.0
-CLOCKS_APART_MS: Final = 60_000
+F = TypeVar("F", bound=MessageToSignal)
+ANSWER_TIMEOUT_S: Final = 30.0
+CLOCK_SKEW_MARGIN_MS: Final = 60_000
 
 
-class Workflow(Definition, Generic[P, T]):
-    """A workflow, made by `App.workflow`."""
+class Workflow(WorkflowDefinition, Generic[P, T]):
+    """A workflow that can be started, created with the decorator `App.workflow`."""
 
     def __init__(
         self,
-        app: Caller,
+        app: SignatureApp,
         function: Callable[Concatenate[Flow, P], Coroutine[Any, Any, T]],
         name: str,
         keep: float | None = None,
@@ -51,8 +52,8 @@ class Workflow(Definition, Generic[P, T]):
                 f"the option 'keep' must be between 0 and {WAIT_MAX_S} seconds, not {keep}"
             )
         self.app = app
-        self.sources: list[Source] = []
-        self._keep = keep
+        self.sources: list[SignalSource] = []
+        self._keep_s = keep
         self.__doc__ = function.__doc__
 
     def __repr__(self) -> str:
@@ -60,8 +61,8 @@ class Workflow(Definition, Generic[P, T]):
 
     @property
     def keep_s(self) -> float:
-        """How long a run is kept after its end."""
-        keep = self.app.conf.result_expires if self._keep is None else self._keep
+        """The number of seconds for which a run is kept after it has finished."""
+        keep = self.app.conf.result_expires if self._keep_s is None else self._keep_s
         return min(float(keep or 0), WAIT_MAX_S)
 
     def delay(self, *args: P.args, **kwargs: P.kwargs) -> Run[T]:
@@ -73,19 +74,19 @@ class Workflow(Definition, Generic[P, T]):
         """
         return self.start(new_id(), *args, **kwargs)
 
-    def start(self, id: str | int, /, *args: P.args, **kwargs: P.kwargs) -> Run[T]:  # noqa: A002 - as of a result
+    def start(self, id: str | int, /, *args: P.args, **kwargs: P.kwargs) -> Run[T]:  # noqa: A002 - the same name as in `AsyncResult`
         """Start the run with this ID, or return it if it exists."""
-        run, batch = self._start(id, args, kwargs)
+        run, batch = self._prepare_start(id, args, kwargs)
         self.app._send(batch)
         return run
 
     async def send(self, *args: P.args, **kwargs: P.kwargs) -> Run[T]:
-        """Like `delay`, for trio or asyncio."""
+        """Start a run from trio or asyncio code, and return it."""
         return await self.start_async(new_id(), *args, **kwargs)
 
     async def start_async(self, id: str | int, /, *args: P.args, **kwargs: P.kwargs) -> Run[T]:  # noqa: A002 - as above
-        """Like `start`, for trio or asyncio."""
-        run, batch = self._start(id, args, kwargs)
+        """Start the run with this ID from trio or asyncio code, or return it if it exists."""
+        run, batch = self._prepare_start(id, args, kwargs)
         await self.app._send_async(batch)
         return run
 
@@ -102,33 +103,38 @@ class Workflow(Definition, Generic[P, T]):
 
         def add(translate: F) -> F:
             source = Queue(queue) if isinstance(queue, str) else queue
-            self.sources.append(Source(self.name, source, translate.__name__, translate))
+            self.sources.append(SignalSource(self.name, source, translate.__name__, translate))
             return translate
 
         return add
 
     def misfit(self, history: History, id_: str) -> str | None:
-        """Return why this code can't continue a run, or None if it can. No step is done."""
-        if history.start is None or history.end is not None:
+        """Check whether the current code can replay a run's history, without executing any steps.
+
+        Return the reason why it can't, or None.
+        """
+        if history.start is None or history.end_record is not None:
             return None
         replay = Replay(history, self.app.conf)
         try:
             self.begin(replay, id_)
             replay.catch_up(len(history.events))
         except (Exception, SystemExit) as error:  # noqa: BLE001 - a worker would pause the run
-            return reason_of(error)
+            return pause_reason(error)
         finally:
             replay.scheduler.close()
         return None
 
-    def _start(self, id_: str | int, args: Any, kwargs: Any) -> tuple[Run[T], Batch]:
+    def _prepare_start(
+        self, id_: str | int, args: Any, kwargs: Any
+    ) -> tuple[Run[T], OutgoingBatch]:
         self.check(args, kwargs)
         run = self.run(id_)
         start = Record(
             records.START, new_id(), reply_to=self.app.reply_to(), traceparent=traceparent()
         )
-        batch = run._batch(
-            messages.with_value(start, [args, kwargs], self.app.conf.task_serializer)
+        batch = run._make_batch(
+            messages.set_record_value(start, [args, kwargs], self.app.conf.task_serializer)
         )
         run._result = self.app.AsyncResult(start.id)
         return run, batch
@@ -145,11 +151,11 @@ class Run(Generic[T]):
 
     def __init__(self, workflow: Workflow[..., T], id_: str) -> None:
         self.id = id_
-        self._queue = records.history(workflow.name, id_)
+        self._history_queue = records.checked_history_queue_name(workflow.name, id_)
         self._workflow = workflow
         self._app = workflow.app
         self._result: AsyncResult[T] | None = None
-        """The answer to the start, if it was sent from here."""
+        """The result object of the run, if this object started the run."""
 
     def __repr__(self) -> str:
         return f"<Run of {self._workflow.name}: {self.id}>"
@@ -158,47 +164,53 @@ class Run(Generic[T]):
         """Wait for the end of the run. Return its value, or raise its exception."""
         if self._result is not None:
             return self._result.get(timeout)
-        watch = self._record(records.WATCH)
+        watch = self._make_record(records.WATCH)
         if timeout is not None:
-            watch.due_ms = messages.now_ms() + int(timeout * 1000) + CLOCKS_APART_MS
-        value: T = self._ask(watch, timeout)
+            watch.due_ms = messages.now_ms() + int(timeout * 1000) + CLOCK_SKEW_MARGIN_MS
+        value: T = self._request(watch, timeout)
         return value
 
     def __await__(self) -> Generator[Any, None, T]:
         if self._result is not None:
             return self._result.__await__()
-        return self._ask_async(self._record(records.WATCH)).__await__()
+        return self._request_async(self._make_record(records.WATCH)).__await__()
 
     def signal(self, name: str, payload: object = True) -> None:  # noqa: FBT002 - any value
         """Send a signal. The run may wait for it now or later."""
-        self._send(self._record(records.SIGNAL, name, payload))
+        self._send(self._make_record(records.SIGNAL, name, payload))
 
     async def signal_async(self, name: str, payload: object = True) -> None:  # noqa: FBT002 - any value
-        """Like `signal`, for trio or asyncio."""
-        await self._send_async(self._record(records.SIGNAL, name, payload))
+        """Send a signal to the run from trio or asyncio code."""
+        await self._send_async(self._make_record(records.SIGNAL, name, payload))
 
-    def update(self, name: str, payload: object = True, *, timeout: float = ANSWER_WITHIN_S) -> Any:  # noqa: FBT002 - any value
+    def update(
+        self,
+        name: str,
+        payload: object = True,  # noqa: FBT002 - any value
+        *,
+        timeout: float = ANSWER_TIMEOUT_S,
+    ) -> Any:
         """Send a signal, and return what the run passes to `flow.answer` for it."""
-        return self._ask(self._record(records.SIGNAL, name, payload), timeout)
+        return self._request(self._make_record(records.SIGNAL, name, payload), timeout)
 
     async def update_async(self, name: str, payload: object = True) -> Any:  # noqa: FBT002 - any value
-        """Like `update`, for trio or asyncio."""
-        return await self._ask_async(self._record(records.SIGNAL, name, payload))
+        """Send an update from trio or asyncio code, and return the run's reply."""
+        return await self._request_async(self._make_record(records.SIGNAL, name, payload))
 
-    def query(self, name: str, *args: object, timeout: float = ANSWER_WITHIN_S) -> Any:
+    def query(self, name: str, *args: object, timeout: float = ANSWER_TIMEOUT_S) -> Any:
         """Call a function that the run has marked with `@flow.query`, and return its value."""
-        return self._ask(self._record(records.QUERY, name, args), timeout)
+        return self._request(self._make_record(records.QUERY, name, args), timeout)
 
     async def query_async(self, name: str, *args: object) -> Any:
-        """Like `query`, for trio or asyncio."""
-        return await self._ask_async(self._record(records.QUERY, name, args))
+        """Call one of the run's query functions from trio or asyncio code, and return its value."""
+        return await self._request_async(self._make_record(records.QUERY, name, args))
 
-    def status(self, *, timeout: float = ANSWER_WITHIN_S) -> str:
+    def status(self, *, timeout: float = ANSWER_TIMEOUT_S) -> str:
         """Ask a worker whether the run is RUNNING or PAUSED, or ended with SUCCESS or FAILURE."""
         return str(self.query("", timeout=timeout))
 
     async def status_async(self) -> str:
-        """Like `status`, for trio or asyncio."""
+        """Return the run's status, such as RUNNING or SUCCESS, from trio or asyncio code."""
         return str(await self.query_async(""))
 
     def cancel(self, *, force: bool = False) -> None:
@@ -206,33 +218,35 @@ class Run(Generic[T]):
 
         force: don't wait for the calls that are under way, even if they clean up.
         """
-        self._send(self._record(records.CANCEL, records.FORCED if force else ""))
+        self._send(self._make_record(records.CANCEL, records.FORCED_CANCEL if force else ""))
 
     async def cancel_async(self, *, force: bool = False) -> None:
-        """Like `cancel`, for trio or asyncio."""
-        await self._send_async(self._record(records.CANCEL, records.FORCED if force else ""))
+        """Cancel the run from trio or asyncio code, by raising `Cancelled` in it."""
+        await self._send_async(
+            self._make_record(records.CANCEL, records.FORCED_CANCEL if force else "")
+        )
 
-    def _record(self, kind: str, name: str = "", value: object = None) -> Record:
+    def _make_record(self, kind: str, name: str = "", value: object = None) -> Record:
         if not isinstance(name, str):
             raise TypeError(f"the name of a signal or a query must be a string, not {name!r}")
-        return messages.with_value(
+        return messages.set_record_value(
             Record(kind, new_id(), name=name), value, self._app.conf.task_serializer
         )
 
-    def _batch(self, record: Record) -> Batch:
-        batch = Batch()
-        batch.messages.append(messages.to_run(record, self._queue))
+    def _make_batch(self, record: Record) -> OutgoingBatch:
+        batch = OutgoingBatch()
+        batch.messages.append(messages.history_and_wakeup_message(record, self._history_queue))
         return batch
 
     def _send(self, record: Record) -> None:
-        self._app._ask(self._exists())
-        self._app._send(self._batch(record))
+        self._app._run_operation(self._check_exists_steps())
+        self._app._send(self._make_batch(record))
 
     async def _send_async(self, record: Record) -> None:
-        await self._app._ask_async(self._exists())
-        await self._app._send_async(self._batch(record))
+        await self._app._run_operation_async(self._check_exists_steps())
+        await self._app._send_async(self._make_batch(record))
 
-    def _answer_to(self, record: Record) -> AsyncResult[Any]:
+    def _prepare_reply(self, record: Record) -> AsyncResult[Any]:
         record.reply_to = self._app.reply_to()
         if record.reply_to is None:
             raise ImproperlyConfigured(
@@ -242,21 +256,21 @@ class Run(Generic[T]):
         answer: AsyncResult[Any] = self._app.AsyncResult(record.id)
         return answer
 
-    def _ask(self, record: Record, timeout: float | None) -> Any:
-        answer = self._answer_to(record)
+    def _request(self, record: Record, timeout: float | None) -> Any:
+        answer = self._prepare_reply(record)
         self._send(record)
         return answer.get(timeout)
 
-    async def _ask_async(self, record: Record) -> Any:
-        answer = self._answer_to(record)
+    async def _request_async(self, record: Record) -> Any:
+        answer = self._prepare_reply(record)
         await self._send_async(record)
         return await answer
 
-    def _exists(self) -> Steps:
+    def _check_exists_steps(self) -> KeyOperation:
         try:
-            yield "declare_queue", {"name": self._queue, "passive": True}
+            yield "declare_queue", {"name": self._history_queue, "passive": True}
         except NotFound as error:
-            if is_passing(error):
+            if is_transient(error):
                 raise
-            raise UnknownRun.named(self._queue) from None
+            raise UnknownRun.named(self._history_queue) from None
         return None

@@ -9,79 +9,86 @@ from leveret.client import MessageTooLarge
 from leveret.histories import records
 from leveret.histories.records import Record
 from leveret.tasks import states
-from leveret.tasks.endpoint.batch import Batch, Outgoing
-from leveret.tasks.endpoint.native import TrioLink
-from leveret.tasks.endpoint.replies import RAN_AS, Meta, stated
-from leveret.tasks.running import told
-from leveret.tasks.signature import Caller
+from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
+from leveret.tasks.endpoint.result_cache import TASK_NAME_HEADER, TaskMeta, state_message
+from leveret.tasks.endpoint.trio_transport import TrioTransport
+from leveret.tasks.execution.runner import exception_to_dict
+from leveret.tasks.signature import SignatureApp
 
 from . import messages
 from .errors import NoAnswer
 
-UNWRITABLE: Final = (TypeError, ValueError, RecursionError, MessageTooLarge)
-"""Errors about a value that can't be stored."""
+UNSTORABLE_ERRORS: Final = (TypeError, ValueError, RecursionError, MessageTooLarge)
+"""The errors that are raised when a value can't be serialized or is too large to store."""
 
 
-def meta_of(value: object) -> Meta:
+def to_task_meta(value: object) -> TaskMeta:
     """Return a value, or an exception, in the form of a task's result."""
     if isinstance(value, Exception):
-        return Meta("", states.FAILURE, told(value), "".join(format_exception(value)))
-    return Meta("", states.SUCCESS, value)
+        return TaskMeta(
+            "", states.FAILURE, exception_to_dict(value), "".join(format_exception(value))
+        )
+    return TaskMeta("", states.SUCCESS, value)
 
 
-async def send(link: TrioLink, *outgoing: Outgoing) -> None:
+async def publish_confirmed(transport: TrioTransport, *outgoing: OutgoingMessage) -> None:
     """Publish messages, and wait until the broker has stored them."""
-    batch = Batch()
+    batch = OutgoingBatch()
     batch.messages += outgoing
-    await link.send(batch)
+    await transport.send(batch)
 
 
-class Writer:
-    """Publishes for one run. run: the queue with its history."""
+class RunWriter:
+    """Publishes the messages of one run. `run` is the name of its history queue."""
 
-    def __init__(self, app: Caller, link: TrioLink, run: str) -> None:
+    def __init__(self, app: SignatureApp, transport: TrioTransport, run: str) -> None:
         self.app = app
         self.run = run
-        self._link = link
+        self._transport = transport
         self.epoch = ""
-        """The epoch in which the worker took the run. Its records count only in this epoch."""
+        """The history's epoch when this worker took over the run. The records that it writes are
+        valid only in that epoch."""
 
-    async def send(self, *outgoing: Outgoing) -> None:
+    async def send(self, *outgoing: OutgoingMessage) -> None:
         """Publish messages, and wait until the broker has stored them."""
-        await send(self._link, *outgoing)
+        await publish_confirmed(self._transport, *outgoing)
 
     async def write(self, record: Record) -> None:
         """Append a record to the history."""
         record.epoch = self.epoch
         properties = record.properties(messages.now_ms())
-        await self._link.channel.publish(
+        await self._transport.channel.publish(
             record.body, self.run, properties=properties, mandatory=True
         )
 
     async def wake_at(self, wakeup: Record, due_ms: int) -> None:
-        """Wake the run at this time."""
+        """Publish a wake-up message that the broker delivers at `due_ms`."""
         wakeup.due_ms = due_ms
-        await self.send(messages.to_workers(wakeup, self.run, due_ms - messages.now_ms()))
+        await self.send(messages.wakeup_message(wakeup, self.run, due_ms - messages.now_ms()))
 
     async def reply(self, request: Record, value: object) -> None:
-        """Send a value, an exception or a `Meta` to the sender of a request, if it waits."""
+        """Send a value, an exception or a `TaskMeta` to a request's sender, if it wants a reply."""
         try:
-            await self._reply(request, value if isinstance(value, Meta) else meta_of(value))
-        except UNWRITABLE as error:
-            await self._reply(request, meta_of(error))
+            await self._send_reply(
+                request, value if isinstance(value, TaskMeta) else to_task_meta(value)
+            )
+        except UNSTORABLE_ERRORS as error:
+            await self._send_reply(request, to_task_meta(error))
 
     async def refuse(self, request: Record, reason: str) -> None:
-        """Raise `NoAnswer` for the sender of a request."""
-        workflow, id_ = records.split(self.run)
+        """Reply to a request with a `NoAnswer` error that gives `reason`."""
+        workflow, id_ = records.split_history_queue_name(self.run)
         await self.reply(request, NoAnswer(f"run {id_} of {workflow} {reason}"))
 
-    async def _reply(self, request: Record, meta: Meta) -> None:
+    async def _send_reply(self, request: Record, meta: TaskMeta) -> None:
         if request.reply_to:
-            result = stated(
-                Meta(request.id, meta.status, meta.result, meta.traceback),
+            result = state_message(
+                TaskMeta(request.id, meta.status, meta.result, meta.traceback),
                 request.reply_to,
                 request.request or request.id,
                 self.app.conf.result_serializer,
-                ran={RAN_AS: records.split(self.run)[0]},
+                run_headers={TASK_NAME_HEADER: records.split_history_queue_name(self.run)[0]},
             )
-            await self.send(*messages.routed(result, request.id, meta.status))
+            await self.send(
+                *messages.convert_result_for_destination(result, request.id, meta.status)
+            )

@@ -15,17 +15,17 @@ from leveret.catalog.commands import (
 )
 from leveret.catalog.model import Binding
 
-from .asking import catch_up, change, make_event_exchange
-from .naming import (
+from .names import (
     NO_ARGUMENTS,
-    check,
-    check_not_default,
-    check_owner,
-    is_mine,
-    queue_name,
-    queue_named,
-    without_line_ends,
+    check_not_default_exchange,
+    check_permission,
+    check_queue_owner,
+    lookup_queue,
+    owns_queue,
+    resolve_queue_name,
+    strip_newlines,
 )
+from .requests import change_catalog, ensure_event_exchange, sync_catalog
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -44,14 +44,14 @@ async def bind_exchange(
     unbind: bool = False,
 ) -> None:
     """Bind the exchange `destination` to the exchange `source`, or remove that binding."""
-    source, destination = without_line_ends(source), without_line_ends(destination)
-    check_not_default(source)
-    check_not_default(destination)
-    check(channel, "exchange", destination, "write")
-    check(channel, "exchange", source, "read")
-    await _bind(
+    source, destination = strip_newlines(source), strip_newlines(destination)
+    check_not_default_exchange(source)
+    check_not_default_exchange(destination)
+    check_permission(channel, "exchange", destination, "write")
+    check_permission(channel, "exchange", source, "read")
+    await _change_binding(
         channel,
-        binds=not unbind,
+        is_bind=not unbind,
         source=source,
         kind="exchange",
         destination=destination,
@@ -71,21 +71,22 @@ async def bind_queue(
 ) -> None:
     """Bind a queue to an exchange, or remove that binding."""
     is_default_key = not name and not routing_key
-    name, source = without_line_ends(queue_name(channel, name)), without_line_ends(exchange)
+    name, source = strip_newlines(resolve_queue_name(channel, name)), strip_newlines(exchange)
     if is_default_key:
-        routing_key = name  # "the server uses the name of the current queue for both"
-    check_not_default(source)
-    check(channel, "queue", name, "write")
-    check(channel, "exchange", source, "read")
-    queue = queue_named(channel, name)
-    if queue is None or (queue.exclusive and not is_mine(channel, queue)):
-        await catch_up(channel)
-        queue = queue_named(channel, name)
+        # AMQP specifies that the queue's name is then also used as the routing key.
+        routing_key = name
+    check_not_default_exchange(source)
+    check_permission(channel, "queue", name, "write")
+    check_permission(channel, "exchange", source, "read")
+    queue = lookup_queue(channel, name)
+    if queue is None or (queue.exclusive and not owns_queue(channel, queue)):
+        await sync_catalog(channel)
+        queue = lookup_queue(channel, name)
     if queue is not None:
-        check_owner(channel, queue)
-    await _bind(
+        check_queue_owner(channel, queue)
+    await _change_binding(
         channel,
-        binds=not unbind,
+        is_bind=not unbind,
         source=source,
         kind="queue",
         destination=name,
@@ -94,10 +95,10 @@ async def bind_queue(
     )
 
 
-async def _bind(
+async def _change_binding(
     channel: ChannelState,
     *,
-    binds: bool,
+    is_bind: bool,
     source: str,
     kind: str,
     destination: str,
@@ -113,16 +114,16 @@ async def _bind(
         routing_key,
         encode_table(dict(sorted(table.items()))),
     )
-    if binds:
-        await make_event_exchange(channel, source)
+    if is_bind:
+        await ensure_event_exchange(channel, source)
     model = channel.services.catalog.model
     exchange = model.exchange(vhost, source)
-    if exchange is None or (binds and model.has_binding(binding)):
-        await catch_up(channel)
+    if exchange is None or (is_bind and model.has_binding(binding)):
+        await sync_catalog(channel)
         exchange = model.exchange(vhost, source)
     if exchange is not None:
-        channel.connection.rights.check_topic(exchange, routing_key, "read")
-    if binds and exchange is not None:
+        channel.connection.permissions.check_topic(exchange, routing_key, "read")
+    if is_bind and exchange is not None:
         queue = model.queue(vhost, destination) if kind == "queue" else None
         declared = {} if queue is None else decode_arguments(queue.arguments)
         check_binding(
@@ -132,10 +133,10 @@ async def _bind(
             table,
             queue_type=str(declared.get("x-queue-type", "classic")) if kind == "queue" else None,
         )
-    if binds and model.has_binding(binding):
-        await channel.services.catalog.known_everywhere()
+    if is_bind and model.has_binding(binding):
+        await channel.services.catalog.wait_applied_on_all()
         return
-    command = (Bind if binds else Unbind)(
+    command = (Bind if is_bind else Unbind)(
         binding.vhost,
         binding.source,
         binding.kind,
@@ -144,11 +145,11 @@ async def _bind(
         binding.arguments,
     )
     try:
-        await change(channel, command)
+        await change_catalog(channel, command)
     except ChangeRefused as error:
         if error.refusal.kind != "not_found":
             raise
-        if binds or error.refusal.subject == "exchange" or kind == "queue":
+        if is_bind or error.refusal.subject == "exchange" or kind == "queue":
             raise errors.not_found(
                 f"no {error.refusal.subject} '{error.refusal.name}' in vhost '{vhost}'"
             ) from None

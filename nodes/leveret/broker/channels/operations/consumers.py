@@ -1,4 +1,4 @@
-"""Consuming and getting."""
+"""The operations basic.consume, basic.cancel and basic.get."""
 
 from __future__ import annotations
 
@@ -7,36 +7,42 @@ from weakref import WeakMethod
 
 from leveret.amqp import errors
 from leveret.broker.arguments import decode_arguments
-from leveret.broker.channels.entries import ConsumerEntry
+from leveret.broker.channels.consumer_entry import ConsumerEntry
 from leveret.broker.queues.messages import (
     Attach,
     Cancel,
-    ExclusiveUse,
+    ExclusiveUseConflict,
     Get,
     LocalConsumer,
     QueueGone,
     StreamPosition,
 )
 from leveret.broker.stream_arguments import (
-    OFFSET,
-    filter_of,
+    OFFSET_ARGUMENT,
+    invalid_argument_error,
     is_stream,
-    not_supported,
-    start_of,
-    wrong_argument,
+    not_supported_error,
+    parse_filter,
+    parse_start_position,
 )
 from leveret.broker.wire_types import wire_type
 from leveret.consensus import Durability
 
-from .asking import LED_WITHIN_S, WITHIN_S, ask, ask_queue, find
-from .naming import (
+from .names import (
     NO_ARGUMENTS,
-    check,
-    check_owner,
+    check_permission,
+    check_queue_owner,
+    lookup_queue,
     make_consumer_tag,
-    no_queue,
-    queue_name,
-    queue_named,
+    no_queue_error,
+    resolve_queue_name,
+)
+from .requests import (
+    NO_LEADER_TIMEOUT_S,
+    REQUEST_TIMEOUT_S,
+    find_or_raise,
+    request_from_leader,
+    request_unless_deleted,
 )
 
 if TYPE_CHECKING:
@@ -44,12 +50,12 @@ if TYPE_CHECKING:
 
     from leveret.amqp.fields import Value
     from leveret.broker.channels.state import ChannelState
-    from leveret.broker.queues.protocol import Got
-    from leveret.broker.stream_arguments import Start
+    from leveret.broker.queues.protocol import GetOk
+    from leveret.broker.stream_arguments import StartPosition
     from leveret.catalog.model import Queue
 
-COMES_BACK: Final = "x-leveret-comes-back"
-"""An exclusive consumer's argument: it had the queue until its connection was lost."""
+RECONNECT_ARGUMENT: Final = "x-leveret-comes-back"
+"""The consumer argument that marks an exclusive consumer as returning after a lost connection."""
 
 
 async def consume(
@@ -62,18 +68,22 @@ async def consume(
     arguments: Mapping[str, Value] = NO_ARGUMENTS,
     selector: bytes | None = None,
 ) -> str:
-    """Add a consumer to the queue `name`, and return its tag. An empty `tag` gets generated.
+    """Add a consumer to the queue `name`, and return its tag.
 
-    Deliveries start when the caller passes the tag to `Consuming.ready`. For `selector`, see
-    `LocalConsumer`.
+    If `tag` is empty, a tag is generated. Deliveries start when the caller passes the tag to
+    `DeliveryHandler.start_deliveries`.
+
+    selector: an encoded filter expression that selects the messages to deliver.
     """
     connection = channel.connection
-    name = queue_name(channel, name)
-    check(channel, "queue", name, "read")
+    name = resolve_queue_name(channel, name)
+    check_permission(channel, "queue", name, "read")
     if tag in channel.consumers:
         raise errors.not_allowed(f"attempt to reuse consumer tag '{tag}'")
-    queue = await find(channel, lambda: queue_named(channel, name), no_queue(channel, name))
-    check_owner(channel, queue)
+    queue = await find_or_raise(
+        channel, lambda: lookup_queue(channel, name), no_queue_error(channel, name)
+    )
+    check_queue_owner(channel, queue)
     if not tag:
         tag = make_consumer_tag(channel)
     where = f"for queue '{name}' in vhost '{channel.vhost}'"
@@ -85,17 +95,17 @@ async def consume(
     stream = None
     if is_stream(queue):
         stream = StreamPosition(
-            _start_on_stream(channel, queue, arguments, no_ack=no_ack, where=where),
-            filter_of(arguments, where=where),
+            _stream_start_position(channel, queue, arguments, no_ack=no_ack, where=where),
+            parse_filter(arguments, where=where),
         )
-    elif OFFSET in arguments:
-        raise wrong_argument(OFFSET, queue, where=where)
+    elif OFFSET_ARGUMENT in arguments:
+        raise invalid_argument_error(OFFSET_ARGUMENT, queue, where=where)
     consumer = LocalConsumer(
         number=channel.services.directory.next_consumer_number(),
         connection=connection.ref,
         channel=channel.number,
         tag=tag,
-        no_ack=no_ack and channel.settling.sharing is None,
+        no_ack=no_ack and channel.ack_handler.shared_prefetch is None,
         exclusive=exclusive,
         prefetch=channel.prefetch,
         priority=int(priority),
@@ -106,69 +116,77 @@ async def consume(
         wanted = Durability.parse(arguments.get("x-durability"))
         consumer.durability = wanted if queue.shard > 0 else Durability.WRITTEN
     consumer.selector = selector
-    consumer.holding = WeakMethod(channel.consuming.held_by)
-    consumer.timeout_ms = _timeout_of(arguments, where=where)
+    consumer.get_unacked_sequences = WeakMethod(channel.delivery_handler.sequences_held_by)
+    consumer.timeout_ms = _parse_consumer_timeout(arguments, where=where)
     consumer.default_timeout_ms = channel.services.consumer_timeout_ms
     entry = ConsumerEntry(
         queue.uid,
         consumer,
-        connection.encoder_of(channel.number, tag),
+        connection.make_delivery_encoder(channel.number, tag),
         channel.prefetch,
         auto_ack=no_ack,
     )
     channel.consumers[tag] = entry
-    if channel.settling.sharing is not None:
-        channel.settling.sharing.join(entry)
+    if channel.ack_handler.shared_prefetch is not None:
+        channel.ack_handler.shared_prefetch.add_consumer(entry)
     try:
-        comes_back = arguments.get(COMES_BACK) is True
-        await _attach(channel, queue, consumer, comes_back=comes_back)
-    except ExclusiveUse:
-        channel.consuming.forget(tag)
+        is_reconnecting = arguments.get(RECONNECT_ARGUMENT) is True
+        await _attach_consumer(channel, queue, consumer, is_reconnecting=is_reconnecting)
+    except ExclusiveUseConflict:
+        channel.delivery_handler.remove_consumer(tag)
         raise errors.access_refused(
-            f"queue '{name}' in vhost '{channel.vhost}' {errors.IN_USE}"
+            f"queue '{name}' in vhost '{channel.vhost}' {errors.IN_EXCLUSIVE_USE}"
         ) from None
     except QueueGone:
-        channel.consuming.forget(tag)
-        raise no_queue(channel, name) from None
+        channel.delivery_handler.remove_consumer(tag)
+        raise no_queue_error(channel, name) from None
     return tag
 
 
-async def _attach(
-    channel: ChannelState, queue: Queue, consumer: LocalConsumer, *, comes_back: bool
+async def _attach_consumer(
+    channel: ChannelState, queue: Queue, consumer: LocalConsumer, *, is_reconnecting: bool
 ) -> None:
     """Register a consumer with the queue's leader.
 
-    Where a replicated queue has none, it is registered with the next one, like those that were
-    there before: to refuse it would close the channel, with what its other consumers hold. Only
-    who wants the queue for itself must know that nobody else has it; who had it so and comes back
-    is told if another one was quicker.
+    If a replicated queue has no leader, the consumer is registered with the next one, like existing
+    consumers. Failing would close the channel and requeue its other consumers' messages. Only a new
+    exclusive consumer needs an answer now. A reconnecting exclusive consumer is cancelled later if
+    another consumer has taken the queue.
 
     Raises:
-        AmqpError: 404, there is no leader to answer.
-        ExclusiveUse, QueueGone: as they say.
+        AmqpError: 404 if no leader answers.
+        ExclusiveUse: the queue is in exclusive use.
+        QueueGone: the queue was deleted.
     """
-    waits = queue.shard != 0 and (not consumer.exclusive or comes_back)
-    is_led = not waits or channel.services.directory.logs.is_led(queue)
+    can_wait_for_leader = queue.shard != 0 and (not consumer.exclusive or is_reconnecting)
+    has_leader = not can_wait_for_leader or channel.services.directory.logs.has_reachable_leader(
+        queue
+    )
     attach = Attach(consumer)
     try:
-        await ask_queue(channel, queue, attach, within_s=WITHIN_S if is_led else LED_WITHIN_S)
+        await request_from_leader(
+            channel,
+            queue,
+            attach,
+            within_s=REQUEST_TIMEOUT_S if has_leader else NO_LEADER_TIMEOUT_S,
+        )
     except errors.AmqpError:
-        if not waits:
+        if not can_wait_for_leader:
             raise
-        attach.again = True
-        channel.consuming.leader_changed(queue.uid, consumer)
+        attach.is_reattach = True
+        channel.delivery_handler.on_leader_changed(queue.uid, consumer)
 
 
-def _start_on_stream(
+def _stream_start_position(
     channel: ChannelState, queue: Queue, arguments: Mapping[str, Value], *, no_ack: bool, where: str
-) -> Start:
-    """Return where a consumer of a stream begins.
+) -> StartPosition:
+    """Return the position at which a stream consumer starts.
 
     Raises:
-        AmqpError: 406 or 540, a stream is not consumed like that.
+        AmqpError: 406 or 540 if streams don't support the consumer's options.
     """
     if "x-priority" in arguments:
-        raise wrong_argument("x-priority", queue, where=where)
+        raise invalid_argument_error("x-priority", queue, where=where)
     if not channel.prefetch:
         raise errors.precondition_failed(
             "consumer prefetch count is not set for stream "
@@ -179,7 +197,7 @@ def _start_on_stream(
             "automatic acknowledgement not supported by stream "
             f"queue '{queue.name}' in vhost '{queue.vhost}'"
         )
-    return start_of(arguments, where=where)
+    return parse_start_position(arguments, where=where)
 
 
 async def stop_deliveries(channel: ChannelState, tag: str) -> None:
@@ -188,47 +206,52 @@ async def stop_deliveries(channel: ChannelState, tag: str) -> None:
     if entry is not None:
         queue = channel.services.catalog.model.queue_by_uid(entry.uid)
         if queue is not None:
-            await ask(channel, queue, Cancel(entry.consumer))
+            await request_unless_deleted(channel, queue, Cancel(entry.consumer))
 
 
-async def cancel(channel: ChannelState, tag: str) -> None:
+async def cancel_consumer(channel: ChannelState, tag: str) -> None:
     """Remove a consumer. The client can still settle the messages that it has received."""
     await stop_deliveries(channel, tag)
-    channel.consuming.forget(tag)
+    channel.delivery_handler.remove_consumer(tag)
 
 
-async def get(channel: ChannelState, name: str, *, no_ack: bool) -> tuple[int, Got] | None:
+async def get_message(
+    channel: ChannelState, name: str, *, no_ack: bool
+) -> tuple[int, GetOk] | None:
     """Take one message from a queue, and return its delivery tag and the message.
 
     Returns None if the queue is empty, or if the channel has closed meanwhile.
     """
-    name = queue_name(channel, name)
-    check(channel, "queue", name, "read")
-    queue = queue_named(channel, name)
+    name = resolve_queue_name(channel, name)
+    check_permission(channel, "queue", name, "read")
+    queue = lookup_queue(channel, name)
     if queue is None:
-        queue = await find(channel, lambda: queue_named(channel, name), no_queue(channel, name))
-    check_owner(channel, queue)
+        queue = await find_or_raise(
+            channel, lambda: lookup_queue(channel, name), no_queue_error(channel, name)
+        )
+    check_queue_owner(channel, queue)
     if is_stream(queue):
-        raise not_supported("basic.get", queue)
-    if _is_refused(queue.arguments):
+        raise not_supported_error("basic.get", queue)
+    if _forbids_basic_get(queue.arguments):
         raise errors.resource_locked(
             f"cannot obtain access to locked queue '{name}' in vhost '{channel.vhost}'. "
             "basic.get operations are not supported by quorum queues with single active consumer"
         )
-    entry = channel.consuming.holder(queue.uid, no_ack=no_ack)
-    got = await ask(channel, queue, Get(entry.consumer))
+    entry = channel.delivery_handler.basic_get_consumer(queue.uid, no_ack=no_ack)
+    got = await request_unless_deleted(channel, queue, Get(entry.consumer))
     if got is None:
-        channel.services.counters.get_nothing(channel.counts, queue.uid)
-    if got is None or channel.is_closed:  # closing the channel has requeued the message
+        channel.services.counters.count_empty_get(channel.counts, queue.uid)
+    # Closing the channel has already requeued the message.
+    if got is None or channel.is_closed:
         return None
-    return channel.consuming.register_get(entry, got), got
+    return channel.delivery_handler.register_get(entry, got), got
 
 
-def _timeout_of(arguments: Mapping[str, Value], *, where: str) -> int | None:
-    """Return how long the consumer says that it may hold a message (ms); None if it does not.
+def _parse_consumer_timeout(arguments: Mapping[str, Value], *, where: str) -> int | None:
+    """Return the consumer's `x-consumer-timeout` in milliseconds, or None if it has none.
 
     Raises:
-        AmqpError: 406, it is no such number.
+        AmqpError: 406 if it isn't a non-negative integer.
     """
     timeout = arguments.get("x-consumer-timeout")
     if timeout is None:
@@ -245,9 +268,9 @@ def _timeout_of(arguments: Mapping[str, Value], *, where: str) -> int | None:
     return int(timeout)
 
 
-def _is_refused(octets: bytes) -> bool:
-    """Say whether a queue with these arguments takes no basic.get."""
-    if b"x-single-active-consumer" not in octets:
+def _forbids_basic_get(encoded_arguments: bytes) -> bool:
+    """Return whether the arguments declare a quorum queue with a single active consumer."""
+    if b"x-single-active-consumer" not in encoded_arguments:
         return False
-    declared = decode_arguments(octets)
+    declared = decode_arguments(encoded_arguments)
     return declared.get("x-queue-type") == "quorum" and declared["x-single-active-consumer"] is True

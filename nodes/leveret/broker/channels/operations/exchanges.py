@@ -7,14 +7,14 @@ from typing import TYPE_CHECKING, cast
 from leveret.amqp import errors
 from leveret.amqp.fields import encode_table
 from leveret.broker.arguments import (
-    check_exchange,
+    check_equivalent_arguments,
+    check_equivalent_properties,
+    check_exchange_declaration,
     check_exchange_name,
-    check_same,
-    check_same_arguments,
     decode_arguments,
 )
-from leveret.broker.channels.publishing import no_exchange
-from leveret.broker.queues.messages import Count
+from leveret.broker.channels.publish_handler import no_exchange_error
+from leveret.broker.queues.messages import GetCounts
 from leveret.catalog.catalog import ChangeRefused
 from leveret.catalog.commands import (
     DeclareExchange,
@@ -22,14 +22,20 @@ from leveret.catalog.commands import (
 )
 from leveret.catalog.model import Exchange, Queue
 
-from .asking import ask, change, find, make_event_exchange, still_there
-from .naming import (
+from .names import (
     NO_ARGUMENTS,
-    RESERVED,
-    check,
-    check_not_default,
-    exchange_named,
-    without_line_ends,
+    RESERVED_PREFIX,
+    check_not_default_exchange,
+    check_permission,
+    lookup_exchange,
+    strip_newlines,
+)
+from .requests import (
+    change_catalog,
+    ensure_event_exchange,
+    find_existing,
+    find_or_raise,
+    request_unless_deleted,
 )
 
 if TYPE_CHECKING:
@@ -39,21 +45,23 @@ if TYPE_CHECKING:
     from leveret.broker.channels.state import ChannelState
 
 
-async def find_exchange(channel: ChannelState, name: str) -> None:
-    """Wait until this node's catalog is up to date, and refuse a publish to no exchange.
+async def ensure_exchange_exists(channel: ChannelState, name: str) -> None:
+    """Wait until this node's catalog is up to date, and check that the exchange exists.
 
     Raises:
         AmqpError: 404, there is no such exchange; 403, the user may not publish to it.
     """
-    await find(channel, lambda: exchange_named(channel, name), no_exchange(channel.vhost, name))
+    await find_or_raise(
+        channel, lambda: lookup_exchange(channel, name), no_exchange_error(channel.vhost, name)
+    )
 
 
 async def declare_exchange_passively(channel: ChannelState, name: str) -> None:
     """Check that an exchange exists."""
-    name = without_line_ends(name)
-    await make_event_exchange(channel, name)
-    check_not_default(name)
-    await find_exchange(channel, name)
+    name = strip_newlines(name)
+    await ensure_event_exchange(channel, name)
+    check_not_default_exchange(name)
+    await ensure_exchange_exists(channel, name)
 
 
 async def declare_exchange(
@@ -67,35 +75,36 @@ async def declare_exchange(
     arguments: Mapping[str, Value] = NO_ARGUMENTS,
 ) -> None:
     """Create an exchange, or check that the existing one has the same properties."""
-    vhost, name = channel.vhost, without_line_ends(name)
-    await make_event_exchange(channel, name)
-    check_exchange(type, arguments)
-    check_not_default(name)
-    check(channel, "exchange", name, "configure")
+    vhost, name = channel.vhost, strip_newlines(name)
+    await ensure_event_exchange(channel, name)
+    check_exchange_declaration(type, arguments)
+    check_not_default_exchange(name)
+    check_permission(channel, "exchange", name, "configure")
     alternate = arguments.get("alternate-exchange")
     if isinstance(alternate, str):
-        check(channel, "exchange", name, "read")
-        check(channel, "exchange", alternate, "write")
-    current = await still_there(channel, lambda: exchange_named(channel, name))
-    asked: Queue | None = None
+        check_permission(channel, "exchange", name, "read")
+        check_permission(channel, "exchange", alternate, "write")
+    current = await find_existing(channel, lambda: lookup_exchange(channel, name))
+    asked_queue: Queue | None = None
     while current is not None:
-        queue = _goes_with(channel, current)
-        # Once a queue: a closed channel, and a node that stops, get their answer at once.
-        if queue is None or queue == asked:
+        queue = _unreachable_bound_queue(channel, current)
+        # Ask each queue only once. If the channel is closed or the node is stopping, the request
+        # returns at once, and this loop would never end.
+        if queue is None or queue == asked_queue:
             break
-        asked = queue
+        asked_queue = queue
         try:
-            await ask(channel, queue, Count())
+            await request_unless_deleted(channel, queue, GetCounts())
         except errors.AmqpError:
-            break  # nobody has given that node up, so the exchange stays
-        current = exchange_named(channel, name)
+            break  # The queue's node doesn't count as lost, so the exchange won't be deleted.
+        current = lookup_exchange(channel, name)
     if current is None:
-        if name.startswith(RESERVED):
+        if name.startswith(RESERVED_PREFIX):
             raise errors.access_refused(f"exchange name '{name}' contains reserved prefix 'amq.*'")
         check_exchange_name(
             arguments, "alternate-exchange", f"exchange '{name}' in vhost '{vhost}'"
         )
-        done = await change(
+        done = await change_catalog(
             channel,
             DeclareExchange(
                 vhost,
@@ -108,11 +117,11 @@ async def declare_exchange(
             ),
         )
         current = cast("Exchange", done.entity)
-    check_same(
+    check_equivalent_properties(
         "exchange",
         name,
         vhost,
-        wanted={
+        requested={
             "type": type,
             "durable": durable,
             "auto_delete": auto_delete,
@@ -125,20 +134,21 @@ async def declare_exchange(
             "internal": current.internal,
         },
     )
-    check_same_arguments(
+    check_equivalent_arguments(
         "exchange",
         name,
         vhost,
-        wanted=arguments,
+        requested=arguments,
         current=decode_arguments(current.arguments),
         keys=("alternate-exchange",),
     )
 
 
-def _goes_with(channel: ChannelState, exchange: Exchange) -> Queue | None:
-    """Return a queue of a node without a link, with whose loss the exchange would be deleted.
+def _unreachable_bound_queue(channel: ChannelState, exchange: Exchange) -> Queue | None:
+    """Return a bound queue on an unreachable node, if its loss would auto-delete the exchange.
 
-    Who declares it again after that node's end would find it gone when binding the next queue.
+    Without this check, a client could redeclare the exchange just after that node died, and then
+    find the exchange deleted when it binds a queue.
     """
     services, found = channel.services, None
     if exchange.auto_delete:
@@ -154,15 +164,15 @@ def _goes_with(channel: ChannelState, exchange: Exchange) -> Queue | None:
 
 async def delete_exchange(channel: ChannelState, name: str, *, if_unused: bool = False) -> None:
     """Delete an exchange, if it exists."""
-    vhost, name = channel.vhost, without_line_ends(name)
-    check_not_default(name)
-    check(channel, "exchange", name, "configure")
-    if name.startswith(RESERVED):
+    vhost, name = channel.vhost, strip_newlines(name)
+    check_not_default_exchange(name)
+    check_permission(channel, "exchange", name, "configure")
+    if name.startswith(RESERVED_PREFIX):
         raise errors.access_refused(
             f"deletion of system exchange '{name}' in vhost '{vhost}' not allowed"
         )
     try:
-        await change(channel, DeleteExchange(vhost, name, if_unused))
+        await change_catalog(channel, DeleteExchange(vhost, name, if_unused))
     except ChangeRefused as error:
         if error.refusal.kind == "in_use":
             raise errors.precondition_failed(

@@ -11,32 +11,39 @@ from leveret.amqp import errors
 from leveret.amqp.fields import encode_table
 from leveret.broker import stream_arguments
 from leveret.broker.arguments import (
-    check_queue,
-    check_same,
-    check_same_arguments,
+    check_equivalent_arguments,
+    check_equivalent_properties,
+    check_queue_arguments,
     decode_arguments,
-    with_default_type,
+    with_default_queue_type,
 )
-from leveret.broker.queues.messages import Count, Purge, QueueFailed
+from leveret.broker.queues.messages import GetCounts, Purge, QueueFailed
 from leveret.catalog.catalog import ChangeRefused
 from leveret.catalog.commands import (
     DeclareQueue,
-    DeclareQueueNear,
+    DeclareQueueOnPreferredShards,
     DeleteQueue,
 )
 from leveret.catalog.model import Queue
 
-from .asking import ask, catch_up, change, declare, find, still_there
-from .naming import (
+from .names import (
     NO_ARGUMENTS,
-    RESERVED,
-    check,
-    check_owner,
-    no_queue,
-    queue_name,
-    queue_named,
-    unique,
-    without_line_ends,
+    RESERVED_PREFIX,
+    check_permission,
+    check_queue_owner,
+    encode_name_suffix,
+    lookup_queue,
+    no_queue_error,
+    resolve_queue_name,
+    strip_newlines,
+)
+from .requests import (
+    change_catalog,
+    find_existing,
+    find_or_raise,
+    request_unless_deleted,
+    submit_queue_declaration,
+    sync_catalog,
 )
 
 if TYPE_CHECKING:
@@ -48,24 +55,29 @@ async def declare_queue_passively(
     channel: ChannelState, name: str, arguments: Mapping[str, Value]
 ) -> Queue:
     """Return an existing queue. If `arguments` has `x-compare`, they must match the queue's."""
-    name = without_line_ends(name)
-    queue = await find(channel, lambda: queue_named(channel, name), no_queue(channel, name))
+    name = strip_newlines(name)
+    queue = await find_or_raise(
+        channel, lambda: lookup_queue(channel, name), no_queue_error(channel, name)
+    )
     if arguments.get("x-compare") is True:
-        check(channel, "queue", name, "configure")
-        _check_arguments(queue, arguments)
-    check_owner(channel, queue)
-    channel.last_queue = queue.name
+        check_permission(channel, "queue", name, "configure")
+        _check_same_arguments(queue, arguments)
+    check_queue_owner(channel, queue)
+    channel.last_declared_queue = queue.name
     return queue
 
 
-def _near(channel: ChannelState, command: DeclareQueue) -> DeclareQueue:
-    """Prefer a shard that this node leads: the client that declares a queue often uses it, too."""
+def _prefer_local_shard(channel: ChannelState, command: DeclareQueue) -> DeclareQueue:
+    """Return a declaration that prefers the shards that this node leads.
+
+    The client that declares a queue often uses it too, so a local leader is faster.
+    """
     shards = channel.services.directory.logs.shards
     if {shard.leader for shard in shards.values()} <= {None, command.node}:
         return command
     led = tuple(number for number, shard in shards.items() if shard.leader == command.node)
-    near = DeclareQueueNear(**asdict(command), shards=led)
-    return near if near.needs <= channel.services.catalog.model.format else command
+    near = DeclareQueueOnPreferredShards(**asdict(command), shards=led)
+    return near if near.required_format <= channel.services.catalog.model.format else command
 
 
 async def declare_queue(
@@ -81,12 +93,12 @@ async def declare_queue(
 
     Returns the queue, and whether it is new. If `name` is empty, the broker chooses one.
     """
-    vhost, name = channel.vhost, without_line_ends(name)
-    if name.startswith(RESERVED):
+    vhost, name = channel.vhost, strip_newlines(name)
+    if name.startswith(RESERVED_PREFIX):
         raise errors.access_refused(f"queue name '{name}' contains reserved prefix 'amq.*'")
-    current = await still_there(channel, lambda: queue_named(channel, name))
+    current = await find_existing(channel, lambda: lookup_queue(channel, name))
     known = channel.services.catalog.model.vhost(vhost)
-    table = with_default_type(
+    table = with_default_queue_type(
         arguments,
         "" if known is None else known.default_queue_type,
         durable=durable,
@@ -95,7 +107,7 @@ async def declare_queue(
         current=None if current is None else decode_arguments(current.arguments),
     )
     if current is None:
-        check_queue(
+        check_queue_arguments(
             table,
             name=name,
             vhost=vhost,
@@ -104,12 +116,12 @@ async def declare_queue(
             auto_delete=auto_delete,
         )
         if not name:
-            name = f"amq.gen-{unique(channel.services.random_bytes(16))}"
-        check(channel, "queue", name, "configure")
+            name = f"amq.gen-{encode_name_suffix(channel.services.random_bytes(16))}"
+        check_permission(channel, "queue", name, "configure")
         dead_letters = table.get("x-dead-letter-exchange")
         if isinstance(dead_letters, str):
-            check(channel, "queue", name, "read")
-            check(channel, "exchange", dead_letters, "write")
+            check_permission(channel, "queue", name, "read")
+            check_permission(channel, "exchange", dead_letters, "write")
         command = DeclareQueue(
             vhost,
             name,
@@ -121,45 +133,47 @@ async def declare_queue(
             channel.services.directory.boot,
             channel.connection.session.number if exclusive else 0,
         )
-        done = await declare(channel, _near(channel, command))
-        current = cast("Queue", done.entity)
-        if done.outcome == "created":
-            channel.last_queue = name
+        result = await submit_queue_declaration(channel, _prefer_local_shard(channel, command))
+        current = cast("Queue", result.entity)
+        if result.outcome == "created":
+            channel.last_declared_queue = name
             return current, True
     else:
-        check(channel, "queue", name, "configure")
-    check_owner(channel, current, exclusive=exclusive)
-    check_same(
+        check_permission(channel, "queue", name, "configure")
+    check_queue_owner(channel, current, exclusive=exclusive)
+    check_equivalent_properties(
         "queue",
         name,
         vhost,
-        wanted={"durable": durable, "auto_delete": auto_delete},
+        requested={"durable": durable, "auto_delete": auto_delete},
         current={"durable": current.durable, "auto_delete": current.auto_delete},
     )
-    _check_arguments(current, table)
-    channel.last_queue = name
+    _check_same_arguments(current, table)
+    channel.last_declared_queue = name
     return current, False
 
 
-def _check_arguments(queue: Queue, wanted: Mapping[str, object]) -> None:
+def _check_same_arguments(queue: Queue, requested: Mapping[str, object]) -> None:
     current = decode_arguments(queue.arguments)
-    check_same_arguments("queue", queue.name, queue.vhost, wanted=wanted, current=current)
+    check_equivalent_arguments(
+        "queue", queue.name, queue.vhost, requested=requested, current=current
+    )
 
 
-async def delete_queue_named(
+async def handle_queue_delete(
     channel: ChannelState, name: str, *, if_unused: bool = False, if_empty: bool = False
 ) -> int:
     """Delete a queue, if it exists, and return the number of ready messages that it had."""
-    vhost, name = channel.vhost, without_line_ends(queue_name(channel, name))
-    check(channel, "queue", name, "configure")
-    await catch_up(channel)
-    queue = queue_named(channel, name)
+    vhost, name = channel.vhost, strip_newlines(resolve_queue_name(channel, name))
+    check_permission(channel, "queue", name, "configure")
+    await sync_catalog(channel)
+    queue = lookup_queue(channel, name)
     count = 0
     if queue is not None:
-        check_owner(channel, queue)
+        check_queue_owner(channel, queue)
         try:
-            counts = await ask(channel, queue, Count())
-        except QueueFailed:  # what nobody can serve can be deleted
+            counts = await request_unless_deleted(channel, queue, GetCounts())
+        except QueueFailed:  # a quarantined queue can still be deleted
             counts = None
         if counts is not None:
             if if_unused and counts.consumers:
@@ -172,9 +186,9 @@ async def delete_queue_named(
 
 
 async def delete_queue(channel: ChannelState, queue: Queue) -> None:
-    """Delete a queue that may be gone already."""
+    """Delete a queue, ignoring the error if it was already deleted."""
     try:
-        await change(channel, DeleteQueue(queue.vhost, queue.name, queue.uid))
+        await change_catalog(channel, DeleteQueue(queue.vhost, queue.name, queue.uid))
     except ChangeRefused as error:
         if error.refusal.kind not in {"not_found", "stale"}:
             raise
@@ -183,13 +197,15 @@ async def delete_queue(channel: ChannelState, queue: Queue) -> None:
 
 async def purge_queue(channel: ChannelState, name: str) -> int:
     """Delete a queue's ready messages, and return their number."""
-    name = queue_name(channel, name)
-    check(channel, "queue", name, "read")
-    queue = await find(channel, lambda: queue_named(channel, name), no_queue(channel, name))
-    check_owner(channel, queue)
+    name = resolve_queue_name(channel, name)
+    check_permission(channel, "queue", name, "read")
+    queue = await find_or_raise(
+        channel, lambda: lookup_queue(channel, name), no_queue_error(channel, name)
+    )
+    check_queue_owner(channel, queue)
     if stream_arguments.is_stream(queue):
-        raise stream_arguments.not_supported("queue.purge", queue)
-    count = await ask(channel, queue, Purge())
+        raise stream_arguments.not_supported_error("queue.purge", queue)
+    count = await request_unless_deleted(channel, queue, Purge())
     if count is None:
-        raise no_queue(channel, name)
+        raise no_queue_error(channel, name)
     return count

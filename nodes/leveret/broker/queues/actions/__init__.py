@@ -1,1 +1,1 @@
-"""What operators have the leader of a queue do."""
+"""Operator commands that run on a queue's leader."""

@@ -1,4 +1,4 @@
-"""What only the leader of a queue can do for an operator."""
+"""The base class and errors of operator commands that run on a queue's leader."""
 
 from __future__ import annotations
 
@@ -8,32 +8,31 @@ from typing import TYPE_CHECKING, TypeVar
 from leveret.actors import Request
 
 if TYPE_CHECKING:
-    from leveret.broker.queues.leader.lead import Lead
-    from leveret.broker.queues.leader.stream_lead import StreamLead
+    from leveret.broker.queues.leader.queue_leader import QueueLeader
+    from leveret.broker.queues.leader.stream_leader import StreamLeader
 
 R = TypeVar("R")
 
 
-class NotLeading(Exception):
-    """Another node leads the queue, or none does now."""
+class NotLeader(Exception):
+    """This node isn't the queue's leader."""
 
 
 class NotForStreams(Exception):
-    """The queue is a stream, with which this cannot be done."""
+    """Streams don't support this action."""
 
 
-class LeadAction(Request[R], ABC):
-    """To the queue: do what an operator wants of its leader, where that is this node.
+class LeaderAction(Request[R], ABC):
+    """An operator's request to a queue's actor, which must be on the leader's node.
 
-    Raises (through the answer):
-        NotLeading, QueueGone, NotForStreams
+    The request can fail with `NotLeader`, `QueueGone` or `NotForStreams`.
     """
 
     @abstractmethod
-    def carry_out(self, lead: Lead) -> None:
-        """Do it, between two batches; answer now, or when the log has it."""
+    def execute(self, leader: QueueLeader) -> None:
+        """Run the action. Reply at once, or when the log has applied it."""
 
-    def carry_out_on_stream(self, lead: StreamLead) -> None:
-        """As `carry_out`, on a stream; most of what is done to queues means nothing there."""
-        del lead
+    def execute_on_stream(self, leader: StreamLeader) -> None:
+        """Run the action on a stream. By default this fails with `NotForStreams`."""
+        del leader
         self.fail(NotForStreams())

@@ -1,1 +1,1 @@
-"""The leader's side of a queue: who gets what, and what ends without being acknowledged."""
+"""A queue's leader: dispatching to consumers, expiry, limits and dead-lettering."""

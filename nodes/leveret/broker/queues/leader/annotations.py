@@ -1,7 +1,7 @@
-"""What consumers of AMQP 1.0 add to a message when they return or reject it.
+"""The annotations that AMQP 1.0 consumers add when they requeue or reject a message.
 
-The stored message never changes. Its note is kept beside it, and is merged into the headers when
-the message is delivered again or becomes a dead letter.
+The stored message never changes. Its annotations are kept next to it as a *note*, which is merged
+into the headers when the message is redelivered or dead-lettered.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from struct import Struct
 from typing import TYPE_CHECKING, Final
 
 from leveret.amqp.delivery import Record
-from leveret.amqp.editing import HEADER_BYTES_MAX, EditedHeader
+from leveret.amqp.editing import HEADER_BYTES_MAX, HeaderEditor
 from leveret.amqp.errors import AmqpError
 from leveret.amqp.fields import Long, decode_value, join_table, split_table
 from leveret.broker.queues.replicated import machine
@@ -18,28 +18,32 @@ from leveret.broker.queues.replicated import machine
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
+    from leveret.broker.queues.interfaces import QueueContext, QueueLog
     from leveret.broker.queues.replicated.state import QueueState, Range
-    from leveret.broker.queues.seams import QueueContext, QueueLog
 
-COUNT_OFFSET: Final = "x-amqp-1.0-count-offset"
-"""`x-delivery-count` counts all returns, but AMQP 1.0 counts only failures. This header contains
-the difference."""
+DELIVERY_COUNT_OFFSET_HEADER: Final = "x-amqp-1.0-count-offset"
+"""The header that holds the difference between the two kinds of delivery count.
+
+`x-delivery-count` counts all requeues, but AMQP 1.0 counts only failed deliveries."""
 ANNOTATIONS_BYTES_MAX: Final = 4_096
-"""Of one message, since they are kept in memory. Beyond this, the oldest are dropped."""
+"""The maximum size of one message's annotations, which are kept in memory.
 
-_OFFSET: Final = Struct(">q")
-"""How a note begins; a table of headers follows."""
-_EMPTY: Final = _OFFSET.pack(0) + join_table({})
+The oldest annotations are dropped first."""
+
+_COUNT_OFFSET_STRUCT: Final = Struct(">q")
+"""The delivery count offset at the start of a message's encoded annotations. Headers follow it."""
+_EMPTY_NOTE: Final = _COUNT_OFFSET_STRUCT.pack(0) + join_table({})
 
 
-class Annotations:
-    """The notes of a queue's messages."""
+class MessageAnnotations:
+    """The annotations of a queue's messages."""
 
     def __init__(self, log: QueueLog, context: QueueContext) -> None:
         self._log = log
         self._context = context
-        self.recent: dict[int, bytes] = {}
-        """The notes that this leader has made. They count before the log has stored them."""
+        self.recent_notes: dict[int, bytes] = {}
+        """The annotations that this leader has added, which apply even before the log has stored
+        them."""
 
     def add(
         self, state: QueueState, sequences: Iterable[int], table: bytes, offset: int | None
@@ -53,44 +57,53 @@ class Annotations:
             return
         notes: dict[int, bytes] = {}
         for sequence in sequences:
-            note = self.recent.get(sequence) or state.notes.get(sequence, _EMPTY)
-            old = split_table(note[_OFFSET.size :])
+            note = self.recent_notes.get(sequence) or state.notes.get(sequence, _EMPTY_NOTE)
+            old = split_table(note[_COUNT_OFFSET_STRUCT.size :])
             merged = {name: value for name, value in old.items() if name not in new} | new
             while len(joined := join_table(merged)) > ANNOTATIONS_BYTES_MAX:
                 del merged[next(iter(merged))]
-            notes[sequence] = _OFFSET.pack(_OFFSET.unpack_from(note)[0] + (offset or 0)) + joined
-        self.recent |= notes
-        if notes and self._context.format() >= machine.ANNOTATE_FORMAT:
+            notes[sequence] = (
+                _COUNT_OFFSET_STRUCT.pack(_COUNT_OFFSET_STRUCT.unpack_from(note)[0] + (offset or 0))
+                + joined
+            )
+        self.recent_notes |= notes
+        if notes and self._context.cluster_format() >= machine.ANNOTATE_FORMAT:
             self._log.submit(machine.annotate(state.uid, notes), lambda _: None)
 
-    def settled(self, ranges: Iterable[Range]) -> None:
-        """Forget the notes of messages that were removed."""
+    def on_settled(self, ranges: Iterable[Range]) -> None:
+        """Forget the annotations of messages that were removed."""
         for low, high in ranges:
-            for sequence in self.recent.keys() & range(low, high + 1):
-                del self.recent[sequence]
+            for sequence in self.recent_notes.keys() & range(low, high + 1):
+                del self.recent_notes[sequence]
 
-    def merged(
-        self, state: QueueState, sequence: int, octets: bytes | memoryview, *, is_dead: bool = False
+    def merge_into(
+        self,
+        state: QueueState,
+        sequence: int,
+        data: bytes | memoryview,
+        *,
+        is_dead_letter: bool = False,
     ) -> bytes | memoryview:
-        """Return a stored message with its note, if it has one and there is room for it.
+        """Return a stored message with its annotations merged in, if they fit.
 
-        is_dead: it becomes a dead letter, which has no `x-delivery-count`.
+        is_dead_letter: the message is being dead-lettered, and so gets no `x-delivery-count`.
         """
-        note = self.recent.get(sequence) or state.notes.get(sequence)
+        note = self.recent_notes.get(sequence) or state.notes.get(sequence)
         if note is None:
-            return octets
-        record = Record(octets)
+            return data
+        record = Record(data)
         try:
-            edited = EditedHeader(record.header)
-            for name, value in split_table(note[_OFFSET.size :]).items():
+            edited = HeaderEditor(record.header)
+            for name, value in split_table(note[_COUNT_OFFSET_STRUCT.size :]).items():
                 edited[name] = decode_value(value)
         except AmqpError:
-            return octets
-        returns = state.returns.get(sequence, 0) if is_dead else 0
-        if offset := _OFFSET.unpack_from(note)[0] + returns:
-            earlier = edited.get(COUNT_OFFSET)
-            if isinstance(earlier, int) and 0 < earlier < 1 << 32:  # it was a dead letter before
+            return data
+        returns = state.requeue_counts.get(sequence, 0) if is_dead_letter else 0
+        if offset := _COUNT_OFFSET_STRUCT.unpack_from(note)[0] + returns:
+            earlier = edited.get(DELIVERY_COUNT_OFFSET_HEADER)
+            # The message was dead-lettered before, so add its earlier offset.
+            if isinstance(earlier, int) and 0 < earlier < 1 << 32:
                 offset += earlier
-            edited[COUNT_OFFSET] = Long(offset)
+            edited[DELIVERY_COUNT_OFFSET_HEADER] = Long(offset)
         header = edited.encode()
-        return record.with_other(header) if len(header) <= HEADER_BYTES_MAX else octets
+        return record.with_other(header) if len(header) <= HEADER_BYTES_MAX else data

@@ -1,4 +1,4 @@
-"""A consumer as its queue's leader sees it, and what is handed to it. Pure."""
+"""A consumer as its queue's leader sees it, and its deliveries. No I/O."""
 
 from __future__ import annotations
 
@@ -10,15 +10,17 @@ from typing import Final, NamedTuple
 
 from leveret.broker.queues.replicated.state import Location
 
-from .selection import Selection
+from .selection import SelectorMatches
 
 ConsumerKey = tuple[int, int]
-"""Node of the consumer's channel, and the consumer's number on that node."""
+"""Identifies a consumer by its node's ID and its consumer number on that node."""
 
-WINDOW: Final = 2_000
+WINDOW_MESSAGES: Final = 2_000
 WINDOW_BYTES: Final = 2 << 20
-"""Messages, and their bytes, handed to a consumer and not yet written to its socket: bounds what
-a client that never reads can make the broker buffer.  One message may go over."""
+"""The maximum size of the messages sent to a consumer but not yet written to its socket.
+
+With `WINDOW_MESSAGES`, this bounds the memory used by a client that never reads. A single
+message may exceed the limit."""
 
 
 class Delivery(NamedTuple):
@@ -30,7 +32,7 @@ class Delivery(NamedTuple):
 
 
 _new_delivery: Final = partial(tuple.__new__, Delivery)
-"""Makes one without a call in Python."""
+"""Creates a `Delivery` without a Python-level call."""
 _size_of: Final = attrgetter("size")
 
 
@@ -38,24 +40,24 @@ class Consumer:
     """A consumer as the leader sees it."""
 
     __slots__ = (
-        "activated",
-        "ahead",
+        "activation_stamp",
         "attachment",
         "default_timeout_ms",
         "exclusive",
-        "held",
+        "held_messages",
         "key",
-        "newest",
+        "newest_delivered",
         "no_ack",
         "paused",
         "prefetch",
         "priority",
+        "read_ahead_limit",
         "reads_ahead",
-        "seen",
+        "seen_by_client",
         "selection",
         "timeout_ms",
-        "unwritten",
         "unwritten_bytes",
+        "unwritten_count",
     )
 
     def __init__(
@@ -67,67 +69,77 @@ class Consumer:
         exclusive: bool,
         priority: int = 0,
         attachment: int = 0,
-        activated: int = 0,
+        activation_stamp: int = 0,
         timeout_ms: int | None = None,
         default_timeout_ms: int = 0,
     ) -> None:
         self.key = key
         self.attachment = attachment
-        """Which registration of it this is, as its own node counts them: deliveries and what is
-        written are told with it, so that those of an earlier one do not count."""
+        """The ID of the request that registered this consumer.
+
+        Deliveries and reports carry this ID, so that stale ones can be ignored."""
         self.prefetch = prefetch
-        """Unacknowledged messages it may hold; 0 is unlimited."""
+        """The limit on unacknowledged messages. 0 means unlimited."""
         self.no_ack = no_ack
         self.exclusive = exclusive
         self.priority = priority
-        self.activated = activated
-        """A number that grows with each choice of a single active consumer, if it was chosen."""
+        self.activation_stamp = activation_stamp
+        """A number that orders the activations of single active consumers, or 0 if this one is
+        inactive.
+
+        Later activations have higher numbers."""
         self.timeout_ms = timeout_ms
-        """How long it may hold a message; 0: for ever; None: it goes by its queue, or by its node's
-        `default_timeout_ms`."""
+        """The consumer's own ack timeout. 0 disables it.
+
+        If None, the queue's timeout applies, or else `default_timeout_ms`."""
         self.default_timeout_ms = default_timeout_ms
-        self.held: dict[int, int] = {}
-        """What it got and did not settle, and when it got that (ms)."""
-        self.newest = 0
-        """The highest unmarked message that was handed to it, and not given back unseen."""
-        self.unwritten = 0
+        self.held_messages: dict[int, int] = {}
+        """The delivery time of each unacknowledged message, by sequence number."""
+        self.newest_delivered = 0
+        """The highest sequence number that this consumer has received as a first delivery.
+
+        Messages that were requeued without reaching the client don't count."""
+        self.unwritten_count = 0
         self.unwritten_bytes = 0
         self.paused = False
-        """Its channel is at a limit of its own."""
+        """Whether the consumer's channel has reached its own prefetch limit."""
         self.reads_ahead = False
-        """Its node keeps what is beyond its prefetch; see `read_ahead`."""
-        self.ahead = 0
-        """How much that may be."""
-        self.selection: Selection | None = None
-        """The messages that it wants; None: all."""
-        self.seen: set[int] | None = None
-        """What its client has of what it holds, said as it leaves."""
+        """Whether the consumer's node buffers messages beyond the consumer's prefetch limit."""
+        self.read_ahead_limit = 0
+        """The number of messages that this consumer may be sent beyond its prefetch limit."""
+        self.selection: SelectorMatches | None = None
+        """The messages that match the consumer's selector, or None if it has no selector."""
+        self.seen_by_client: set[int] | None = None
+        """The unacknowledged messages that reached the client. Reported just before the consumer
+        detaches."""
 
     @property
-    def beyond(self) -> int:
-        """How much it was handed that its client cannot have got."""
-        return max(len(self.held) - self.prefetch, 0) if self.reads_ahead else 0
+    def read_ahead_count(self) -> int:
+        """The number of read-ahead messages that are buffered on the consumer's node."""
+        return max(len(self.held_messages) - self.prefetch, 0) if self.reads_ahead else 0
 
-    def room(self) -> int:
-        """Return how many messages may be handed to it now."""
+    def available_credit(self) -> int:
+        """Return how many messages may be delivered to this consumer now."""
         if self.paused or self.unwritten_bytes >= WINDOW_BYTES:
             return 0
-        room = WINDOW - self.unwritten
+        room = WINDOW_MESSAGES - self.unwritten_count
         if self.prefetch and not self.no_ack:
-            room = min(room, self.prefetch + self.ahead - len(self.held))
+            room = min(room, self.prefetch + self.read_ahead_limit - len(self.held_messages))
         return max(room, 0)
 
-    def take_fresh(self, first: int, locations: list[Location], now_ms: int) -> list[Delivery]:
-        """Note that it gets messages from number `first` on, which nobody has had before.
+    def assign_new_messages(
+        self, first: int, locations: list[Location], now_ms: int
+    ) -> list[Delivery]:
+        """Record first-time deliveries from sequence number `first` on, and return them.
 
-        It gets fewer than there are if they are more than its window of bytes.
+        Fewer messages are assigned if they would exceed `WINDOW_BYTES`.
         """
         totals = list(accumulate(map(_size_of, locations), initial=self.unwritten_bytes))
         count = min(bisect_left(totals, WINDOW_BYTES), len(locations))
         sequences = range(first, first + count)
-        self.newest = max(self.newest, sequences[-1])
-        self.unwritten += count
+        self.newest_delivered = max(self.newest_delivered, sequences[-1])
+        self.unwritten_count += count
         self.unwritten_bytes = totals[count]
         if not self.no_ack:
-            self.held.update(dict.fromkeys(sequences, now_ms))
+            self.held_messages.update(dict.fromkeys(sequences, now_ms))
         return list(map(_new_delivery, zip(sequences, locations, repeat(False))))

@@ -1,8 +1,7 @@
-"""How long a consumer may hold a message before it is returned and the consumer is cancelled.
+"""Ack timeouts, after which a message is requeued and its consumer cancelled.
 
-A message costs nothing here: consumers are looked through when the oldest message that one holds
-may be due, and what is handed out after that look cannot be due before the shortest timeout has
-passed again.  A new leader counts from when the consumer came back to it.
+There is no timer per message. Instead, the leader scans its consumers at the earliest time at which
+any message could be overdue. A new leader counts from the time when the consumer reattached.
 """
 
 from __future__ import annotations
@@ -12,59 +11,74 @@ from typing import Final
 
 from .consumer import Consumer
 
-LATE_MS: Final = 500
-"""So much later a message is returned: its acknowledgement may wait for company on its way here."""
+ACK_TIMEOUT_GRACE_MS: Final = 500
+"""Extra time added to each ack timeout, because batching may delay an ack on its way to the
+leader."""
 
 
 class ConsumerTimeouts:
-    """The timeouts of one queue's consumers, in milliseconds; 0 is none."""
+    """Finds the consumers of a queue that have exceeded their ack timeout."""
 
-    def __init__(self, queue_ms: int | None) -> None:
-        """Go by `queue_ms` for consumers without a timeout of their own; None: by their nodes'."""
-        self._queue_ms = queue_ms
-        self.next_look_ms: int | None = None
-        """When `expired` should be called next; None: there is nothing to wait for."""
+    def __init__(self, queue_timeout_ms: int | None) -> None:
+        """Use `queue_timeout_ms` for consumers without their own timeout.
 
-    def change(self, queue_ms: int | None, consumers: Iterable[Consumer], now_ms: int) -> None:
-        """Go by another timeout of the queue."""
-        self._queue_ms = queue_ms
-        self.next_look_ms = None
+        If it is None, the default of the consumer's node applies.
+        """
+        self._queue_timeout_ms = queue_timeout_ms
+        self.next_check_ms: int | None = None
+        """When `find_overdue` should be called next, or None if no consumer has a timeout."""
+
+    def set_queue_timeout(
+        self, queue_timeout_ms: int | None, consumers: Iterable[Consumer], now_ms: int
+    ) -> None:
+        """Change the queue's default timeout."""
+        self._queue_timeout_ms = queue_timeout_ms
+        self.next_check_ms = None
         for consumer in consumers:
-            self.came(consumer, now_ms)
+            self.add_consumer(consumer, now_ms)
 
-    def came(self, consumer: Consumer, now_ms: int) -> None:
-        """Note a new consumer."""
-        timeout_ms = self._of(consumer)
+    def add_consumer(self, consumer: Consumer, now_ms: int) -> None:
+        """Schedule a check for a new consumer."""
+        timeout_ms = self._timeout_of(consumer)
         if timeout_ms:
             due_ms = now_ms + timeout_ms
-            self.next_look_ms = min(self.next_look_ms or due_ms, due_ms)
+            self.next_check_ms = min(self.next_check_ms or due_ms, due_ms)
 
-    def expired(
+    def find_overdue(
         self, consumers: Collection[Consumer], now_ms: int
     ) -> list[tuple[Consumer, list[int]]]:
-        """Return who holds messages for too long, and which, if it is time to look."""
-        if self.next_look_ms is None or now_ms < self.next_look_ms:
+        """Return each consumer that has overdue messages, with those messages.
+
+        Return an empty list if no check is due yet.
+        """
+        if self.next_check_ms is None or now_ms < self.next_check_ms:
             return []
         late: list[tuple[Consumer, list[int]]] = []
         times: list[int] = []
         for consumer in consumers:
-            timeout_ms = self._of(consumer)
+            timeout_ms = self._timeout_of(consumer)
             if not timeout_ms:
                 continue
             times.append(now_ms + timeout_ms)
-            sequences = [s for s, since in consumer.held.items() if since + timeout_ms <= now_ms]
+            sequences = [
+                s for s, since in consumer.held_messages.items() if since + timeout_ms <= now_ms
+            ]
             if sequences:
                 late.append((consumer, sequences))
-            if len(sequences) < len(consumer.held):
+            if len(sequences) < len(consumer.held_messages):
                 times.append(
                     timeout_ms
-                    + min(since for since in consumer.held.values() if since + timeout_ms > now_ms)
+                    + min(
+                        since
+                        for since in consumer.held_messages.values()
+                        if since + timeout_ms > now_ms
+                    )
                 )
-        self.next_look_ms = min(times, default=None)
+        self.next_check_ms = min(times, default=None)
         return late
 
-    def _of(self, consumer: Consumer) -> int:
+    def _timeout_of(self, consumer: Consumer) -> int:
         timeout_ms = consumer.timeout_ms
         if timeout_ms is None:
-            timeout_ms = self._queue_ms or consumer.default_timeout_ms
-        return timeout_ms and timeout_ms + LATE_MS
+            timeout_ms = self._queue_timeout_ms or consumer.default_timeout_ms
+        return timeout_ms and timeout_ms + ACK_TIMEOUT_GRACE_MS

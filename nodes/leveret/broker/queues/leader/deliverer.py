@@ -1,4 +1,6 @@
-"""Sends the messages that the dispatcher has assigned, and keeps the watermark ahead of them.
+"""Sends assigned messages to consumers, and advances the replicated delivery watermark.
+
+A new leader marks all messages below that watermark as redelivered.
 
 Spec: docs/decisions/0007-redelivered-is-a-replicated-watermark.md.
 """
@@ -13,25 +15,25 @@ from leveret.actors import tell
 from leveret.amqp.delivery import with_header
 from leveret.amqp.fields import Long
 from leveret.broker.queues import protocol
-from leveret.broker.queues.messages import GoOn
+from leveret.broker.queues.messages import ResumeWork
 from leveret.broker.queues.replicated import machine
 
-from .outlet import read_records
+from .delivery_sender import read_records
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from leveret.actors import Ref
-    from leveret.broker.queues.messages import ForLead
-    from leveret.broker.queues.seams import QueueLog
+    from leveret.broker.queues.interfaces import QueueLog
+    from leveret.broker.queues.messages import LeaderEvent
 
     from .consumer import Consumer, Delivery
+    from .delivery_sender import DeliveryBatch, DeliverySender
     from .dispatch import Dispatcher
-    from .outlet import Outlet, Parcel
     from .read_ahead import ReadAhead
     from .settler import Settler
 
-COUNT_HEADER: Final = "x-delivery-count"
+DELIVERY_COUNT_HEADER: Final = "x-delivery-count"
 
 _sequence_of, _redelivered_of = attrgetter("sequence"), attrgetter("redelivered")
 
@@ -43,23 +45,24 @@ class Deliverer:
         self,
         dispatcher: Dispatcher,
         settler: Settler,
-        outlet: Outlet,
+        sender: DeliverySender,
         read_ahead: ReadAhead,
         *,
         log: QueueLog,
-        ref: Ref[ForLead],
+        ref: Ref[LeaderEvent],
     ) -> None:
         self._dispatcher, self._messages = dispatcher, dispatcher.messages
         self._settler, self._annotations = settler, settler.annotations
-        self._outlet = outlet
+        self._sender = sender
         self._read_ahead = read_ahead
         self._log = log
         self._ref = ref
-        self.marking = False
-        """A move of the mark is on its way through the log."""
-        self._after_mark: list[Callable[[], None]] = []
-        self.gets: list[Callable[[], None]] = []
-        """What was asked for and waits until nothing is left to do."""
+        self.is_advancing_watermark = False
+        """Whether a command that advances the delivery watermark is pending in the log."""
+        self._watermark_callbacks: list[Callable[[], None]] = []
+        self.deferred_requests: list[Callable[[], None]] = []
+        """The requests, such as basic.get, that wait until read-ahead messages have been
+        recalled."""
 
     def dispatch(self) -> None:
         """Send ready messages to the consumers that have room, unless the queue is paused."""
@@ -68,54 +71,68 @@ class Deliverer:
             self._read_ahead.recall()
             return
         dropped: list[int] = []
-        for consumer, deliveries in dispatcher.dispatch(self._outlet.takes):
+        for consumer, deliveries in dispatcher.dispatch(self._sender.can_send_to):
             if consumer.no_ack:
                 dropped += [delivery.sequence for delivery in deliveries]
-            self._outlet.deliver(consumer, deliveries, partial(self._parcel, consumer))
-        if dispatcher.is_round_over or (self.gets and not self.marking):
-            tell(self._ref, GoOn())
+            self._sender.deliver(consumer, deliveries, partial(self._make_delivery_batch, consumer))
+        if dispatcher.has_more_to_dispatch or (
+            self.deferred_requests and not self.is_advancing_watermark
+        ):
+            tell(self._ref, ResumeWork())
         if dropped:
             self._settler.drop(dropped, messages.features.durability.deferred)
-        for consumer in dispatcher.single.news() if messages.features.single_active else ():
-            news = protocol.Active(consumer.activated)
-            self._outlet.reply(consumer.key[0], consumer.attachment, news)
-        if messages.wants_mark() and dispatcher.active:
-            self.move_mark()
+        for consumer in (
+            dispatcher.single_active.take_changes()
+            if messages.features.single_active_consumer
+            else ()
+        ):
+            notice = protocol.ActiveConsumerChanged(consumer.activation_stamp)
+            self._sender.send_reply(consumer.key[0], consumer.attachment, notice)
+        if messages.should_advance_watermark() and dispatcher.subscribed_count:
+            self.advance_watermark()
 
-    def once_back(self, do: Callable[[], None]) -> None:
-        """Do something as soon as nothing is read ahead."""
+    def call_after_recall(self, callback: Callable[[], None]) -> None:
+        """Call `callback` as soon as all read-ahead messages have been recalled."""
         if self._read_ahead.recall():
-            self.gets.append(do)
+            self.deferred_requests.append(callback)
         else:
-            do()
+            callback()
 
-    def move_mark(self, then: Callable[[], None] | None = None) -> None:
-        """Advance the redelivery watermark through the log, unless that is in progress.
+    def advance_watermark(self, on_applied: Callable[[], None] | None = None) -> None:
+        """Submit a command that advances the delivery watermark, unless one is already pending.
 
-        then: is called when the log has applied the new watermark.
+        on_applied: called when the log has applied the new watermark.
         """
-        if not self.marking:
-            self.marking = True
-            command = machine.mark(self._messages.state.uid, self._messages.next_mark())
+        if not self.is_advancing_watermark:
+            self.is_advancing_watermark = True
+            command = machine.advance_watermark(
+                self._messages.state.uid, self._messages.next_watermark()
+            )
             self._log.submit(command, lambda _: None)
-        if then is not None:
-            self._after_mark.append(then)
+        if on_applied is not None:
+            self._watermark_callbacks.append(on_applied)
 
-    def on_marked(self, *, is_leader: bool) -> None:
+    def on_watermark_applied(self, *, is_leader: bool) -> None:
         """Resume the requests that waited for the watermark, which the log has now applied."""
-        self.marking = False
-        waiting, self._after_mark = self._after_mark, []
+        self.is_advancing_watermark = False
+        waiting, self._watermark_callbacks = self._watermark_callbacks, []
         # If there is a new leader, the clients send their requests to it again.
         for resume in waiting if is_leader else ():
             resume()
 
-    def _parcel(self, consumer: Consumer, deliveries: Sequence[Delivery]) -> Parcel:
-        """Return the numbers of deliveries, their flags, and the messages as the client sees them.
+    def _make_delivery_batch(
+        self, consumer: Consumer, deliveries: Sequence[Delivery]
+    ) -> DeliveryBatch:
+        """Return the sequence numbers, redelivered flags and records to send.
 
-        What these are larger than stored counts as unwritten, too.
+        Bytes added to the stored messages count toward the consumer's window, too.
         """
-        state, records = self._messages.state, self.records(deliveries)
-        if self._messages.features.counts_returns or state.notes or self._annotations.recent:
+        state, records = self._messages.state, self.read_deliveries(deliveries)
+        if (
+            self._messages.features.tracks_delivery_count
+            or state.notes
+            or self._annotations.recent_notes
+        ):
             stored = sum(delivery.location.size for delivery in deliveries)
             consumer.unwritten_bytes += sum(map(len, records)) - stored
         return (
@@ -124,14 +141,14 @@ class Deliverer:
             records,
         )
 
-    def records(self, deliveries: Sequence[Delivery]) -> list[bytes | memoryview]:
+    def read_deliveries(self, deliveries: Sequence[Delivery]) -> list[bytes | memoryview]:
         """Read messages from the log, and add their annotations and delivery counts."""
         state, records = self._messages.state, read_records(self._log, deliveries)
-        if state.notes or self._annotations.recent:
-            merged = partial(self._annotations.merged, state)
+        if state.notes or self._annotations.recent_notes:
+            merged = partial(self._annotations.merge_into, state)
             records = list(map(merged, map(_sequence_of, deliveries), records))
-        if self._messages.features.counts_returns:
+        if self._messages.features.tracks_delivery_count:
             for at, delivery in enumerate(deliveries):
-                count = state.returns.get(delivery.sequence, 0)
-                records[at] = with_header(records[at], COUNT_HEADER, Long(count))
+                count = state.requeue_counts.get(delivery.sequence, 0)
+                records[at] = with_header(records[at], DELIVERY_COUNT_HEADER, Long(count))
         return records

@@ -1,7 +1,7 @@
 """Chooses the consumer for each ready message, on the queue's leader.
 
 Consumers take turns, and those with the highest priority are served first. The order of the
-messages comes from `tracker`. A new leader starts without consumers, and they attach again.
+messages comes from `tracker`. A new leader starts without consumers, so they have to reattach.
 """
 
 from __future__ import annotations
@@ -10,152 +10,170 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from leveret.broker.queues.features import PLAIN, QueueFeatures
+from leveret.broker.queues.features import DEFAULT_FEATURES, QueueFeatures
 from leveret.broker.queues.replicated.state import QueueState
 
 from .consumer import WINDOW_BYTES, Consumer, ConsumerKey, Delivery
-from .single_active import SingleActive
+from .single_active import SingleActiveConsumer
 from .tracker import MessageTracker
 
-ROUND_BYTES: Final = 4 << 20
-"""Messages handed out before others have a turn, and before it is asked again which nodes take
-any.  One message may go over."""
+DISPATCH_ROUND_BYTES: Final = 4 << 20
+"""The maximum number of bytes dispatched before the leader yields to other actors.
 
-ROUND_MESSAGE_BYTES: Final = 1024
-"""What each counts there besides its own."""
+It then also checks again for congested nodes. The last message may exceed this limit."""
+
+MESSAGE_COST_BYTES: Final = 1024
+"""The fixed cost of each message, which counts toward `DISPATCH_ROUND_BYTES` along with its
+size."""
 
 
 class Dispatcher:
     """Keeps the consumers of one queue, and assigns the ready messages to them."""
 
-    def __init__(self, state: QueueState, *, features: QueueFeatures = PLAIN) -> None:
+    def __init__(self, state: QueueState, *, features: QueueFeatures = DEFAULT_FEATURES) -> None:
         self.messages = MessageTracker(state, features=features)
-        self._turns: OrderedDict[Consumer, None] = OrderedDict()
-        """Who takes turns; the first of them is the next. There may be thousands."""
-        self.is_round_over = False
-        """The last `dispatch` ended for `ROUND_BYTES`: there may be more to hand out."""
-        self.single = SingleActive()
+        self._round_robin: OrderedDict[Consumer, None] = OrderedDict()
+        """The subscribed consumers, in the order in which they are served.
+
+        This is an ordered dict, because there may be thousands."""
+        self.has_more_to_dispatch = False
+        """Whether the last `dispatch` stopped early, so that more messages may be deliverable."""
+        self.single_active = SingleActiveConsumer()
         self.consumers: dict[ConsumerKey, Consumer] = {}
-        self._left: Consumer | None = None
-        """Of the consumers that have gone, the one that was handed the latest message."""
+        self._departed_consumer: Consumer | None = None
+        """Among the removed consumers, the one that received the newest message."""
 
-    def add(self, consumer: Consumer, *, takes_turns: bool = True) -> None:
-        """Register `consumer`; one that takes no turns only holds what `take` gives it."""
+    def add_consumer(self, consumer: Consumer, *, is_subscribed: bool = True) -> None:
+        """Register `consumer`.
+
+        If it isn't subscribed, it can hold messages but gets no deliveries.
+        """
         self.consumers[consumer.key] = consumer
-        if takes_turns:
-            left = self._left
-            if not self._turns and left is not None and left.key != consumer.key:
-                # Of queues with one consumer at a time, the next one goes on behind the last.
-                consumer.newest = left.newest
-            self._turns[consumer] = None
+        if is_subscribed:
+            left = self._departed_consumer
+            if not self._round_robin and left is not None and left.key != consumer.key:
+                # If a consumer replaces the queue's only one, it inherits that one's delivery
+                # position.
+                consumer.newest_delivered = left.newest_delivered
+            self._round_robin[consumer] = None
 
-    def stop(self, consumer: Consumer) -> None:
-        """Give the consumer nothing more.  What it holds stays with its channel."""
-        self._turns.pop(consumer, None)
+    def unsubscribe(self, consumer: Consumer) -> None:
+        """Stop delivering to a consumer. It keeps the messages that it holds."""
+        self._round_robin.pop(consumer, None)
         if consumer.selection is not None:
-            self.messages.selections.leave(consumer.selection)
+            self.messages.selections.release(consumer.selection)
             consumer.selection = None
 
-    def remove(self, consumer: Consumer) -> None:
-        """Forget the consumer; what it holds is nobody else's until it is given back."""
-        self.stop(consumer)
+    def remove_consumer(self, consumer: Consumer) -> None:
+        """Forget a consumer. Its messages stay held until the caller requeues them."""
+        self.unsubscribe(consumer)
         self.consumers.pop(consumer.key, None)
-        if self._left is None or consumer.newest >= self._left.newest:
-            self._left = consumer
+        if (
+            self._departed_consumer is None
+            or consumer.newest_delivered >= self._departed_consumer.newest_delivered
+        ):
+            self._departed_consumer = consumer
 
     @property
-    def active(self) -> int:
-        """How many consumers take turns."""
-        return len(self._turns)
+    def subscribed_count(self) -> int:
+        """The number of subscribed consumers."""
+        return len(self._round_robin)
 
     @property
     def only_consumer(self) -> Consumer | None:
-        """The one that takes turns; None if there is none, or another one."""
-        return next(iter(self._turns)) if len(self._turns) == 1 else None
+        """The subscribed consumer if there is exactly one, otherwise None."""
+        return next(iter(self._round_robin)) if len(self._round_robin) == 1 else None
 
-    def has_exclusive(self) -> bool:
-        """Say whether a consumer has this queue for itself."""
+    def has_exclusive_consumer(self) -> bool:
+        """Return whether the queue has an exclusive consumer."""
         only = self.only_consumer
         return only is not None and only.exclusive
 
-    def written(self, consumer: Consumer, count: int, size_bytes: int) -> None:
-        """Note that so much left for the consumer's socket."""
-        consumer.unwritten -= count
+    def on_written(self, consumer: Consumer, count: int, size_bytes: int) -> None:
+        """Record that deliveries were written to a consumer's socket, which frees room for more."""
+        consumer.unwritten_count -= count
         consumer.unwritten_bytes -= size_bytes
 
     def dispatch(
-        self, takes: Callable[[int], bool] = lambda _: True
+        self, can_send_to: Callable[[int], bool] = lambda _: True
     ) -> list[tuple[Consumer, list[Delivery]]]:
-        """Hand ready messages to consumers with room: in turns, the highest priority first.
+        """Assign ready messages to consumers with credit, round-robin by priority.
 
-        To be called again if `is_round_over`.
+        Call it again if `has_more_to_dispatch` is set.
 
-        takes: whether a node may get any now.
+        can_send_to: returns whether a node may be sent deliveries now.
         """
         messages = self.messages
-        self.is_round_over = False
+        self.has_more_to_dispatch = False
         if messages.selections:
             messages.prepare_selections()
-        elif not messages.features.single_active:  # that one is chosen before there is anything
-            if messages.cursor >= messages.state.next and not messages.returned_order:
+        # The single active consumer must be chosen even while the queue is empty.
+        elif not messages.features.single_active_consumer:
+            if messages.cursor >= messages.state.next_sequence and not messages.returned_heap:
                 return []
-            if len(self._turns) == 1:
-                (only,) = self._turns
-                if (fresh := messages.take_fresh(only, takes)) is not None:
+            if len(self._round_robin) == 1:
+                (only,) = self._round_robin
+                if (fresh := messages.assign_fresh_batch(only, can_send_to)) is not None:
                     return fresh
-        rooms = {
+        credits_left = {
             consumer: room
-            for consumer in self._served()
-            if (room := consumer.room()) > 0 and takes(consumer.key[0])
+            for consumer in self._eligible_consumers()
+            if (room := consumer.available_credit()) > 0 and can_send_to(consumer.key[0])
         }
-        handed: dict[Consumer, list[Delivery]] = {}
-        deliverable = messages.deliverable()
+        assigned: dict[Consumer, list[Delivery]] = {}
+        deliverable = messages.iter_deliverable()
         last: Consumer | None = None
-        left_bytes = ROUND_BYTES
-        while rooms:
-            circle = deque(rooms)
-            if len(circle) > 1:
-                top = max(consumer.priority for consumer in rooms)
-                circle = deque(consumer for consumer in rooms if consumer.priority == top)
-            while circle:
-                selection = circle[0].selection
-                delivery = messages.selected(selection) if selection else next(deliverable, None)
+        left_bytes = DISPATCH_ROUND_BYTES
+        while credits_left:
+            rotation = deque(credits_left)
+            if len(rotation) > 1:
+                top = max(consumer.priority for consumer in credits_left)
+                rotation = deque(consumer for consumer in credits_left if consumer.priority == top)
+            while rotation:
+                selection = rotation[0].selection
+                delivery = (
+                    messages.next_selector_match(selection)
+                    if selection
+                    else next(deliverable, None)
+                )
                 if delivery is None:
-                    if messages.selections:  # there may be something for the others
-                        del rooms[circle.popleft()]
+                    if messages.selections:  # other consumers may still have matches
+                        del credits_left[rotation.popleft()]
                         continue
-                    rooms.clear()
+                    credits_left.clear()
                     break
-                last = circle[0]
-                handed.setdefault(last, []).append(messages.hand(last, delivery))
-                rooms[last] -= 1
-                if rooms[last] and last.unwritten_bytes < WINDOW_BYTES:
-                    circle.rotate(-1)
+                last = rotation[0]
+                assigned.setdefault(last, []).append(messages.assign(last, delivery))
+                credits_left[last] -= 1
+                if credits_left[last] and last.unwritten_bytes < WINDOW_BYTES:
+                    rotation.rotate(-1)
                 else:
-                    circle.popleft()
-                    del rooms[last]
-                left_bytes -= delivery.location.size + ROUND_MESSAGE_BYTES
+                    rotation.popleft()
+                    del credits_left[last]
+                left_bytes -= delivery.location.size + MESSAGE_COST_BYTES
                 if left_bytes <= 0:
-                    rooms.clear()
+                    credits_left.clear()
                     break
-        self.is_round_over = left_bytes <= 0
+        self.has_more_to_dispatch = left_bytes <= 0
         if messages.selections:
-            self.is_round_over |= any(one.is_searching for one in messages.selections.values())
-        if last is not None and len(self._turns) > 1:
-            self._pass_turns(last)
-        return list(handed.items())
+            self.has_more_to_dispatch |= any(
+                one.is_searching for one in messages.selections.values()
+            )
+        if last is not None and len(self._round_robin) > 1:
+            self._rotate_past(last)
+        return list(assigned.items())
 
-    def _served(self) -> Iterable[Consumer]:
-        """Return who may get messages: all, or the single active one."""
-        if not self.messages.features.single_active:
-            return self._turns
-        waiting = (one for one in self.consumers.values() if one in self._turns)
-        active = self.single.choose(waiting, self.messages.now_ms)
+    def _eligible_consumers(self) -> Iterable[Consumer]:
+        """Return the consumers that may get messages: all, or the single active one."""
+        if not self.messages.features.single_active_consumer:
+            return self._round_robin
+        waiting = (one for one in self.consumers.values() if one in self._round_robin)
+        active = self.single_active.choose_active(waiting, self.messages.now_ms)
         return () if active is None else (active,)
 
-    def _pass_turns(self, last: Consumer) -> None:
-        """Let the consumer behind `last` be the next one."""
-        for consumer in list(self._turns):
-            self._turns.move_to_end(consumer)
+    def _rotate_past(self, last: Consumer) -> None:
+        """Rotate the round-robin order so that the consumer after `last` is next."""
+        for consumer in list(self._round_robin):
+            self._round_robin.move_to_end(consumer)
             if consumer is last:
                 break

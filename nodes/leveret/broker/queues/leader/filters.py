@@ -1,8 +1,8 @@
-"""What consumers of a stream want of it: the messages of some filter values.
+"""Stream filtering, which gives a consumer only messages with certain filter values.
 
-The values are in a message's header `x-stream-filter-value`, a text or a list of texts. An empty
-text counts as no value. RabbitMQ leaves out whole chunks, and its clients what else came; here a
-consumer gets just what it wants.
+The values are in the header `x-stream-filter-value`, as a string or a list of strings. An empty
+string counts as no value. RabbitMQ filters whole chunks and leaves the rest to its clients, but
+here the filter is exact.
 """
 
 from __future__ import annotations
@@ -13,57 +13,59 @@ from typing import Final
 from leveret.amqp.delivery import Record
 from leveret.amqp.errors import AmqpError
 from leveret.amqp.properties import HEADERS, Properties, flags
+from leveret.broker.queues.interfaces import EntryReader
 from leveret.broker.queues.replicated.state import Location
-from leveret.broker.queues.seams import Entries
-from leveret.broker.stream_arguments import Filter
+from leveret.broker.stream_arguments import StreamFilter
 
-VALUE_HEADER: Final = "x-stream-filter-value"
-_OCTETS: Final = VALUE_HEADER.encode()
-KEPT_MAX: Final = 4_096
-"""Messages whose values are remembered: consumers that are up to date ask for the same ones."""
-KEPT_CHARACTERS_MAX: Final = 256
-"""Of the values of one message; longer ones are parsed each time."""
+FILTER_VALUE_HEADER: Final = "x-stream-filter-value"
+_VALUE_HEADER_BYTES: Final = FILTER_VALUE_HEADER.encode()
+CACHED_MESSAGES_MAX: Final = 4_096
+"""The maximum number of messages whose filter values are cached.
+
+The cache helps because all consumers at the end of a stream test the same messages."""
+CACHED_CHARACTERS_MAX: Final = 256
+"""A message's filter values are cached only if their total length is at most this."""
 
 
-class FilterValues:
-    """The filter values of a stream's messages, read when a consumer asks for them."""
+class FilterValueCache:
+    """Reads and caches the filter values of a stream's messages."""
 
-    def __init__(self, log: Entries) -> None:
+    def __init__(self, log: EntryReader) -> None:
         self._log = log
-        self._known: OrderedDict[int, tuple[str, ...]] = OrderedDict()
-        self._entry: tuple[int, memoryview] = (-1, memoryview(b""))
-        """The one that was read last: many messages come in one."""
+        self._cache: OrderedDict[int, tuple[str, ...]] = OrderedDict()
+        self._last_entry: tuple[int, memoryview] = (-1, memoryview(b""))
+        """The log entry that was read last. One entry often holds many messages."""
 
-    def wants(self, wanted: Filter, sequence: int, location: Location) -> bool:
-        """Say whether a consumer wants a message."""
-        values = self._known.get(sequence)
+    def matches(self, stream_filter: StreamFilter, sequence: int, location: Location) -> bool:
+        """Return whether a message passes a consumer's filter."""
+        values = self._cache.get(sequence)
         if values is None:
-            if self._entry[0] != location.entry:
-                self._entry = location.entry, self._log.read(location.entry)
-            octets = self._entry[1][location.offset : location.offset + location.size]
-            values = values_of(octets)
-            if len(values) <= 4 and sum(map(len, values)) <= KEPT_CHARACTERS_MAX:
-                self._known[sequence] = values
-            if len(self._known) > KEPT_MAX:
-                self._known.popitem(last=False)
+            if self._last_entry[0] != location.entry:
+                self._last_entry = location.entry, self._log.read(location.entry)
+            data = self._last_entry[1][location.offset : location.offset + location.size]
+            values = read_filter_values(data)
+            if len(values) <= 4 and sum(map(len, values)) <= CACHED_CHARACTERS_MAX:
+                self._cache[sequence] = values
+            if len(self._cache) > CACHED_MESSAGES_MAX:
+                self._cache.popitem(last=False)
         if not values:
-            return wanted[1]
+            return stream_filter[1]
         if len(values) > 1:
-            return not set(values).isdisjoint(wanted[0])
-        return values[0] in wanted[0]
+            return not set(values).isdisjoint(stream_filter[0])
+        return values[0] in stream_filter[0]
 
-    def forget(self) -> None:
+    def release_entry(self) -> None:
         """Free the entry that was read last."""
-        self._entry = -1, memoryview(b"")
+        self._last_entry = -1, memoryview(b"")
 
 
-def values_of(octets: memoryview) -> tuple[str, ...]:
+def read_filter_values(data: memoryview) -> tuple[str, ...]:
     """Return the filter values of a stored message."""
-    header = Record(octets).header
-    if not flags(header) & HEADERS or _OCTETS not in header:
+    header = Record(data).header
+    if not flags(header) & HEADERS or _VALUE_HEADER_BYTES not in header:
         return ()
     try:
-        value = (Properties.decode(header).headers or {}).get(VALUE_HEADER)
+        value = (Properties.decode(header).headers or {}).get(FILTER_VALUE_HEADER)
     except AmqpError:
         return ()
     values = value if isinstance(value, list) else [value]

@@ -1,9 +1,9 @@
-"""What all replicas must know of a queue with limits, and only its leader can tell them.
+"""Replicates the facts that all replicas need to enforce a queue's length limits.
 
-That is how large bodies are that came when nobody asked, since a policy may limit a queue's bytes
-later: the leader looks into the messages, a part at a time, and what comes meanwhile brings its
-size along.  And it is how many messages do not count, because consumers hold them.  Both go through
-the log; the next leader looks again for what is not known yet.
+The first is the body sizes of messages that arrived before a policy limited the queue's bytes. The
+leader measures them in steps, and newer messages carry their size. The second is the number of
+messages that are exempt because consumers hold them. Both go through the log, and the next leader
+measures whatever is still unknown.
 """
 
 from __future__ import annotations
@@ -14,86 +14,93 @@ from functools import partial
 from typing import Final
 
 from leveret.amqp.delivery import Record
+from leveret.broker.queues.interfaces import QueueLog, read_record
 from leveret.broker.queues.replicated import machine
 from leveret.broker.queues.replicated.state import QueueState
-from leveret.broker.queues.seams import QueueLog, read_record
 
-MESSAGES_MAX: Final = 1_000
-"""Messages in one command: each is read from the log, while the queue waits."""
+MEASURE_MESSAGES_MAX: Final = 1_000
+"""The maximum number of messages whose body sizes are measured for one command.
+
+Each message is read from the log, which blocks the queue."""
 
 
-class Measuring:
-    """What is left to look into."""
+class BodySizeMeasurer:
+    """Measures the body sizes of existing messages after a byte limit is added."""
 
     def __init__(self, uid: int, log: QueueLog) -> None:
         self._uid = uid
         self._log = log
-        self._next = 0
-        self._end = 0
-        self._is_under_way = False
+        self._next_sequence = 0
+        self._end_sequence = 0
+        self._is_command_pending = False
 
-    def begin(self, state: QueueState) -> None:
-        """Have all that is in the queue now looked into; `go_on` does it."""
-        self._next, self._end = 1, state.next
+    def start(self, state: QueueState) -> None:
+        """Schedule all messages now in the queue to be measured by `step`."""
+        self._next_sequence, self._end_sequence = 1, state.next_sequence
 
-    def go_on(self, state: QueueState) -> None:
-        """Measure the next part, unless one is on its way; its effect is the time for another."""
-        if self._is_under_way or self._next >= self._end:
+    def step(self, state: QueueState) -> None:
+        """Measure the body sizes of the next messages, and submit them to the log.
+
+        Do nothing while the previous command is pending. Applying it triggers the next step.
+        """
+        if self._is_command_pending or self._next_sequence >= self._end_sequence:
             return
         first, sizes = 0, array("I")
-        for sequence, location in state.unmeasured(self._next):
+        for sequence, location in state.iter_without_body_size(self._next_sequence):
             first = first or sequence
-            if sequence >= self._end or sequence - first >= MESSAGES_MAX:
+            if sequence >= self._end_sequence or sequence - first >= MEASURE_MESSAGES_MAX:
                 break
             sizes.extend((0,) * (sequence - first - len(sizes)))
             sizes.append(Record(read_record(self._log, location)).body_size)
         if not sizes:
-            self._next = self._end
+            self._next_sequence = self._end_sequence
             return
-        self._next = first + len(sizes)
-        self._is_under_way = True
-        self._log.submit(machine.measure(self._uid, first, sizes), self._done)
+        self._next_sequence = first + len(sizes)
+        self._is_command_pending = True
+        self._log.submit(machine.record_body_sizes(self._uid, first, sizes), self._on_applied)
 
-    def _done(self, _: object) -> None:
-        self._is_under_way = False
+    def _on_applied(self, _: object) -> None:
+        self._is_command_pending = False
 
 
-class Sparing:
-    """How much of a queue does not count for its limit."""
+class LimitExemption:
+    """Replicates how many messages and bytes don't count toward a queue's length limit."""
 
     def __init__(self, uid: int, log: QueueLog) -> None:
         self._uid = uid
         self._log = log
-        self._said: tuple[int, int] | None = None
-        """The last word, while that is on its way through the log."""
-        self.ending: set[int] = set()
-        """Messages whose end is on its way there: what is told next comes behind it."""
-        self._ending_since = 0
-        """How many of them end behind the last word."""
+        self._pending_update: tuple[int, int] | None = None
+        """The last submitted (count, bytes), until the log has applied it."""
+        self.being_removed: set[int] = set()
+        """The messages whose removal has been submitted to the log but not yet applied."""
+        self._removed_since_update = 0
+        """The number of messages whose removal was submitted after the pending update."""
 
-    def ends(self, sequences: Sequence[int]) -> Callable[[object], None]:
-        """Note that messages end by the next command; return what to call when it is applied."""
-        self.ending.update(sequences)
-        self._ending_since += len(sequences)
-        return partial(self._ended, sequences)
+    def track_removal(self, sequences: Sequence[int]) -> Callable[[object], None]:
+        """Note that the next command removes these messages. Return the callback for its reply."""
+        self.being_removed.update(sequences)
+        self._removed_since_update += len(sequences)
+        return partial(self._on_removed, sequences)
 
-    def _ended(self, sequences: Sequence[int], _: object) -> None:
-        self.ending.difference_update(sequences)
+    def _on_removed(self, sequences: Sequence[int], _: object) -> None:
+        self.being_removed.difference_update(sequences)
 
-    def tell(self, state: QueueState, count: int, body_bytes: int) -> None:
-        """Tell all replicas how many messages, and bytes, that are, unless they will know.
+    def update(self, state: QueueState, count: int, body_bytes: int) -> None:
+        """Replicate the number and size of the exempt messages, if they have changed.
 
-        Both are without those of `ending`.
+        The arguments must exclude the messages in `being_removed`.
         """
-        spared = max(count, 0), body_bytes
-        known, ending = (state.spared, state.spared_bytes), len(self.ending)
-        if self._said is not None:
-            known, ending = self._said, self._ending_since
-        # A settlement changes the number in the state too.
-        if spared != (max(known[0] - ending, 0), known[1]):
-            self._said, self._ending_since = spared, 0
-            self._log.submit(machine.spare(self._uid, *spared), partial(self._applied, spared))
+        exempt = max(count, 0), body_bytes
+        known, removed = (state.exempt_count, state.exempt_bytes), len(self.being_removed)
+        if self._pending_update is not None:
+            known, removed = self._pending_update, self._removed_since_update
+        # Removing a message also lowers the replicated exempt count, so allow for pending removals.
+        if exempt != (max(known[0] - removed, 0), known[1]):
+            self._pending_update, self._removed_since_update = exempt, 0
+            self._log.submit(
+                machine.exempt_from_limit(self._uid, *exempt), partial(self._on_applied, exempt)
+            )
 
-    def _applied(self, spared: tuple[int, int], _: object) -> None:
-        if self._said == spared:
-            self._said = None
+    def _on_applied(self, exempt: tuple[int, int], _: object) -> None:
+        if self._pending_update == exempt:
+            self._pending_update = None

@@ -1,11 +1,12 @@
-"""What a queue's only consumer is sent beyond its prefetch, when it is on another node.
+"""Sends a queue's only consumer more than its prefetch when it is on another node.
 
-Held to its prefetch, it would wait for a round trip between the nodes whenever it has settled what
-it has.  So its node gets as much more as it settled in the last moment: the queue's actor there
-hands that on when the client has room for it, and until then it counts as ready.
+Otherwise the consumer would wait for a round trip between the nodes after each window. Its node
+gets as many extra messages as it acknowledged in the last interval, and buffers them until the
+client has room. They count as ready until then.
 
-It comes back unseen as soon as anybody else may want it, or when nothing is settled any more.
-Until then nothing is handed out: the next consumer gets the messages in order, and unmarked.
+The leader takes the extra messages back (a *recall*) as soon as another client may want them, or
+when acks stop. Nothing is delivered during a recall, so the next consumer gets them in order and
+not flagged as redelivered.
 """
 
 from __future__ import annotations
@@ -21,121 +22,130 @@ if TYPE_CHECKING:
     from leveret.broker.queues.messages import Deliver
 
     from .consumer import Consumer
+    from .delivery_sender import DeliverySender
     from .dispatch import Dispatcher
-    from .outlet import Outlet
 
-MOMENT_MS: Final = 100
-"""So long what is sent ahead lasts at the pace of the consumer, and so long it waits for one that
-has stopped."""
-AHEAD_MAX: Final = 1_000
-"""Messages beyond the prefetch. Their bytes are bounded with all that is not written yet."""
+READ_AHEAD_INTERVAL_MS: Final = 100
+"""The interval over which a consumer's ack rate is measured to size its read-ahead.
+
+If the consumer acknowledges nothing for one interval, the leader takes the extra messages back."""
+READ_AHEAD_MAX: Final = 1_000
+"""The maximum number of messages sent beyond a consumer's prefetch. `WINDOW_BYTES` limits their
+size."""
 
 
 class ReadAhead:
-    """The leader's side."""
+    """Decides how many messages a remote consumer is sent beyond its prefetch limit."""
 
-    def __init__(self, dispatcher: Dispatcher, outlet: Outlet) -> None:
+    def __init__(self, dispatcher: Dispatcher, sender: DeliverySender) -> None:
         self._dispatcher = dispatcher
-        self._outlet = outlet
-        self._reader: Consumer | None = None
-        """Who is sent more than its prefetch."""
-        self._recalled: Consumer | None = None
-        """Who was asked to give that back."""
-        self._since_ms = 0
-        self._settled = 0
-        """What the reader settled since then."""
+        self._sender = sender
+        self._consumer: Consumer | None = None
+        """The consumer that is sent more than its prefetch."""
+        self._recalled_consumer: Consumer | None = None
+        """The consumer that was asked to return its extra messages."""
+        self._interval_start_ms = 0
+        self._settled_in_interval = 0
+        """The number of messages that the consumer has settled in the current interval."""
 
     @property
-    def count(self) -> int:
-        """Messages that wait at a consumer's node, and are as good as ready."""
-        reader = self._recalled if self.is_recalling else self._reader
-        return 0 if reader is None else reader.beyond
+    def buffered_count(self) -> int:
+        """The number of messages buffered at the consumer's node, which count as ready."""
+        reader = self._recalled_consumer if self.is_recalling else self._consumer
+        return 0 if reader is None else reader.read_ahead_count
 
     @property
-    def next_look_ms(self) -> int | None:
-        """When `look` should be called next; None: there is nothing to wait for."""
-        reader = self._reader
-        if reader is None or reader is self._recalled or not reader.beyond:
+    def next_update_ms(self) -> int | None:
+        """When `update` should be called next, or None if nothing is read ahead."""
+        reader = self._consumer
+        if reader is None or reader is self._recalled_consumer or not reader.read_ahead_count:
             return None
-        return self._since_ms + MOMENT_MS
+        return self._interval_start_ms + READ_AHEAD_INTERVAL_MS
 
-    def settled(self, node: int, count: int) -> None:
-        """Note that consumers of a node settled so much."""
-        if self._reader is not None and self._reader.key[0] == node:
-            self._settled += count
+    def on_settled(self, node: int, count: int) -> None:
+        """Record that consumers on `node` settled `count` messages."""
+        if self._consumer is not None and self._consumer.key[0] == node:
+            self._settled_in_interval += count
 
-    def look(self, now_ms: int, *, is_allowed: bool) -> None:
-        """Decide how much is sent ahead, before messages are handed out.
+    def update(self, now_ms: int, *, is_allowed: bool) -> None:
+        """Decide how many messages to send ahead. Call this before dispatching.
 
-        is_allowed: False if a message may end, or be overtaken, while it is ready.
+        is_allowed: False if ready messages can expire, be dropped or be overtaken.
         """
         reader = self._dispatcher.only_consumer if is_allowed else None
         if reader is not None and not reader.reads_ahead:
             reader = None
-        if reader is not self._reader:
+        if reader is not self._consumer:
             self.recall()
-            self._reader, self._since_ms, self._settled = reader, now_ms, 0
-        passed_ms = now_ms - self._since_ms
-        if reader is None or 0 <= passed_ms < MOMENT_MS:
+            self._consumer, self._interval_start_ms, self._settled_in_interval = reader, now_ms, 0
+        passed_ms = now_ms - self._interval_start_ms
+        if reader is None or 0 <= passed_ms < READ_AHEAD_INTERVAL_MS:
             return
-        reader.ahead = min(self._pace(passed_ms), AHEAD_MAX)
-        self._since_ms, self._settled = now_ms, 0
-        if not reader.ahead:
+        reader.read_ahead_limit = min(self._acks_per_interval(passed_ms), READ_AHEAD_MAX)
+        self._interval_start_ms, self._settled_in_interval = now_ms, 0
+        if not reader.read_ahead_limit:
             self.recall()
 
-    def _pace(self, passed_ms: int) -> int:
-        """Return how much the reader settles in a moment; none, if that is less than a message."""
-        return self._settled * MOMENT_MS // passed_ms if passed_ms > 0 else 0
+    def _acks_per_interval(self, passed_ms: int) -> int:
+        """Return how many messages the consumer settles per interval, rounded down."""
+        return (
+            self._settled_in_interval * READ_AHEAD_INTERVAL_MS // passed_ms if passed_ms > 0 else 0
+        )
 
     def recall(self) -> bool:
-        """Have all come back that nobody saw; say whether some is on its way."""
-        reader = self._reader
+        """Ask the consumer's node to return all read-ahead messages.
+
+        Return whether some haven't come back yet.
+        """
+        reader = self._consumer
         if reader is not None:
-            reader.ahead = 0
-            if reader.beyond and reader is not self._recalled:
-                self._recalled = reader
-                self._outlet.reply(reader.key[0], reader.attachment, protocol.Recall())
+            reader.read_ahead_limit = 0
+            if reader.read_ahead_count and reader is not self._recalled_consumer:
+                self._recalled_consumer = reader
+                self._sender.send_reply(
+                    reader.key[0], reader.attachment, protocol.RecallReadAhead()
+                )
         return self.is_recalling
 
     @property
     def is_recalling(self) -> bool:
-        """Whether something is on its way back."""
-        if self._recalled is not None and not self._recalled.beyond:
-            self._recalled = None
-        return self._recalled is not None
+        """Whether the leader is waiting for read-ahead messages to be returned."""
+        if self._recalled_consumer is not None and not self._recalled_consumer.read_ahead_count:
+            self._recalled_consumer = None
+        return self._recalled_consumer is not None
 
 
-class Kept:
-    """The side of the consumer's node: what came for it, until its client has room."""
+class ReadAheadBuffer:
+    """Buffers read-ahead messages on the consumer's node until its client has room."""
 
     def __init__(self, prefetch: int, held: Iterable[int]) -> None:
-        """Keep what comes for a client that may hold `prefetch` messages, and has `held`."""
+        """Create the buffer. `held` lists the messages that the client already has."""
         self._prefetch = prefetch
-        self._shown = set(held)
-        self._waiting: deque[Deliver] = deque()
+        self._unacked_sequences = set(held)
+        self._buffered: deque[Deliver] = deque()
 
     def add(self, message: Deliver) -> None:
-        """Take what its leader sent."""
-        self._waiting.append(message)
+        """Buffer a delivery from the leader."""
+        self._buffered.append(message)
 
-    def settled(self, sequences: Iterable[int]) -> None:
-        """Note that the client does not have these messages any more, if it ever had."""
-        self._shown.difference_update(sequences)
+    def on_settled(self, sequences: Iterable[int]) -> None:
+        """Free the slots of these messages, if the client held them."""
+        self._unacked_sequences.difference_update(sequences)
 
-    def to_show(self) -> Iterator[Deliver]:
-        """Yield what the client has room for."""
-        while self._waiting and (room := self._prefetch - len(self._shown)) > 0:
-            message = self._waiting.popleft()
+    def take_deliverable(self) -> Iterator[Deliver]:
+        """Remove and yield as many buffered messages as the client has room for."""
+        while self._buffered and (room := self._prefetch - len(self._unacked_sequences)) > 0:
+            message = self._buffered.popleft()
             if len(message.sequences) > room:
-                self._waiting.appendleft(message.part(room))
-                message = message.part(0, room)
-            self._shown.update(message.sequences)
+                self._buffered.appendleft(message.slice(room))
+                message = message.slice(0, room)
+            self._unacked_sequences.update(message.sequences)
             yield message
 
-    def take_back(self) -> Iterator[Deliver]:
-        """Yield what the client did not see.
+    def take_all(self) -> Iterator[Deliver]:
+        """Remove and yield all buffered messages.
 
-        The last ones first: so the leader knows at each step what was seen at most.
+        The newest go first, so the leader always knows which messages the client may have seen.
         """
-        while self._waiting:
-            yield self._waiting.pop()
+        while self._buffered:
+            yield self._buffered.pop()

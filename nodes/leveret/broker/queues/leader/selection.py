@@ -1,7 +1,8 @@
 """Finds the messages of a queue that match the selector (the filter) of a consumer.
 
-Consumers with the same selector share one `Selection`. It tests each message once, and only while
-a consumer is waiting for one. Messages that don't match cost no memory, and stay where they are.
+Consumers with the same selector share one `SelectorMatches`. It tests each message once, and only
+while a consumer is waiting for one. Messages that don't match cost no memory, and stay where they
+are.
 """
 
 from __future__ import annotations
@@ -12,143 +13,154 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from leveret.broker.queues.interfaces import Selector
     from leveret.broker.queues.replicated.state import QueueState
-    from leveret.broker.queues.seams import Selector
 
-SEARCH_BYTES: Final = 128 << 10
-"""How much all selections of a queue test before other actors get a turn: about 3 ms of work."""
-ROUND_BYTES_MAX: Final = 8 * SEARCH_BYTES
-"""Each selection tests at least one message, however large, until a round has cost so much."""
-MESSAGE_BYTES: Final = 1_024
-"""What a message counts in addition to its size."""
-SELECTOR_BYTES: Final = 256
-"""A message counts once more for each such part of the selector, since long ones are slow."""
+SEARCH_BYTES_PER_ROUND: Final = 128 << 10
+"""The bytes of messages that a queue's selectors may test before the actor yields (about 3 ms)."""
+ROUND_BYTES_MAX: Final = 8 * SEARCH_BYTES_PER_ROUND
+"""The hard limit on the bytes tested in one round, by all selectors together.
+
+Until it is reached, each selector may test at least one message, however large."""
+MESSAGE_COST_BYTES: Final = 1_024
+"""The fixed cost of testing one message, which is added to its size."""
+SELECTOR_BYTES_PER_COST: Final = 256
+"""The cost of testing a message is multiplied by 1 + the selector's length divided by this.
+
+Long selectors are slow to evaluate."""
 BOOKMARKS_MAX: Final = 64
-"""Selectors without a consumer whose position is remembered."""
+"""The maximum number of unused selectors whose search position is remembered."""
 
 
-class _Round:
-    """What the selections of a queue have tested since other actors had a turn."""
+class _SearchRound:
+    """Counts the bytes that a queue's selectors have tested since the actor last yielded."""
 
-    spent = 0
+    spent_bytes = 0
 
 
-class Selection:
-    """The messages that match one selector."""
+class SelectorMatches:
+    """The messages of a queue that match one selector, found by an incremental search."""
 
     def __init__(
-        self, source: bytes, wants: Selector, read: Callable[[int], memoryview], position: int
+        self, source: bytes, predicate: Selector, read: Callable[[int], memoryview], position: int
     ) -> None:
         """Search from message `position` on. `read` returns an entry of the log."""
         self.source = source
-        self._wants = wants
+        self._predicate = predicate
         self._read = read
         self._position = position
         """The first message that wasn't tested yet."""
-        self._goal = 0
-        """With priorities, the search must reach this message before the best match is known."""
+        self._search_until = 0
+        """In a priority queue, the sequence number that the search must reach to know the best
+        match."""
         self.matches: dict[int, bool] = {}
-        """The live messages that match, and whether they are in `_order`."""
-        self._order: list[tuple[int, int]] = []
-        """A heap of matches by rank. It contains all that are ready, and some that aren't."""
-        self.consumers = 0
-        self.round = _Round()
-        self.budget = 0
-        """How many bytes it may still test in this round."""
+        """The sequence numbers of the matching messages, each with whether it is in the heap."""
+        self._match_heap: list[tuple[int, int]] = []
+        """A heap of (priority rank, sequence number) for all ready matches. It may have stale
+        entries."""
+        self.consumer_count = 0
+        self.search_round = _SearchRound()
+        self.budget_bytes = 0
+        """The number of bytes that this selector may still test in the current round."""
         self.is_searching = False
-        """A consumer is waiting, and there are messages left to test."""
+        """Whether a consumer is waiting and untested messages remain."""
 
     @property
     def bookmark(self) -> int:
-        """No live message before this one matches."""
+        """The sequence number at which a new search can start. No earlier message matches."""
         return next(iter(self.matches), self._position)
 
-    def offer(self, sequence: int, rank: int) -> None:
-        """Note that a message has become ready."""
+    def on_ready(self, sequence: int, rank: int) -> None:
+        """Make a matching message deliverable again, because it has become ready."""
         if self.matches.get(sequence) is False:
             self.matches[sequence] = True
-            heappush(self._order, (rank, sequence))
+            heappush(self._match_heap, (rank, sequence))
 
-    def first(
-        self, state: QueueState, is_ready: Callable[[int], bool], *, is_ranked: bool
+    def next_match(
+        self, state: QueueState, is_ready: Callable[[int], bool], *, has_priorities: bool
     ) -> int | None:
-        """Return the ready match that is to be delivered next; None if none is known.
-
-        is_ranked: the queue has priorities.
-        """
-        if is_ranked and self.budget > 0:
-            if self._position >= self._goal:
-                self._goal = state.next
-            self._search(state, is_ranked=True)
-        while self._position >= self._goal:
-            while self._order:
-                sequence = self._order[0][1]
-                if is_ready(sequence) and state.lives(sequence):
+        """Return the next ready match to deliver, or None if none is known yet."""
+        if has_priorities and self.budget_bytes > 0:
+            if self._position >= self._search_until:
+                self._search_until = state.next_sequence
+            self._search(state, has_priorities=True)
+        while self._position >= self._search_until:
+            while self._match_heap:
+                sequence = self._match_heap[0][1]
+                if is_ready(sequence) and state.is_live(sequence):
                     return sequence
-                heappop(self._order)
+                heappop(self._match_heap)
                 if sequence in self.matches:
                     self.matches[sequence] = False
-            if self.budget <= 0 or self._position >= state.next:
+            if self.budget_bytes <= 0 or self._position >= state.next_sequence:
                 break
-            self._search(state, is_ranked=is_ranked)
-        self.is_searching = self._position < state.next
+            self._search(state, has_priorities=has_priorities)
+        self.is_searching = self._position < state.next_sequence
         return None
 
-    def _search(self, state: QueueState, *, is_ranked: bool) -> None:
+    def _search(self, state: QueueState, *, has_priorities: bool) -> None:
         """Test messages until the budget is used up."""
-        weight = 1 + len(self.source) // SELECTOR_BYTES
+        weight = 1 + len(self.source) // SELECTOR_BYTES_PER_COST
         last, entry = -1, memoryview(b"")
         for sequence, (index, offset, size) in state.live_from(self._position):
-            if self.budget <= 0 or self.round.spent >= ROUND_BYTES_MAX:
-                self._position, self.budget = sequence, 0
+            if self.budget_bytes <= 0 or self.search_round.spent_bytes >= ROUND_BYTES_MAX:
+                self._position, self.budget_bytes = sequence, 0
                 return
-            self.budget -= weight * (size + MESSAGE_BYTES)
-            self.round.spent += weight * (size + MESSAGE_BYTES)
+            self.budget_bytes -= weight * (size + MESSAGE_COST_BYTES)
+            self.search_round.spent_bytes += weight * (size + MESSAGE_COST_BYTES)
             if index != last:
                 last, entry = index, self._read(index)
-            if self._wants(entry[offset : offset + size]):
+            if self._predicate(entry[offset : offset + size]):
                 self.matches[sequence] = False
-                self.offer(sequence, -state.trait("priority", sequence) if is_ranked else 0)
-        self._position = state.next
+                self.on_ready(
+                    sequence, -state.attribute("priority", sequence) if has_priorities else 0
+                )
+        self._position = state.next_sequence
 
 
-class Selections(dict[bytes, Selection]):
-    """The selections that consumers of a queue use, by their selectors."""
+class SelectorRegistry(dict[bytes, SelectorMatches]):
+    """The `SelectorMatches` of a queue's consumers, by encoded selector."""
 
     def __init__(self) -> None:
         super().__init__()
         self._bookmarks: dict[bytes, int] = {}
-        """So that a client that attaches once per message doesn't start a new search each time."""
+        """The search positions of selectors that no consumer currently uses.
 
-    def join(self, source: bytes, wants: Selector, read: Callable[[int], memoryview]) -> Selection:
-        """Return the selection for a new consumer; the arguments are those of `Selection`."""
+        With them, a client that attaches once per message doesn't restart its search each time."""
+
+    def acquire(
+        self, source: bytes, predicate: Selector, read: Callable[[int], memoryview]
+    ) -> SelectorMatches:
+        """Return the shared matches for a new consumer's selector, creating them if needed."""
         selection = self.get(source)
         if selection is None:
             position = self._bookmarks.pop(source, 1)
-            selection = self[source] = Selection(source, wants, read, position)
-        selection.consumers += 1
+            selection = self[source] = SelectorMatches(source, predicate, read, position)
+        selection.consumer_count += 1
         return selection
 
-    def leave(self, selection: Selection) -> None:
-        """Note that a consumer doesn't use its selection any more."""
-        selection.consumers -= 1
-        if not selection.consumers:
+    def release(self, selection: SelectorMatches) -> None:
+        """Release a consumer's selector. If it was the last user, keep only the search position."""
+        selection.consumer_count -= 1
+        if not selection.consumer_count:
             del self[selection.source]
             self._bookmarks[selection.source] = selection.bookmark
             if len(self._bookmarks) > BOOKMARKS_MAX:
                 del self._bookmarks[next(iter(self._bookmarks))]
 
-    def begin_round(self) -> None:
-        """Give each selection its share of the budget."""
-        shared = _Round()
+    def start_round(self) -> None:
+        """Start a round of searching, and give each selector an equal share of the byte budget."""
+        shared = _SearchRound()
         for selection in self.values():
-            selection.round = shared
-            selection.budget = SEARCH_BYTES // len(self) + 1
+            selection.search_round = shared
+            selection.budget_bytes = SEARCH_BYTES_PER_ROUND // len(self) + 1
             selection.is_searching = False
 
-    def settled(self, gone: range) -> None:
+    def on_settled(self, removed: range) -> None:
         """Forget messages that were removed from the queue."""
         for selection in self.values():
             matches = selection.matches
-            for sequence in [s for s in min(matches, gone, key=len) if s in gone and s in matches]:
+            for sequence in [
+                s for s in min(matches, removed, key=len) if s in removed and s in matches
+            ]:
                 del matches[sequence]

@@ -10,29 +10,29 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from leveret.broker.queues.interfaces import read_record
 from leveret.broker.queues.replicated import machine
 from leveret.broker.queues.replicated.ranges import to_ranges
-from leveret.broker.queues.seams import read_record
 from leveret.storage import DamagedEntry
 
-from .annotations import Annotations
-from .burying import Burying
-from .limits import Sparing
+from .annotations import MessageAnnotations
+from .dead_letterer import DeadLetterer
+from .limits import LimitExemption
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Sequence
 
     from leveret.actors import Ref
-    from leveret.broker.queues.dead_letters import Reason
-    from leveret.broker.queues.messages import ForLead
+    from leveret.broker.queues.dead_letters import DeadLetterReason
+    from leveret.broker.queues.interfaces import QueueContext, QueueLog
+    from leveret.broker.queues.messages import LeaderEvent
     from leveret.broker.queues.replicated.state import QueueState
-    from leveret.broker.queues.seams import QueueContext, QueueLog
-    from leveret.broker.tracing.archive import Kind
-    from leveret.broker.tracing.recorder import Recorder
+    from leveret.broker.tracing.archive import EventKind
+    from leveret.broker.tracing.recorder import TraceRecorder
     from leveret.consensus import Durability
 
-    from .chores import Chores
     from .consumer import Consumer
+    from .incremental import IncrementalWork
     from .tracker import MessageTracker
 
 
@@ -40,15 +40,15 @@ class Settler:
     """The part of a queue's leader that drops, dead-letters and purges messages."""
 
     def __init__(
-        self, messages: MessageTracker, log: QueueLog, context: QueueContext, ref: Ref[ForLead]
+        self, messages: MessageTracker, log: QueueLog, context: QueueContext, ref: Ref[LeaderEvent]
     ) -> None:
         self._uid = messages.state.uid
         self._messages = messages
         self._log = log
         self._context = context
-        self._sparing = Sparing(self._uid, log)
-        self.annotations = Annotations(log, context)
-        self.burying = Burying(
+        self._limit_exemption = LimitExemption(self._uid, log)
+        self.annotations = MessageAnnotations(log, context)
+        self.dead_letterer = DeadLetterer(
             messages.state,
             messages.features,
             queue_log=log,
@@ -58,104 +58,124 @@ class Settler:
             annotations=self.annotations,
         )
 
-    def end(self, sequences: Sequence[int], reason: Reason) -> None:
-        """Bury messages that are withdrawn, or drop them if the queue does not bury."""
+    def dead_letter_or_drop(self, sequences: Sequence[int], reason: DeadLetterReason) -> None:
+        """Dead-letter withdrawn messages, or drop them if there is no dead-letter exchange."""
         if not sequences:
             return
         if self._messages.features.dead_letter_exchange is None:
-            if self._uid not in self._context.recorder.quiet:
-                self.departure(sequences).report("dropped", reason)
+            if self._uid not in self._context.recorder.untraced_queues:
+                self.prepare_removal_trace(sequences).report("dropped", reason)
             self.drop(sequences)
         else:
-            self.burying.bury(sequences, reason)
+            self.dead_letterer.dead_letter(sequences, reason)
 
-    def departure(self, sequences: Iterable[int], *, to: int | None = None) -> Departure:
-        """Prepare to trace that messages leave this queue, perhaps `to` another one."""
+    def prepare_removal_trace(
+        self, sequences: Iterable[int], *, to: int | None = None
+    ) -> RemovalTrace:
+        """Read messages that are about to be removed, so that their removal can be traced.
+
+        to: the uid of the destination queue, if they are being moved.
+        """
         if to is not None:
-            self._context.recorder.follow(self._uid, to)
-        return Departure(self._messages.state, self._log, self._context.recorder, sequences)
+            self._context.recorder.propagate_tracing(self._uid, to)
+        return RemovalTrace(self._messages.state, self._log, self._context.recorder, sequences)
 
     def drop(self, sequences: Sequence[int], durability: Durability | None = None) -> None:
         """Remove messages through the log. The default durability is the queue's."""
         command = machine.settle(self._uid, to_ranges(sequences))
         durability = durability or self._messages.features.durability
-        self._log.submit(command, self.ends(sequences), durability)
+        self._log.submit(command, self.track_removal(sequences), durability)
 
-    def ends(self, sequences: Sequence[int]) -> Callable[[object], None]:
-        """Note that messages end by the next command; return what to call when it is applied."""
+    def track_removal(self, sequences: Sequence[int]) -> Callable[[object], None]:
+        """Note that the next command removes these messages. Return the callback for its reply."""
         if self._messages.features.publish_limit is None:
             return lambda _: None
-        return self._sparing.ends(sequences)
+        return self._limit_exemption.track_removal(sequences)
 
     def reject(self, consumer: Consumer, sequences: Iterable[int]) -> None:
         """Dead-letter or drop messages that `consumer` holds and has rejected."""
-        self.end(self._messages.take_back(consumer, sequences, returns=False), "rejected")
+        self.dead_letter_or_drop(
+            self._messages.withdraw_held(consumer, sequences, is_requeue=False), "rejected"
+        )
 
     def reject_ready(self, sequences: Sequence[int]) -> None:
         """Dead-letter or drop ready messages that were rejected under an earlier leader."""
         ready = self._messages.ready_among(list(dict.fromkeys(sequences)))
         self._messages.withdraw(ready)
-        self.end(ready, "rejected")
+        self.dead_letter_or_drop(ready, "rejected")
 
-    def returned(self, sequences: Iterable[int]) -> None:
-        """Make messages whose return is counted ready again, but for those that had enough."""
+    def finish_requeue(self, sequences: Iterable[int]) -> None:
+        """Make requeued messages ready, or dead-letter those over the delivery limit."""
         state, limit = self._messages.state, self._messages.features.delivery_limit
-        enough: list[int] = []
-        back: list[int] = []
+        over_limit: list[int] = []
+        to_requeue: list[int] = []
         for sequence in sequences:
-            if state.lives(sequence):
-                had_enough = limit is not None and state.returns.get(sequence, 0) > limit
-                (enough if had_enough else back).append(sequence)
-        self.end([s for s in enough if self._messages.is_settling(s)], "delivery_limit")
+            if state.is_live(sequence):
+                is_over_limit = limit is not None and state.requeue_counts.get(sequence, 0) > limit
+                (over_limit if is_over_limit else to_requeue).append(sequence)
+        self.dead_letter_or_drop(
+            [s for s in over_limit if self._messages.is_settling(s)], "delivery_limit"
+        )
         now_ms = self._log.now_ms()
-        waiting = [s for s in back if state.trait("due", s) > now_ms]
-        self._messages.delay(waiting)
-        self._messages.bring_back(back, delivered=True)
+        waiting = [s for s in to_requeue if state.attribute("due", s) > now_ms]
+        self._messages.restore_to_delayed(waiting)
+        self._messages.restore_to_ready(to_requeue, delivered=True)
 
-    def spare(self) -> None:
-        """Tell all replicas how much of the queue does not count for its limit."""
-        state, messages, ending = self._messages.state, self._messages, self._sparing.ending
-        kept, kept_bytes = self.burying.kept
+    def update_limit_exemption(self) -> None:
+        """Tell all replicas how many messages and bytes are exempt from the length limit."""
+        state, messages, being_removed = (
+            self._messages.state,
+            self._messages,
+            self._limit_exemption.being_removed,
+        )
+        kept, kept_bytes = self.dead_letterer.retained_size
         body_bytes = 0
         if messages.features.max_length_bytes is not None:
-            body_bytes = messages.other_bytes(without=ending) - kept_bytes
-        count = state.live - messages.ready - kept - len(ending)
-        self._sparing.tell(state, count, body_bytes)
+            body_bytes = messages.unready_bytes(without=being_removed) - kept_bytes
+        count = state.live_count - messages.ready_count - kept - len(being_removed)
+        self._limit_exemption.update(state, count, body_bytes)
 
-    def purge(self, chores: Chores, answer: Callable[[int], None]) -> None:
-        """Remove the messages that are ready now, and `answer` with their number once stored."""
+    def purge(self, incremental_work: IncrementalWork, reply: Callable[[int], None]) -> None:
+        """Remove the messages that are ready now.
+
+        Call `reply` with the count once that is stored.
+        """
         counts: list[int] = []
 
-        def end(sequences: Sequence[int]) -> None:
+        def remove(sequences: Sequence[int]) -> None:
             ready = self._messages.ready_among(sequences)
             if ready:
                 self._messages.withdraw(ready)
                 counts.append(len(ready))
-                self.departure(ready).report("purged")
+                self.prepare_removal_trace(ready).report("purged")
                 self.drop(ready)
 
-        def ended() -> None:
-            if counts:  # an empty command is applied after the last part
-                self._log.submit(machine.settle(self._uid, ()), lambda _: answer(sum(counts)))
+        def on_done() -> None:
+            # An empty command acts as a barrier, because it is applied after the last removal.
+            if counts:
+                self._log.submit(machine.settle(self._uid, ()), lambda _: reply(sum(counts)))
             else:
-                answer(0)
+                reply(0)
 
-        returned, fresh = self._messages.ready_parts()
-        chores.do(end, returned)
-        chores.do(end, fresh, ended)
+        returned, fresh = self._messages.purge_candidates()
+        incremental_work.run(remove, returned)
+        incremental_work.run(remove, fresh, on_done)
 
 
-class Departure:
-    """Messages that are about to leave. They are read now, because the log will forget them."""
+class RemovalTrace:
+    """Records a trace event for messages that are about to be removed.
+
+    It reads the messages in advance, because the log discards them on removal.
+    """
 
     def __init__(
-        self, state: QueueState, log: QueueLog, recorder: Recorder, sequences: Iterable[int]
+        self, state: QueueState, log: QueueLog, recorder: TraceRecorder, sequences: Iterable[int]
     ) -> None:
         self._uid = state.uid
         self._recorder = recorder
         self._records: dict[int, memoryview] = {}
-        for sequence in () if state.uid in recorder.quiet else sequences:
-            if recorder.reads_left <= 0:
+        for sequence in () if state.uid in recorder.untraced_queues else sequences:
+            if recorder.removal_reads_left <= 0:
                 break
             location = state.locate(sequence)
             if location is not None:
@@ -163,14 +183,14 @@ class Departure:
                     record = read_record(log, location)
                 except DamagedEntry:
                     continue
-                if not self._records and not recorder.wants(state.uid, record):
+                if not self._records and not recorder.is_traced(state.uid, record):
                     break
                 self._records[sequence] = record
                 # A large message counts as several, because it takes longer to read.
-                recorder.read(1 + (location.size >> 14))
+                recorder.count_removal_reads(1 + (location.size >> 14))
 
-    def report(self, kind: Kind, *details: str, without: Collection[int] = ()) -> None:
-        """Report that the messages have left, except for some."""
+    def report(self, kind: EventKind, *details: str, without: Collection[int] = ()) -> None:
+        """Report that the messages were removed, except for those in `without`."""
         records = [one for sequence, one in self._records.items() if sequence not in without]
         if records:
-            self._recorder.left(self._uid, kind, records, *details)
+            self._recorder.on_removed(self._uid, kind, records, *details)

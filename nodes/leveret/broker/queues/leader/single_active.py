@@ -1,12 +1,12 @@
-"""Which consumer of a queue with a single active one is that.
+"""Chooses the active consumer of a queue with `x-single-active-consumer`.
 
-The first one that came stays active while it is there, unless one with a higher priority comes:
-then nobody gets anything until the active one holds nothing, and the other takes over.  So no two
-consumers ever have messages of the queue that neither is marked as redelivered.
+The first consumer stays active until it leaves or one with a higher priority arrives. In that case
+nothing is delivered until the active one has settled all its messages. So two consumers never hold
+messages at once, unless they are flagged as redelivered.
 
-The choice is the leader's soft state.  A consumer's own node is told of it, and tells the next
-leader, which gives consumers a moment to come back before it chooses: a change of leader alone
-does not make another one active.
+The choice isn't replicated. The consumer's node is told, and reports it to the next leader, which
+briefly waits for consumers to reattach. So a leader change doesn't by itself change the active
+consumer.
 """
 
 from __future__ import annotations
@@ -16,62 +16,64 @@ from typing import Final
 
 from .consumer import Consumer
 
-RECALL_MS: Final = 1_000
+REATTACH_GRACE_MS: Final = 1_000
 """How long a new leader waits for the consumer that was active before."""
 
 
-class SingleActive:
-    """The active consumer, as the queue's leader chooses it."""
+class SingleActiveConsumer:
+    """Chooses which consumer is active on a queue with `x-single-active-consumer`."""
 
     def __init__(self) -> None:
-        self.recall_until_ms = 0
-        """Until then (ms) nobody is chosen but who was active before."""
+        self.grace_until_ms = 0
+        """Until this time, only the previously active consumer can be chosen."""
         self._active: Consumer | None = None
-        self._news: list[Consumer] = []
-        self._stamp = 0
+        self._changed_consumers: list[Consumer] = []
+        self._last_activation_stamp = 0
 
-    def choose(self, waiting: Iterable[Consumer], now_ms: int) -> Consumer | None:
-        """Return who may get messages now; None: nobody.
+    def choose_active(self, waiting: Iterable[Consumer], now_ms: int) -> Consumer | None:
+        """Return the consumer that may get messages now, or None.
 
-        waiting: the consumers that take turns, who has been here longest first.
+        waiting: the subscribed consumers, oldest first.
         """
-        there = list(waiting)
-        if self._active not in there:
+        candidates = list(waiting)
+        if self._active not in candidates:
             self._active = None
-        if not there:
+        if not candidates:
             return None
         active = self._active
         if active is None:
-            known = max(there, key=_activated)
-            if known.activated:
+            known = max(candidates, key=_activation_stamp)
+            if known.activation_stamp:
                 return self._activate(known, now_ms)
-            if now_ms < self.recall_until_ms:
+            if now_ms < self.grace_until_ms:
                 return None
-        best = max(there, key=_priority)  # of equals the first
+        best = max(candidates, key=_priority)  # the first one wins a tie
         if active is None:
             return self._activate(best, now_ms)
         if best.priority <= active.priority:
             return active
-        if active.held:
+        if active.held_messages:
             return None
-        active.activated = 0
-        self._news.append(active)
+        active.activation_stamp = 0
+        self._changed_consumers.append(active)
         return self._activate(best, now_ms)
 
-    def news(self) -> list[Consumer]:
-        """Return who became active, or is not any more, since the last call."""
-        news, self._news = self._news, []
-        return news
+    def take_changes(self) -> list[Consumer]:
+        """Return the consumers that became active or inactive since the last call."""
+        changed, self._changed_consumers = self._changed_consumers, []
+        return changed
 
     def _activate(self, consumer: Consumer, now_ms: int) -> Consumer:
         self._active = consumer
-        self._stamp = consumer.activated = max(self._stamp + 1, consumer.activated + 1, now_ms)
-        self._news.append(consumer)
+        self._last_activation_stamp = consumer.activation_stamp = max(
+            self._last_activation_stamp + 1, consumer.activation_stamp + 1, now_ms
+        )
+        self._changed_consumers.append(consumer)
         return consumer
 
 
-def _activated(consumer: Consumer) -> int:
-    return consumer.activated
+def _activation_stamp(consumer: Consumer) -> int:
+    return consumer.activation_stamp
 
 
 def _priority(consumer: Consumer) -> int:

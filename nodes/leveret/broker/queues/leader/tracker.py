@@ -1,13 +1,14 @@
-"""Tracks the state of each message of a queue, on the queue's leader.
+"""Tracks the delivery state of each message of a queue, on the queue's leader.
 
-This module only keeps books in memory. A new leader rebuilds them from the replicated state.
+This state is only in memory. A new leader rebuilds it from the replicated state.
 
-Every live message is in exactly one place: *fresh* (from the cursor on, not handed out in this
-leadership), *returned* (handed out and given back), *held* by a consumer, *delayed*, or *settling*:
-a node said that its end is on the way through the log.  What is fresh is not counted here but read
-from the state: that one may be ahead of the effects told so far.
+Every message in the queue is in exactly one state. It is *fresh* if it is at or after the cursor
+and this leader hasn't delivered it. It is *returned* if it was delivered and then requeued. It can
+also be *held* by a consumer, *delayed*, or *settling*, which means that its removal or requeue has
+been submitted to the log. Fresh messages aren't stored here but read from the replicated state,
+which may be ahead of the effects that the leader has handled.
 
-A queue with priorities has nothing fresh: what comes is filed among the returned ones at once.
+A priority queue has no fresh messages. New messages go straight into the heap of returned ones.
 
 A consumer with a selector takes messages out of order (see `selection`). It doesn't move the
 cursor, so the messages that it skips stay fresh.
@@ -23,20 +24,20 @@ from typing import Final
 from leveret.broker.queues.features import QueueFeatures
 from leveret.broker.queues.replicated.state import QueueState, Range
 
-from .chores import PART_MAX
 from .consumer import Consumer, Delivery
-from .selection import Selection, Selections
+from .incremental import STEP_MESSAGES_MAX
+from .selection import SelectorMatches, SelectorRegistry
 
-SKIPPED_MAX: Final = 100
-MARK_AHEAD: Final = 500
-"""When fewer messages than this may still be delivered below the mark, it is moved on."""
+TAKEN_AHEAD_MAX: Final = 100
+WATERMARK_MARGIN: Final = 500
+"""The delivery watermark is advanced when the cursor comes this close to it."""
 
-MARK_STEP: Final = 1_000
-"""How far ahead of the cursor the mark is put: after a change of leader at most this many of the
-queue's messages count as redelivered that never were delivered."""
+WATERMARK_STEP: Final = 1_000
+"""How far ahead of the cursor the watermark is set. After a leader change, at most this many
+undelivered messages are flagged as redelivered."""
 
-HERE: Final = 0
-"""In the place of a node: the leader itself says that a message is settling."""
+SETTLED_BY_LEADER: Final = 0
+"""The placeholder node ID for a message whose removal the leader submits itself."""
 
 
 class MessageTracker:
@@ -45,522 +46,579 @@ class MessageTracker:
     def __init__(self, state: QueueState, *, features: QueueFeatures) -> None:
         self.state = state
         self.features = features
-        self._looked = 1
-        """Before this, what has a life of its own is noted."""
-        self._is_look_cut = False
-        self._are_alarms_cut = False
-        self.is_behind = False
-        """Some messages were not looked at yet, or may be there though their time is over: nothing
-        is to be handed out. `look` and `alarms` deal with `PART_MAX` at a time."""
-        self._alarms: list[tuple[int, int, bool]] = []
-        """A heap of when (ms) a message is due or expires, its number, and whether it expires."""
+        self._scanned_until = 1
+        """Messages below this number have been scanned for a TTL, delay or priority."""
+        self._is_scan_incomplete = False
+        self._has_overdue_timers = False
+        self.is_catching_up = False
+        """Whether deliveries must wait because unscanned messages or overdue timers remain.
+
+        Both are handled in steps of `STEP_MESSAGES_MAX`."""
+        self._timers: list[tuple[int, int, bool]] = []
+        """A heap of (time in ms, sequence number, whether it is an expiry rather than the end of a
+        delay)."""
         self._delayed: set[int] = set()
-        self.cursor = next((sequence for sequence, _ in state.live_from(1)), state.next)
-        """All live messages from here on are fresh, but for those in `_ahead`."""
-        self._ahead: set[int] = set()
-        """Live messages from the cursor on that are held, delayed or settling, not fresh."""
-        self._seen: set[int] = set()
-        """Live messages that a client saw and gave back while they were ahead of the cursor."""
-        self._reach = 0
-        """Consumers with a selector have asked for no message from here on."""
-        self.selections = Selections()
-        self._suspect_below = min(state.mark, state.next)
-        """An earlier leader may have delivered messages below this: they count as redelivered.
-        It delivered none of those that came after its time, though they may be below the mark."""
+        self.cursor = next((sequence for sequence, _ in state.live_from(1)), state.next_sequence)
+        """The sequence number from which messages haven't been delivered by this leader.
+
+        The exceptions are listed in `_taken_after_cursor`."""
+        self._taken_after_cursor: set[int] = set()
+        """The messages at or after the cursor that aren't ready, but held, delayed or settling."""
+        self._redelivered_after_cursor: set[int] = set()
+        """The messages at or after the cursor that were delivered and requeued, so count as
+        redelivered."""
+        self._selectors_reached = 0
+        """One past the highest sequence number that a consumer with a selector has tried to
+        take."""
+        self.selections = SelectorRegistry()
+        self._maybe_delivered_below = min(state.delivery_watermark, state.next_sequence)
+        """The sequence number below which an earlier leader may have delivered messages.
+
+        These are flagged as redelivered. Messages that arrived after that leader's term are
+        excluded, even if they are below the watermark."""
         self._returned: dict[int, bool] = {}
-        """Messages before the cursor that are ready again, and whether a client saw them."""
-        self.returned_order: list[tuple[int, int]] = []
-        """A heap of the keys of `_returned`, by rank, with some that are no longer in it."""
-        self._unseen: set[int] = set()
-        """Some of `_returned` that were handed to a consumer whose client never saw them."""
+        """The ready messages before the cursor, each with its redelivered flag."""
+        self.returned_heap: list[tuple[int, int]] = []
+        """A heap of (priority rank, sequence number) for the ready messages before the cursor.
+
+        It may contain stale entries."""
+        self._returned_undelivered: set[int] = set()
+        """The requeued messages that were assigned to a consumer but never reached its client."""
         self._holders: dict[int, Consumer] = {}
-        self._marked: set[int] = set()
-        """Held messages that somebody may have seen before, though their holder may not."""
+        self._held_redelivered: set[int] = set()
+        """Held messages that were sent with the redelivered flag."""
         self._settling: dict[int, int] = {}
-        """The node whose word is awaited for each settling message."""
-        self._returning: dict[int, Consumer] = {}
-        """Who gave a settling message back, and keeps its credit for it."""
+        """For each message whose removal is pending, the node that is submitting the removal."""
+        self._pending_requeues: dict[int, Consumer] = {}
+        """For each message whose requeue is pending, the consumer whose prefetch slot it still
+        uses."""
         self.now_ms = 0
-        """The time of the leader's clock, for who asks since when a consumer holds a message."""
+        """The leader's current time, which is recorded with each delivery."""
 
-    def adopt(self, state: QueueState) -> None:
-        """Go on with `state`, which came to be after this tracker of a queue without any."""
+    def set_state(self, state: QueueState) -> None:
+        """Switch to the replicated state, which the log creates with the queue's first command."""
         self.state = state
-        self._looked = 1
+        self._scanned_until = 1
 
-    def change(self, features: QueueFeatures) -> None:
-        """Go by other features; the priorities of messages and consumers are as they were."""
+    def set_features(self, features: QueueFeatures) -> None:
+        """Apply new features. Existing messages and consumers keep their priorities."""
         self.features = features
 
     # Queries
 
     @property
-    def ready(self) -> int:
-        """Messages that no consumer holds.  Costs a step a thousand messages."""
-        fresh = self.state.live_count_from(self.cursor) - len(self._ahead)
+    def ready_count(self) -> int:
+        """The number of ready messages. The cost is one step per thousand messages."""
+        fresh = self.state.live_count_from(self.cursor) - len(self._taken_after_cursor)
         return max(fresh, 0) + len(self._returned)
 
     @property
     def ready_bytes(self) -> int:
-        """Body bytes of the ready messages, if the queue measures them; see `other_bytes`."""
-        return self.state.body_bytes - self.other_bytes()
+        """The total body size of the ready messages, if the queue tracks body sizes."""
+        return self.state.body_bytes - self.unready_bytes()
 
-    def other_bytes(self, without: AbstractSet[int] = frozenset()) -> int:
-        """Return the body bytes of the messages that aren't ready.  Costs a step for each."""
+    def unready_bytes(self, without: AbstractSet[int] = frozenset()) -> int:
+        """Return the body bytes of the messages that aren't ready. The cost is linear."""
         others = {*self._holders, *self._settling, *self._delayed} - without
-        return sum(self.state.trait("body", s) for s in others)
+        return sum(self.state.attribute("body", s) for s in others)
 
     @property
     def unacked(self) -> int:
-        """Messages that consumers hold."""
+        """The number of unacknowledged messages."""
         return len(self._holders)
 
     def is_ready(self, sequence: int) -> bool:
-        """Say whether a live message is in nobody's hands."""
+        """Return whether a live message is ready for delivery."""
         if sequence >= self.cursor:
-            return sequence not in self._ahead
+            return sequence not in self._taken_after_cursor
         return sequence in self._returned
 
-    def holder(self, sequence: int) -> Consumer | None:
-        """Return who holds a message; None if nobody does."""
+    def holder_of(self, sequence: int) -> Consumer | None:
+        """Return the consumer that holds a message, or None."""
         return self._holders.get(sequence)
 
     def is_settling(self, sequence: int) -> bool:
-        """Say whether the end, or the return, of a message is on its way through the log."""
+        """Return whether a message's removal or requeue is pending in the log."""
         return sequence in self._settling
 
     def is_redelivered(self, sequence: int) -> bool:
-        """Say whether a ready message will be delivered with the mark that it may be known."""
-        is_suspect = sequence < self._suspect_below or sequence in self._seen
-        return self._returned.get(sequence, is_suspect)
+        """Return whether a ready message will be delivered with the redelivered flag."""
+        maybe_delivered = (
+            sequence < self._maybe_delivered_below or sequence in self._redelivered_after_cursor
+        )
+        return self._returned.get(sequence, maybe_delivered)
 
-    def in_order(self) -> Iterator[int]:
+    def ready_in_order(self) -> Iterator[int]:
         """Yield all ready messages in the order in which they would be delivered."""
-        order, last = self.returned_order.copy(), (0, 0)
-        while order:  # a heap: whoever wants the first few does not pay for all
-            place = heappop(order)
-            sequence = place[1]
-            if place != last and sequence in self._returned and self.state.lives(sequence):
+        order, last = self.returned_heap.copy(), (0, 0)
+        while order:  # pop lazily: callers often need only the first few
+            heap_key = heappop(order)
+            sequence = heap_key[1]
+            if heap_key != last and sequence in self._returned and self.state.is_live(sequence):
                 yield sequence
-            last = place
+            last = heap_key
         for sequence, _ in self.state.live_from(self.cursor):
-            if self._is_look_cut and sequence >= self._looked:
+            if self._is_scan_incomplete and sequence >= self._scanned_until:
                 return  # it may be delayed
-            if sequence not in self._ahead:
+            if sequence not in self._taken_after_cursor:
                 yield sequence
 
-    def ready_parts(self) -> list[Sequence[int]]:
-        """Return sequence numbers among which are those of all ready messages, for a purge."""
-        return [list(self._returned), range(self.cursor, self.state.next)]
+    def purge_candidates(self) -> list[Sequence[int]]:
+        """Return ranges and lists of sequence numbers that together cover all ready messages."""
+        return [list(self._returned), range(self.cursor, self.state.next_sequence)]
 
     def ready_among(self, sequences: Sequence[int]) -> list[int]:
         """Return which of these messages are ready."""
-        lives = self.state.lives
-        return [s for s in sequences if self.is_ready(s) and lives(s)]
+        is_live = self.state.is_live
+        return [s for s in sequences if self.is_ready(s) and is_live(s)]
 
     # Delays, expiry and priorities
 
     @property
-    def has_lives(self) -> bool:
+    def has_attributes(self) -> bool:
         """Whether a message may expire, be delayed or have a priority."""
-        return bool(self.state.traits or self.features.max_priority or self._alarms)
+        return bool(self.state.attribute_names or self.features.max_priority or self._timers)
 
     @property
-    def looked(self) -> int:
-        """Of messages before this number it is known which are delayed."""
-        return self._looked if self._is_look_cut else self.state.next
+    def scanned_until(self) -> int:
+        """The sequence number below which all messages have been checked for a delay."""
+        return self._scanned_until if self._is_scan_incomplete else self.state.next_sequence
 
-    def look(self, now_ms: int) -> None:
-        """Note what came since the last look: when it is due, when it expires, how it ranks."""
+    def scan_new_messages(self, now_ms: int) -> None:
+        """Register the delays, expiry times and priorities of newly arrived messages."""
         state, features = self.state, self.features
-        behind = state.next
-        if self._looked < state.next and (state.traits or features.max_priority):
-            has_due, has_deadline = "due" in state.traits, "deadline" in state.traits
-            for count, (sequence, _) in enumerate(state.live_from(self._looked)):
-                if count == PART_MAX:
-                    behind = sequence
+        scan_end = state.next_sequence
+        if self._scanned_until < state.next_sequence and (
+            state.attribute_names or features.max_priority
+        ):
+            has_due, has_deadline = (
+                "due" in state.attribute_names,
+                "deadline" in state.attribute_names,
+            )
+            for count, (sequence, _) in enumerate(state.live_from(self._scanned_until)):
+                if count == STEP_MESSAGES_MAX:
+                    scan_end = sequence
                     break
-                if has_deadline and (deadline := state.trait("deadline", sequence)):
-                    heappush(self._alarms, (deadline, sequence, True))
-                if has_due and (due := state.trait("due", sequence)) > now_ms:
-                    heappush(self._alarms, (due, sequence, False))
+                if has_deadline and (deadline := state.attribute("deadline", sequence)):
+                    heappush(self._timers, (deadline, sequence, True))
+                if has_due and (due := state.attribute("due", sequence)) > now_ms:
+                    heappush(self._timers, (due, sequence, False))
                     self._delayed.add(sequence)
-                    self._ahead.add(sequence)
-                elif features.max_priority and sequence not in self._ahead:
-                    self._file(sequence, delivered=False)
-        self._looked = behind
-        self._is_look_cut = behind < state.next
-        self.is_behind = self._is_look_cut or self._are_alarms_cut
+                    self._taken_after_cursor.add(sequence)
+                elif features.max_priority and sequence not in self._taken_after_cursor:
+                    self._add_to_returned(sequence, delivered=False)
+        self._scanned_until = scan_end
+        self._is_scan_incomplete = scan_end < state.next_sequence
+        self.is_catching_up = self._is_scan_incomplete or self._has_overdue_timers
         if features.max_priority:
-            self._pass_to(behind)
+            self._advance_cursor(scan_end)
 
-    def alarms(self, now_ms: int) -> list[int]:
-        """Let what is due be ready; take out, as settling, and return what has expired."""
+    def fire_timers(self, now_ms: int) -> list[int]:
+        """Make delayed messages that are due ready.
+
+        Take expired ones out of delivery and return them.
+        """
         expired = []
-        left = PART_MAX
-        while left and self._alarms and self._alarms[0][0] <= now_ms:
+        left = STEP_MESSAGES_MAX
+        while left and self._timers and self._timers[0][0] <= now_ms:
             left -= 1
-            _, sequence, expires = heappop(self._alarms)
+            _, sequence, expires = heappop(self._timers)
             if self.state.locate(sequence) is None:
                 self._delayed.discard(sequence)
             elif not expires:
-                if sequence in self._delayed and self.state.trait("due", sequence) <= now_ms:
+                if sequence in self._delayed and self.state.attribute("due", sequence) <= now_ms:
                     self._delayed.remove(sequence)
-                    self._return(sequence, delivered=sequence in self.state.returns)
+                    self._make_ready(sequence, delivered=sequence in self.state.requeue_counts)
             elif self.is_ready(sequence):
-                self.withdraw((sequence,))  # at once: it may have several alarms
+                # Withdraw it at once, because the message may have several timers.
+                self.withdraw((sequence,))
                 expired.append(sequence)
-        self._are_alarms_cut = not left
-        self.is_behind = self._is_look_cut or self._are_alarms_cut
+        self._has_overdue_timers = not left
+        self.is_catching_up = self._is_scan_incomplete or self._has_overdue_timers
         return expired
 
     @property
-    def next_alarm_ms(self) -> int | None:
-        """When `alarms` should be called next; None: there is nothing to wait for."""
-        return self._alarms[0][0] if self._alarms else None
+    def next_timer_ms(self) -> int | None:
+        """When `fire_timers` should be called next, or None if there are no timers."""
+        return self._timers[0][0] if self._timers else None
 
     @property
     def delayed_count(self) -> int:
-        """How many messages wait until they are due."""
+        """The number of delayed messages that aren't due yet."""
         return len(self._delayed)
 
-    def delayed(self, count: int) -> list[int]:
-        """Return the `count` messages that will be due first.
+    def next_delayed(self, count: int) -> list[int]:
+        """Return the `count` delayed messages that will be due first.
 
-        The alarms are a heap, so this takes few steps, unless many messages expire before them.
+        The timers form a heap, so this is fast unless many expiry timers come before them.
         """
-        alarms, delayed, state = self._alarms, self._delayed, self.state
+        timers, delayed, state = self._timers, self._delayed, self.state
         found: dict[int, None] = {}
-        ahead = [(alarms[0], 0)] if alarms else []
+        ahead = [(timers[0], 0)] if timers else []
         steps = 0
         while ahead and len(found) < min(count, len(delayed)):
             steps += 1
             if steps > len(delayed):
-                return nsmallest(count, delayed, key=lambda s: (state.trait("due", s), s))
-            (due, sequence, expires), place = heappop(ahead)
-            if not expires and sequence in delayed and due == state.trait("due", sequence):
+                return nsmallest(count, delayed, key=lambda s: (state.attribute("due", s), s))
+            (due, sequence, expires), heap_index = heappop(ahead)
+            if not expires and sequence in delayed and due == state.attribute("due", sequence):
                 found[sequence] = None
-            for below in range(2 * place + 1, min(2 * place + 3, len(alarms))):
-                heappush(ahead, (alarms[below], below))
+            for below in range(2 * heap_index + 1, min(2 * heap_index + 3, len(timers))):
+                heappush(ahead, (timers[below], below))
         return list(found)
 
     def is_delayed(self, sequence: int) -> bool:
-        """Say whether a live message waits until it is due."""
+        """Return whether a live message is delayed and not yet due."""
         return sequence in self._delayed
 
     # The redelivery watermark
 
     @property
-    def unseen_from(self) -> int:
-        """No client was ever handed a message from here on."""
-        return max(self.cursor, self._suspect_below, self._reach)
+    def first_undelivered(self) -> int:
+        """The sequence number from which no message has ever been delivered."""
+        return max(self.cursor, self._maybe_delivered_below, self._selectors_reached)
 
-    def believe(self, unseen_from: int) -> None:
-        """Take an earlier leader's word for that."""
-        self._suspect_below = min(self._suspect_below, unseen_from)
+    def lower_watermark(self, first_undelivered: int) -> None:
+        """Record that the previous leader delivered nothing from `first_undelivered` on."""
+        self._maybe_delivered_below = min(self._maybe_delivered_below, first_undelivered)
 
-    def wants_mark(self, *, soon: bool = False) -> bool:
-        """Say whether the mark (see `QueueState.mark`) should move on before it is reached."""
-        near = self.state.mark - ((MARK_AHEAD + MARK_STEP) // 2 if soon else MARK_AHEAD)
-        return self.cursor > near or self._reach > near
+    def should_advance_watermark(self, *, soon: bool = False) -> bool:
+        """Return whether deliveries are about to reach the delivery watermark."""
+        near = self.state.delivery_watermark - (
+            (WATERMARK_MARGIN + WATERMARK_STEP) // 2 if soon else WATERMARK_MARGIN
+        )
+        return self.cursor > near or self._selectors_reached > near
 
-    def next_mark(self) -> int:
-        """Return where the mark should be put."""
-        return max(self.cursor, self._reach) + MARK_STEP
+    def next_watermark(self) -> int:
+        """Return the sequence number to which the delivery watermark should advance."""
+        return max(self.cursor, self._selectors_reached) + WATERMARK_STEP
 
-    # From ready to held
+    # Assigning ready messages to consumers
 
-    def deliverable(self) -> Iterator[Delivery]:
-        """Yield ready messages in order; what was yielded last is ready until it is handed."""
-        while self.returned_order:
-            sequence = self.returned_order[0][1]
+    def iter_deliverable(self) -> Iterator[Delivery]:
+        """Yield ready messages in order. Each stays ready until it is passed to `assign`."""
+        while self.returned_heap:
+            sequence = self.returned_heap[0][1]
             redelivered = self._returned.get(sequence)
             if redelivered is None:
-                heappop(self.returned_order)
+                heappop(self.returned_heap)
                 continue
             location = self.state.locate(sequence)
             if location is None:
-                # Gone, and the effect that says so is still in the mailbox.
-                heappop(self.returned_order)
+                # Already removed, but the effect is still in the mailbox.
+                heappop(self.returned_heap)
                 continue
-            if sequence >= self.state.mark:
-                return  # of a queue with priorities: nothing of it was delivered before
+            if sequence >= self.state.delivery_watermark:
+                # This happens only in a priority queue. Wait until the watermark has advanced.
+                return
             yield Delivery(sequence, location, redelivered=redelivered)
         for sequence, location in self.state.live_from(self.cursor):
-            if sequence in self._ahead:
+            if sequence in self._taken_after_cursor:
                 continue
-            if sequence >= self.state.mark:
-                # All below is handed out or gone, perhaps by another leader's doing: if the
-                # cursor stayed there, the mark would seem to be far ahead, and never be moved.
-                self._pass_to(sequence)
+            if sequence >= self.state.delivery_watermark:
+                # All earlier messages were delivered or removed, perhaps by another leader. Move
+                # the cursor up, or the watermark would seem far ahead and never advance.
+                self._advance_cursor(sequence)
                 return
-            is_suspect = sequence < self._suspect_below or sequence in self._seen
-            yield Delivery(sequence, location, redelivered=is_suspect)
-        if len(self._ahead) > SKIPPED_MAX:  # or each round would walk over all delayed messages
-            self._pass_to(self.state.next)
+            maybe_delivered = (
+                sequence < self._maybe_delivered_below or sequence in self._redelivered_after_cursor
+            )
+            yield Delivery(sequence, location, redelivered=maybe_delivered)
+        if (
+            len(self._taken_after_cursor) > TAKEN_AHEAD_MAX
+        ):  # Otherwise each round would walk over all delayed messages.
+            self._advance_cursor(self.state.next_sequence)
 
     def prepare_selections(self) -> None:
-        """Begin a round, and tidy up behind messages that were taken out of order."""
-        self.selections.begin_round()
-        self._pass_to(max(self.cursor, self.state.first))
-        order = self.returned_order
-        if len(order) > 2 * len(self._returned) + PART_MAX:
-            self.returned_order = sorted({place for place in order if place[1] in self._returned})
+        """Start a round of selector searches, and clean up after out-of-order deliveries."""
+        self.selections.start_round()
+        self._advance_cursor(max(self.cursor, self.state.first_sequence))
+        order = self.returned_heap
+        if len(order) > 2 * len(self._returned) + STEP_MESSAGES_MAX:
+            self.returned_heap = sorted({place for place in order if place[1] in self._returned})
 
-    def selected(self, selection: Selection) -> Delivery | None:
+    def next_selector_match(self, selection: SelectorMatches) -> Delivery | None:
         """Return the next message that matches a selector, if it may be delivered now."""
         state = self.state
-        sequence = selection.first(state, self.is_ready, is_ranked=self.features.max_priority > 0)
+        sequence = selection.next_match(
+            state, self.is_ready, has_priorities=self.features.max_priority > 0
+        )
         if sequence is None or (location := state.locate(sequence)) is None:
             return None
-        self._reach = max(self._reach, sequence + 1)
-        if sequence >= state.mark:
+        self._selectors_reached = max(self._selectors_reached, sequence + 1)
+        if sequence >= state.delivery_watermark:
             return None
         return Delivery(sequence, location, redelivered=self.is_redelivered(sequence))
 
-    def take(self, holder: Consumer) -> Delivery | None:
-        """Hand one message to `holder` out of turn, as basic.get asks; None if none is ready."""
-        for delivery in self.deliverable():
-            return self.hand(holder, delivery)
+    def assign_one(self, holder: Consumer) -> Delivery | None:
+        """Assign one message to `holder` for basic.get. Return None if none is ready."""
+        for delivery in self.iter_deliverable():
+            return self.assign(holder, delivery)
         return None
 
-    def take_fresh(
-        self, consumer: Consumer, takes: Callable[[int], bool]
+    def assign_fresh_batch(
+        self, consumer: Consumer, can_send_to: Callable[[int], bool]
     ) -> list[tuple[Consumer, list[Delivery]]] | None:
-        """Hand out new messages to the only consumer in one step; None if that isn't possible."""
+        """Assign a run of never-delivered messages to the queue's only consumer in one step.
+
+        Return None if this fast path doesn't apply.
+        """
         first, state = self.cursor, self.state
-        is_mixed = self.returned_order or self._ahead or self._seen or self._unseen
-        if is_mixed or first < self._suspect_below:
+        is_mixed = (
+            self.returned_heap
+            or self._taken_after_cursor
+            or self._redelivered_after_cursor
+            or self._returned_undelivered
+        )
+        if is_mixed or first < self._maybe_delivered_below:
             return None
-        room = consumer.room()
-        if not room or not takes(consumer.key[0]):
+        room = consumer.available_credit()
+        if not room or not can_send_to(consumer.key[0]):
             return []
-        locations = state.locations(first, min(first + room, state.next, state.mark))
+        locations = state.locations(
+            first, min(first + room, state.next_sequence, state.delivery_watermark)
+        )
         if not locations:
             return None
-        deliveries = consumer.take_fresh(first, locations, self.now_ms)
+        deliveries = consumer.assign_new_messages(first, locations, self.now_ms)
         self.cursor += len(deliveries)
         if not consumer.no_ack:
             self._holders.update(dict.fromkeys(range(first, self.cursor), consumer))
         return [(consumer, deliveries)]
 
-    def hand(self, consumer: Consumer, delivery: Delivery) -> Delivery:
+    def assign(self, consumer: Consumer, delivery: Delivery) -> Delivery:
         sequence = delivery.sequence
         if sequence < self.cursor:
             del self._returned[sequence]
         elif consumer.selection is not None:
-            self._ahead.add(sequence)
+            self._taken_after_cursor.add(sequence)
         else:
-            if self._ahead:
-                self._pass_to(sequence)
+            if self._taken_after_cursor:
+                self._advance_cursor(sequence)
             self.cursor = sequence + 1
-        if sequence in self._unseen:
-            self._unseen.remove(sequence)
-            # Unmarked, it would be out of order there; by priorities there is no such order.
-            is_passed = sequence < consumer.newest and not self.features.max_priority
+        if sequence in self._returned_undelivered:
+            self._returned_undelivered.remove(sequence)
+            # Flag the message as redelivered if it would arrive out of order. Priority queues
+            # promise no such order.
+            is_passed = sequence < consumer.newest_delivered and not self.features.max_priority
             delivery = delivery._replace(redelivered=delivery.redelivered or is_passed)
         if not delivery.redelivered:
-            consumer.newest = max(consumer.newest, sequence)
+            consumer.newest_delivered = max(consumer.newest_delivered, sequence)
         elif not consumer.no_ack:
-            self._marked.add(sequence)
-        consumer.unwritten += 1
+            self._held_redelivered.add(sequence)
+        consumer.unwritten_count += 1
         consumer.unwritten_bytes += delivery.location.size
         if not consumer.no_ack:
             self._hold(consumer, sequence)
         return delivery
 
-    def claim(self, consumer: Consumer, sequences: Iterable[int]) -> None:
-        """Let `consumer` hold messages that it got from an earlier leader, where they are ready.
+    def claim_held(self, consumer: Consumer, sequences: Iterable[int]) -> None:
+        """Let a reattached `consumer` hold the messages that it received earlier.
 
-        Or where that one did not hear yet that it attached anew.
+        Each must be ready, or held by the same consumer's previous attachment.
         """
         for sequence in sequences:
             holder = self._holders.get(sequence)
             if holder is not None:
                 if holder.key != consumer.key:
                     continue
-                holder.held.pop(sequence, None)
+                holder.held_messages.pop(sequence, None)
             elif sequence >= self.cursor:
-                if sequence in self._ahead or self.state.locate(sequence) is None:
+                if sequence in self._taken_after_cursor or self.state.locate(sequence) is None:
                     continue
-                self._ahead.add(sequence)
+                self._taken_after_cursor.add(sequence)
             elif self._returned.pop(sequence, None) is None:
                 continue
             self._hold(consumer, sequence)
 
     def _hold(self, consumer: Consumer, sequence: int) -> None:
         self._holders[sequence] = consumer
-        consumer.held[sequence] = self.now_ms
+        consumer.held_messages[sequence] = self.now_ms
 
-    def _pass_to(self, sequence: int) -> None:
-        """Move the cursor to `sequence`: nothing before it is fresh."""
-        if self._ahead:
-            # What the cursor passes is in no structure from now on but `_holders`.
+    def _advance_cursor(self, sequence: int) -> None:
+        """Move the cursor to `sequence`.
+
+        The caller must not skip any message that is still fresh.
+        """
+        if self._taken_after_cursor:
+            # `_taken_after_cursor` tracks only messages at or after the cursor.
             passed = range(self.cursor, sequence)
-            self._ahead -= {s for s in min(passed, self._ahead, key=len) if s < sequence}
+            self._taken_after_cursor -= {
+                s for s in min(passed, self._taken_after_cursor, key=len) if s < sequence
+            }
         self.cursor = sequence
 
     # Settling
 
-    def release(self, sequences: Iterable[int]) -> None:
-        """Note that the end of these messages is on its way: their holders get credit."""
+    def mark_acked(self, sequences: Iterable[int]) -> None:
+        """Mark acknowledged messages as awaiting removal, and free their prefetch slots."""
         for sequence in sequences:
             holder = self._holders.pop(sequence, None)
             if holder is not None:
-                holder.held.pop(sequence, None)
-                self._marked.discard(sequence)
+                holder.held_messages.pop(sequence, None)
+                self._held_redelivered.discard(sequence)
                 self._settling[sequence] = holder.key[0]
 
     def withdraw(self, sequences: Iterable[int]) -> None:
-        """Take ready messages out: their end is decided, and on its way."""
+        """Take ready messages out of delivery, because they are about to be removed."""
         for sequence in sequences:
             if self._returned.pop(sequence, None) is None and sequence >= self.cursor:
-                self._ahead.add(sequence)
-            self._settling[sequence] = HERE
+                self._taken_after_cursor.add(sequence)
+            self._settling[sequence] = SETTLED_BY_LEADER
 
     def withdraw_delayed(self, sequences: Iterable[int]) -> None:
-        """Take out delayed messages: they will not be due, for their end is on its way."""
+        """Take delayed messages out of delivery, because they are about to be removed."""
         for sequence in sequences:
             self._delayed.discard(sequence)
-            self._settling[sequence] = HERE
+            self._settling[sequence] = SETTLED_BY_LEADER
 
     def withdraw_excess(self) -> list[int]:
-        """Take out, and return, the first ready messages that are too many: `PART_MAX` at most."""
+        """Take the oldest ready messages over the length limit out of delivery, and return them.
+
+        At most `STEP_MESSAGES_MAX` are taken per call.
+        """
         count_max, bytes_max = self.features.max_length, self.features.max_length_bytes
-        count = 0 if count_max is None else self.ready - count_max
+        count = 0 if count_max is None else self.ready_count - count_max
         size = 0 if bytes_max is None else self.ready_bytes - bytes_max
         excess: list[int] = []
         if count <= 0 and size <= 0:
             return excess
-        for sequence in self.in_order():
-            if (len(excess) >= count and size <= 0) or len(excess) == PART_MAX:
+        for sequence in self.ready_in_order():
+            if (len(excess) >= count and size <= 0) or len(excess) == STEP_MESSAGES_MAX:
                 break
             excess.append(sequence)
-            size -= self.state.trait("body", sequence)
+            size -= self.state.attribute("body", sequence)
         self.withdraw(excess)
         if excess and excess[-1] >= self.cursor:
-            # In `_ahead` they would count as not ready until the news comes that they are gone.
-            self._pass_to(excess[-1] + 1)
+            # Move the cursor past them. Otherwise they would be subtracted from `ready_count`
+            # twice, until the effect of their removal arrives.
+            self._advance_cursor(excess[-1] + 1)
         return excess
 
-    def take_back(
-        self, consumer: Consumer, sequences: Iterable[int], *, returns: bool
+    def withdraw_held(
+        self, consumer: Consumer, sequences: Iterable[int], *, is_requeue: bool
     ) -> list[int]:
-        """Take from `consumer` what it holds of these; they are settling until it is decided.
+        """Take the given messages away from `consumer`, and return those that it really held.
 
-        returns: they will be ready again, as a rule: then the consumer gets no others meanwhile.
+        is_requeue: the messages will normally become ready again. They keep using the consumer's
+            prefetch slots until then.
         """
         taken = [s for s in sequences if self._holders.get(s) is consumer]
         for sequence in taken:
             del self._holders[sequence]
-            self._marked.discard(sequence)
-            self._settling[sequence] = HERE
-            if returns:
-                self._returning[sequence] = consumer
+            self._held_redelivered.discard(sequence)
+            self._settling[sequence] = SETTLED_BY_LEADER
+            if is_requeue:
+                self._pending_requeues[sequence] = consumer
             else:
-                consumer.held.pop(sequence, None)
+                consumer.held_messages.pop(sequence, None)
         return taken
 
-    def settled(self, ranges: Iterable[Range]) -> None:
-        """Note that these messages, alive until now, are gone."""
+    def on_settled(self, ranges: Iterable[Range]) -> None:
+        """Forget messages that the log has removed."""
         for low, high in ranges:
-            gone = range(low, high + 1)
-            # Intersections, not a loop over all that went: mostly `release` was there before.
-            self.release(self._holders.keys() & gone)
-            for sequence in self._settling.keys() & gone:
+            removed = range(low, high + 1)
+            # Use a set intersection instead of a loop, because `mark_acked` has usually handled
+            # them all.
+            self.mark_acked(self._holders.keys() & removed)
+            for sequence in self._settling.keys() & removed:
                 del self._settling[sequence]
-            for sequence in self._returning.keys() & gone if self._returning else ():
-                self._decided(sequence)
-            for sequence in self._returned.keys() & gone if self._returned else ():
+            for sequence in (
+                self._pending_requeues.keys() & removed if self._pending_requeues else ()
+            ):
+                self._release_credit(sequence)
+            for sequence in self._returned.keys() & removed if self._returned else ():
                 del self._returned[sequence]
-            if self._ahead:
-                self._ahead.difference_update(gone)
+            if self._taken_after_cursor:
+                self._taken_after_cursor.difference_update(removed)
             if self._delayed:
-                self._delayed.difference_update(gone)
-            if self._unseen:
-                self._unseen.difference_update(gone)
-            if self._seen:
-                self._seen.difference_update(gone)
+                self._delayed.difference_update(removed)
+            if self._returned_undelivered:
+                self._returned_undelivered.difference_update(removed)
+            if self._redelivered_after_cursor:
+                self._redelivered_after_cursor.difference_update(removed)
             if self.selections:
-                self.selections.settled(gone)
+                self.selections.on_settled(removed)
 
-    def _decided(self, sequence: int) -> None:
-        consumer = self._returning.pop(sequence, None)
+    def _release_credit(self, sequence: int) -> None:
+        consumer = self._pending_requeues.pop(sequence, None)
         if consumer is not None:
-            consumer.held.pop(sequence, None)
+            consumer.held_messages.pop(sequence, None)
 
-    # Back to ready
+    # Making messages ready again
 
-    def give_back(
+    def requeue(
         self, consumer: Consumer, sequences: Iterable[int], *, delivered: bool = True
     ) -> None:
-        """Return messages that `consumer` holds to their original places.
+        """Put messages that `consumer` holds back at their original positions in the queue.
 
-        `delivered` is False when the client never saw them: they are not marked redelivered, unless
-        they go to a consumer that has a later one by then. What was handed counts as
-        unwritten until `Dispatcher.written` is told, given back or not.
+        `delivered` is False if the client never saw them. They then aren't flagged as redelivered,
+        unless they go to a consumer that already has a later message. Requeued messages still count
+        as unwritten until `Dispatcher.on_written` is called.
         """
         unseen: list[int] = []
         for sequence in sequences:
             if self._holders.get(sequence) is not consumer:
                 continue
             del self._holders[sequence]
-            consumer.held.pop(sequence, None)
-            is_marked = sequence in self._marked
-            self._marked.discard(sequence)
-            self._return(sequence, delivered=delivered or is_marked)
+            consumer.held_messages.pop(sequence, None)
+            is_redelivered = sequence in self._held_redelivered
+            self._held_redelivered.discard(sequence)
+            self._make_ready(sequence, delivered=delivered or is_redelivered)
             if not delivered:
-                self._unseen.add(sequence)
-                if sequence <= consumer.newest and not is_marked:
+                self._returned_undelivered.add(sequence)
+                if sequence <= consumer.newest_delivered and not is_redelivered:
                     unseen.append(sequence)
-        if consumer.newest in unseen:
-            consumer.newest = min(unseen) - 1
+        if consumer.newest_delivered in unseen:
+            consumer.newest_delivered = min(unseen) - 1
 
-    def bring_back(self, sequences: Iterable[int], *, delivered: bool) -> None:
-        """Make messages ready again whose end was not reached, or whose return is counted."""
+    def restore_to_ready(self, sequences: Iterable[int], *, delivered: bool) -> None:
+        """Make withdrawn messages ready again, after a requeue or an aborted removal."""
         for sequence in sequences:
             if self._settling.pop(sequence, None) is not None:
-                self._decided(sequence)
-                self._return(sequence, delivered=delivered)
+                self._release_credit(sequence)
+                self._make_ready(sequence, delivered=delivered)
 
-    def delay(self, sequences: Iterable[int]) -> None:
-        """Let messages whose return is counted wait until they are due."""
+    def restore_to_delayed(self, sequences: Iterable[int]) -> None:
+        """Make withdrawn messages wait until their due time."""
         for sequence in sequences:
             if self._settling.pop(sequence, None) is not None:
-                self._decided(sequence)
+                self._release_credit(sequence)
                 self._delayed.add(sequence)
-                heappush(self._alarms, (self.state.trait("due", sequence), sequence, False))
+                heappush(self._timers, (self.state.attribute("due", sequence), sequence, False))
 
-    def lose_node(self, node: int) -> None:
-        """Note that nothing that `node` said last is sure to reach the log: it may be no more.
+    def on_node_lost(self, node: int) -> None:
+        """Requeue the messages that `node` was settling, because its commands may be lost.
 
-        What it said to be settling is ready again, as what its consumers held is.  If it lives and
-        the log does say so, `settled` takes the message from wherever it is then.
+        If the commands reach the log after all, `on_settled` removes the messages from wherever
+        they are by then.
         """
-        for sequence in [at for at, whose in self._settling.items() if whose == node]:
+        for sequence in [at for at, owner in self._settling.items() if owner == node]:
             del self._settling[sequence]
-            self._return(sequence, delivered=True)
+            self._make_ready(sequence, delivered=True)
 
-    def _return(self, sequence: int, *, delivered: bool) -> None:
-        """Make a message that nobody holds any more ready, at its original place."""
-        if "deadline" in self.state.traits and (deadline := self.state.trait("deadline", sequence)):
-            heappush(self._alarms, (deadline, sequence, True))
+    def _make_ready(self, sequence: int, *, delivered: bool) -> None:
+        """Make a message that nobody holds ready again, at its original position."""
+        if "deadline" in self.state.attribute_names and (
+            deadline := self.state.attribute("deadline", sequence)
+        ):
+            heappush(self._timers, (deadline, sequence, True))
         if sequence >= self.cursor:
-            self._ahead.discard(sequence)
+            self._taken_after_cursor.discard(sequence)
             if delivered:
-                self._seen.add(sequence)
+                self._redelivered_after_cursor.add(sequence)
             for selection in self.selections.values():
-                selection.offer(sequence, 0)
+                selection.on_ready(sequence, 0)
         else:
-            self._file(sequence, delivered=delivered)
+            self._add_to_returned(sequence, delivered=delivered)
 
-    def _file(self, sequence: int, *, delivered: bool) -> None:
-        """File a message among those that are ready out of the order in which they came."""
-        self._returned[sequence] = delivered or sequence < self._suspect_below
+    def _add_to_returned(self, sequence: int, *, delivered: bool) -> None:
+        """Add a message to the heap of ready messages, which is ordered by priority."""
+        self._returned[sequence] = delivered or sequence < self._maybe_delivered_below
         rank = 0
         if self.features.max_priority:
-            rank = -self.state.trait("priority", sequence)
-        heappush(self.returned_order, (rank, sequence))
+            rank = -self.state.attribute("priority", sequence)
+        heappush(self.returned_heap, (rank, sequence))
         if self.selections:
             for selection in self.selections.values():
-                selection.offer(sequence, rank)
+                selection.on_ready(sequence, rank)

@@ -1,1 +1,1 @@
-"""Where the commands of queues go: a shard's replicated log, or the node where a queue lives."""
+"""The logs to which queues submit their commands, for replicated and for transient queues."""

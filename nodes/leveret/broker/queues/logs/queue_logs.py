@@ -1,23 +1,23 @@
-"""Where the commands of each queue go from this node: to a shard, or to the queue's home node."""
+"""Finds the log of each queue, whether it is replicated or transient."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
 
-from leveret.broker.queues.protocol import Applied, Apply
+from leveret.broker.queues.interfaces import QueueLog
+from leveret.broker.queues.protocol import ApplyCommand, CommandApplied
 from leveret.broker.queues.replicated.machine import GONE, OK, Effect, ShardMachine
 from leveret.broker.queues.replicated.state import QueueState
-from leveret.broker.queues.seams import QueueLog
 from leveret.catalog.model import Queue
 from leveret.transport import NodeId, Peers
 
-from .home import AwayLog, HomeLog
 from .shard import ReplicatedGroup, Shard
+from .transient import LocalTransientLog, RemoteTransientLog
 
 
 class QueueLogs:
-    """See the module."""
+    """A node's shards and transient queue logs."""
 
     def __init__(
         self,
@@ -25,130 +25,133 @@ class QueueLogs:
         node: int,
         boot: int,
         links: Peers,
-        send: Callable[[int, int, Apply | Applied], bool],
-        applied: Callable[[int, list[Effect]], None],
+        send: Callable[[int, int, ApplyCommand | CommandApplied], bool],
+        on_applied: Callable[[int, list[Effect]], None],
         now_ms: Callable[[], int],
     ) -> None:
-        """Have no shard yet.
+        """Start without any shards.
 
-        send: tells a node something about a queue, by its uid.
-        applied: told the effects in queues that this node leads.
+        send: sends a message about a queue, given by uid, to a node.
+        on_applied: called with a queue's uid and its commands' effects, if this node leads it.
         """
         self.node = node
         self.boot = boot
         self._links = links
         self._send = send
-        self._applied = applied
+        self._on_applied = on_applied
         self._role_listeners: list[Callable[[int, Shard], None]] = []
         self._now_ms = now_ms
         self.shards: dict[int, Shard] = {}
-        self._transient: dict[int, HomeLog | AwayLog] = {}
-        """Of queues that somebody here had to do with, by uid."""
+        self._transient_logs: dict[int, LocalTransientLog | RemoteTransientLog] = {}
+        """The logs of the transient queues that this node has used, by uid."""
 
-    def add_shard(self, number: int, group: ReplicatedGroup, machine: ShardMachine) -> None:
-        """Have the queues that the catalog places on shard `number` use `group`."""
-        self.shards[number] = Shard(
-            group, machine, applied=self._applied, role_changed=partial(self._role_changed, number)
+    def add_shard(self, shard_number: int, group: ReplicatedGroup, machine: ShardMachine) -> None:
+        """Register shard `number`, which is replicated by `group`."""
+        self.shards[shard_number] = Shard(
+            group,
+            machine,
+            on_applied=self._on_applied,
+            on_role_changed=partial(self._on_role_changed, shard_number),
         )
 
-    def on_role(self, listener: Callable[[int, Shard], None]) -> None:
-        """Call `listener` with the number of a shard that has another leader, or one again."""
+    def on_role_change(self, listener: Callable[[int, Shard], None]) -> None:
+        """Call `listener` whenever a shard's leader changes or becomes known."""
         self._role_listeners.append(listener)
 
-    def _role_changed(self, number: int, shard: Shard) -> None:
+    def _on_role_changed(self, number: int, shard: Shard) -> None:
         for listener in self._role_listeners:
             listener(number, shard)
 
-    def of(self, queue: Queue) -> QueueLog:
+    def log_for(self, queue: Queue) -> QueueLog:
         """Return the queue's log."""
         if queue.shard:
             return self.shards[queue.shard]
-        log = self._transient.get(queue.uid)
+        log = self._transient_logs.get(queue.uid)
         if log is None:
-            log = self._transient[queue.uid] = self._new(queue)
+            log = self._transient_logs[queue.uid] = self._make_transient_log(queue)
         return log
 
-    def _new(self, queue: Queue) -> HomeLog | AwayLog:
-        if self.is_home(queue):
-            return HomeLog(
+    def _make_transient_log(self, queue: Queue) -> LocalTransientLog | RemoteTransientLog:
+        if self.is_home_node(queue):
+            return LocalTransientLog(
                 queue.uid,
                 self.node,
-                applied=partial(self._applied, queue.uid),
+                on_applied=partial(self._on_applied, queue.uid),
                 now_ms=self._now_ms,
             )
-        # Also one of an earlier start of this node, which the catalog is about to delete: it is
-        # empty, and whoever was told that it is there would find it gone.
-        return AwayLog(
+        # This includes a queue from an earlier boot of this node, which the catalog is about to
+        # delete. It must not appear to work, or clients would use it and then lose it.
+        return RemoteTransientLog(
             queue.uid,
             queue.home,
             lambda node, command: self._send(node, queue.uid, command),
-            is_up=queue.home in self._links.up,
-            is_overdue=lambda: queue.home in self._links.overdue,
+            is_up=queue.home in self._links.up_nodes,
+            is_overdue=lambda: queue.home in self._links.overdue_nodes,
         )
 
-    def is_home(self, queue: Queue) -> bool:
-        """Whether a transient queue lives here."""
+    def is_home_node(self, queue: Queue) -> bool:
+        """Return whether this node stores the transient queue and hasn't restarted since."""
         return (queue.home, queue.boot) == (self.node, self.boot)
 
-    def leads(self, queue: Queue) -> bool:
-        """Say whether this node serves a queue's consumers."""
-        return self.shards[queue.shard].is_leader if queue.shard else self.is_home(queue)
+    def is_leader_of(self, queue: Queue) -> bool:
+        """Return whether this node is the queue's leader."""
+        return self.shards[queue.shard].is_leader if queue.shard else self.is_home_node(queue)
 
-    def is_led(self, queue: Queue) -> bool:
-        """Say whether a replicated queue has a leader, as far as is known, that can be asked."""
+    def has_reachable_leader(self, queue: Queue) -> bool:
+        """Return whether a replicated queue has a known leader that this node can reach."""
         leader = self.shards[queue.shard].leader
-        return leader == self.node or leader in self._links.up
+        return leader == self.node or leader in self._links.up_nodes
 
     def may_be_lost(self, queue: Queue) -> bool:
-        """Whether the queue lives on a node that has no link now, and goes with it."""
-        return not (queue.shard or self.is_home(queue) or queue.home in self._links.up)
+        """Return whether the queue is transient and the node that stores it is unreachable."""
+        return not (queue.shard or self.is_home_node(queue) or queue.home in self._links.up_nodes)
 
     def state(self, queue: Queue) -> QueueState | None:
-        """Return this node's copy of a queue's state; None if it has none, or none yet."""
-        log = self.shards[queue.shard] if queue.shard else self._transient.get(queue.uid)
-        return None if log is None else log.state(queue.uid)
+        """Return this node's replica of a queue's state, or None if it has no replica."""
+        log = self.shards[queue.shard] if queue.shard else self._transient_logs.get(queue.uid)
+        return None if log is None else log.queue_state(queue.uid)
 
-    def messages(self) -> int:
+    def message_count(self) -> int:
         """Return how many messages there are in the queues that this node leads.
 
-        Costs a step a queue.
+        The cost is linear in the number of queues.
         """
-        messages = sum(shard.messages for shard in self.shards.values() if shard.is_leader)
-        homes = (log for log in self._transient.values() if isinstance(log, HomeLog))
-        return messages + sum(log.messages for log in homes)
+        messages = sum(shard.message_count for shard in self.shards.values() if shard.is_leader)
+        homes = (log for log in self._transient_logs.values() if isinstance(log, LocalTransientLog))
+        return messages + sum(log.message_count for log in homes)
 
-    def peer_says(self, node: int, uid: int, said: Apply | Applied) -> None:
-        """Do what another node wants of a queue at home here, or take what it answers."""
-        log = self._transient.get(uid)
-        if isinstance(said, Applied):
-            if isinstance(log, AwayLog):
-                log.answered(said.number, said.reply)
-        elif not isinstance(log, HomeLog):
-            self._send(node, uid, Applied(said.number, GONE))
-        elif isinstance(said.command, bytes):
+    def on_peer_message(self, node: int, uid: int, message: ApplyCommand | CommandApplied) -> None:
+        """Apply another node's command to a local transient queue, or handle its reply."""
+        log = self._transient_logs.get(uid)
+        if isinstance(message, CommandApplied):
+            if isinstance(log, RemoteTransientLog):
+                log.on_reply(message.command_id, message.reply)
+        elif not isinstance(log, LocalTransientLog):
+            self._send(node, uid, CommandApplied(message.command_id, GONE))
+        elif isinstance(message.command, bytes):
             sender = self._links.identity(NodeId(node))
-            if sender is None or log.is_new(node, sender.boot, said.number):
-                log.submit(said.command, partial(self._reply, node, uid, said.number))
+            if sender is None or log.record_command(node, sender.boot, message.command_id):
+                log.submit(message.command, partial(self._reply, node, uid, message.command_id))
             else:
-                self._reply(node, uid, said.number, OK)
+                self._reply(node, uid, message.command_id, OK)
 
     def _reply(self, node: int, uid: int, number: int, reply: object) -> None:
-        self._send(node, uid, Applied(number, reply))
+        self._send(node, uid, CommandApplied(number, reply))
 
-    def link_changed(self, node: int, uid: int, *, is_up: bool) -> None:
-        """Note that the link to a node is there, or broke, if that is the home of this queue."""
-        log = self._transient.get(uid)
-        if isinstance(log, AwayLog) and log.home == node:
-            log.link_changed(is_up=is_up)
+    def on_link_changed(self, node: int, uid: int, *, is_up: bool) -> None:
+        """Notify a transient queue's log of a link change, if `node` stores that queue."""
+        log = self._transient_logs.get(uid)
+        if isinstance(log, RemoteTransientLog) and log.home == node:
+            log.on_link_changed(is_up=is_up)
 
-    def release_waiting(self, node: int) -> None:
-        """Let publishers go on that wait for queues on an overdue node, as far as they may."""
-        for log in list(self._transient.values()):
-            if isinstance(log, AwayLog) and log.home == node:
-                log.release_waiting()
+    def confirm_waiting_publishes(self, node: int) -> None:
+        """Confirm the fan-out publishes that wait for queues on an unresponsive node."""
+        for log in list(self._transient_logs.values()):
+            if isinstance(log, RemoteTransientLog) and log.home == node:
+                log.confirm_waiting_publishes()
 
-    def end(self, uid: int) -> None:
-        """Forget the log of a transient queue, which is deleted."""
-        log = self._transient.pop(uid, None)
-        if isinstance(log, AwayLog):
-            log.dropped()
+    def remove(self, uid: int) -> None:
+        """Forget the log of a deleted transient queue."""
+        log = self._transient_logs.pop(uid, None)
+        if isinstance(log, RemoteTransientLog):
+            log.on_queue_deleted()

@@ -1,4 +1,4 @@
-"""A shard on this node: the replicated log and machine that its queues share."""
+"""A shard on this node: the replicated log and state machine that its queues share."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ from typing import Protocol
 
 from leveret.broker.queues.replicated import machine
 from leveret.broker.queues.replicated.state import QueueState
-from leveret.catalog.model import Model
+from leveret.catalog.model import CatalogModel
 from leveret.consensus import Configuration, Durability
 
 
 class ReplicatedGroup(Protocol):
-    """What a shard needs of its consensus group."""
+    """The interface that a shard needs from its Raft group."""
 
     @property
     def leader(self) -> int | None:
@@ -20,11 +20,11 @@ class ReplicatedGroup(Protocol):
 
     @property
     def is_leader(self) -> bool:
-        """Whether this node leads, and has applied all that came before its own term."""
+        """Whether this node leads, and has applied all entries from earlier terms."""
 
     @property
-    def is_visited(self) -> bool:
-        """Whether this node has no copy of the group."""
+    def is_remote(self) -> bool:
+        """Whether this node has no replica of the group."""
 
     @property
     def term(self) -> int:
@@ -37,29 +37,29 @@ class ReplicatedGroup(Protocol):
     def submit(
         self,
         command: bytes,
-        done: Callable[[object], None],
+        on_done: Callable[[object], None],
         durability: Durability = Durability.SYNCED,
     ) -> None:
-        """Have the command applied once, in order of submission."""
+        """Apply the command exactly once, in submission order."""
 
-    def barrier(self, done: Callable[[], None]) -> None:
-        """Call `done` when this node has applied all that was committed before the call."""
+    def barrier(self, on_done: Callable[[], None]) -> None:
+        """Call `on_done` once this node has applied all entries committed before this call."""
 
     def now_ms(self) -> int:
-        """Return the time that an entry would be stamped with now."""
+        """Return the timestamp that a new log entry would get now."""
 
-    def entry(self, index: int, *, is_passing: bool = False) -> memoryview:
-        """Return the content of log entry `index`, which holds something live."""
+    def read_entry(self, index: int, *, skip_cache: bool = False) -> memoryview:
+        """Return the content of log entry `index`, which must hold a live message."""
 
-    def on_role(self, listener: Callable[[], None]) -> None:
-        """Call after each change of leadership."""
+    def on_role_change(self, listener: Callable[[], None]) -> None:
+        """Call `listener` after each change of leadership."""
 
     def on_applied(self, listener: Callable[[], None]) -> None:
-        """Call once after a batch of entries was applied."""
+        """Call `listener` after each batch of applied entries."""
 
 
 class Shard:
-    """The log of all queues that the catalog placed on one group (a `QueueLog` for each)."""
+    """The `QueueLog` shared by all queues that the catalog placed on one Raft group."""
 
     is_durable = True
 
@@ -68,27 +68,27 @@ class Shard:
         group: ReplicatedGroup,
         shard_machine: machine.ShardMachine,
         *,
-        applied: Callable[[int, list[machine.Effect]], None],
-        role_changed: Callable[[Shard], None],
+        on_applied: Callable[[int, list[machine.Effect]], None],
+        on_role_changed: Callable[[Shard], None],
     ) -> None:
-        """Serve queues out of `group`, which drives `shard_machine`.
+        """Serve queues from `group`, which drives `shard_machine`.
 
-        applied: told the uid and effects of each queue, on the leader only.
-        role_changed: told when the group's leader is another one, or known again.
+        on_applied: called with each queue's uid and effects, only on the leader.
+        on_role_changed: called when the group's leader changes or becomes known.
         """
         self._group = group
-        # Called for each message, so without a step between.
+        # Both are called for every message, so avoid a wrapper method.
         self.now_ms, self.submit = group.now_ms, group.submit
         self._machine = shard_machine
-        self._tell_applied = applied
-        self._role_changed = role_changed
-        self.reign = 0
-        """Grows with each change of the group's role on this node, or of its leader."""
+        self._on_effects = on_applied
+        self._on_role_changed = on_role_changed
+        self.leader_epoch = 0
+        """A counter that grows whenever this node's role or the group's leader changes."""
         self._watchers: dict[int, dict[Callable[[], None], None]] = {}
-        self._watched = shard_machine.queues
-        shard_machine.take_effects()  # of the replay at boot: nobody was there to hear them
-        group.on_applied(self._applied)
-        group.on_role(self._on_role)
+        self._watched_queues = shard_machine.queues
+        shard_machine.take_effects()  # discard the effects of the replay at boot
+        group.on_applied(self._on_applied)
+        group.on_role_change(self._on_group_role_changed)
 
     @property
     def leader(self) -> int | None:
@@ -97,7 +97,7 @@ class Shard:
 
     @property
     def is_leader(self) -> bool:
-        """Whether this node serves the shard's queues."""
+        """Whether this node leads the shard's queues."""
         return self._group.is_leader
 
     @property
@@ -106,85 +106,86 @@ class Shard:
         return self._group.term
 
     @property
-    def is_visited(self) -> bool:
-        """Whether this node has no copy of the shard: `state` knows no queue then."""
-        return self._group.is_visited
+    def is_remote(self) -> bool:
+        """Whether this node has no replica of the shard, so that `state` returns None."""
+        return self._group.is_remote
 
     @property
     def replicas(self) -> Collection[int]:
-        """The nodes that have a copy of the shard."""
+        """The nodes that have a replica of the shard."""
         return self._group.configuration.voters.keys()
 
     @property
-    def grouped(self) -> Collection[int]:
+    def streams_with_groups(self) -> Collection[int]:
         """The uids of the streams that have groups of consumers."""
-        return self._machine.grouped
+        return self._machine.streams_with_groups
 
-    def watch(self, uid: int, changed: Callable[[], None]) -> None:
-        """Call `changed` when this node's copy of a queue, or the shard's leader, has changed."""
-        self._watchers.setdefault(uid, {})[changed] = None
+    def watch(self, uid: int, on_change: Callable[[], None]) -> None:
+        """Call `on_change` when the local replica of a queue, or the shard's leader, changes."""
+        self._watchers.setdefault(uid, {})[on_change] = None
 
-    def unwatch(self, uid: int, changed: Callable[[], None]) -> None:
-        """Undo `watch`."""
-        del self._watchers[uid][changed]
+    def unwatch(self, uid: int, on_change: Callable[[], None]) -> None:
+        """Remove a callback that was registered with `watch`."""
+        del self._watchers[uid][on_change]
         if not self._watchers[uid]:
             del self._watchers[uid]
 
-    def _tell_watchers(self, uids: Iterable[int]) -> None:
+    def _notify_watchers(self, uids: Iterable[int]) -> None:
         for changed in [one for uid in uids for one in self._watchers.get(uid, ())]:
             changed()
 
-    def state(self, uid: int) -> QueueState | None:
-        """Return this node's copy of a queue's state; None before its first message."""
+    def queue_state(self, uid: int) -> QueueState | None:
+        """Return this node's replica of a queue's state, or None before its first message."""
         return self._machine.queues.get(uid)
 
     @property
-    def messages(self) -> int:
-        """How many messages its queues hold.  Costs a step a queue."""
-        return sum(state.live for state in self._machine.queues.values())
+    def message_count(self) -> int:
+        """The number of messages in the shard. The cost is linear in the number of queues."""
+        return sum(state.live_count for state in self._machine.queues.values())
 
     def barrier(self, done: Callable[[], None]) -> None:
-        """Call `done` when this node has applied all that was committed before the call."""
+        """Call `done` once this node has applied all entries committed before this call."""
         self._group.barrier(done)
 
-    def read(self, entry: int, *, is_passing: bool = False) -> memoryview:
-        """Return the content of log entry `entry`. is_passing: don't keep it in the cache."""
-        return self._group.entry(entry, is_passing=is_passing)
+    def read(self, entry: int, *, skip_cache: bool = False) -> memoryview:
+        """Return the content of log entry `entry`. With `skip_cache`, it is not cached."""
+        return self._group.read_entry(entry, skip_cache=skip_cache)
 
-    def drop(self, uid: int) -> None:
-        """Remove a queue that the catalog no longer has; the leader's task."""
+    def drop_queue(self, uid: int) -> None:
+        """Remove a deleted queue's messages, if this node leads the shard."""
         if self.is_leader:
-            self.submit(machine.drop(uid), _nothing)
+            self.submit(machine.drop_queue(uid), _ignore)
 
-    def sweep(self, model: Model) -> None:
-        """Drop what the catalog deleted while this shard had no leader to hear of it."""
+    def drop_deleted_queues(self, model: CatalogModel) -> None:
+        """Drop the queues that the catalog deleted while this shard had no leader."""
         if self.is_leader:
             for uid in list(self._machine.queues):
-                # A uid that the local model has not reached yet is a new queue, not an old one.
-                if uid < model.uid_next and model.queue_by_uid(uid) is None:
-                    self.drop(uid)
+                # If this node's catalog hasn't reached the uid yet, the queue is new rather than
+                # deleted.
+                if uid < model.next_queue_uid and model.queue_by_uid(uid) is None:
+                    self.drop_queue(uid)
 
-    def _on_role(self) -> None:
-        self.reign += 1
-        self._role_changed(self)
-        self._tell_watchers(self._watchers)
+    def _on_group_role_changed(self) -> None:
+        self.leader_epoch += 1
+        self._on_role_changed(self)
+        self._notify_watchers(self._watchers)
 
-    def _applied(self) -> None:
+    def _on_applied(self) -> None:
         effects = self._machine.take_effects()
         if self._watchers:
-            # A snapshot from the leader replaces the queues without any effects.
-            is_replaced = self._watched is not self._machine.queues
-            self._watched = self._machine.queues
+            # Installing a snapshot replaces all queues without producing any effects.
+            is_replaced = self._watched_queues is not self._machine.queues
+            self._watched_queues = self._machine.queues
             changed = self._watchers if is_replaced else dict.fromkeys(one.uid for one in effects)
-            self._tell_watchers(changed)
+            self._notify_watchers(changed)
         if not effects or not self._group.is_leader:
             return
         by_queue: dict[int, list[machine.Effect]] = {}
         for effect in effects:
             by_queue.setdefault(effect.uid, []).append(effect)
         for uid, of_queue in by_queue.items():
-            self._tell_applied(uid, of_queue)
+            self._on_effects(uid, of_queue)
 
 
-def _nothing(_: object) -> None:
+def _ignore(_: object) -> None:
     pass

@@ -1,1 +1,1 @@
-"""What every replica of a queue keeps alike: its messages, and the machine that changes them."""
+"""The replicated state of queues, and the state machine that changes it."""

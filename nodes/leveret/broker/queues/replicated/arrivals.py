@@ -1,7 +1,7 @@
-"""When the messages of a stream came: a row for each second in which some did. Pure.
+"""An index of when a stream's messages arrived, with one row per second. No I/O.
 
-By the stamps of the log's entries, so that all replicas have the same rows.  A column of times a
-message would double what a message costs; clients ask by seconds.
+It uses the timestamps of log entries, so all replicas have the same rows. A time per message would
+double the memory per message, and clients ask only in seconds.
 """
 
 from __future__ import annotations
@@ -18,54 +18,56 @@ if TYPE_CHECKING:
 SECOND_MS = 1_000
 
 
-class Arrivals:
-    """See the module; times are in milliseconds since 1970."""
+class ArrivalTimes:
+    """Maps seconds to a stream's sequence numbers. Times are in milliseconds since 1970."""
 
-    __slots__ = ("_firsts", "_seconds")
+    __slots__ = ("_first_sequences", "_seconds")
 
     def __init__(self) -> None:
-        self._firsts = array("Q")
-        """The first message of each row; it reaches to the next row's."""
+        self._first_sequences = array("Q")
+        """The first sequence number that arrived in each second of `_seconds`."""
         self._seconds = array("Q")
-        """Strictly ascending, though a new leader's clock may be behind the last one's."""
+        """The seconds in which messages arrived.
 
-    def note(self, first: int, stamp_ms: int) -> None:
-        """Note that message `first`, and those after it, came at `stamp_ms`."""
-        second = stamp_ms // SECOND_MS
+        They ascend strictly, even if a new leader's clock is behind the previous leader's."""
+
+    def record(self, first: int, timestamp_ms: int) -> None:
+        """Record that the messages from sequence number `first` on arrived at `timestamp_ms`."""
+        second = timestamp_ms // SECOND_MS
         if not self._seconds or second > self._seconds[-1]:
-            self._firsts.append(first)
+            self._first_sequences.append(first)
             self._seconds.append(second)
 
-    def since(self, time_ms: int) -> int | None:
-        """Return the first message of the second of `time_ms`, or a later one; None: none came."""
+    def first_since(self, time_ms: int) -> int | None:
+        """Return the first message that arrived in the second of `time_ms` or later, or None."""
         row = bisect_left(self._seconds, time_ms // SECOND_MS)
-        return self._firsts[row] if row < len(self._firsts) else None
+        return self._first_sequences[row] if row < len(self._first_sequences) else None
 
-    def until(self, time_ms: int) -> int | None:
-        """Return the first message that may have come after `time_ms`; None: none did."""
-        # Of the row's second, all is over when the next one begins.
+    def first_after(self, time_ms: int) -> int | None:
+        """Return the first message that may have arrived after `time_ms`, or None."""
+        # A row is wholly in the past only once its second has ended.
         row = bisect_right(self._seconds, time_ms // SECOND_MS - 1)
-        return self._firsts[row] if row < len(self._firsts) else None
+        return self._first_sequences[row] if row < len(self._first_sequences) else None
 
-    def over_ms(self, sequence: int) -> int:
-        """Return when the second was over in which the message `sequence` came."""
-        row = max(bisect_right(self._firsts, sequence) - 1, 0)
+    def end_of_second_ms(self, sequence: int) -> int:
+        """Return the end of the second in which message `sequence` arrived."""
+        row = max(bisect_right(self._first_sequences, sequence) - 1, 0)
         return (self._seconds[row] + 1) * SECOND_MS
 
     def forget_before(self, sequence: int) -> None:
-        """Drop the rows that have no message from `sequence` on, but for the last one."""
-        rows = max(bisect_right(self._firsts, sequence) - 1, 0)
+        """Drop the rows that end before `sequence`, but always keep the last row."""
+        rows = max(bisect_right(self._first_sequences, sequence) - 1, 0)
         if rows:
-            del self._firsts[:rows], self._seconds[:rows]
+            del self._first_sequences[:rows], self._seconds[:rows]
 
     def to_wire(self) -> list[bytes]:
         """Return plain values for a snapshot."""
-        return [self._firsts.tobytes(), self._seconds.tobytes()]
+        return [self._first_sequences.tobytes(), self._seconds.tobytes()]
 
     @classmethod
-    def from_wire(cls, wire: ArrivalsWire) -> Arrivals:
-        """Rebuild what `to_wire` gave."""
+    def from_wire(cls, wire: ArrivalsWire) -> ArrivalTimes:
+        """Rebuild the index from the result of `to_wire`."""
         arrivals = cls()
-        arrivals._firsts.frombytes(wire[0])
+        arrivals._first_sequences.frombytes(wire[0])
         arrivals._seconds.frombytes(wire[1])
         return arrivals

@@ -1,9 +1,10 @@
-"""Chunks: messages of a stream that are stored, and read, as one block of bytes. Pure.
+"""Chunks: messages of a stream that are stored, and read, as one block of bytes. No I/O.
 
 A chunk contains entries exactly as a client of the stream protocol published them. An entry is a
-message (`>I` size, bytes) or a batch of messages (`BATCH`, bytes), which may be compressed.
-A MessagePack array follows the entries: the chunk's `Sender`, and then each entry's filter value.
-Earlier versions stored no sender, and they read only the end of the array.
+message (`>I` size, bytes) or a batch of messages (`BATCH_HEADER`, bytes), which may be compressed.
+A MessagePack array follows the entries: the chunk's `AllowedUserId`, and then each entry's filter
+value.
+Earlier versions stored no user ID, and they read only the end of the array.
 
 The bytes stay in the log entry that brought them. Memory holds one row for each chunk.
 """
@@ -21,118 +22,133 @@ import msgpack
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-SIZE: Final = Struct(">I")
-BATCH: Final = Struct(">BHII")
-"""0x80 + 16 * codec, number of messages, size without compression, size."""
-IS_BATCH: Final = 0x80
+ENTRY_SIZE_STRUCT: Final = Struct(">I")
+BATCH_HEADER: Final = Struct(">BHII")
+"""The header of a sub-entry batch in a chunk.
 
-Sender: TypeAlias = bytes | bool
+Its fields are 0x80 + 16 * compression codec, message count, uncompressed size and stored size."""
+BATCH_FLAG: Final = 0x80
+
+AllowedUserId: TypeAlias = bytes | bool
 """The `user-id` that a chunk's messages may have. True allows any, and False allows none."""
 
-_ROW: Final = Struct("<QIHQIIIIQB")
+_CHUNK_ROW_STRUCT: Final = Struct("<QIHQIIIIQB")
 
 
 class StoredChunk(NamedTuple):
-    """What every replica knows about a chunk."""
+    """The metadata that every replica keeps about a chunk."""
 
-    first: int
-    """The sequence number of its first message."""
-    messages: int
-    entries: int
+    first_sequence: int
+    """The sequence number of the chunk's first message."""
+    message_count: int
+    entry_count: int
     log_entry: int
     offset: int
-    """Where it begins in the log entry."""
+    """The chunk's byte offset in the log entry."""
     size: int
-    """Bytes of its entries."""
+    """The size of the chunk's entries, in bytes."""
     values_size: int
-    """Bytes of its sender and filter values."""
+    """The size of the user ID and filter values that follow the entries, in bytes."""
     crc: int
-    """CRC-32 of its entries."""
-    stamp_ms: int
+    """The CRC-32 checksum of the chunk's entries."""
+    timestamp_ms: int
     reference_size: int = 0
-    """Bytes of its publisher's name."""
+    """The length of the publisher's name (its "reference" in the stream protocol), in bytes."""
 
-    def values(self, log_entry: memoryview) -> Sequence[str | None]:
+    def filter_values(self, log_entry: memoryview) -> Sequence[str | None]:
         """Return the filter value of each entry; None for an entry that has no value."""
-        return self.sender_and_values(log_entry)[1]
+        return self.user_id_and_filter_values(log_entry)[1]
 
-    def sender_and_values(self, log_entry: memoryview) -> tuple[Sender, Sequence[str | None]]:
-        """Return who published the chunk, and its `values`."""
+    def user_id_and_filter_values(
+        self, log_entry: memoryview
+    ) -> tuple[AllowedUserId, Sequence[str | None]]:
+        """Return the user ID that the chunk's messages may claim, and each entry's filter value."""
         if not self.values_size:
-            return False, (None,) * self.entries
+            return False, (None,) * self.entry_count
         at = self.offset + self.size
         items: list[Any] = msgpack.unpackb(log_entry[at : at + self.values_size])
-        sender = items[0] if isinstance(items[0], Sender) else False
-        return sender, items[-self.entries :]  # duplicates at the start weren't stored
+        sender = items[0] if isinstance(items[0], AllowedUserId) else False
+        # Skip the values of any duplicate entries at the start, which weren't stored.
+        return sender, items[-self.entry_count :]
 
 
 _new_chunk: Final = partial(tuple.__new__, StoredChunk)
 
 
-def entries_in(data: bytes | memoryview) -> Iterator[tuple[int, int, int]]:
-    """Yield where each entry of a chunk begins and ends, and how many messages it contains."""
+def iter_chunk_entries(data: bytes | memoryview) -> Iterator[tuple[int, int, int]]:
+    """Yield (start offset, end offset, message count) for each entry of a chunk."""
     at = 0
     while at < len(data):
-        if data[at] & IS_BATCH:
-            _, count, _, size = BATCH.unpack_from(data, at)
-            end = at + BATCH.size + size
+        if data[at] & BATCH_FLAG:
+            _, count, _, size = BATCH_HEADER.unpack_from(data, at)
+            end = at + BATCH_HEADER.size + size
         else:
-            count, end = 1, at + SIZE.size + SIZE.unpack_from(data, at)[0]
+            count, end = 1, at + ENTRY_SIZE_STRUCT.size + ENTRY_SIZE_STRUCT.unpack_from(data, at)[0]
         yield at, end, count
         at = end
 
 
-class Chunks:
+class ChunkIndex:
     """The chunks of one stream, oldest first."""
 
-    __slots__ = ("_firsts", "_rows")
+    __slots__ = ("_first_sequences", "_rows")
 
     def __init__(self, rows: bytes = b"") -> None:
-        """rows: what `to_wire` returned."""
+        """rows: the result of `to_wire`, when restoring a snapshot."""
         self._rows = bytearray(rows)
-        self._firsts = array("Q", (row[0] for row in _ROW.iter_unpack(rows)))
+        self._first_sequences = array("Q", (row[0] for row in _CHUNK_ROW_STRUCT.iter_unpack(rows)))
 
     def __len__(self) -> int:
-        return len(self._firsts)
+        return len(self._first_sequences)
 
-    def __getitem__(self, place: int) -> StoredChunk:
-        return _new_chunk(_ROW.unpack_from(self._rows, place * _ROW.size))
+    def __getitem__(self, index: int) -> StoredChunk:
+        return _new_chunk(_CHUNK_ROW_STRUCT.unpack_from(self._rows, index * _CHUNK_ROW_STRUCT.size))
 
     def append(self, chunk: StoredChunk) -> None:
         """Add the newest chunk."""
-        self._rows += _ROW.pack(*chunk)
-        self._firsts.append(chunk.first)
+        self._rows += _CHUNK_ROW_STRUCT.pack(*chunk)
+        self._first_sequences.append(chunk.first_sequence)
 
     def starting_at(self, sequence: int) -> Iterator[tuple[int, StoredChunk]]:
-        """Yield the chunk that contains message `sequence` and all later ones, with `first`."""
-        for place in range(max(bisect_right(self._firsts, sequence) - 1, 0), len(self._firsts)):
-            chunk = self[place]
-            if chunk.first + chunk.messages > sequence:
-                yield chunk.first, chunk
+        """Yield (first sequence number, chunk), from the chunk that contains `sequence`."""
+        for index in range(
+            max(bisect_right(self._first_sequences, sequence) - 1, 0), len(self._first_sequences)
+        ):
+            chunk = self[index]
+            if chunk.first_sequence + chunk.message_count > sequence:
+                yield chunk.first_sequence, chunk
 
     def containing(self, sequence: int) -> StoredChunk | None:
         """Return the chunk that contains message `sequence`, if there is one."""
-        place = bisect_right(self._firsts, sequence) - 1
-        if place < 0:
+        index = bisect_right(self._first_sequences, sequence) - 1
+        if index < 0:
             return None
-        chunk = _new_chunk(_ROW.unpack_from(self._rows, place * _ROW.size))
-        return chunk if sequence < chunk.first + chunk.messages else None
+        chunk = _new_chunk(
+            _CHUNK_ROW_STRUCT.unpack_from(self._rows, index * _CHUNK_ROW_STRUCT.size)
+        )
+        return chunk if sequence < chunk.first_sequence + chunk.message_count else None
 
-    def since(self, time_ms: int) -> StoredChunk | None:
+    def first_since(self, time_ms: int) -> StoredChunk | None:
         """Return the first chunk that was stored at `time_ms` or later."""
-        place = bisect_left(range(len(self)), time_ms, key=lambda at: self[at].stamp_ms)
-        return self[place] if place < len(self) else None
+        index = bisect_left(range(len(self)), time_ms, key=lambda at: self[at].timestamp_ms)
+        return self[index] if index < len(self) else None
 
     def remove(self, low: int, high: int) -> list[StoredChunk]:
         """Remove and return the chunks whose first message is between `low` and `high`."""
-        start, stop = bisect_left(self._firsts, low), bisect_right(self._firsts, high)
-        removed = [self[place] for place in range(start, stop)]
-        del self._firsts[start:stop], self._rows[start * _ROW.size : stop * _ROW.size]
+        start, stop = (
+            bisect_left(self._first_sequences, low),
+            bisect_right(self._first_sequences, high),
+        )
+        removed = [self[index] for index in range(start, stop)]
+        del (
+            self._first_sequences[start:stop],
+            self._rows[start * _CHUNK_ROW_STRUCT.size : stop * _CHUNK_ROW_STRUCT.size],
+        )
         return removed
 
     def log_entries(self) -> list[int]:
         """Return the index of each chunk's log entry."""
-        return [row[3] for row in _ROW.iter_unpack(self._rows)]
+        return [row[3] for row in _CHUNK_ROW_STRUCT.iter_unpack(self._rows)]
 
     def to_wire(self) -> bytes:
         """Return the rows for a snapshot."""

@@ -1,105 +1,109 @@
-"""How the messages of one command, published or moved, come into a queue if they fit. Pure."""
+"""Appends a command's messages to a queue, skipping duplicates and obeying limits."""
 
 from __future__ import annotations
 
 from array import array
 from typing import TYPE_CHECKING, NamedTuple
 
-from .publishers import Publishers
+from .deduplication import DeduplicationTable
 from .ranges import to_ranges
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-    from leveret.broker.queues.features import Limit
+    from leveret.broker.queues.features import LengthLimit
 
-    from .publishers import Stretch
-    from .state import Columns, QueueState, Range
+    from .deduplication import Span
+    from .state import AttributeColumns, QueueState, Range
 
 
-class Origin(NamedTuple):
-    """Whose numbers the next messages of a command have."""
+class PublisherRange(NamedTuple):
+    """The publisher and sequence numbers of consecutive messages in a command."""
 
     publisher: str
-    """Empty if nobody numbered them."""
+    """The publisher's ID, or "" if the messages aren't deduplicated."""
     first: int
     stop: int
-    """The number behind the last one."""
+    """One past the last sequence number."""
 
 
-class Incoming:
-    """Messages that lie one behind the other in a log entry."""
+class IncomingMessages:
+    """Consecutive messages in a log entry that are about to be appended to a queue."""
 
-    __slots__ = ("_entry", "_offset", "_sizes", "_stamp_ms", "traits")
+    __slots__ = ("_entry", "_offset", "_sizes", "_stamp_ms", "attributes")
 
     def __init__(self, entry: int, offset: int, sizes: array[int], stamp_ms: int) -> None:
-        """Take messages from byte `offset` of log entry `entry`, of `sizes` bytes each."""
+        """The messages start at byte `offset` of log entry `entry`, and have these `sizes`."""
         self._entry = entry
         self._offset = offset
         self._sizes = sizes
         self._stamp_ms = stamp_ms
-        self.traits: Columns = {}
-        """What they have besides their bytes."""
+        self.attributes: AttributeColumns = {}
+        """The messages' expiry times, due times, priorities and body sizes."""
 
-    def append(self, queue: QueueState, origins: Iterable[Origin]) -> None:
-        """Append those messages to `queue` whose numbers it has not stored yet."""
+    def append_to(self, queue: QueueState, publisher_ranges: Iterable[PublisherRange]) -> None:
+        """Append the messages to `queue`, skipping duplicates."""
         new: list[list[int]] = []
-        for start, stop in self._new(queue, origins):
+        for start, stop in self._new_spans(queue, publisher_ranges):
             if new and new[-1][1] == start:
                 new[-1][1] = stop
             else:
                 new.append([start, stop])
-        self._append_stretches(queue, new)
+        self._append_spans(queue, new)
 
-    def append_limited(self, queue: QueueState, origins: Iterable[Origin], limit: Limit) -> int:
-        """Do as `append` until the queue is full; return how many were new and fit, or known.
+    def append_until_full(
+        self, queue: QueueState, publisher_ranges: Iterable[PublisherRange], limit: LengthLimit
+    ) -> int:
+        """Append messages until the queue is full. Return how many were stored or were duplicates.
 
-        The first one that does not fit is the end: what comes behind it must not overtake it.
+        Appending stops at the first message that doesn't fit, so that later ones can't overtake it.
         """
-        bodies = self.traits.get("body")
+        bodies = self.attributes.get("body")
         done = 0
-        for origin in origins:
+        for origin in publisher_ranges:
             for number in range(origin.first, origin.stop):
                 body = 0 if bodies is None else bodies[done]
                 if _is_full(queue, limit, body):
                     return done
-                single = [Origin(origin.publisher, number, number + 1)]
-                for _ in self._new(queue, single):
-                    self._append_stretches(queue, [[done, done + 1]])
+                single = [PublisherRange(origin.publisher, number, number + 1)]
+                for _ in self._new_spans(queue, single):
+                    self._append_spans(queue, [[done, done + 1]])
                 done += 1
         return done
 
-    def _new(self, queue: QueueState, origins: Iterable[Origin]) -> Iterator[Stretch]:
-        """Yield the stretches of messages, by position, that `queue` has not stored yet."""
+    def _new_spans(
+        self, queue: QueueState, publisher_ranges: Iterable[PublisherRange]
+    ) -> Iterator[Span]:
+        """Yield the position ranges of the messages that aren't duplicates."""
         position = 0
-        for publisher, first, behind in origins:
-            stretches = [(first, behind)]
+        for publisher, first, range_stop in publisher_ranges:
+            spans = [(first, range_stop)]
             if publisher:
-                if queue.publishers is None:
-                    queue.publishers = Publishers()
-                stretches = queue.publishers.add(publisher, first, behind, self._stamp_ms)
-            for begin, end in stretches:
+                if queue.deduplication is None:
+                    queue.deduplication = DeduplicationTable()
+                spans = queue.deduplication.add(publisher, first, range_stop, self._stamp_ms)
+            for begin, end in spans:
                 yield position + begin - first, position + end - first
-            position += behind - first
+            position += range_stop - first
 
-    def _append_stretches(self, queue: QueueState, stretches: Iterable[Iterable[int]]) -> None:
+    def _append_spans(self, queue: QueueState, spans: Iterable[Iterable[int]]) -> None:
         offset, passed = self._offset, 0
-        for start, stop in stretches:
+        for start, stop in spans:
             offset += sum(self._sizes[passed:start])
             queue.append(
                 self._entry,
                 offset,
                 self._sizes[start:stop],
-                {trait: column[start:stop] for trait, column in self.traits.items()},
+                {attribute: column[start:stop] for attribute, column in self.attributes.items()},
             )
             passed = start
 
 
-def _is_full(queue: QueueState, limit: Limit, body_bytes: int) -> bool:
-    """Say whether another message, with a body of so many bytes, is too much for `queue`."""
+def _is_full(queue: QueueState, limit: LengthLimit, body_bytes: int) -> bool:
+    """Return whether another message with this body size would exceed the limit."""
     count_max, bytes_max = limit
-    return (count_max is not None and queue.live - queue.spared + 1 > count_max) or (
-        bytes_max is not None and queue.body_bytes - queue.spared_bytes + body_bytes > bytes_max
+    return (count_max is not None and queue.live_count - queue.exempt_count + 1 > count_max) or (
+        bytes_max is not None and queue.body_bytes - queue.exempt_bytes + body_bytes > bytes_max
     )
 
 
@@ -107,17 +111,17 @@ def move_messages(
     source: QueueState,
     target: QueueState,
     ranges: Iterable[Range],
-    traits: Columns,
-    limit: Limit,
+    attributes: AttributeColumns,
+    limit: LengthLimit,
 ) -> list[Range]:
-    """Append live messages of `source` to `target` until that is full; return which.
+    """Append live messages of `source` to `target` until it is full. Return their ranges.
 
-    Both are of one log, and the bytes stay in the entry that brought them. What is moved is not
-    ended in `source`.
+    Both queues share one log, so the bytes stay in their original entries. The caller removes the
+    messages from `source`.
 
-    traits: a value for each message in `ranges`, alive or not.
+    attributes: a value for each message in `ranges`, live or not.
     """
-    bodies = traits.get("body")
+    bodies = attributes.get("body")
     moved: list[int] = []
     at = -1
     for low, high in ranges:
@@ -133,7 +137,7 @@ def move_messages(
                 location.entry,
                 location.offset,
                 array("I", [location.size]),
-                {trait: column[at : at + 1] for trait, column in traits.items()},
+                {attribute: column[at : at + 1] for attribute, column in attributes.items()},
             )
             moved.append(sequence)
     return to_ranges(moved)

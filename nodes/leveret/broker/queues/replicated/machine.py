@@ -1,47 +1,45 @@
-"""The replicated state machine of one shard: its queues' messages.
+"""The replicated state machine that holds the messages of one shard's queues.
 
-Rule: total and pure.  Any sequence of commands gives the same state, replies and effects on
-every replica; time comes from the entry's stamp alone; input that makes no sense is answered,
-never raised.  An exception here is a bug and ends the node.
+It is deterministic, and handles any input. The same commands give the same state, replies and
+effects on every replica. Time comes only from the entry's timestamp. Invalid input gets an error
+reply, so an exception here is a bug and stops the node.
 
-A command is `<I` length of the head | head (MessagePack array) | raw bytes:
+A command is the `<I` length of its head, the head (a MessagePack array), and raw bytes. `bounds` is
+a flat list of inclusive ranges, [first, last, …]. The heads are:
 
-====================================  =====================================================
-``(ENQUEUE, uid, sizes)``             raw = the messages one behind the other; `sizes` is an
-                                      array of little-endian u32
-``(ENQUEUE_NUMBERED, uid, sizes,      the same, of messages that publishers numbered: by turns
-publishers, origins)``                the place in `publishers` of who numbered the next, the
-                                      first number and how many; publisher "" is nobody
-``(SETTLE, uid, [first, last, …])``   these messages are done with (acknowledged, dropped)
-``(MARK, uid, sequence)``             messages below `sequence` may be delivered from now on
-``(DROP, uid)``                       the queue was deleted
-``(ENQUEUE_LIVES, uid, sizes,         as ENQUEUE_NUMBERED, of messages that have a life of their
-publishers, origins, lives, limit)``  own: `lives` by name, see `message_life`; `limit` is the
-                                      most messages and body bytes that are not spared, or None
-``(RETURNED, uid, [first, last, …])`` consumers gave these messages back: it is counted
-``(RETURNED, uid, [first, last, …],   likewise; besides, each waits `min` ms for each time that it
-min, max)``                           came back, `max` ms at most (None: any)
-``(SPARE, uid, count, bytes)``        so many live messages do not count for the limit
-``(PAUSE, uid, is_paused)``           nothing is to be delivered, or again
-``(HOLD, uid, way)``                  the leader begins to do something with messages; `way` is
-                                      what its successor is to finish: the uid of another queue, and
-                                      the bounds of what goes there; None: as the last hold says
-``(LET_GO, uid, hold)``               that is done
-``(CANCEL, uid, hold, [first, …])``   end these messages, if the hold is still in force
-``(ENQUEUE_STREAM, uid, sizes,        as ENQUEUE_NUMBERED, and the queue keeps when they came: it
-publishers, origins)``                is a stream
-``(MOVE, uid, hold, [first, last, …], likewise put them into another queue of the shard, with the
-destination, lives, limit)``          lives that they have there, until it is full
-``(MEASURE, uid, first, sizes)``      these are the sizes of the bodies of messages from `first`
-                                      on, where they are not known
-``(ANNOTATE, uid, [[sequence, note]])`` replace the notes of these messages; needs format 4
-``(TAKE, uid, [first, last, …])``     as SETTLE, but the reply is ("taken", [first, last, …]): the
-                                      messages that lived until now; needs format 5
-====================================  =====================================================
+- ``(ENQUEUE, uid, sizes)``: append the messages in the raw bytes. `sizes` is an array of
+  little-endian u32.
+- ``(ENQUEUE_DEDUPLICATED, uid, sizes, publishers, origins)``: the same, with deduplication.
+  `origins` is a flat list of (index into `publishers`, first number, count). The publisher "" isn't
+  deduplicated.
+- ``(ENQUEUE_ATTRIBUTES, uid, sizes, publishers, origins, attributes, limit)``: the same, with TTLs,
+  delays and priorities (see `message_attributes`). `limit` is the maximum of non-exempt messages
+  and body bytes, or None.
+- ``(ENQUEUE_STREAM, uid, sizes, publishers, origins)``: like ENQUEUE_DEDUPLICATED, and record the
+  arrival time.
+- ``(SETTLE, uid, bounds)``: remove acknowledged or dropped messages.
+- ``(SETTLE_AND_REPORT, uid, bounds)``: like SETTLE, but reply ("taken", bounds) with the messages
+  actually removed. Needs format 5.
+- ``(ADVANCE_WATERMARK, uid, sequence)``: advance the delivery watermark, so that messages below
+  `sequence` may be delivered.
+- ``(DROP, uid)``: remove a deleted queue.
+- ``(COUNT_REQUEUE, uid, bounds)``: count a requeue of these messages.
+- ``(COUNT_REQUEUE, uid, bounds, min, max)``: also delay each by `min` ms per requeue, up to `max`
+  ms (None: no limit).
+- ``(EXEMPT, uid, count, bytes)``: set how much of the queue doesn't count toward its limit.
+- ``(PAUSE, uid, is_paused)``: pause or resume deliveries.
+- ``(FENCE, uid, pending_move)``: issue a new fencing token. `pending_move` is the destination's uid
+  and the bounds that a successor must finish moving. None keeps the recorded move.
+- ``(UNFENCE, uid, token)``: release the fence.
+- ``(CANCEL, uid, token, bounds)``: remove these messages, if the token is current.
+- ``(MOVE, uid, token, bounds, destination, attributes, limit)``: likewise, and append them to
+  another queue of the shard until it is full.
+- ``(MEASURE, uid, first, sizes)``: record the unknown body sizes of the messages from `first` on.
+- ``(ANNOTATE, uid, [[sequence, note]])``: replace these messages' notes. Needs format 4.
 
 The commands of the stream protocol are in `stream_commands`.
 
-What a leader must do about it comes out as effects, collected until `take_effects`.
+Commands produce effects for the leader to act on, which are collected until `take_effects`.
 """
 
 from __future__ import annotations
@@ -56,63 +54,63 @@ from typing import Any, Final
 
 import msgpack
 
-from leveret.broker.queues.features import DelayedRetry, Limit
+from leveret.broker.queues.features import DelayedRetry, LengthLimit
 from leveret.storage import NewerFormat
 
 from . import stream_commands
-from .arrivals import Arrivals
-from .incoming import Incoming, Origin, move_messages
-from .message_life import Lives
+from .arrivals import ArrivalTimes
+from .incoming import IncomingMessages, PublisherRange, move_messages
+from .message_attributes import MessageAttributes
 from .state import QueueState, Range
 
-Way = tuple[int, list[int]]
-"""The uid of a queue, and the bounds of the ranges of messages that go there."""
+PendingMove = tuple[int, list[int]]
+"""The uid of a destination queue, and the bounds of the message ranges being moved there."""
 
-VERSION: Final = 6
-"""Of a snapshot; older ones differ in what they leave out: 5 knew no stream protocol and no
-notes, 4 no streams, 3 no pauses and holds, 2 no lives, 1 no publishers."""
+SNAPSHOT_VERSION: Final = 6
+"""The newest snapshot version. Version 2 added publishers, 3 message attributes, 4 pauses and
+fences, 5 streams, and 6 the stream protocol and notes."""
 
 ENQUEUE: Final = 1
 SETTLE: Final = 2
-MARK: Final = 3
+ADVANCE_WATERMARK: Final = 3
 DROP: Final = 4
-ENQUEUE_NUMBERED: Final = 5
-ENQUEUE_LIVES: Final = 6
-RETURNED: Final = 7
-SPARE: Final = 8
+ENQUEUE_DEDUPLICATED: Final = 5
+ENQUEUE_ATTRIBUTES: Final = 6
+COUNT_REQUEUE: Final = 7
+EXEMPT: Final = 8
 PAUSE: Final = 9
-HOLD: Final = 10
-LET_GO: Final = 11
+FENCE: Final = 10
+UNFENCE: Final = 11
 CANCEL: Final = 12
 ENQUEUE_STREAM: Final = 13
 MOVE: Final = 14
 MEASURE: Final = 15
 ANNOTATE: Final = 32
 ANNOTATE_FORMAT: Final = 4
-TAKE: Final = 33
-TAKE_FORMAT: Final = 5
+SETTLE_AND_REPORT: Final = 33
+SETTLE_AND_REPORT_FORMAT: Final = 5
 
 OK: Final = "ok"
 GONE: Final = "gone"
-"""Reply: the queue was deleted; its messages are gone with it."""
+"""The reply to a command for a queue that has been deleted."""
 INVALID: Final = "invalid"
-ABSENT: Final = "absent"
-"""Reply: the queue to which messages should go was deleted."""
+DESTINATION_GONE: Final = "absent"
+"""The reply to a move whose destination queue has been deleted."""
 STALE: Final = "stale"
-"""Reply: the hold is not in force any more; nothing was done."""
+"""The reply to a command that was ignored because its fencing token is out of date."""
 
 TIME_MAX_MS: Final = 2**64 - 1
-"""What a time is kept in: a wait may have been longer."""
-TOMBSTONE_MS: Final = 600_000
-"""How long a dropped queue refuses what was still under way to it (see `ShardMachine.dropped`)."""
+"""The largest time that can be stored. Later due times are clamped to it."""
+TOMBSTONE_TTL_MS: Final = 600_000
+"""How long a shard remembers a deleted queue, in order to reject late commands for it."""
 
-_LENGTH = struct.Struct("<I")
+_HEAD_LENGTH = struct.Struct("<I")
 _pack: Final = msgpack.Packer().pack
-"""One for all commands: to make it takes longer than to use it."""
+"""The MessagePack encoder for all commands. It is shared, because creating one is slow."""
 
 
 class Enqueued:
-    """Effect: messages `first` to `first + count - 1` are in the queue."""
+    """The effect of appending `count` messages, starting at sequence number `first`."""
 
     __slots__ = ("count", "first", "uid")
 
@@ -121,7 +119,7 @@ class Enqueued:
 
 
 class Settled:
-    """Effect: the messages of `ranges` lived until now, and are gone."""
+    """The effect of removing the messages in `ranges`."""
 
     __slots__ = ("ranges", "uid")
 
@@ -129,8 +127,11 @@ class Settled:
         self.uid, self.ranges = uid, ranges
 
 
-class Marked:
-    """Effect: messages below `sequence` may be delivered."""
+class WatermarkAdvanced:
+    """The effect of advancing the delivery watermark.
+
+    Messages below `sequence` may be delivered.
+    """
 
     __slots__ = ("sequence", "uid")
 
@@ -138,8 +139,8 @@ class Marked:
         self.uid, self.sequence = uid, sequence
 
 
-class Returned:
-    """Effect: messages of `ranges` were given back, and it is counted."""
+class RequeueCounted:
+    """The effect of incrementing the delivery counts of the messages in `ranges`."""
 
     __slots__ = ("ranges", "uid")
 
@@ -147,8 +148,8 @@ class Returned:
         self.uid, self.ranges = uid, ranges
 
 
-class Paused:
-    """Effect: the queue is paused, or not any more."""
+class PauseChanged:
+    """The effect of pausing or resuming a queue's deliveries."""
 
     __slots__ = ("uid",)
 
@@ -156,8 +157,8 @@ class Paused:
         self.uid = uid
 
 
-class Measured:
-    """Effect: the sizes of some bodies are known that were not."""
+class BodySizesMeasured:
+    """The effect of recording the body sizes of more messages."""
 
     __slots__ = ("uid",)
 
@@ -165,8 +166,8 @@ class Measured:
         self.uid = uid
 
 
-class Regrouped:
-    """Effect: a group of a stream's consumers has changed."""
+class ConsumerGroupChanged:
+    """The effect of a change to one of a stream's consumer groups."""
 
     __slots__ = ("uid",)
 
@@ -174,79 +175,98 @@ class Regrouped:
         self.uid = uid
 
 
-Effect = Enqueued | Settled | Marked | Returned | Paused | Measured | Regrouped
+Effect = (
+    Enqueued
+    | Settled
+    | WatermarkAdvanced
+    | RequeueCounted
+    | PauseChanged
+    | BodySizesMeasured
+    | ConsumerGroupChanged
+)
 
 
-def full(taken: int) -> tuple[str, int]:
-    """Reply: only the first `taken` messages of the command were taken."""
-    return "full", taken
+def full_reply(accepted_count: int) -> tuple[str, int]:
+    """Return the reply for a full queue that accepted only the first `accepted_count` messages."""
+    return "full", accepted_count
 
 
 def enqueue(uid: int, records: Sequence[bytes]) -> bytes:
     """Return the command that appends `records` to queue `uid`."""
-    head = _pack((ENQUEUE, uid, _packed_sizes(records)))
-    return b"".join((_LENGTH.pack(len(head)), head, *records))
+    head = _pack((ENQUEUE, uid, _pack_sizes(records)))
+    return b"".join((_HEAD_LENGTH.pack(len(head)), head, *records))
 
 
-def enqueue_numbered(uid: int, records: Sequence[bytes], origins: Iterable[Origin]) -> bytes:
-    """Return the command that appends those of `records` to queue `uid` that it has not yet.
+def enqueue_deduplicated(
+    uid: int, records: Sequence[bytes], publisher_ranges: Iterable[PublisherRange]
+) -> bytes:
+    """Return the command that appends `records` to queue `uid`, skipping duplicates.
 
-    origins: whose numbers the records have, in their order; nobody's are all appended.
+    publisher_ranges: the records' publishers and sequence numbers, in order. Records without a
+        publisher are always appended.
     """
-    head = _pack((ENQUEUE_NUMBERED, uid, _packed_sizes(records), *_packed_origins(origins)))
-    return b"".join((_LENGTH.pack(len(head)), head, *records))
+    head = _pack(
+        (ENQUEUE_DEDUPLICATED, uid, _pack_sizes(records), *_pack_publisher_ranges(publisher_ranges))
+    )
+    return b"".join((_HEAD_LENGTH.pack(len(head)), head, *records))
 
 
-def enqueue_stream(uid: int, records: Sequence[bytes], origins: Iterable[Origin]) -> bytes:
-    """Return the command that appends those of `records` to stream `uid` that it has not yet."""
-    head = _pack((ENQUEUE_STREAM, uid, _packed_sizes(records), *_packed_origins(origins)))
-    return b"".join((_LENGTH.pack(len(head)), head, *records))
+def enqueue_stream(
+    uid: int, records: Sequence[bytes], publisher_ranges: Iterable[PublisherRange]
+) -> bytes:
+    """Return the command that appends `records` to stream `uid`, skipping duplicates."""
+    head = _pack(
+        (ENQUEUE_STREAM, uid, _pack_sizes(records), *_pack_publisher_ranges(publisher_ranges))
+    )
+    return b"".join((_HEAD_LENGTH.pack(len(head)), head, *records))
 
 
-def enqueue_lives(
+def enqueue_with_attributes(
     uid: int,
     records: Sequence[bytes],
-    origins: Iterable[Origin],
-    lives: Lives,
-    limit: Limit | None = None,
+    publisher_ranges: Iterable[PublisherRange],
+    attributes: MessageAttributes,
+    limit: LengthLimit | None = None,
 ) -> bytes:
-    """Return the command that appends those of `records` that are new, until the queue is full.
+    """Return the command that appends new `records` with attributes, up to a limit.
 
-    lives: what the records have besides their bytes. limit: None: the queue takes any number.
+    limit: None if the queue accepts any number of messages.
     """
     head = _pack(
         (
-            ENQUEUE_LIVES,
+            ENQUEUE_ATTRIBUTES,
             uid,
-            _packed_sizes(records),
-            *_packed_origins(origins),
-            lives.to_wire(),
+            _pack_sizes(records),
+            *_pack_publisher_ranges(publisher_ranges),
+            attributes.to_wire(),
             limit,
         )
     )
-    return b"".join((_LENGTH.pack(len(head)), head, *records))
+    return b"".join((_HEAD_LENGTH.pack(len(head)), head, *records))
 
 
-def _packed_origins(origins: Iterable[Origin]) -> tuple[list[str], list[int]]:
-    places: dict[str, int] = {}
+def _pack_publisher_ranges(
+    publisher_ranges: Iterable[PublisherRange],
+) -> tuple[list[str], list[int]]:
+    indexes: dict[str, int] = {}
     flat: list[int] = []
-    for publisher, first, stop in origins:
-        flat += places.setdefault(publisher, len(places)), first, stop - first
-    return list(places), flat
+    for publisher, first, stop in publisher_ranges:
+        flat += indexes.setdefault(publisher, len(indexes)), first, stop - first
+    return list(indexes), flat
 
 
-def _packed_sizes(records: Sequence[bytes]) -> bytes:
+def _pack_sizes(records: Sequence[bytes]) -> bytes:
     sizes = array("I", map(len, records))
-    return sizes.tobytes() if sys.byteorder == "little" else _packed(sizes)
+    return sizes.tobytes() if sys.byteorder == "little" else _to_little_endian(sizes)
 
 
-def _packed(sizes: array[int]) -> bytes:
+def _to_little_endian(sizes: array[int]) -> bytes:
     if sys.byteorder == "big":
         sizes.byteswap()
     return sizes.tobytes()
 
 
-def _unpacked_sizes(packed: bytes) -> array[int]:
+def _unpack_sizes(packed: bytes) -> array[int]:
     sizes = array("I")
     sizes.frombytes(packed)
     if sys.byteorder == "big":
@@ -255,148 +275,172 @@ def _unpacked_sizes(packed: bytes) -> array[int]:
 
 
 def settle(uid: int, ranges: Iterable[Range]) -> bytes:
-    """Return the command that ends the messages of `ranges`."""
-    return _headed((SETTLE, uid, [bound for pair in ranges for bound in pair]))
+    """Return the command that removes the messages in `ranges`."""
+    return _encode_command((SETTLE, uid, [bound for pair in ranges for bound in pair]))
 
 
-def take(uid: int, ranges: Iterable[Range]) -> bytes:
-    """Return the command that ends the messages of `ranges`, and replies which of them lived."""
-    return _headed((TAKE, uid, [bound for pair in ranges for bound in pair]))
+def settle_and_report(uid: int, ranges: Iterable[Range]) -> bytes:
+    """Return the command that removes messages, and replies which of them still existed."""
+    return _encode_command((SETTLE_AND_REPORT, uid, [bound for pair in ranges for bound in pair]))
 
 
-def returned(uid: int, ranges: Iterable[Range], retry: DelayedRetry | None = None) -> bytes:
-    """Return the command that counts a return of the messages of `ranges`.
+def count_requeue(uid: int, ranges: Iterable[Range], retry: DelayedRetry | None = None) -> bytes:
+    """Return the command that counts a requeue of the messages in `ranges`.
 
-    retry: how long they wait; None: they do not.
+    retry: the delay before their redelivery, or None.
     """
     wait = () if retry is None else (retry.min_ms, retry.max_ms)
-    return _headed((RETURNED, uid, [bound for pair in ranges for bound in pair], *wait))
+    return _encode_command(
+        (COUNT_REQUEUE, uid, [bound for pair in ranges for bound in pair], *wait)
+    )
 
 
 def annotate(uid: int, notes: Mapping[int, bytes]) -> bytes:
-    """Return the command that replaces the notes of messages."""
-    return _headed((ANNOTATE, uid, list(notes.items())))
+    """Return the command that replaces the encoded annotations of messages."""
+    return _encode_command((ANNOTATE, uid, list(notes.items())))
 
 
-def spare(uid: int, count: int, body_bytes: int) -> bytes:
-    """Return the command that says how many live messages do not count for the limit."""
-    return _headed((SPARE, uid, count, body_bytes))
+def exempt_from_limit(uid: int, count: int, body_bytes: int) -> bytes:
+    """Return the command that sets how much of a queue doesn't count toward its limit."""
+    return _encode_command((EXEMPT, uid, count, body_bytes))
 
 
 def pause(uid: int, *, is_paused: bool) -> bytes:
-    """Return the command that stops the queue's deliveries, or lets them go on."""
-    return _headed((PAUSE, uid, is_paused))
+    """Return the command that pauses or resumes a queue's deliveries."""
+    return _encode_command((PAUSE, uid, is_paused))
 
 
-def hold(uid: int, way: Way | None) -> bytes:
-    """Return the command that puts a new hold in force.
+def acquire_fence(uid: int, pending_move: PendingMove | None) -> bytes:
+    """Return the command that issues a new fencing token.
 
-    way: what its successor is to finish. The reply is ("held", its number, how many messages were
-    on their way before).
+    pending_move: a move that the next leader must finish if this one fails. The reply is ("held",
+        token, number of messages moved earlier).
     """
-    return _headed((HOLD, uid, way))
+    return _encode_command((FENCE, uid, pending_move))
 
 
-def let_go(uid: int, number: int) -> bytes:
-    """Return the command that ends a hold."""
-    return _headed((LET_GO, uid, number))
+def release_fence(uid: int, fencing_token: int) -> bytes:
+    """Return the command that releases a fencing token."""
+    return _encode_command((UNFENCE, uid, fencing_token))
 
 
-def cancel(uid: int, number: int, ranges: Iterable[Range]) -> bytes:
-    """Return the command that ends messages under a hold; the reply is ("done", how many)."""
-    return _headed((CANCEL, uid, number, [bound for pair in ranges for bound in pair]))
+def remove_fenced(uid: int, fencing_token: int, ranges: Iterable[Range]) -> bytes:
+    """Return the command that removes messages if `fencing_token` is still current.
+
+    The reply is ("done", count).
+    """
+    return _encode_command(
+        (CANCEL, uid, fencing_token, [bound for pair in ranges for bound in pair])
+    )
 
 
-def move(
-    uid: int, number: int, ranges: Iterable[Range], destination: int, lives: Lives, limit: Limit
+def move_fenced(
+    uid: int,
+    fencing_token: int,
+    ranges: Iterable[Range],
+    destination: int,
+    attributes: MessageAttributes,
+    limit: LengthLimit,
 ) -> bytes:
-    """Return the command that moves messages under a hold; the reply is ("done", how many).
+    """Return the command that moves messages if `fencing_token` is still current.
 
-    lives: of all messages in `ranges`, as `destination` sees them.
+    The reply is ("done", count).
+
+    attributes: the attributes that the messages in `ranges` will have in `destination`.
     """
     bounds = [bound for pair in ranges for bound in pair]
-    return _headed((MOVE, uid, number, bounds, destination, lives.to_wire(), limit))
+    return _encode_command(
+        (MOVE, uid, fencing_token, bounds, destination, attributes.to_wire(), limit)
+    )
 
 
-def mark(uid: int, sequence: int) -> bytes:
+def advance_watermark(uid: int, sequence: int) -> bytes:
     """Return the command that permits deliveries below `sequence`."""
-    return _headed((MARK, uid, sequence))
+    return _encode_command((ADVANCE_WATERMARK, uid, sequence))
 
 
-def drop(uid: int) -> bytes:
+def drop_queue(uid: int) -> bytes:
     """Return the command that removes queue `uid` with its messages."""
-    return _headed((DROP, uid))
+    return _encode_command((DROP, uid))
 
 
-def measure(uid: int, first: int, sizes: array[int]) -> bytes:
-    """Return the command that says how large the bodies of messages from `first` on are."""
-    return _headed((MEASURE, uid, first, _packed(sizes)))
+def record_body_sizes(uid: int, first: int, sizes: array[int]) -> bytes:
+    """Return the command that records the body sizes of the messages from `first` on."""
+    return _encode_command((MEASURE, uid, first, _to_little_endian(sizes)))
 
 
-def _headed(head: tuple[object, ...]) -> bytes:
+def _encode_command(head: tuple[object, ...]) -> bytes:
     packed = _pack(head)
-    return bytes(_LENGTH.pack(len(packed)) + packed)
+    return bytes(_HEAD_LENGTH.pack(len(packed)) + packed)
 
 
 class ShardMachine:
-    """The queues of one shard.  A queue comes to be by its first message."""
+    """The state machine of one shard. A queue's state is created by its first command."""
 
-    refusal: Final = INVALID
+    poison_reply: Final = INVALID
 
     def __init__(self) -> None:
         self.queues: dict[int, QueueState] = {}
-        self.dropped: dict[int, int] = {}
-        """Deleted queues with the time (ms), so that a late message does not bring one back.
-        Kept for `TOMBSTONE_MS`; what comes later still is swept up by the shard's leader."""
-        self.grouped: set[int] = set()
-        """The streams that have groups of consumers; an index, and no part of the snapshot."""
+        self.tombstones: dict[int, int] = {}
+        """The deletion time (ms) of each recently deleted queue, so that a late message can't
+        recreate it.
+
+        If a message arrives after `TOMBSTONE_TTL_MS`, the shard's leader drops the queue again
+        later."""
+        self.streams_with_groups: set[int] = set()
+        """The uids of the streams that have consumer groups. This index isn't part of the
+        snapshot."""
         self._effects: list[Effect] = []
 
-    def apply(self, index: int, stamp_ms: int, command: bytes | memoryview, offset: int) -> object:
+    def apply(
+        self, index: int, timestamp_ms: int, command: bytes | memoryview, offset: int
+    ) -> object:
         """Apply one command of log entry `index`, found at byte `offset` of that entry."""
-        (length,) = _LENGTH.unpack_from(command)
+        (length,) = _HEAD_LENGTH.unpack_from(command)
         head = msgpack.unpackb(memoryview(command)[4 : 4 + length], use_list=False)
         operation, uid = head[0], head[1]
         if operation == ENQUEUE:
-            if uid in self.dropped:
+            if uid in self.tombstones:
                 return GONE
-            sizes = _unpacked_sizes(head[2])
-            first = self._queue(uid).append(index, offset + 4 + length, sizes)
+            sizes = _unpack_sizes(head[2])
+            first = self._get_or_create_queue(uid).append(index, offset + 4 + length, sizes)
             self._effects.append(Enqueued(uid, first, len(sizes)))
             return OK
-        if operation in {ENQUEUE_NUMBERED, ENQUEUE_LIVES, ENQUEUE_STREAM}:
-            if uid in self.dropped:
+        if operation in {ENQUEUE_DEDUPLICATED, ENQUEUE_ATTRIBUTES, ENQUEUE_STREAM}:
+            if uid in self.tombstones:
                 return GONE
-            sizes, publishers, flat = _unpacked_sizes(head[2]), head[3], head[4]
+            sizes, publishers, flat = _unpack_sizes(head[2]), head[3], head[4]
             if sum(flat[2::3]) != len(sizes):
                 return INVALID
-            numbered = self._queue(uid)
-            first = numbered.next
-            origins = [
-                Origin(publishers[place], number, number + count)
-                for place, number, count in zip(flat[::3], flat[1::3], flat[2::3], strict=True)
+            target_queue = self._get_or_create_queue(uid)
+            first = target_queue.next_sequence
+            publisher_ranges = [
+                PublisherRange(publishers[publisher_index], number, number + count)
+                for publisher_index, number, count in zip(
+                    flat[::3], flat[1::3], flat[2::3], strict=True
+                )
             ]
-            incoming = Incoming(index, offset + 4 + length, sizes, stamp_ms)
+            incoming = IncomingMessages(index, offset + 4 + length, sizes, timestamp_ms)
             taken = len(sizes)
-            if operation == ENQUEUE_LIVES:
-                incoming.traits = Lives.from_wire(head[5]).traits(stamp_ms)
-                if any(len(column) != taken for column in incoming.traits.values()):
+            if operation == ENQUEUE_ATTRIBUTES:
+                incoming.attributes = MessageAttributes.from_wire(head[5]).to_columns(timestamp_ms)
+                if any(len(column) != taken for column in incoming.attributes.values()):
                     return INVALID
                 if head[6] is not None:
-                    taken = incoming.append_limited(numbered, origins, head[6])
+                    taken = incoming.append_until_full(target_queue, publisher_ranges, head[6])
                 else:
-                    incoming.append(numbered, origins)
+                    incoming.append_to(target_queue, publisher_ranges)
             else:
-                incoming.append(numbered, origins)
+                incoming.append_to(target_queue, publisher_ranges)
             if operation == ENQUEUE_STREAM:
-                if numbered.arrivals is None:
-                    numbered.arrivals = Arrivals()
-                if numbered.next > first:
-                    numbered.arrivals.note(first, stamp_ms)
-            if numbered.next > first:
-                self._effects.append(Enqueued(uid, first, numbered.next - first))
-            return OK if taken == len(sizes) else full(taken)
-        if operation == RETURNED:
+                if target_queue.arrivals is None:
+                    target_queue.arrivals = ArrivalTimes()
+                if target_queue.next_sequence > first:
+                    target_queue.arrivals.record(first, timestamp_ms)
+            if target_queue.next_sequence > first:
+                self._effects.append(Enqueued(uid, first, target_queue.next_sequence - first))
+            return OK if taken == len(sizes) else full_reply(taken)
+        if operation == COUNT_REQUEUE:
             queue = self.queues.get(uid)
             if queue is None:
                 return GONE
@@ -408,127 +452,139 @@ class ShardMachine:
             ]
             for low, high in ranges:
                 for sequence in range(low, high + 1):
-                    count = queue.returns[sequence] = queue.returns.get(sequence, 0) + 1
+                    count = queue.requeue_counts[sequence] = (
+                        queue.requeue_counts.get(sequence, 0) + 1
+                    )
                     if len(head) > 3:
                         wait_ms = (
                             head[3] * count if head[4] is None else min(head[3] * count, head[4])
                         )
-                        queue.set_trait("due", sequence, min(stamp_ms + wait_ms, TIME_MAX_MS))
+                        queue.set_attribute(
+                            "due", sequence, min(timestamp_ms + wait_ms, TIME_MAX_MS)
+                        )
             if ranges:
-                self._effects.append(Returned(uid, ranges))
+                self._effects.append(RequeueCounted(uid, ranges))
             return OK
-        if operation == SPARE:
+        if operation == EXEMPT:
             queue = self.queues.get(uid)
             if queue is None:
                 return GONE
-            queue.spared, queue.spared_bytes = head[2], head[3]
+            queue.exempt_count, queue.exempt_bytes = head[2], head[3]
             return OK
         if operation == MEASURE:
             queue = self.queues.get(uid)
             if queue is None:
                 return GONE
-            queue.measure(head[2], _unpacked_sizes(head[3]))
-            self._effects.append(Measured(uid))
+            queue.set_body_sizes(head[2], _unpack_sizes(head[3]))
+            self._effects.append(BodySizesMeasured(uid))
             return OK
-        if operation in {PAUSE, HOLD, LET_GO, CANCEL, MOVE}:
-            if uid in self.dropped:
+        if operation in {PAUSE, FENCE, UNFENCE, CANCEL, MOVE}:
+            if uid in self.tombstones:
                 return GONE
-            return self._act(self._queue(uid), operation, head[2:], stamp_ms)
-        if operation in {SETTLE, TAKE}:
+            return self._apply_operator_command(
+                self._get_or_create_queue(uid), operation, head[2:], timestamp_ms
+            )
+        if operation in {SETTLE, SETTLE_AND_REPORT}:
             queue = self.queues.get(uid)
             if queue is None:
                 return GONE
             bounds = head[2]
-            killed = queue.settle(zip(bounds[::2], bounds[1::2], strict=True))
-            if killed:
-                self._effects.append(Settled(uid, killed))
-            return OK if operation == SETTLE else ("taken", tuple(chain.from_iterable(killed)))
-        if operation == MARK:
-            if uid in self.dropped:
+            removed = queue.settle(zip(bounds[::2], bounds[1::2], strict=True))
+            if removed:
+                self._effects.append(Settled(uid, removed))
+            return OK if operation == SETTLE else ("taken", tuple(chain.from_iterable(removed)))
+        if operation == ADVANCE_WATERMARK:
+            if uid in self.tombstones:
                 return GONE
-            marked = self._queue(uid)
-            marked.mark = max(marked.mark, head[2])
-            self._effects.append(Marked(uid, marked.mark))
+            watermark_queue = self._get_or_create_queue(uid)
+            watermark_queue.delivery_watermark = max(watermark_queue.delivery_watermark, head[2])
+            self._effects.append(WatermarkAdvanced(uid, watermark_queue.delivery_watermark))
             return OK
         if operation == DROP:
             queue = self.queues.pop(uid, None)
-            self.grouped.discard(uid)
-            for old in [u for u, at in self.dropped.items() if at < stamp_ms - TOMBSTONE_MS]:
-                del self.dropped[old]
-            self.dropped[uid] = stamp_ms
-            return OK if queue is None else queue.live
+            self.streams_with_groups.discard(uid)
+            for old in [
+                u for u, at in self.tombstones.items() if at < timestamp_ms - TOMBSTONE_TTL_MS
+            ]:
+                del self.tombstones[old]
+            self.tombstones[uid] = timestamp_ms
+            return OK if queue is None else queue.live_count
         if operation == ANNOTATE:
             queue = self.queues.get(uid)
             if queue is None:
                 return GONE
-            queue.notes.update(pair for pair in head[2] if queue.lives(pair[0]))
+            queue.notes.update(pair for pair in head[2] if queue.is_live(pair[0]))
             return OK
         if operation in stream_commands.OPERATIONS:
-            if uid in self.dropped:
+            if uid in self.tombstones:
                 return GONE
             raw = memoryview(command)[4 + length :]
-            return self._apply_to_stream(head, raw, (index, offset + 4 + length), stamp_ms)
+            return self._apply_to_stream(head, raw, (index, offset + 4 + length), timestamp_ms)
         return INVALID
 
     def _apply_to_stream(
-        self, head: Sequence[Any], raw: memoryview, place: tuple[int, int], stamp_ms: int
+        self, head: Sequence[Any], raw: memoryview, position: tuple[int, int], timestamp_ms: int
     ) -> object:
         operation, uid = head[0], head[1]
         if operation == stream_commands.QUERY:
-            return tuple(stream_commands.facts_of(self.queues.get(uid), head[2]))
-        queue = self._queue(uid)
+            return tuple(stream_commands.query(self.queues.get(uid), head[2]))
+        queue = self._get_or_create_queue(uid)
         if operation == stream_commands.APPEND:
-            first = queue.next
-            stream_commands.apply_append(queue, head, raw, place, stamp_ms)
-            if queue.next > first:
-                self._effects.append(Enqueued(uid, first, queue.next - first))
+            first = queue.next_sequence
+            stream_commands.apply_append(queue, head, raw, position, timestamp_ms)
+            if queue.next_sequence > first:
+                self._effects.append(Enqueued(uid, first, queue.next_sequence - first))
             return OK
-        stream_commands.apply_other(queue, head)
+        stream_commands.apply_offset_or_group(queue, head)
         if operation != stream_commands.STORE_OFFSET:
-            (self.grouped.add if queue.stream_state().groups else self.grouped.discard)(uid)
-            self._effects.append(Regrouped(uid))
+            (
+                self.streams_with_groups.add
+                if queue.get_or_create_stream_state().groups
+                else self.streams_with_groups.discard
+            )(uid)
+            self._effects.append(ConsumerGroupChanged(uid))
         return OK
 
-    def _act(
-        self, queue: QueueState, operation: int, values: Sequence[Any], stamp_ms: int
+    def _apply_operator_command(
+        self, queue: QueueState, operation: int, values: Sequence[Any], timestamp_ms: int
     ) -> object:
-        """Do what an operator wants of a queue."""
+        """Apply a command that belongs to an operator action."""
         if operation == PAUSE:
             queue.is_paused = values[0]
-            self._effects.append(Paused(queue.uid))
+            self._effects.append(PauseChanged(queue.uid))
             return OK
-        if operation == HOLD:
-            queue.holds += 1
-            queue.hold = queue.holds
-            before = queue.moves
+        if operation == FENCE:
+            queue.last_fencing_token += 1
+            queue.fencing_token = queue.last_fencing_token
+            before = queue.moved_count
             if values[0] is not None:
                 destination, bounds = values[0]
-                queue.intent = destination, before, bounds
-                queue.moves += sum(bounds[1::2]) - sum(bounds[::2]) + len(bounds) // 2
-            return "held", queue.hold, before
-        if values[0] != queue.hold:
+                queue.move_intent = destination, before, bounds
+                queue.moved_count += sum(bounds[1::2]) - sum(bounds[::2]) + len(bounds) // 2
+            return "held", queue.fencing_token, before
+        if values[0] != queue.fencing_token:
             return STALE
-        if operation == LET_GO:
-            queue.hold, queue.intent = 0, None
+        if operation == UNFENCE:
+            queue.fencing_token, queue.move_intent = 0, None
             return OK
         bounds = values[1]
         ranges = list(zip(bounds[::2], bounds[1::2], strict=True))
         if operation == MOVE:
             uid = values[2]
-            if uid in self.dropped:
-                return ABSENT
-            target = self._queue(uid)
-            first = target.next
-            traits = Lives.from_wire(values[3]).traits(stamp_ms)
-            ranges = move_messages(queue, target, ranges, traits, values[4])
+            if uid in self.tombstones:
+                return DESTINATION_GONE
+            target = self._get_or_create_queue(uid)
+            first = target.next_sequence
+            attributes = MessageAttributes.from_wire(values[3]).to_columns(timestamp_ms)
+            ranges = move_messages(queue, target, ranges, attributes, values[4])
             if ranges:
-                self._effects.append(Enqueued(uid, first, target.next - first))
-        killed = queue.settle(ranges)
-        if killed:
-            self._effects.append(Settled(queue.uid, killed))
-        return "done", sum(high - low + 1 for low, high in killed)
+                self._effects.append(Enqueued(uid, first, target.next_sequence - first))
+        removed = queue.settle(ranges)
+        if removed:
+            self._effects.append(Settled(queue.uid, removed))
+        return "done", sum(high - low + 1 for low, high in removed)
 
-    def _queue(self, uid: int) -> QueueState:
+    def _get_or_create_queue(self, uid: int) -> QueueState:
         queue = self.queues.get(uid)
         if queue is None:
             queue = self.queues[uid] = QueueState(uid)
@@ -544,9 +600,9 @@ class ShardMachine:
         entries: list[int] = []
         for queue in self.queues.values():
             entries += queue.live_entries()
-        # Ascending runs: for the sort that is little work, and for a set it would be much.
+        # The list consists of ascending runs, so sorting is much cheaper than building a set.
         entries.sort()
-        # Each that differs from the one before; there is no entry 0.
+        # Drop adjacent duplicates. There is no entry 0.
         return list(compress(entries, map(ne, entries, chain((0,), entries))))
 
     def snapshot(self) -> bytes:
@@ -554,37 +610,43 @@ class ShardMachine:
         queues = self.queues.values()
         version = 1
         if any(queue.stream is not None or queue.notes for queue in queues):
-            version = VERSION
+            version = SNAPSHOT_VERSION
         elif any(queue.arrivals is not None for queue in queues):
             version = 5
-        elif any(queue.has_actions for queue in queues):
+        elif any(queue.has_operator_state for queue in queues):
             version = 4
-        elif any(queue.has_traits or queue.returns or queue.spared for queue in queues):
+        elif any(
+            queue.has_attributes or queue.requeue_counts or queue.exempt_count for queue in queues
+        ):
             version = 3
-        elif any(queue.publishers is not None for queue in queues):
+        elif any(queue.deduplication is not None for queue in queues):
             version = 2
         return bytes(
             msgpack.packb(
                 [
                     version,
-                    sorted(self.dropped.items()),
+                    sorted(self.tombstones.items()),
                     [self.queues[uid].to_wire() for uid in sorted(self.queues)],
                 ]
             )
         )
 
     def restore(self, state: bytes) -> None:
-        """Take over what `snapshot` returned.
+        """Replace the state with a snapshot.
 
         Raises:
-            NewerFormat: a later program wrote it.
+            NewerFormat: a later release wrote it.
         """
         version, dropped, queues = msgpack.unpackb(state, use_list=False)
-        if version > VERSION:
+        if version > SNAPSHOT_VERSION:
             raise NewerFormat(
-                "a snapshot of queues is too new for this version of Leveret", version, VERSION
+                "a snapshot of queues is too new for this version of Leveret",
+                version,
+                SNAPSHOT_VERSION,
             )
-        self.dropped = dict(dropped)
+        self.tombstones = dict(dropped)
         self.queues = {wire[0]: QueueState.from_wire(wire) for wire in queues}
-        self.grouped = {uid for uid, one in self.queues.items() if one.stream and one.stream.groups}
+        self.streams_with_groups = {
+            uid for uid, one in self.queues.items() if one.stream and one.stream.groups
+        }
         self._effects = []

@@ -1,4 +1,4 @@
-"""Sequence numbers as ranges, and in parts. Pure."""
+"""Helpers that group sequence numbers into ranges or split them for sending. No I/O."""
 
 from __future__ import annotations
 
@@ -7,18 +7,17 @@ from typing import Final
 
 from .state import Range
 
-LINK_MAX: Final = 100_000
-"""Sequence numbers in one message: a node takes no list of more than 131,072 elements."""
+SEQUENCES_PER_MESSAGE_MAX: Final = 100_000
+"""The maximum number of sequence numbers in one message between nodes.
+
+Nodes reject lists of more than 131,072 elements."""
 
 
-def parts_of(sequences: Sequence[int]) -> Iterator[Sequence[int]]:
-    """Yield the sequence numbers in lists that another node takes; an empty one if there is none.
-
-    Most often that is one.
-    """
-    yield sequences[:LINK_MAX]
-    for start in range(LINK_MAX, len(sequences), LINK_MAX):
-        yield sequences[start : start + LINK_MAX]
+def split_for_peer_message(sequences: Sequence[int]) -> Iterator[Sequence[int]]:
+    """Split sequence numbers into lists small enough to send. Always yields at least one."""
+    yield sequences[:SEQUENCES_PER_MESSAGE_MAX]
+    for start in range(SEQUENCES_PER_MESSAGE_MAX, len(sequences), SEQUENCES_PER_MESSAGE_MAX):
+        yield sequences[start : start + SEQUENCES_PER_MESSAGE_MAX]
 
 
 def to_ranges(sequences: Iterable[int]) -> list[Range]:

@@ -1,13 +1,15 @@
-"""The replicated state of one queue: which messages live, and where their bytes are.
+"""The replicated state of one queue: which messages it has, and where they are stored.
 
-Rule: everything here is a pure function of the log.  Who holds a message, in which order
-consumers are served, what was written to a socket: all of that is the leader's soft state.
+Everything here is determined by the log. Other state, such as which consumer holds a message,
+exists only in the leader's memory.
 
-A message is known by its sequence number, counted from 1 in each queue and never reused.
-Its bytes stay in the log entry that brought it; memory holds 17 bytes a message, in columns
-of up to `CHUNK_MESSAGES`, because a Python object a message would cost ten times as much.
-What only some messages have (`TRAITS`) is in columns of its own, where there is one.
-Messages that were published with the stream protocol aren't in these columns; see `chunks`.
+A message is identified by its sequence number, which starts at 1 in each queue and is never reused.
+A message is *live* until it is removed. Its bytes stay in the log entry in which it arrived. Memory
+holds only 17 bytes per message, in arrays of up to `MESSAGES_PER_BLOCK`, because a Python object
+per message would take ten times as much. Optional attributes (`ATTRIBUTE_TYPECODES`) have their own
+arrays, which are created when needed.
+
+Messages that were published with the stream protocol aren't in these arrays; see `chunks`.
 """
 
 from __future__ import annotations
@@ -20,22 +22,28 @@ from itertools import accumulate, islice
 from operator import itemgetter
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple, cast
 
-from .arrivals import Arrivals
-from .publishers import Publishers
+from .arrivals import ArrivalTimes
+from .deduplication import DeduplicationTable
 from .stream_state import StreamState
 
-CHUNK_MESSAGES: Final = 1024
-DENSE: Final = 8
-"""Messages an entry, from which on it is quicker to look for the next entry than at each."""
+MESSAGES_PER_BLOCK: Final = 1024
+DENSE_MESSAGES_PER_ENTRY: Final = 8
+"""The number of messages per log entry from which binary search beats a scan for listing
+entries."""
 
-Trait = Literal["deadline", "due", "priority", "body"]
+AttributeName = Literal["deadline", "due", "priority", "body"]
 
-TRAITS: Final[dict[Trait, str]] = {"deadline": "Q", "due": "Q", "priority": "B", "body": "I"}
-"""What a message may have besides its bytes, and how a column of it is kept; 0 is without.
+ATTRIBUTE_TYPECODES: Final[dict[AttributeName, str]] = {
+    "deadline": "Q",
+    "due": "Q",
+    "priority": "B",
+    "body": "I",
+}
+"""The array type code of each optional message attribute. The value 0 means unset.
 
-deadline: when it expires (ms); due: before which it is not delivered (ms); priority;
-body: bytes of its body, where the queue's are limited.
-"""
+deadline: when the message expires (ms).
+due: when a delayed message becomes ready (ms).
+body: the body size, if the queue has a byte limit."""
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -43,483 +51,543 @@ if TYPE_CHECKING:
     from .arrivals import ArrivalsWire
     from .chunks import StoredChunk
 
-    ChunkWire = (
+    BlockWire = (
         tuple[int, bytes, bytes, bytes, bytes | None]
-        | tuple[int, bytes, bytes, bytes, bytes | None, Mapping[Trait, bytes]]
+        | tuple[int, bytes, bytes, bytes, bytes | None, Mapping[AttributeName, bytes]]
     )
     PublisherWire = tuple[str, int, list[int]]
-    MoreWire = tuple[list[tuple[int, int]], int, int, *tuple[object, ...]]
-    ActionsWire = tuple[bool, int, int, "tuple[int, Intent | None] | None"]
+    ExtrasWire = tuple[list[tuple[int, int]], int, int, *tuple[object, ...]]
+    ActionsWire = tuple[bool, int, int, "tuple[int, MoveIntent | None] | None"]
 
-Columns = dict[Trait, "array[int]"]
-"""One value a message, of some messages that came together."""
+AttributeColumns = dict[AttributeName, "array[int]"]
+"""The attributes of consecutive messages, as one array per attribute."""
 
 Range = tuple[int, int]
-"""Sequence numbers from the first to the second, both included."""
+"""An inclusive range (first, last) of sequence numbers."""
 
 
-Intent = tuple[int, int, tuple[int, ...]]
-"""The uid of the queue to which messages are on their way, the number before that of the first
-under which they are published there, and the bounds of their ranges here."""
+MoveIntent = tuple[int, int, tuple[int, ...]]
+"""An unfinished move of messages to another queue.
+
+The fields are the destination's uid, the last deduplication number used before this move, and
+the bounds of the ranges being moved."""
 
 
 class Location(NamedTuple):
-    """Where a stored message's bytes are."""
+    """The position of a stored message in the log."""
 
     entry: int
     """Index of the log entry."""
     offset: int
-    """First byte within the entry."""
+    """The byte offset within the entry."""
     size: int
-    """Bytes."""
+    """The size in bytes."""
 
 
 _new_location: Final = partial(tuple.__new__, Location)
-"""Makes one without a call in Python: there is one for each delivery."""
+"""Creates a `Location` without a Python-level call. Every delivery needs one."""
 
 
-class Chunk:
-    """Consecutive messages of one queue in columns; `dead` is None while all of them live."""
+class MessageBlock:
+    """The log locations and attributes of consecutive messages of a queue, stored as arrays.
 
-    __slots__ = ("dead", "entries", "first", "live", "offsets", "sizes", "traits")
+    `removed_flags` is None as long as no message has been removed.
+    """
+
+    __slots__ = (
+        "attributes",
+        "entries",
+        "first_sequence",
+        "live_count",
+        "offsets",
+        "removed_flags",
+        "sizes",
+    )
 
     def __init__(self, first: int) -> None:
-        self.first = first
+        self.first_sequence = first
         self.entries = array("Q")
         self.offsets = array("I")
         self.sizes = array("I")
-        self.dead: bytearray | None = None
-        self.traits: Columns = {}
-        self.live = 0
+        self.removed_flags: bytearray | None = None
+        self.attributes: AttributeColumns = {}
+        self.live_count = 0
 
     def __len__(self) -> int:
         return len(self.sizes)
 
     def append(
-        self, entry: int, offsets: Iterable[int], sizes: array[int], traits: Columns
+        self, entry: int, offsets: Iterable[int], sizes: array[int], attributes: AttributeColumns
     ) -> None:
-        """Add messages of one entry; all but `entry` have one element a message."""
-        for trait in traits.keys() | self.traits.keys():
-            column = self.traits.get(trait)
+        """Add messages from one log entry. The other arguments have one element per message."""
+        for name in attributes.keys() | self.attributes.keys():
+            column = self.attributes.get(name)
             if column is None:
-                column = self.traits[trait] = array(TRAITS[trait])
+                column = self.attributes[name] = array(ATTRIBUTE_TYPECODES[name])
                 column.extend((0,) * len(self.sizes))
-            column.extend(traits[trait] if trait in traits else (0,) * len(sizes))
+            column.extend(attributes[name] if name in attributes else (0,) * len(sizes))
         self.entries.extend((entry,) * len(sizes))
         self.offsets.extend(offsets)
         self.sizes.extend(sizes)
-        if self.dead is not None:
-            self.dead.extend(bytes(len(sizes)))
-        self.live += len(sizes)
+        if self.removed_flags is not None:
+            self.removed_flags.extend(bytes(len(sizes)))
+        self.live_count += len(sizes)
 
-    def kill(self, start: int, stop: int) -> tuple[list[Range], int]:
-        """End the messages at positions `start` to `stop` (exclusive).
+    def remove(self, start: int, stop: int) -> tuple[list[Range], int]:
+        """Remove the messages at positions `start` up to `stop`.
 
-        Returns the ranges of sequence numbers that lived until now, and their bytes.
+        Return the ranges of sequence numbers that were live, and their total size.
         """
-        if self.dead is None:
-            self.dead = bytearray(len(self.sizes))
-        alive = self.dead.count(0, start, stop)
+        if self.removed_flags is None:
+            self.removed_flags = bytearray(len(self.sizes))
+        alive = self.removed_flags.count(0, start, stop)
         if alive == 0:
             return [], 0
         if alive == stop - start:
-            self.dead[start:stop] = b"\x01" * alive
-            self.live -= alive
-            return [(self.first + start, self.first + stop - 1)], sum(self.sizes[start:stop])
+            self.removed_flags[start:stop] = b"\x01" * alive
+            self.live_count -= alive
+            return [(self.first_sequence + start, self.first_sequence + stop - 1)], sum(
+                self.sizes[start:stop]
+            )
         ranges: list[Range] = []
         size = 0
         position = start
-        while (position := self.dead.find(0, position, stop)) >= 0:
-            end = self.dead.find(1, position, stop)
+        while (position := self.removed_flags.find(0, position, stop)) >= 0:
+            end = self.removed_flags.find(1, position, stop)
             end = stop if end < 0 else end
-            killed, freed = self.kill(position, end)
-            ranges += killed
+            removed, freed = self.remove(position, end)
+            ranges += removed
             size += freed
             position = end
         return ranges, size
 
 
 class QueueState:
-    """What every replica knows of one queue."""
+    """The replicated state of one queue."""
 
     __slots__ = (
-        "_chunks",
-        "_firsts",
+        "_block_first_sequences",
+        "_blocks",
         "arrivals",
+        "attribute_names",
         "body_bytes",
-        "hold",
-        "holds",
-        "intent",
+        "deduplication",
+        "delivery_watermark",
+        "exempt_bytes",
+        "exempt_count",
+        "fencing_token",
         "is_paused",
-        "live",
-        "mark",
-        "moves",
-        "next",
+        "last_fencing_token",
+        "live_count",
+        "move_intent",
+        "moved_count",
+        "next_sequence",
         "notes",
-        "publishers",
-        "returns",
+        "requeue_counts",
         "size_bytes",
-        "spared",
-        "spared_bytes",
         "stream",
-        "traits",
         "uid",
     )
 
     def __init__(self, uid: int) -> None:
         self.uid = uid
-        self.next = 1
+        self.next_sequence = 1
         """The sequence number that the next message gets."""
-        self.live = 0
-        """Messages that are not settled, held by consumers or not."""
+        self.live_count = 0
+        """The number of live (not yet settled) messages, including unacknowledged ones."""
         self.size_bytes = 0
-        """Bytes of the live messages as stored."""
-        self.mark = 1
-        """No message from here on was ever delivered; below it one may have been."""
-        self.publishers: Publishers | None = None
-        """Who numbers their messages, and which are stored; None while nobody did."""
-        self.traits: set[Trait] = set()
-        """Those that some message has, or had since this copy of the state was made."""
+        """The stored size of the live messages."""
+        self.delivery_watermark = 1
+        """The sequence number from which no message has ever been delivered.
+
+        Earlier messages may or may not have been delivered."""
+        self.deduplication: DeduplicationTable | None = None
+        """The deduplication state, or None until an idempotent publisher uses the queue."""
+        self.attribute_names: set[AttributeName] = set()
+        """The names of the attributes that any message has had since this replica was loaded."""
         self.body_bytes = 0
-        """Bytes of the live messages' bodies, as far as they are counted."""
-        self.returns: dict[int, int] = {}
-        """How often live messages came back from consumers, where that is counted."""
+        """The total body size of the live messages that have been measured."""
+        self.requeue_counts: dict[int, int] = {}
+        """How often each live message was requeued, if the queue counts that."""
         self.notes: dict[int, bytes] = {}
-        """What consumers have added to live messages; see `leader.annotations`."""
-        self.spared = 0
-        """Live messages that do not count for the queue's limit: consumers hold them."""
-        self.spared_bytes = 0
-        """Bytes of their bodies."""
+        """The encoded annotations that AMQP 1.0 consumers have added, by sequence number."""
+        self.exempt_count = 0
+        """The number of live messages that don't count toward the length limit, because consumers
+        hold them."""
+        self.exempt_bytes = 0
+        """The total body size of the exempt messages."""
         self.is_paused = False
-        """Nothing is delivered."""
-        self.hold = 0
-        """Which hold is in force; 0: none.  A leader that does something with messages on an
-        operator's behalf takes one first.  The next leader replaces it before it delivers, and
-        what the former one still had under way is void."""
-        self.holds = 0
-        """How many there were."""
-        self.moves = 0
-        """Numbers that were given to messages on their way to other queues."""
-        self.intent: Intent | None = None
-        """What is to be done with messages under the hold, should its leader be no more."""
-        self.arrivals: Arrivals | None = None
-        """When the messages came, of a stream."""
+        """Whether an operator has paused deliveries."""
+        self.fencing_token = 0
+        """The current fencing token, or 0. A leader acquires one before an operator action. The
+        next leader replaces it before delivering, which invalidates the old leader's pending
+        commands."""
+        self.last_fencing_token = 0
+        """The number of fencing tokens issued so far."""
+        self.moved_count = 0
+        """The total number of messages moved to queues in other logs.
+
+        Moves use it to number their messages for deduplication."""
+        self.move_intent: MoveIntent | None = None
+        """The move in progress, which the next leader must finish if the current one fails."""
+        self.arrivals: ArrivalTimes | None = None
+        """When the messages arrived. Only streams have this."""
         self.stream: StreamState | None = None
-        """None until a client of the stream protocol has written to the stream."""
-        self._chunks: list[Chunk] = []
-        self._firsts: list[int] = []
+        """The state for the stream protocol, or None until such a client has written to the
+        stream."""
+        self._blocks: list[MessageBlock] = []
+        self._block_first_sequences: list[int] = []
 
     def append(
-        self, entry: int, offset: int, sizes: array[int], traits: Columns | None = None
+        self, entry: int, offset: int, sizes: array[int], attributes: AttributeColumns | None = None
     ) -> int:
-        """Add messages that lie one behind the other from `offset` of log entry `entry`.
+        """Add consecutive messages that start at `offset` of log entry `entry`.
 
-        `sizes` holds the bytes of each.  Returns the first one's sequence number.
+        `sizes` has the size of each. Return the first one's sequence number.
         """
-        traits = traits or {}
-        self.traits |= traits.keys()
-        if "body" in traits:
-            self.body_bytes += sum(traits["body"])
-        first = self.next
+        attributes = attributes or {}
+        self.attribute_names |= attributes.keys()
+        if "body" in attributes:
+            self.body_bytes += sum(attributes["body"])
+        first = self.next_sequence
         total = len(sizes)
         offsets = list(accumulate(sizes, initial=offset))
         self.size_bytes += offsets.pop() - offset
         done = 0
         while done < total:
-            chunk = self._chunks[-1] if self._chunks else None
-            count = 0 if chunk is None else len(chunk)
-            if chunk is None or count >= CHUNK_MESSAGES or chunk.first + count != self.next:
-                chunk, count = Chunk(self.next), 0
-                self._chunks.append(chunk)
-                self._firsts.append(self.next)
-            take = min(total - done, CHUNK_MESSAGES - count)
+            block = self._blocks[-1] if self._blocks else None
+            count = 0 if block is None else len(block)
+            if (
+                block is None
+                or count >= MESSAGES_PER_BLOCK
+                or block.first_sequence + count != self.next_sequence
+            ):
+                block, count = MessageBlock(self.next_sequence), 0
+                self._blocks.append(block)
+                self._block_first_sequences.append(self.next_sequence)
+            take = min(total - done, MESSAGES_PER_BLOCK - count)
             if take == total:
-                chunk.append(entry, offsets, sizes, traits)
+                block.append(entry, offsets, sizes, attributes)
             else:
                 part = slice(done, done + take)
-                chunk.append(
+                block.append(
                     entry,
                     offsets[part],
                     sizes[part],
-                    {trait: column[part] for trait, column in traits.items()},
+                    {name: column[part] for name, column in attributes.items()},
                 )
             done += take
-            self.next += take
-        self.live += total
+            self.next_sequence += take
+        self.live_count += total
         return first
 
-    def stream_state(self) -> StreamState:
-        """Return `stream`, and create it if necessary."""
+    def get_or_create_stream_state(self) -> StreamState:
+        """Return the state for the stream protocol, creating it if necessary."""
         if self.stream is None:
             self.stream = StreamState()
-            self.arrivals = self.arrivals or Arrivals()
+            self.arrivals = self.arrivals or ArrivalTimes()
         return self.stream
 
     def append_chunk(self, chunk: StoredChunk) -> None:
-        """Add the messages of a chunk that begins at `next`."""
-        self.stream_state().chunks.append(chunk)
+        """Add the messages of a chunk that starts at `next_sequence`."""
+        self.get_or_create_stream_state().chunks.append(chunk)
         assert self.arrivals is not None
-        self.arrivals.note(chunk.first, chunk.stamp_ms)
-        self.next += chunk.messages
-        self.live += chunk.messages
+        self.arrivals.record(chunk.first_sequence, chunk.timestamp_ms)
+        self.next_sequence += chunk.message_count
+        self.live_count += chunk.message_count
         self.size_bytes += chunk.size
 
-    def parts_from(self, sequence: int) -> Iterator[tuple[int, Location | StoredChunk]]:
-        """As `live_from`, but also yield the chunks, starting with the one around `sequence`."""
+    def messages_and_chunks_from(
+        self, sequence: int
+    ) -> Iterator[tuple[int, Location | StoredChunk]]:
+        """Yield the live messages and stream chunks from `sequence` on, in order.
+
+        This includes the chunk that contains `sequence`.
+        """
         if self.stream is None:
             return self.live_from(sequence)
         chunks = self.stream.chunks.starting_at(sequence)
         return merge(self.live_from(sequence), chunks, key=itemgetter(0))
 
     def settle(self, ranges: Iterable[Range]) -> list[Range]:
-        """End the messages in `ranges`; what is not there is passed over.
+        """Remove the messages in `ranges`, ignoring missing ones. Return the ranges removed.
 
-        A chunk of a stream ends as a whole, together with its first message.
-        Returns the ranges that lived until now.
+        A stream's chunk is removed as a whole, together with its first message.
         """
-        killed: list[Range] = []
+        removed: list[Range] = []
         for low, high in ranges:
             if self.stream is not None:
                 for stored in self.stream.chunks.remove(low, high):
-                    killed.append((stored.first, stored.first + stored.messages - 1))
+                    removed.append(
+                        (stored.first_sequence, stored.first_sequence + stored.message_count - 1)
+                    )
                     self.size_bytes -= stored.size
-            position = max(bisect_right(self._firsts, low) - 1, 0)
-            while position < len(self._chunks):
-                chunk = self._chunks[position]
-                if chunk.first > high:
+            position = max(bisect_right(self._block_first_sequences, low) - 1, 0)
+            while position < len(self._blocks):
+                block = self._blocks[position]
+                if block.first_sequence > high:
                     break
-                start = max(low - chunk.first, 0)
-                stop = min(high - chunk.first + 1, len(chunk))
+                start = max(low - block.first_sequence, 0)
+                stop = min(high - block.first_sequence + 1, len(block))
                 if start < stop:
-                    gone, freed = chunk.kill(start, stop)
-                    killed += gone
+                    gone, freed = block.remove(start, stop)
+                    removed += gone
                     self.size_bytes -= freed
-                    bodies = chunk.traits.get("body")
+                    bodies = block.attributes.get("body")
                     if bodies is not None:
                         self.body_bytes -= sum(
-                            sum(bodies[a - chunk.first : b - chunk.first + 1]) for a, b in gone
+                            sum(bodies[a - block.first_sequence : b - block.first_sequence + 1])
+                            for a, b in gone
                         )
-                if chunk.live == 0:
-                    del self._chunks[position], self._firsts[position]
+                if block.live_count == 0:
+                    del self._blocks[position], self._block_first_sequences[position]
                 else:
                     position += 1
         count = 0
-        for low, high in killed:
+        for low, high in removed:
             count += high - low + 1
-        self.live -= count
-        if self.spared:
-            # Mostly it is what consumers held that is settled; the leader corrects the rest.
-            self.spared = max(self.spared - count, 0)
-        if self.returns:
-            for low, high in killed:
-                for sequence in self.returns.keys() & range(low, high + 1):
-                    del self.returns[sequence]
+        self.live_count -= count
+        if self.exempt_count:
+            # Most settled messages were held, and so exempt. The leader corrects any error.
+            self.exempt_count = max(self.exempt_count - count, 0)
+        if self.requeue_counts:
+            for low, high in removed:
+                for sequence in self.requeue_counts.keys() & range(low, high + 1):
+                    del self.requeue_counts[sequence]
         if self.notes:
-            for low, high in killed:
+            for low, high in removed:
                 for sequence in self.notes.keys() & range(low, high + 1):
                     del self.notes[sequence]
-        if self.arrivals is not None and killed:
-            self.arrivals.forget_before(self.first)
-        return killed
+        if self.arrivals is not None and removed:
+            self.arrivals.forget_before(self.first_sequence)
+        return removed
 
     @property
-    def has_actions(self) -> bool:
-        """Whether an operator did something with this queue that is remembered."""
-        return self.is_paused or self.holds > 0
+    def has_operator_state(self) -> bool:
+        """Whether the queue is paused or has ever been fenced for an operator action."""
+        return self.is_paused or self.last_fencing_token > 0
 
     @property
-    def first(self) -> int:
-        """The first live message; if there is none, the one to come."""
-        first = self.next
-        if self._chunks:
-            chunk = self._chunks[0]
-            first = chunk.first + (0 if chunk.dead is None else chunk.dead.find(0))
+    def first_sequence(self) -> int:
+        """The lowest live sequence number, or `next_sequence` if the queue is empty."""
+        first = self.next_sequence
+        if self._blocks:
+            block = self._blocks[0]
+            first = block.first_sequence + (
+                0 if block.removed_flags is None else block.removed_flags.find(0)
+            )
         if self.stream is not None and self.stream.chunks:
-            return min(first, self.stream.chunks[0].first)
+            return min(first, self.stream.chunks[0].first_sequence)
         return first
 
     def first_of_last_entry(self) -> int:
-        """Return the first live message that came with the last one; without any, the next."""
-        first = self.next
+        """Return the first live message that shares a log entry with the queue's last message.
+
+        Return `next_sequence` if the queue is empty.
+        """
+        first = self.next_sequence
         if self.stream is not None and (last := self.stream.chunks.containing(first - 1)):
-            return last.first
+            return last.first_sequence
         entry: int | None = None
-        for chunk in reversed(self._chunks):
-            for at in reversed(range(len(chunk))):
-                if chunk.dead is not None and chunk.dead[at]:
+        for block in reversed(self._blocks):
+            for at in reversed(range(len(block))):
+                if block.removed_flags is not None and block.removed_flags[at]:
                     continue
                 if entry is None:
-                    entry = chunk.entries[at]
-                elif chunk.entries[at] != entry:
+                    entry = block.entries[at]
+                elif block.entries[at] != entry:
                     return first
-                first = chunk.first + at
+                first = block.first_sequence + at
         return first
 
     @property
-    def has_traits(self) -> bool:
-        """Whether a column of some trait is part of the state now."""
-        return any(chunk.traits for chunk in self._chunks)
+    def has_attributes(self) -> bool:
+        """Whether any block currently stores attributes."""
+        return any(block.attributes for block in self._blocks)
 
-    def trait(self, trait: Trait, sequence: int) -> int:
-        """Return what message `sequence` has; 0 if it has none, or does not live."""
-        position = bisect_right(self._firsts, sequence) - 1
+    def attribute(self, name: AttributeName, sequence: int) -> int:
+        """Return an attribute of message `sequence`, or 0 if it has none."""
+        position = bisect_right(self._block_first_sequences, sequence) - 1
         if position < 0:
             return 0
-        chunk = self._chunks[position]
-        column = chunk.traits.get(trait)
-        at = sequence - chunk.first
+        block = self._blocks[position]
+        column = block.attributes.get(name)
+        at = sequence - block.first_sequence
         return column[at] if column is not None and at < len(column) else 0
 
-    def set_trait(self, trait: Trait, sequence: int, value: int) -> None:
-        """Give message `sequence`, which lives, something besides its bytes."""
-        chunk = self._chunks[bisect_right(self._firsts, sequence) - 1]
-        column = chunk.traits.get(trait)
+    def set_attribute(self, name: AttributeName, sequence: int, value: int) -> None:
+        """Set an attribute of the live message `sequence`."""
+        block = self._blocks[bisect_right(self._block_first_sequences, sequence) - 1]
+        column = block.attributes.get(name)
         if column is None:
-            column = chunk.traits[trait] = array(TRAITS[trait])
-            column.extend((0,) * len(chunk))
-        column[sequence - chunk.first] = value
-        self.traits.add(trait)
+            column = block.attributes[name] = array(ATTRIBUTE_TYPECODES[name])
+            column.extend((0,) * len(block))
+        column[sequence - block.first_sequence] = value
+        self.attribute_names.add(name)
 
-    def lives(self, sequence: int) -> bool:
-        """Say whether message `sequence` lives."""
-        position = bisect_right(self._firsts, sequence) - 1
+    def is_live(self, sequence: int) -> bool:
+        """Return whether message `sequence` is in the queue."""
+        position = bisect_right(self._block_first_sequences, sequence) - 1
         if position < 0:
             return False
-        chunk = self._chunks[position]
-        at = sequence - chunk.first
-        return at < len(chunk) and (chunk.dead is None or not chunk.dead[at])
+        block = self._blocks[position]
+        at = sequence - block.first_sequence
+        return at < len(block) and (block.removed_flags is None or not block.removed_flags[at])
 
     def locate(self, sequence: int) -> Location | None:
-        """Return where message `sequence` lies, or None if it does not live."""
-        position = bisect_right(self._firsts, sequence) - 1
+        """Return the location of message `sequence`, or None if it isn't live."""
+        position = bisect_right(self._block_first_sequences, sequence) - 1
         if position < 0:
             return None
-        chunk = self._chunks[position]
-        at = sequence - chunk.first
-        if at >= len(chunk) or (chunk.dead is not None and chunk.dead[at]):
+        block = self._blocks[position]
+        at = sequence - block.first_sequence
+        if at >= len(block) or (block.removed_flags is not None and block.removed_flags[at]):
             return None
-        return _new_location((chunk.entries[at], chunk.offsets[at], chunk.sizes[at]))
+        return _new_location((block.entries[at], block.offsets[at], block.sizes[at]))
 
     def locations(self, start: int, stop: int) -> list[Location]:
-        """Return where all messages from `start` up to `stop` lie; none unless all of them live."""
+        """Return the locations of messages `start` up to `stop`, or [] unless all are live."""
         found: list[Location] = []
-        for place in range(max(bisect_right(self._firsts, start) - 1, 0), len(self._chunks)):
-            chunk = self._chunks[place]
-            low, high = start + len(found) - chunk.first, stop - chunk.first
-            if low < 0 or low >= high or (chunk.dead and chunk.dead.find(1, low, high) >= 0):
+        for block_index in range(
+            max(bisect_right(self._block_first_sequences, start) - 1, 0), len(self._blocks)
+        ):
+            block = self._blocks[block_index]
+            low, high = start + len(found) - block.first_sequence, stop - block.first_sequence
+            if (
+                low < 0
+                or low >= high
+                or (block.removed_flags and block.removed_flags.find(1, low, high) >= 0)
+            ):
                 break
-            columns = chunk.entries[low:high], chunk.offsets[low:high], chunk.sizes[low:high]
+            columns = block.entries[low:high], block.offsets[low:high], block.sizes[low:high]
             found += map(_new_location, zip(*columns, strict=True))
         return found if len(found) == stop - start else []
 
     def live_from(self, sequence: int) -> Iterator[tuple[int, Location]]:
-        """Yield the live messages from `sequence` on, in order, with their places.
+        """Yield the live messages from `sequence` on, in order, with their locations.
 
         The queue must not change while the iterator is in use.
         """
-        position = max(bisect_right(self._firsts, sequence) - 1, 0)
-        for place in range(position, len(self._chunks)):  # a slice would copy ten thousands
-            chunk = self._chunks[place]
-            start = max(sequence - chunk.first, 0)
-            for at in range(start, len(chunk)):
-                if chunk.dead is None or not chunk.dead[at]:
+        position = max(bisect_right(self._block_first_sequences, sequence) - 1, 0)
+        # Use indexes, because a slice would copy a long list.
+        for block_index in range(position, len(self._blocks)):
+            block = self._blocks[block_index]
+            start = max(sequence - block.first_sequence, 0)
+            for at in range(start, len(block)):
+                if block.removed_flags is None or not block.removed_flags[at]:
                     yield (
-                        chunk.first + at,
-                        _new_location((chunk.entries[at], chunk.offsets[at], chunk.sizes[at])),
+                        block.first_sequence + at,
+                        _new_location((block.entries[at], block.offsets[at], block.sizes[at])),
                     )
 
-    def unmeasured(self, sequence: int) -> Iterator[tuple[int, Location]]:
-        """Yield the live messages from `sequence` on whose bodies are not known to have a size.
+    def iter_without_body_size(self, sequence: int) -> Iterator[tuple[int, Location]]:
+        """Yield the live messages from `sequence` on whose body size is unknown.
 
         The queue must not change while the iterator is in use.
         """
-        position = max(bisect_right(self._firsts, sequence) - 1, 0)
-        for place in range(position, len(self._chunks)):
-            chunk = self._chunks[place]
-            column = chunk.traits.get("body")
+        position = max(bisect_right(self._block_first_sequences, sequence) - 1, 0)
+        for block_index in range(position, len(self._blocks)):
+            block = self._blocks[block_index]
+            column = block.attributes.get("body")
             if column is not None and 0 not in column:
                 continue
-            for at in range(max(sequence - chunk.first, 0), len(chunk)):
-                if (column is None or not column[at]) and not (chunk.dead and chunk.dead[at]):
+            for at in range(max(sequence - block.first_sequence, 0), len(block)):
+                if (column is None or not column[at]) and not (
+                    block.removed_flags and block.removed_flags[at]
+                ):
                     yield (
-                        chunk.first + at,
-                        Location(chunk.entries[at], chunk.offsets[at], chunk.sizes[at]),
+                        block.first_sequence + at,
+                        Location(block.entries[at], block.offsets[at], block.sizes[at]),
                     )
 
-    def measure(self, first: int, sizes: Iterable[int]) -> None:
-        """Keep the sizes of the bodies of messages from `first` on, where none is known."""
+    def set_body_sizes(self, first: int, sizes: Iterable[int]) -> None:
+        """Record the body sizes of the messages from `first` on, where they are unknown."""
         for sequence, size in enumerate(sizes, first):
             if not size or self.locate(sequence) is None:
                 continue
-            chunk = self._chunks[bisect_right(self._firsts, sequence) - 1]
-            column = chunk.traits.get("body")
+            block = self._blocks[bisect_right(self._block_first_sequences, sequence) - 1]
+            column = block.attributes.get("body")
             if column is None:
-                column = chunk.traits["body"] = array(TRAITS["body"], (0,) * len(chunk))
-                self.traits.add("body")
-            if not column[sequence - chunk.first]:
-                column[sequence - chunk.first] = size
+                column = block.attributes["body"] = array(
+                    ATTRIBUTE_TYPECODES["body"], (0,) * len(block)
+                )
+                self.attribute_names.add("body")
+            if not column[sequence - block.first_sequence]:
+                column[sequence - block.first_sequence] = size
                 self.body_bytes += size
 
-    def nth_live(self, number: int) -> int:
-        """Return the sequence number of live message `number`, the first being 0.
+    def nth_live(self, index: int) -> int:
+        """Return the sequence number of the live message at the zero-based `index`.
 
-        With fewer messages it is `next`.  Costs a step a thousand messages.
+        Return `next_sequence` if there are fewer messages. The cost is one step per thousand
+        messages.
         """
-        for chunk in self._chunks:
-            if number < chunk.live:
-                alive = (at for at in range(len(chunk)) if not (chunk.dead and chunk.dead[at]))
-                return chunk.first + next(islice(alive, number, None))
-            number -= chunk.live
-        return self.next
+        for block in self._blocks:
+            if index < block.live_count:
+                alive = (
+                    at
+                    for at in range(len(block))
+                    if not (block.removed_flags and block.removed_flags[at])
+                )
+                return block.first_sequence + next(islice(alive, index, None))
+            index -= block.live_count
+        return self.next_sequence
 
     def live_count_from(self, sequence: int) -> int:
-        """Return how many messages live from `sequence` on."""
-        position = max(bisect_right(self._firsts, sequence) - 1, 0)
-        count = sum(chunk.live for chunk in self._chunks[position:])
-        if position < len(self._chunks):
-            chunk = self._chunks[position]
-            before = min(max(sequence - chunk.first, 0), len(chunk))
-            count -= before if chunk.dead is None else chunk.dead.count(0, 0, before)
+        """Return the number of live messages from `sequence` on."""
+        position = max(bisect_right(self._block_first_sequences, sequence) - 1, 0)
+        count = sum(block.live_count for block in self._blocks[position:])
+        if position < len(self._blocks):
+            block = self._blocks[position]
+            before = min(max(sequence - block.first_sequence, 0), len(block))
+            count -= (
+                before if block.removed_flags is None else block.removed_flags.count(0, 0, before)
+            )
         return count
 
     def live_ranges(self, low: int, high: int) -> list[Range]:
         """Return the live sequence numbers from `low` to `high` (included) as ranges."""
         ranges: list[Range] = []
-        position = max(bisect_right(self._firsts, low) - 1, 0)
-        for place in range(position, len(self._chunks)):
-            chunk = self._chunks[place]
-            if chunk.first > high:
+        position = max(bisect_right(self._block_first_sequences, low) - 1, 0)
+        for block_index in range(position, len(self._blocks)):
+            block = self._blocks[block_index]
+            if block.first_sequence > high:
                 break
-            at, stop = max(low - chunk.first, 0), min(high - chunk.first + 1, len(chunk))
+            at, stop = (
+                max(low - block.first_sequence, 0),
+                min(high - block.first_sequence + 1, len(block)),
+            )
             while at < stop:
                 end = stop
-                if chunk.dead is not None:
-                    at = chunk.dead.find(0, at, stop)
+                if block.removed_flags is not None:
+                    at = block.removed_flags.find(0, at, stop)
                     if at < 0:
                         break
-                    end = chunk.dead.find(1, at, stop)
+                    end = block.removed_flags.find(1, at, stop)
                     end = stop if end < 0 else end
-                if ranges and ranges[-1][1] == chunk.first + at - 1:
-                    ranges[-1] = (ranges[-1][0], chunk.first + end - 1)
+                if ranges and ranges[-1][1] == block.first_sequence + at - 1:
+                    ranges[-1] = (ranges[-1][0], block.first_sequence + end - 1)
                 else:
-                    ranges.append((chunk.first + at, chunk.first + end - 1))
+                    ranges.append((block.first_sequence + at, block.first_sequence + end - 1))
                 at = end
         return ranges
 
     def live_entries(self) -> list[int]:
         """Return the indexes of the log entries that hold a live message, in ascending runs.
 
-        One may be there several times.
+        An index may appear more than once.
         """
         entries = [] if self.stream is None else self.stream.chunks.log_entries()
-        for chunk in self._chunks:
-            column = chunk.entries
-            if chunk.dead is not None:
-                entries += (e for e, dead in zip(column, chunk.dead, strict=True) if not dead)
-            elif column[-1] - column[0] > len(column) // DENSE:
+        for block in self._blocks:
+            column = block.entries
+            if block.removed_flags is not None:
+                entries += (
+                    e for e, dead in zip(column, block.removed_flags, strict=True) if not dead
+                )
+            elif column[-1] - column[0] > len(column) // DENSE_MESSAGES_PER_ENTRY:
                 entries += column
             else:
-                # Few entries with many messages each: from one to the next at a leap.
+                # Few entries with many messages each, so jump from one entry to the next.
                 at = 0
                 while at < len(column):
                     entries.append(column[at])
@@ -527,106 +595,120 @@ class QueueState:
         return entries
 
     def _moves_to_wire(self) -> list[object] | None:
-        return [self.moves, self.intent] if self.moves else None
+        return [self.moved_count, self.move_intent] if self.moved_count else None
 
     def to_wire(self) -> list[object]:
         """Return the state as plain values for a snapshot; equal states give equal values."""
         wire: list[object] = [
             self.uid,
-            self.next,
-            self.mark,
-            [_chunk_to_wire(chunk) for chunk in self._chunks],
+            self.next_sequence,
+            self.delivery_watermark,
+            [_block_to_wire(block) for block in self._blocks],
         ]
-        more: list[object] = []
-        has_actions = self.has_actions or self.arrivals is not None
-        if self.returns or self.spared or has_actions:
-            more = [sorted(self.returns.items()), self.spared, self.spared_bytes]
+        extras: list[object] = []
+        has_actions = self.has_operator_state or self.arrivals is not None
+        if self.requeue_counts or self.exempt_count or has_actions:
+            extras = [sorted(self.requeue_counts.items()), self.exempt_count, self.exempt_bytes]
         if has_actions:
-            more += [self.is_paused, self.hold, self.holds, self._moves_to_wire()]
+            extras += [
+                self.is_paused,
+                self.fencing_token,
+                self.last_fencing_token,
+                self._moves_to_wire(),
+            ]
         if self.arrivals is not None:
-            more.append(self.arrivals.to_wire())
+            extras.append(self.arrivals.to_wire())
         if self.stream is not None:
-            more.append(self.stream.to_wire())
-        if self.publishers is not None or more or self.notes:
-            wire.append(None if self.publishers is None else self.publishers.to_wire())
-        if more:
-            wire.append(more)
+            extras.append(self.stream.to_wire())
+        if self.deduplication is not None or extras or self.notes:
+            wire.append(None if self.deduplication is None else self.deduplication.to_wire())
+        if extras:
+            wire.append(extras)
         if self.notes:
-            wire += [sorted(self.notes.items())] if more else [None, sorted(self.notes.items())]
+            wire += [sorted(self.notes.items())] if extras else [None, sorted(self.notes.items())]
         return wire
 
     @classmethod
     def from_wire(cls, wire: Sequence[object]) -> QueueState:
-        """Rebuild the state that `to_wire` gave."""
-        uid, next_sequence, mark, chunks, publishers, more, notes = (*wire, None, None, None)[:7]
+        """Rebuild the state from the result of `to_wire`."""
+        uid, next_sequence, watermark, blocks, publishers, extras, notes = (
+            *wire,
+            None,
+            None,
+            None,
+        )[:7]
         state = cls(cast("int", uid))
         state.notes = dict(cast("Sequence[tuple[int, bytes]]", notes or ()))
         if publishers is not None:
-            state.publishers = Publishers.from_wire(cast("Sequence[PublisherWire]", publishers))
-        state.next = cast("int", next_sequence)
-        state.mark = cast("int", mark)
-        for chunk_wire in cast("Sequence[ChunkWire]", chunks):
-            chunk = _chunk_from_wire(*chunk_wire)
-            state._chunks.append(chunk)
-            state._firsts.append(chunk.first)
-            state.live += chunk.live
-            state.size_bytes += _sum_live(chunk, chunk.sizes)
-            if "body" in chunk.traits:
-                state.body_bytes += _sum_live(chunk, chunk.traits["body"])
-            state.traits |= chunk.traits.keys()
-        if more is not None:
-            returns, state.spared, state.spared_bytes, *further = cast("MoreWire", more)
-            state.returns = dict(returns)
+            state.deduplication = DeduplicationTable.from_wire(
+                cast("Sequence[PublisherWire]", publishers)
+            )
+        state.next_sequence = cast("int", next_sequence)
+        state.delivery_watermark = cast("int", watermark)
+        for block_wire in cast("Sequence[BlockWire]", blocks):
+            block = _block_from_wire(*block_wire)
+            state._blocks.append(block)
+            state._block_first_sequences.append(block.first_sequence)
+            state.live_count += block.live_count
+            state.size_bytes += _sum_live(block, block.sizes)
+            if "body" in block.attributes:
+                state.body_bytes += _sum_live(block, block.attributes["body"])
+            state.attribute_names |= block.attributes.keys()
+        if extras is not None:
+            returns, state.exempt_count, state.exempt_bytes, *further = cast("ExtrasWire", extras)
+            state.requeue_counts = dict(returns)
             if further:
-                state.is_paused, state.hold, state.holds, moves = cast("ActionsWire", further[:4])
+                state.is_paused, state.fencing_token, state.last_fencing_token, moves = cast(
+                    "ActionsWire", further[:4]
+                )
                 if moves is not None:
-                    state.moves, state.intent = moves
+                    state.moved_count, state.move_intent = moves
             if len(further) > 4:
-                state.arrivals = Arrivals.from_wire(cast("ArrivalsWire", further[4]))
+                state.arrivals = ArrivalTimes.from_wire(cast("ArrivalsWire", further[4]))
             if len(further) > 5:
                 state.stream = StreamState.from_wire(cast("Sequence[object]", further[5]))
                 for _, stored in state.stream.chunks.starting_at(0):
-                    state.live += stored.messages
+                    state.live_count += stored.message_count
                     state.size_bytes += stored.size
         return state
 
 
-def _chunk_to_wire(chunk: Chunk) -> list[object]:
+def _block_to_wire(block: MessageBlock) -> list[object]:
     wire: list[object] = [
-        chunk.first,
-        chunk.entries.tobytes(),
-        chunk.offsets.tobytes(),
-        chunk.sizes.tobytes(),
-        None if chunk.live == len(chunk) else bytes(chunk.dead or b""),
+        block.first_sequence,
+        block.entries.tobytes(),
+        block.offsets.tobytes(),
+        block.sizes.tobytes(),
+        None if block.live_count == len(block) else bytes(block.removed_flags or b""),
     ]
-    if chunk.traits:
-        wire.append({trait: chunk.traits[trait].tobytes() for trait in sorted(chunk.traits)})
+    if block.attributes:
+        wire.append({name: block.attributes[name].tobytes() for name in sorted(block.attributes)})
     return wire
 
 
-def _chunk_from_wire(
+def _block_from_wire(
     first: int,
     entries: bytes,
     offsets: bytes,
     sizes: bytes,
     dead: bytes | None,
-    traits: Mapping[Trait, bytes] | None = None,
-) -> Chunk:
-    chunk = Chunk(first)
-    chunk.entries.frombytes(entries)
-    chunk.offsets.frombytes(offsets)
-    chunk.sizes.frombytes(sizes)
-    chunk.live = len(chunk)
+    attributes: Mapping[AttributeName, bytes] | None = None,
+) -> MessageBlock:
+    block = MessageBlock(first)
+    block.entries.frombytes(entries)
+    block.offsets.frombytes(offsets)
+    block.sizes.frombytes(sizes)
+    block.live_count = len(block)
     if dead is not None:
-        chunk.dead = bytearray(dead)
-        chunk.live = chunk.dead.count(0)
-    for trait, column in (traits or {}).items():
-        chunk.traits[trait] = array(TRAITS[trait])
-        chunk.traits[trait].frombytes(column)
-    return chunk
+        block.removed_flags = bytearray(dead)
+        block.live_count = block.removed_flags.count(0)
+    for name, column in (attributes or {}).items():
+        block.attributes[name] = array(ATTRIBUTE_TYPECODES[name])
+        block.attributes[name].frombytes(column)
+    return block
 
 
-def _sum_live(chunk: Chunk, column: array[int]) -> int:
-    if chunk.dead is None:
+def _sum_live(block: MessageBlock, column: array[int]) -> int:
+    if block.removed_flags is None:
         return sum(column)
-    return sum(value for value, dead in zip(column, chunk.dead, strict=True) if not dead)
+    return sum(value for value, dead in zip(column, block.removed_flags, strict=True) if not dead)

@@ -1,29 +1,30 @@
-"""What a stream remembers for clients of the stream protocol. Pure."""
+"""A stream's replicated state for clients of the stream protocol. No I/O."""
 
 from __future__ import annotations
 
 from collections import OrderedDict
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from .chunks import Chunks
+from .chunks import ChunkIndex
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
 REFERENCES_MAX: Final = 65_536
-"""Names of publishers, and names of stored offsets, that a stream keeps. Beyond this number, it
-forgets the name that was written least recently."""
+"""The maximum number of publisher names, and of stored consumer offsets, per stream.
+
+The least recently written name is evicted first."""
 
 
-class Member(NamedTuple):
-    """A subscription in a group, which has a single active consumer."""
+class GroupMember(NamedTuple):
+    """A subscription that belongs to a single-active-consumer group of a stream."""
 
     node: int
     boot: int
-    number: int
+    subscription_number: int
 
 
-class Group:
+class ConsumerGroup:
     """The subscriptions that share a name, in the order in which they joined.
 
     The active member stays active until it steps down or leaves, even if another member should be
@@ -32,39 +33,42 @@ class Group:
 
     __slots__ = ("active", "members", "partition")
 
-    def __init__(self, partition: int, members: list[Member], active: Member) -> None:
+    def __init__(self, partition: int, members: list[GroupMember], active: GroupMember) -> None:
         self.partition = partition
-        """The stream's place in its super stream; 0 if it has none."""
+        """The stream's partition index in its super stream, or 0 if it isn't in one."""
         self.members = members
         self.active = active
 
     @property
-    def wanted(self) -> Member:
+    def preferred_member(self) -> GroupMember:
         """The member that should be active."""
         return self.members[self.partition % len(self.members)]
 
 
 class StreamState:
-    """Chunks, the last publishing id of each named publisher, stored offsets, and groups."""
+    """A stream's chunks, publishing IDs, stored consumer offsets and consumer groups."""
 
     __slots__ = ("chunks", "groups", "offsets", "publishing_ids")
 
     def __init__(self) -> None:
-        self.chunks = Chunks()
+        self.chunks = ChunkIndex()
         self.publishing_ids: OrderedDict[str, int] = OrderedDict()
         self.offsets: OrderedDict[str, int] = OrderedDict()
-        self.groups: dict[str, Group] = {}
+        self.groups: dict[str, ConsumerGroup] = {}
 
-    def join(self, name: str, member: Member, partition: int) -> None:
+    def join_group(self, name: str, member: GroupMember, partition: int) -> None:
         """Add a member to a group. The first member creates the group."""
         group = self.groups.get(name)
         if group is None:
-            self.groups[name] = Group(partition, [member], member)
+            self.groups[name] = ConsumerGroup(partition, [member], member)
         elif member not in group.members:
             group.members.append(member)
 
-    def step_down(self, name: str, member: Member, *, leaves: bool) -> None:
-        """If `member` is active, activate the member that should be."""
+    def step_down(self, name: str, member: GroupMember, *, leaves: bool) -> None:
+        """Pass the active role from `member` to the preferred member, if `member` has it.
+
+        If `leaves` is set, also remove `member` from the group.
+        """
         group = self.groups.get(name)
         if group is None or member not in group.members:
             return
@@ -73,7 +77,7 @@ class StreamState:
         if not group.members:
             del self.groups[name]
         elif group.active == member:
-            group.active = group.wanted
+            group.active = group.preferred_member
 
     def to_wire(self) -> list[object]:
         """Return the state as plain values for a snapshot; equal states give equal values."""
@@ -89,16 +93,18 @@ class StreamState:
         """Rebuild the state that `to_wire` returned."""
         rows, publishing_ids, offsets, groups = wire
         state = cls()
-        state.chunks = Chunks(rows)
+        state.chunks = ChunkIndex(rows)
         state.publishing_ids = OrderedDict(publishing_ids)
         state.offsets = OrderedDict(offsets)
         for name, partition, members, active in groups:
-            state.groups[name] = Group(partition, [*map(Member._make, members)], Member(*active))
+            state.groups[name] = ConsumerGroup(
+                partition, [*map(GroupMember._make, members)], GroupMember(*active)
+            )
         return state
 
 
-def remember(numbers: OrderedDict[str, int], reference: str, number: int) -> None:
-    """Store a number under a name, and forget the oldest name if there are too many."""
+def store_reference(numbers: OrderedDict[str, int], reference: str, number: int) -> None:
+    """Store an offset or publishing ID by name, evicting the oldest name if needed."""
     numbers[reference] = number
     numbers.move_to_end(reference)
     if len(numbers) > REFERENCES_MAX:

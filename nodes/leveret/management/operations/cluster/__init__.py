@@ -1,1 +1,1 @@
-"""What an operator can do with the cluster and its nodes."""
+"""Operations on the cluster and its nodes."""

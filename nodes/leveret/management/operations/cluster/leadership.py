@@ -1,7 +1,7 @@
-"""`cluster transfer` and `cluster rebalance`: who leads which group.
+"""`cluster transfer` and `cluster rebalance`, which move the leadership of Raft groups.
 
-Each node seeks by itself to lead the groups whose turn it is. So a transfer also tells
-all nodes whom to prefer, and a rebalance ends that.
+Each node tries to lead the groups for which it is the preferred leader. So a transfer also changes
+the preference on all nodes, and a rebalance resets it.
 """
 
 from __future__ import annotations
@@ -12,37 +12,38 @@ from typing import Final
 
 import trio
 
-from leveret.catalog.commands import PausePlacing
-from leveret.consensus.config import TRANSFER_LAG_MAX
-from leveret.management.operations.admin import Admin
-from leveret.management.operations.changes import change
-from leveret.management.operations.controls import ControlError
-from leveret.management.operations.http_call import Call, not_found
-from leveret.management.operations.numbers import is_whole_number
+from leveret.catalog.commands import PausePlacement
+from leveret.consensus.config import LEADERSHIP_TRANSFER_LAG_MAX
+from leveret.management.operations.access_rules import ADMINISTRATOR
+from leveret.management.operations.catalog_access import change_catalog
+from leveret.management.operations.cluster_rpc import ClusterRpc
+from leveret.management.operations.context import NodeContext
+from leveret.management.operations.http_call import ApiCall, not_found
+from leveret.management.operations.number_validation import is_whole_number
 from leveret.management.operations.operation import operation
-from leveret.management.operations.parts import NodeParts
 from leveret.management.operations.replies import (
-    CopiesMove,
-    Moved,
-    NotMoved,
-    Rebalanced,
-    Transferred,
+    LeaderMoved,
+    LeaderNotMoved,
+    RebalanceResult,
+    ReplicaMove,
+    TransferResult,
 )
-from leveret.management.operations.rights import ADMINISTRATOR
+from leveret.management.operations.table import OperationError
 from leveret.transport import NodeId
 
-from .naming import find_group, find_member, low_disks, missing_nodes
-from .status import ask_all, seen_groups
+from .lookup import down_nodes_message, find_group, find_member, low_disk_message
+from .status import collect_statuses, merge_group_statuses
 
-MOVE_WITHIN_S: Final = 3.0
-"""A transfer takes milliseconds; one that meets a slow disk, or load, may take some elections."""
-ASK_WITHIN_S: Final = MOVE_WITHIN_S + 1.0
-TELL_WITHIN_S: Final = 1.0
-LOOK_S: Final = 0.02
+TRANSFER_TIMEOUT_S: Final = 3.0
+"""The timeout for a leadership transfer. A transfer usually takes milliseconds, but may need
+several elections under load."""
+TRANSFER_RPC_TIMEOUT_S: Final = TRANSFER_TIMEOUT_S + 1.0
+SET_PREFERENCE_RPC_TIMEOUT_S: Final = 1.0
+POLL_INTERVAL_S: Final = 0.02
 
 
-@operation(name="cluster transfer", right=ADMINISTRATOR)
-async def cluster_transfer(parts: NodeParts, group: int, node: str) -> Transferred:
+@operation(name="cluster transfer", access=ADMINISTRATOR)
+async def cluster_transfer(context: NodeContext, group: int, node: str) -> TransferResult:
     """Make NODE the leader of GROUP.
 
     NODE is a name or a number. Clients continue to work, but messages that they acknowledged in
@@ -53,67 +54,67 @@ async def cluster_transfer(parts: NodeParts, group: int, node: str) -> Transferr
       leveret ctl cluster transfer 3 node-2
       leveret ctl cluster transfer 0 1
     """
-    number, member = find_group(parts, group), find_member(parts, node)
+    number, member = find_group(context, group), find_member(context, node)
     leader = number.leader
     if leader is None:
-        raise ControlError(
+        raise OperationError(
             "unavailable",
-            f"Raft group {number.number} has no leader at the moment",
+            f"Raft group {number.group_id} has no leader at the moment",
             remedy="wait until a majority of its members is running",
         )
-    if member.id != parts.admin.node and member.id not in parts.admin.others:
-        raise ControlError(
+    if member.id != context.rpc.node and member.id not in context.rpc.connected_peers:
+        raise OperationError(
             "unavailable", f"{member.name} is down", remedy="start it, or choose another node"
         )
-    await _prefer(parts.admin, [number.number], member.id)
+    await _broadcast_preferred_leader(context.rpc, [number.group_id], member.id)
     if leader != member.id:
         try:
-            await _move(parts.admin, leader, number.number, member.id)
-        except ControlError:
-            await _prefer(parts.admin, [number.number], None)
+            await _transfer_leader(context.rpc, leader, number.group_id, member.id)
+        except OperationError:
+            await _broadcast_preferred_leader(context.rpc, [number.group_id], None)
             raise
-    return Transferred(group=number.number, before=leader, now=member.id)
+    return TransferResult(group=number.group_id, before=leader, now=member.id)
 
 
 @cluster_transfer.route("POST /api/cluster/groups/{group}/leader")
-async def move_leader(call: Call, group: str, node: str) -> Transferred:
+async def move_leader(call: ApiCall, group: str, node: str) -> TransferResult:
     """Make a node the leader of a Raft group."""
     if not is_whole_number(group):
         raise not_found(f"the Raft group must be given as a number, not {group!r}")
-    return await call.ask(cluster_transfer, group=int(group), node=node)
+    return await call.invoke(cluster_transfer, group=int(group), node=node)
 
 
 @operation(name="cluster copies")
-async def cluster_copies(parts: NodeParts) -> list[CopiesMove]:
-    """Return which groups are still to move, or to get a copy more."""
-    wanted, low = parts.placing.missing(), parts.placing.without_room()
-    awaited = parts.placing.awaited()
+async def list_replica_moves(context: NodeContext) -> list[ReplicaMove]:
+    """Return the groups whose replicas still have to move, or that lack a replica."""
+    wanted, low = context.placer.pending_moves(), context.placer.blocked_by_full_disks()
+    awaited = context.placer.waiting_for_down_nodes()
 
     def waits_for(group: int) -> str:
         if group in low:
-            return low_disks(parts, low[group])
-        return "" if group in wanted else missing_nodes(parts, awaited[group])
+            return low_disk_message(context, low[group])
+        return "" if group in wanted else down_nodes_message(context, awaited[group])
 
     return [
-        CopiesMove(
+        ReplicaMove(
             group=group,
-            members=sorted(parts.replicas.groups[group].configuration.voters),
+            members=sorted(context.replicas.groups[group].configuration.voters),
             wanted=sorted(wanted.get(group, ())),
             waits_for=waits_for(group),
-            bytes_per_s_max=parts.config.consensus.move_bytes_per_s,
+            bytes_per_s_max=context.config.consensus.move_bytes_per_s,
         )
         for group in sorted({*wanted, *low, *awaited})
     ]
 
 
 @operation(name="cluster pause_copies")
-async def cluster_pause_copies(parts: NodeParts, *, is_paused: bool) -> None:
-    """Have all copies stay where they are, or go on to where they are to be."""
-    await change(parts, PausePlacing(is_paused))
+async def pause_replica_moves(context: NodeContext, *, is_paused: bool) -> None:
+    """Pause or resume all replica moves."""
+    await change_catalog(context, PausePlacement(is_paused))
 
 
-@operation(name="cluster rebalance", right=ADMINISTRATOR)
-async def cluster_rebalance(parts: NodeParts) -> Rebalanced:
+@operation(name="cluster rebalance", access=ADMINISTRATOR)
+async def cluster_rebalance(context: NodeContext) -> RebalanceResult:
     """Spread replicas and leaders over the nodes.
 
     The nodes do this by themselves when a node joins, leaves or starts. This command shows the
@@ -125,49 +126,53 @@ async def cluster_rebalance(parts: NodeParts) -> Rebalanced:
       leveret ctl cluster rebalance --plan
       leveret ctl cluster rebalance --pause     before you stop many nodes for a long time
     """
-    told = await ask_all(parts.admin)
-    groups = seen_groups(told, parts)
-    await _prefer(parts.admin, [group.group for group in groups], None)
-    serving = [node for node, status in told.items() if status.phase != "stopping"]
+    statuses = await collect_statuses(context.rpc)
+    groups = merge_group_statuses(statuses, context)
+    await _broadcast_preferred_leader(context.rpc, [group.group for group in groups], None)
+    serving = [node for node, status in statuses.items() if status.phase != "stopping"]
     voters = {group.group: group.voters for group in groups}
-    targets = spread(voters, serving, first=parts.catalog.model.placed)
+    targets = assign_leaders(voters, serving, placement=context.catalog.model.replica_nodes)
     leaders = {group.group: group.leader for group in groups}
-    moved, failed = await move_leaders(parts.admin, leaders, targets)
+    moved, failed = await move_leaders(context.rpc, leaders, targets)
     leads = Counter(dict.fromkeys(serving, 0))
     leads.update(
         targets[number] if any(move.group == number for move in moved) else leader
         for number, leader in leaders.items()
         if leader is not None
     )
-    return Rebalanced(moved=moved, failed=failed, leads=dict(sorted(leads.items())))
+    return RebalanceResult(moved=moved, failed=failed, leads=dict(sorted(leads.items())))
 
 
 @cluster_rebalance.route("POST /api/rebalance/queues")
-async def rebalance(call: Call) -> None:
+async def rebalance(call: ApiCall) -> None:
     """Spread the leaders of the queues over the nodes."""
-    await call.ask(cluster_rebalance)
+    await call.invoke(cluster_rebalance)
 
 
-def spread(
+def assign_leaders(
     voters: Mapping[int, Collection[int]],
-    up: Collection[int],
+    available_nodes: Collection[int],
     *,
-    first: Callable[[int], Sequence[int]] = lambda _: (),
+    placement: Callable[[int], Sequence[int]] = lambda _: (),
 ) -> dict[int, int]:
-    """Return who should lead each group: the one whose turn it is, or one that leads least.
+    """Choose each group's leader: its preferred node, or else the least loaded voter.
 
-    voters: of each group. up: who can lead. A group whose voters are all down is left out.
-    first: whose turn it is, if the catalog says that; it comes first.
+    voters: the voters of each group.
+    available_nodes: the nodes that can lead. A group is omitted if none of its voters is available.
+    placement: returns a group's nodes from the catalog, with the preferred leader first.
     """
     targets: dict[int, int] = {}
     leads: Counter[int] = Counter()
     for number, ids in voters.items():
-        placed = [node for node in first(number)[:1] if node in ids]
-        if ids and (turn := (placed or sorted(ids)[number % len(ids) :])[0]) in up:
-            targets[number] = turn
-            leads[turn] += 1
+        placed = [node for node in placement(number)[:1] if node in ids]
+        if (
+            ids
+            and (preferred := (placed or sorted(ids)[number % len(ids) :])[0]) in available_nodes
+        ):
+            targets[number] = preferred
+            leads[preferred] += 1
     for number, ids in voters.items():
-        able = sorted(node for node in ids if node in up)
+        able = sorted(node for node in ids if node in available_nodes)
         if number not in targets and able:
             targets[number] = min(able, key=lambda node: leads[node])
             leads[targets[number]] += 1
@@ -175,27 +180,29 @@ def spread(
 
 
 async def move_leaders(
-    admin: Admin, leaders: Mapping[int, int | None], targets: Mapping[int, int]
-) -> tuple[list[Moved], list[NotMoved]]:
-    """Have groups led by their targets; return what was done, and what was not and why."""
-    moved: list[Moved] = []
-    failed: list[NotMoved] = []
+    rpc: ClusterRpc, leaders: Mapping[int, int | None], targets: Mapping[int, int]
+) -> tuple[list[LeaderMoved], list[LeaderNotMoved]]:
+    """Transfer each group's leadership to its target; return the successes and failures."""
+    moved: list[LeaderMoved] = []
+    failed: list[LeaderNotMoved] = []
 
     async def move(number: int, leader: int, target: int) -> None:
         try:
-            await _move(admin, leader, number, target)
-        except ControlError as error:
-            failed.append(NotMoved(group=number, text=error.text))
+            await _transfer_leader(rpc, leader, number, target)
+        except OperationError as error:
+            failed.append(LeaderNotMoved(group=number, text=error.text))
         else:
-            moved.append(Moved(group=number, before=leader, now=target))
+            moved.append(LeaderMoved(group=number, before=leader, now=target))
 
     async with trio.open_nursery() as nursery:
         for number, leader in leaders.items():
             if leader is None:
-                failed.append(NotMoved(group=number, text="the group has no leader at the moment"))
+                failed.append(
+                    LeaderNotMoved(group=number, text="the group has no leader at the moment")
+                )
             elif number not in targets:
                 failed.append(
-                    NotMoved(
+                    LeaderNotMoved(
                         group=number, text="none of the nodes that could lead the group is running"
                     )
                 )
@@ -204,49 +211,64 @@ async def move_leaders(
     return sorted(moved, key=lambda m: m.group), sorted(failed, key=lambda f: f.group)
 
 
-async def _move(admin: Admin, leader: int, group: int, node: int) -> None:
-    await admin.ask(NodeId(leader), transfer_here, within_s=ASK_WITHIN_S, group=group, node=node)
+async def _transfer_leader(rpc: ClusterRpc, leader: int, group: int, node: int) -> None:
+    await rpc.call(
+        NodeId(leader),
+        transfer_local_leadership,
+        timeout_s=TRANSFER_RPC_TIMEOUT_S,
+        group=group,
+        node=node,
+    )
 
 
-async def _prefer(admin: Admin, groups: Iterable[int], node: int | None) -> None:
-    """Tell all nodes that can be reached; one that cannot has forgotten when it is back."""
+async def _broadcast_preferred_leader(
+    rpc: ClusterRpc, groups: Iterable[int], node: int | None
+) -> None:
+    """Set the preferred leader on all reachable nodes. A restart resets a node's preference."""
     numbers = list(groups)
 
-    async def tell(other: NodeId) -> None:
+    async def notify(other: NodeId) -> None:
         try:
-            await admin.ask(other, prefer_here, within_s=TELL_WITHIN_S, groups=numbers, node=node)
-        except ControlError:
-            return  # at worst it takes back what is its turn
+            await rpc.call(
+                other,
+                set_preferred_leader,
+                timeout_s=SET_PREFERENCE_RPC_TIMEOUT_S,
+                groups=numbers,
+                node=node,
+            )
+        except OperationError:
+            # At worst, that node keeps its old preference and takes the leadership back.
+            return
 
     async with trio.open_nursery() as nursery:
-        for other in (admin.node, *admin.others):
-            nursery.start_soon(tell, other)
+        for other in (rpc.node, *rpc.connected_peers):
+            nursery.start_soon(notify, other)
 
 
 @operation(name="node prefer")
-async def prefer_here(parts: NodeParts, groups: list[int], node: int | None) -> None:
-    """Have this node seek to lead groups, or not, as another one was asked."""
+async def set_preferred_leader(context: NodeContext, groups: list[int], node: int | None) -> None:
+    """Set this node's view of the groups' preferred leader; None restores the default."""
     member = None if node is None else NodeId(node)
     for number in groups:
-        parts.replicas.prefer(find_group(parts, number).number, member)
+        context.replicas.set_preferred_leader(find_group(context, number).group_id, member)
 
 
 @operation(name="node transfer")
-async def transfer_here(parts: NodeParts, group: int, node: int) -> None:
-    """Hand a group that this node leads to another one."""
-    led, member = find_group(parts, group), NodeId(node)
+async def transfer_local_leadership(context: NodeContext, group: int, node: int) -> None:
+    """Transfer the leadership of a group from this node to another."""
+    led, member = find_group(context, group), NodeId(node)
     if led.leader == member:
         return
     if not led.is_leader:
-        text = f"node {parts.identity.node} is no longer the leader of group {led.number}"
-        raise ControlError("unavailable", text, remedy="try again")
+        text = f"node {context.identity.node} is no longer the leader of group {led.group_id}"
+        raise OperationError("unavailable", text, remedy="try again")
     status = led.status()
     if member not in status.peers:
         text = (
-            f"node {node} cannot become the leader of group {led.number}, because it is not "
+            f"node {node} cannot become the leader of group {led.group_id}, because it is not "
             "a voting member of this group"
         )
-        raise ControlError(
+        raise OperationError(
             "refused",
             text,
             remedy=(
@@ -254,19 +276,22 @@ async def transfer_here(parts: NodeParts, group: int, node: int) -> None:
                 "members with an asterisk (*)"
             ),
         )
-    if status.peers[member].lag > TRANSFER_LAG_MAX:
+    if status.peers[member].lag > LEADERSHIP_TRANSFER_LAG_MAX:
         text = (
-            f"node {node} cannot become the leader of group {led.number} yet, because it is "
+            f"node {node} cannot become the leader of group {led.group_id} yet, because it is "
             f"{status.peers[member].lag} log entries behind"
         )
-        raise ControlError("unavailable", text, remedy="try again in a moment")
-    with trio.move_on_after(MOVE_WITHIN_S):
+        raise OperationError("unavailable", text, remedy="try again in a moment")
+    with trio.move_on_after(TRANSFER_TIMEOUT_S):
         while led.leader != member:
-            led.transfer(member)  # False while one is under way, or there is no link
-            await trio.sleep(LOOK_S)
+            led.transfer_leadership(
+                member
+            )  # This call does nothing during another transfer, or if the target isn't connected.
+            await trio.sleep(POLL_INTERVAL_S)
         return
-    raise ControlError(
+    raise OperationError(
         "unavailable",
-        f"node {node} did not become the leader of group {led.number} within {MOVE_WITHIN_S:g} s",
+        f"node {node} did not become the leader of group {led.group_id} within "
+        f"{TRANSFER_TIMEOUT_S:g} s",
         remedy="check that the node works, then try again",
     )

@@ -1,9 +1,9 @@
-"""`cluster remove`: a node leaves the cluster, in two steps.
+"""Operations that add nodes to the cluster and remove them.
 
-First the groups let it go: it keeps the log and loses its vote (`Replicas.let_go`), so nothing
-depends on it any more. That lasts only while somebody asks for it: a removal that is broken off
-has changed nothing, and the node has all its votes again after `LET_GO_S`. Only when the last group
-has let it go does the catalog strike it off, for ever; then it stops by itself, or may be gone.
+A removal has two steps. First, every group demotes the node to a learner, so that nothing depends
+on it. The demotion lasts only `DEMOTION_DURATION_S` unless it is renewed, so an interrupted removal
+changes nothing. Then the catalog removes the node permanently, and the node stops itself if it is
+still running.
 """
 
 from __future__ import annotations
@@ -17,28 +17,36 @@ import trio
 
 from leveret.catalog.commands import RemoveNode
 from leveret.catalog.model import Node
-from leveret.management.operations.admin import Admin
-from leveret.management.operations.changes import change
-from leveret.management.operations.controls import ControlError
+from leveret.management.operations.access_rules import ADMINISTRATOR
+from leveret.management.operations.catalog_access import change_catalog
+from leveret.management.operations.cluster_rpc import ClusterRpc
+from leveret.management.operations.context import NodeContext
 from leveret.management.operations.operation import operation
-from leveret.management.operations.parts import NodeParts
-from leveret.management.operations.replies import GroupVotes, JoinGuide, Leaving, Removed, Token
-from leveret.management.operations.rights import ADMINISTRATOR
+from leveret.management.operations.replies import (
+    ClusterToken,
+    GroupMembership,
+    JoinInfo,
+    LeavingNode,
+    RemovedNode,
+)
+from leveret.management.operations.table import OperationError
 from leveret.transport import Address, NodeId
 from leveret.transport.listener import is_loopback
 
-from .naming import find_member, no_room
+from .lookup import blocked_moves_reason, find_member
 
-LET_GO_S: Final = 10.0
-"""How long a node is without its votes after each request to let it go."""
-TELL_WITHIN_S: Final = 1.5
-REMOVE_WITHIN_S: Final = 4.0
-"""How long `cluster remove` waits for the groups; the catalog may take as long as that again."""
-LOOK_S: Final = 0.1
+DEMOTION_DURATION_S: Final = 10.0
+"""How long a node that is being removed stays demoted to a learner, unless the request is
+repeated."""
+RPC_TIMEOUT_S: Final = 1.5
+REMOVE_TIMEOUT_S: Final = 4.0
+"""The timeout for all Raft groups to release a node that is being removed. The catalog change that
+follows has its own timeout."""
+POLL_INTERVAL_S: Final = 0.1
 
 
-@operation(name="cluster remove", right=ADMINISTRATOR, http="DELETE /api/cluster/nodes/{node}")
-async def cluster_remove(parts: NodeParts, node: str) -> Removed:
+@operation(name="cluster remove", access=ADMINISTRATOR, http="DELETE /api/cluster/nodes/{node}")
+async def cluster_remove(context: NodeContext, node: str) -> RemovedNode:
     """Remove NODE from the cluster permanently.
 
     NODE is a name or a number, and may be offline or lost. First, every Raft group moves its
@@ -50,86 +58,88 @@ async def cluster_remove(parts: NodeParts, node: str) -> Removed:
       leveret ctl cluster remove node-3
       leveret ctl cluster remove 3 --yes --json
     """
-    leaving = await cluster_let_go(parts, node)
-    with trio.move_on_after(REMOVE_WITHIN_S):
+    leaving = await demote_node(context, node)
+    with trio.move_on_after(REMOVE_TIMEOUT_S):
         while leaving.groups:
-            await trio.sleep(LOOK_S)
-            leaving = await cluster_let_go(parts, node)
+            await trio.sleep(POLL_INTERVAL_S)
+            leaving = await demote_node(context, node)
     if leaving.groups:
         groups = " ".join(map(str, leaving.groups))
         why = f": {leaving.waits_for}" if leaving.waits_for else ""
-        raise ControlError(
+        raise OperationError(
             "unavailable",
             f"the removal of {leaving.name} has not finished, because its replicas are still "
             f"moving (Raft groups {groups}){why}",
             remedy="try again later",
         )
     member = NodeId(leaving.node)
-    # A removal that is not answered in time may happen later: its votes must not be back then.
-    parts.replicas.let_go(member, math.inf)
+    # A removal that times out may still be committed later, so keep the node demoted.
+    context.replicas.drain_node(member, math.inf)
     try:
-        await change(parts, RemoveNode(member))
-    except ControlError as error:
+        await change_catalog(context, RemoveNode(member))
+    except OperationError as error:
         if error.kind == "refused":
-            parts.replicas.let_go(member, 0)
+            context.replicas.drain_node(member, 0)
         raise
-    return Removed(node=leaving.node, name=leaving.name)
+    return RemovedNode(node=leaving.node, name=leaving.name)
 
 
 @operation(name="cluster let_go")
-async def cluster_let_go(parts: NodeParts, node: str) -> Leaving:
-    """Have no group count on a node for a while, and return which ones still do.
+async def demote_node(context: NodeContext, node: str) -> LeavingNode:
+    """Temporarily demote a node in all groups, and return the groups that still need it.
 
     Raises:
-        ControlError: it cannot be, as too few nodes are there; the text says which are missing.
+        OperationError: too few nodes are running; the message names the missing ones.
     """
-    member = find_member(parts, node)
-    names = {member.id: member.name for member in parts.catalog.model.nodes()}
-    up = {int(parts.admin.node), *map(int, parts.admin.others)} & names.keys()
-    _check_asked(member, names, asked=parts.admin.node)
-    if parts.catalog.model.is_placing_paused:
-        raise ControlError(
+    member = find_member(context, node)
+    names = {member.id: member.name for member in context.catalog.model.nodes()}
+    up = {int(context.rpc.node), *map(int, context.rpc.connected_peers)} & names.keys()
+    _check_removable(member, names, local_node=context.rpc.node)
+    if context.catalog.model.is_placement_paused:
+        raise OperationError(
             "refused",
             f"{member.name} cannot be removed while rebalancing is paused, because its replicas "
             "must first move to other nodes",
             remedy="to resume rebalancing, run: leveret ctl cluster rebalance --resume",
         )
-    told = await _tell_all(parts.admin, up, member.id, for_s=LET_GO_S)
+    replies = await _demote_on_all_nodes(context.rpc, up, member.id, duration_s=DEMOTION_DURATION_S)
     try:
-        leaving = _still_needed(member, names, up, told)
-    except ControlError:
-        await _tell_all(parts.admin, up, member.id, for_s=0)
+        leaving = _removal_progress(member, names, up, replies)
+    except OperationError:
+        await _demote_on_all_nodes(context.rpc, up, member.id, duration_s=0)
         raise
-    if leaving.groups and (reason := no_room(parts)):
+    if leaving.groups and (reason := blocked_moves_reason(context)):
         return msgspec.structs.replace(leaving, waits_for=reason)
     return leaving
 
 
 @operation(name="node let_go")
-async def let_go_here(parts: NodeParts, node: int, for_s: float) -> list[GroupVotes]:
-    """Have the groups that this node leads not count on another one, or on this one itself."""
-    parts.replicas.let_go(NodeId(node), for_s)
+async def demote_in_local_groups(
+    context: NodeContext, node: int, for_s: float
+) -> list[GroupMembership]:
+    """Demote a node in the groups that this node leads; return each group's voters."""
+    context.replicas.drain_node(NodeId(node), for_s)
     return [
-        GroupVotes(
+        GroupMembership(
             term=status.term,
             is_led=status.is_ready,
             voters=sorted(status.voters),
             learners=sorted(status.learners),
             is_settled=status.is_settled,
         )
-        for status in (group.status() for group in parts.groups)
+        for status in (group.status() for group in context.groups)
     ]
 
 
-def _check_asked(node: Node, names: Mapping[int, str], *, asked: NodeId) -> None:
-    """Raise ControlError unless there is another node than `node`, and that one was asked."""
+def _check_removable(node: Node, names: Mapping[int, str], *, local_node: NodeId) -> None:
+    """Raise `OperationError` if `node` is the last node, or is the one handling the request."""
     others = [name for number, name in sorted(names.items()) if number != node.id]
     if not others:
-        raise ControlError(
+        raise OperationError(
             "refused", f"{node.name} cannot be removed, because it is the last node of the cluster"
         )
-    if node.id == asked:
-        raise ControlError(
+    if node.id == local_node:
+        raise OperationError(
             "refused",
             f"{node.name} cannot remove itself",
             remedy=f"run this command on another node: {' or '.join(others)}",
@@ -137,30 +147,36 @@ def _check_asked(node: Node, names: Mapping[int, str], *, asked: NodeId) -> None
 
 
 def _check_majority(
-    node: Node, names: Mapping[int, str], voters: set[int], up: set[int], *, is_led: bool
+    node: Node,
+    names: Mapping[int, str],
+    voters: set[int],
+    live_nodes: set[int],
+    *,
+    has_leader: bool,
 ) -> None:
-    """Raise ControlError unless enough voters of a group are there to let `node` go.
+    """Raise `OperationError` unless enough of a group's voters are up to remove `node`.
 
-    The catalog does not say it: after a loss of many nodes it has more than vote.
+    This uses the group's own voters, because after `cluster survive` the catalog lists nodes that
+    no longer vote.
     """
     others = voters - {node.id}
-    if others and 2 * len(others & up) <= len(others):
-        stopped = _named(others - up, names)
-        raise ControlError(
+    if others and 2 * len(others & live_nodes) <= len(others):
+        stopped = _join_names(others - live_nodes, names)
+        raise OperationError(
             "unavailable",
             f"{node.name} cannot be removed now, because too few of the other nodes are running "
-            f"({len(others & up)} of {len(others)})",
+            f"({len(others & live_nodes)} of {len(others)})",
             remedy=(
                 f"start {stopped}, then try again. If you cannot start a node, remove that "
                 "node first"
             ),
         )
-    if not is_led and 2 * len(voters & up) <= len(voters):
-        down = _named(voters - up, names)
-        raise ControlError(
+    if not has_leader and 2 * len(voters & live_nodes) <= len(voters):
+        down = _join_names(voters - live_nodes, names)
+        raise OperationError(
             "unavailable",
             f"{node.name} cannot be removed, because too few nodes are running "
-            f"({len(voters & up)} of {len(voters)})",
+            f"({len(voters & live_nodes)} of {len(voters)})",
             remedy=(
                 f"start {down}, then try again. If that is impossible, see `leveret ctl "
                 "cluster survive --help`"
@@ -168,76 +184,78 @@ def _check_majority(
         )
 
 
-def _named(nodes: set[int], names: Mapping[int, str]) -> str:
+def _join_names(nodes: set[int], names: Mapping[int, str]) -> str:
     return " and ".join(names.get(node, f"node {node}") for node in sorted(nodes))
 
 
-async def _tell_all(
-    admin: Admin, nodes: Collection[int], leaving: int, *, for_s: float
-) -> dict[int, list[GroupVotes] | ControlError]:
-    """Tell nodes to let one go for so long; return what each answers."""
-    told: dict[int, list[GroupVotes] | ControlError] = {}
+async def _demote_on_all_nodes(
+    rpc: ClusterRpc, nodes: Collection[int], leaving_node: int, *, duration_s: float
+) -> dict[int, list[GroupMembership] | OperationError]:
+    """Ask each node to demote `leaving` for `for_s` seconds; return each reply or error."""
+    replies: dict[int, list[GroupMembership] | OperationError] = {}
 
-    async def tell(node: int) -> None:
+    async def demote_on(node: int) -> None:
         try:
-            told[node] = await admin.ask(
+            replies[node] = await rpc.call(
                 NodeId(node),
-                let_go_here,
-                within_s=TELL_WITHIN_S,
-                node=leaving,
-                for_s=for_s,
+                demote_in_local_groups,
+                timeout_s=RPC_TIMEOUT_S,
+                node=leaving_node,
+                for_s=duration_s,
             )
-        except ControlError as error:
-            told[node] = error
+        except OperationError as error:
+            replies[node] = error
 
     async with trio.open_nursery() as nursery:
         for node in sorted(nodes):
-            nursery.start_soon(tell, node)
-    return told
+            nursery.start_soon(demote_on, node)
+    return replies
 
 
-def _still_needed(
+def _removal_progress(
     node: Node,
     names: Mapping[int, str],
-    up: set[int],
-    told: Mapping[int, list[GroupVotes] | ControlError],
-) -> Leaving:
-    """Return which groups still count on `node`, by what all nodes have told.
+    live_nodes: set[int],
+    replies: Mapping[int, list[GroupMembership] | OperationError],
+) -> LeavingNode:
+    """Return the groups that still depend on `node`, according to all nodes' replies.
 
     Raises:
-        ControlError: it cannot be removed now.
+        OperationError: the node can't be removed now.
     """
-    failed = {number: answer for number, answer in told.items() if isinstance(answer, ControlError)}
+    failed = {
+        number: answer for number, answer in replies.items() if isinstance(answer, OperationError)
+    }
     outdated = {number for number, error in failed.items() if error.kind == "malformed"}
     if outdated:
-        raise ControlError(
+        raise OperationError(
             "unavailable",
             "cannot remove a node during an upgrade; these nodes still run an older version of "
-            f"Leveret: {_named(outdated, names)}",
+            f"Leveret: {_join_names(outdated, names)}",
             remedy="upgrade all nodes first",
         )
-    answers = [by for by in told.values() if not isinstance(by, ControlError)]
-    if not answers:  # not even this node's own
+    answers = [by for by in replies.values() if not isinstance(by, OperationError)]
+    if not answers:  # even the local request failed
         raise next(iter(failed.values()))
     groups: list[int] = []
     waits_for = ""
     for number, views in enumerate(zip(*answers, strict=False)):
-        # What the leader says; without one, who knows of the latest term.
+        # Trust the leader, or else the node with the highest term.
         votes = max(views, key=lambda by: (by.is_led, by.term))
-        _check_majority(node, names, set(votes.voters), up, is_led=votes.is_led)
+        _check_majority(node, names, set(votes.voters), live_nodes, has_leader=votes.is_led)
         if votes.is_led and votes.is_settled and node.id not in votes.voters:
             continue
         groups.append(number)
-        newcomers = (set(votes.learners) & up) - {node.id}
+        newcomers = (set(votes.learners) & live_nodes) - {node.id}
         if newcomers:
-            waits_for = f"{_named(newcomers, names)} must first receive all data"
+            waits_for = f"{_join_names(newcomers, names)} must first receive all data"
     if groups and failed:
-        waits_for = f"{_named(set(failed), names)} does not answer"
-    return Leaving(node=node.id, name=node.name, groups=groups, waits_for=waits_for)
+        waits_for = f"{_join_names(set(failed), names)} does not answer"
+    return LeavingNode(node=node.id, name=node.name, groups=groups, waits_for=waits_for)
 
 
 @operation(name="cluster add")
-async def cluster_add(parts: NodeParts) -> JoinGuide:
+async def cluster_add(context: NodeContext) -> JoinInfo:
     """Print the command that adds a node.
 
     Run the printed command on the new machine. It contains the cluster's token, so anybody who
@@ -247,10 +265,10 @@ async def cluster_add(parts: NodeParts) -> JoinGuide:
       leveret ctl cluster add
       leveret ctl cluster add --data-dir /var/lib/leveret
     """
-    token = _token(parts)
-    at = _reached_at(parts)
-    return JoinGuide(
-        cluster=parts.identity.cluster,
+    token = _get_join_token(context)
+    at = _advertised_peer_address(context)
+    return JoinInfo(
+        cluster=context.identity.cluster,
         address=str(at),
         token=token.hex(),
         is_local=is_loopback(at.host),
@@ -258,7 +276,7 @@ async def cluster_add(parts: NodeParts) -> JoinGuide:
 
 
 @operation(name="cluster token")
-async def cluster_token(parts: NodeParts) -> Token:
+async def cluster_token(context: NodeContext) -> ClusterToken:
     """Print the token that nodes need to join.
 
     Keep it secret: anybody who has it can join the cluster.
@@ -266,16 +284,16 @@ async def cluster_token(parts: NodeParts) -> Token:
     Examples:
       leveret ctl cluster token > token
     """
-    return Token(token=_token(parts).hex())
+    return ClusterToken(token=_get_join_token(context).hex())
 
 
-def _token(parts: NodeParts) -> bytes:
-    token = parts.endpoints.token
-    if token is None or parts.endpoints.peers is None:
-        raise ControlError(
+def _get_join_token(context: NodeContext) -> bytes:
+    token = context.endpoints.token
+    if token is None or context.endpoints.peers is None:
+        raise OperationError(
             "unavailable",
-            f"other nodes cannot connect to {parts.identity.name}, because it was started without "
-            "--peer-listen",
+            f"other nodes cannot connect to {context.identity.name}, because it was started "
+            "without --peer-listen",
             remedy=(
                 "restart the node with --peer-listen HOST:25672, where HOST is this "
                 "machine's address. The node keeps its data"
@@ -284,9 +302,9 @@ def _token(parts: NodeParts) -> bytes:
     return token
 
 
-def _reached_at(parts: NodeParts) -> Address:
-    """Return where other nodes reach this one: not where it listens, if that is everywhere."""
-    endpoints = parts.endpoints
+def _advertised_peer_address(context: NodeContext) -> Address:
+    """Return the address that peers use for this node, which is never a wildcard address."""
+    endpoints = context.endpoints
     assert endpoints.peers is not None
     member = endpoints.member
     if member is None:

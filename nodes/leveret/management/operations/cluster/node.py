@@ -17,41 +17,41 @@ from cryptography import x509
 
 from leveret.amqp import codec
 from leveret.consensus import GroupStatus
-from leveret.management.operations.changes import Outcome
-from leveret.management.operations.controls import ControlError
-from leveret.management.operations.http_call import Call, HttpReply, bad_request
-from leveret.management.operations.numbers import is_whole_number
+from leveret.management.operations.access_rules import MANAGEMENT, MONITORING
+from leveret.management.operations.catalog_access import ChangeOutcome
+from leveret.management.operations.context import NodeContext
+from leveret.management.operations.http_call import ApiCall, HttpReply, bad_request
+from leveret.management.operations.number_validation import is_whole_number
 from leveret.management.operations.operation import operation
-from leveret.management.operations.parts import NodeParts
-from leveret.management.operations.replies import GroupHere, MemberLag, NodeStatus, Phase
-from leveret.management.operations.rights import MANAGEMENT, MONITORING
-from leveret.management.operations.rows import Shown
+from leveret.management.operations.replies import LocalGroupStatus, MemberLag, NodePhase, NodeStatus
+from leveret.management.operations.rows import JsonObject
+from leveret.management.operations.table import OperationError
 from leveret.node.configuration.units import WATERMARK
 from leveret.node.recent_log import LogEvent, recent_events
 from leveret.node.version import version
 from leveret.transport import NodeId
 
-from .naming import find_member, no_room
+from .lookup import blocked_moves_reason, find_member
 
 SUBJECT: Final = "Nodes and cluster"
-OK: Final[Shown] = {"status": "ok"}
-CHECKS: Final = "GET /api/health/checks"
-DAYS: Final = {"days": 1, "weeks": 7, "months": 30, "years": 365}
+CHECK_PASSED: Final[JsonObject] = {"status": "ok"}
+CHECKS_ENDPOINT: Final = "GET /api/health/checks"
+DAYS_PER_UNIT: Final = {"days": 1, "weeks": 7, "months": 30, "years": 365}
 DAY_MS: Final = 86_400_000
 
 
-@operation(right=MONITORING)
-async def status(parts: NodeParts) -> NodeStatus:
+@operation(access=MONITORING)
+async def status(context: NodeContext) -> NodeStatus:
     """Show the state, resources and traffic of one node.
 
     Examples:
       leveret ctl status
       leveret ctl status --node 2 --json
     """
-    config, endpoints, model = parts.config, parts.endpoints, parts.catalog.model
-    me = parts.identity
-    ready, unacked = parts.directory.depth()
-    totals = parts.rates.totals()
+    config, endpoints, model = context.config, context.endpoints, context.catalog.model
+    me = context.identity
+    ready, unacked = context.directory.message_counts()
+    totals = context.rates.totals()
     return NodeStatus(
         node=me.node,
         name=me.name,
@@ -59,10 +59,10 @@ async def status(parts: NodeParts) -> NodeStatus:
         version=version(),
         is_compiled=codec.IS_COMPILED,
         pid=os.getpid(),
-        phase=parts.phase,
+        phase=context.phase,
         incarnation=me.incarnation,
         boot=me.boot,
-        uptime_s=round(trio.current_time() - parts.started_s, 1),
+        uptime_s=round(trio.current_time() - context.started_s, 1),
         data_dir=str(config.node.data_dir),
         amqp=[str(address) for address in endpoints.amqp],
         amqp_tls=[str(address) for address in endpoints.amqp_tls],
@@ -73,40 +73,40 @@ async def status(parts: NodeParts) -> NodeStatus:
         stream=[str(address) for address in endpoints.stream],
         stream_tls=[str(address) for address in endpoints.stream_tls],
         peers=str(endpoints.peers) if endpoints.peers else None,
-        linked=sorted(parts.peers.up),
-        alarms=parts.alarms.texts(),
-        copies_wait=no_room(parts),
-        memory_bytes=parts.alarms.memory_bytes,
-        memory_limit_bytes=parts.alarms.memory_limit_bytes,
-        disk_free_bytes=parts.disk.free_bytes(),
+        linked=sorted(context.peers.up_nodes),
+        alarms=context.alarms.descriptions(),
+        copies_wait=blocked_moves_reason(context),
+        memory_bytes=context.alarms.memory_bytes,
+        memory_limit_bytes=context.alarms.memory_limit_bytes,
+        disk_free_bytes=context.disk.free_bytes(),
         disk_free_limit_bytes=config.storage.disk_free_limit_bytes,
-        connections=parts.listener.connections,
+        connections=context.listener.connections,
         channels=totals.channels_opened - totals.channels_closed,
-        consumers=parts.listener.consumers,
+        consumers=context.listener.consumers,
         queues=sum(len(model.queues(vhost.name)) for vhost in model.vhosts()),
         messages_ready=ready,
         messages_unacked=unacked,
         totals=totals,
-        rates=parts.rates.rates(),
-        groups=[_group(group.status()) for group in parts.groups],
+        rates=context.rates.rates(),
+        groups=[_local_group_status(group.status()) for group in context.groups],
         newest_format=me.newest_format,
         management=list(endpoints.management),
-        put_aside=list(parts.aside.names),
-        is_disk_slow=parts.replicas.disk_health.is_slow,
+        put_aside=list(context.poison_store.file_names),
+        is_disk_slow=context.replicas.disk_health.is_slow,
         relayed={
-            _name(parts, node): _name(parts, via)
-            for node, via in sorted(parts.peers.relayed.items())
+            _node_name(context, node): _node_name(context, via)
+            for node, via in sorted(context.peers.relay_by_node.items())
         },
     )
 
 
-def _name(parts: NodeParts, node: int) -> str:
-    known = parts.catalog.model.node(node)
+def _node_name(context: NodeContext, node: int) -> str:
+    known = context.catalog.model.node(node)
     return str(node) if known is None else known.name
 
 
-def _group(status: GroupStatus) -> GroupHere:
-    return GroupHere(
+def _local_group_status(status: GroupStatus) -> LocalGroupStatus:
+    return LocalGroupStatus(
         group=status.number,
         role=status.role.value,
         term=status.term,
@@ -127,16 +127,16 @@ def _group(status: GroupStatus) -> GroupHere:
 
 
 class NodeHealth(msgspec.Struct, frozen=True, kw_only=True):
-    """How the asked node does; the fields of the status are as there."""
+    """A node's health, as used by the HTTP health checks."""
 
-    phase: Phase
+    phase: NodePhase
     connections: int
     connections_max: int
     amqp: list[str]
     amqp_tls: list[str]
     management: list[str]
     critical_groups: list[int]
-    """Those that would have no majority without this node."""
+    """The groups that would lose their quorum without this node."""
     mqtt: list[str] = []
     mqtt_tls: list[str] = []
     stomp: list[str] = []
@@ -147,53 +147,53 @@ class NodeHealth(msgspec.Struct, frozen=True, kw_only=True):
     has_majority: bool = True
 
 
-@operation(right=MANAGEMENT)
-async def health(parts: NodeParts) -> NodeHealth:
-    """Return how this node does."""
-    up = {parts.admin.node, *parts.admin.others}
-    voters = {group.number: group.status().voters for group in parts.groups}
+@operation(access=MANAGEMENT)
+async def health(context: NodeContext) -> NodeHealth:
+    """Return this node's health."""
+    up = {context.rpc.node, *context.rpc.connected_peers}
+    voters = {group.group_id: group.status().voters for group in context.groups}
     return NodeHealth(
-        phase=parts.phase,
-        connections=parts.listener.connections,
-        connections_max=parts.config.limits.connections,
-        amqp=[str(address) for address in parts.endpoints.amqp],
-        amqp_tls=[str(address) for address in parts.endpoints.amqp_tls],
-        mqtt=[str(address) for address in parts.endpoints.mqtt],
-        mqtt_tls=[str(address) for address in parts.endpoints.mqtt_tls],
-        stomp=[str(address) for address in parts.endpoints.stomp],
-        stomp_tls=[str(address) for address in parts.endpoints.stomp_tls],
-        stream=[str(address) for address in parts.endpoints.stream],
-        stream_tls=[str(address) for address in parts.endpoints.stream_tls],
-        management=list(parts.endpoints.management),
-        is_disk_slow=parts.replicas.disk_health.is_slow,
-        has_majority=not parts.alarms.is_cut_off,
+        phase=context.phase,
+        connections=context.listener.connections,
+        connections_max=context.config.limits.connections,
+        amqp=[str(address) for address in context.endpoints.amqp],
+        amqp_tls=[str(address) for address in context.endpoints.amqp_tls],
+        mqtt=[str(address) for address in context.endpoints.mqtt],
+        mqtt_tls=[str(address) for address in context.endpoints.mqtt_tls],
+        stomp=[str(address) for address in context.endpoints.stomp],
+        stomp_tls=[str(address) for address in context.endpoints.stomp_tls],
+        stream=[str(address) for address in context.endpoints.stream],
+        stream_tls=[str(address) for address in context.endpoints.stream_tls],
+        management=list(context.endpoints.management),
+        is_disk_slow=context.replicas.disk_health.is_slow,
+        has_majority=not context.alarms.has_lost_quorum,
         critical_groups=[
             group
             for group, members in voters.items()
-            if parts.admin.node in members
+            if context.rpc.node in members
             and len(members) > 1
             and 2 * (len(up.intersection(members)) - 1) <= len(members)
         ],
     )
 
 
-class AlarmSeen(msgspec.Struct, frozen=True, kw_only=True):
-    """An alarm, and the node that has it."""
+class AlarmInfo(msgspec.Struct, frozen=True, kw_only=True):
+    """An active alarm, and the name of the node that raised it."""
 
     node: str
     reason: str
-    """As clients are told it."""
+    """The reason for the alarm, as it is sent to blocked clients."""
 
 
 class MemoryLimit(msgspec.Struct, frozen=True, kw_only=True):
-    """What a watermark comes to; None where the system does not tell how much memory there is."""
+    """A node's memory watermark in bytes; None if the total memory is unknown."""
 
     node: str
     memory_limit_bytes: int | None
 
 
-@operation(right=MANAGEMENT, columns=("node", "reason"))
-async def alarms(parts: NodeParts) -> list[AlarmSeen]:
+@operation(access=MANAGEMENT, columns=("node", "reason"))
+async def alarms(context: NodeContext) -> list[AlarmInfo]:
     """List the alarms that make publishers wait.
 
     While a node is short of memory or disk space, the publishers of all nodes wait. While a
@@ -205,13 +205,13 @@ async def alarms(parts: NodeParts) -> list[AlarmSeen]:
       leveret ctl alarms --json
     """
     return [
-        AlarmSeen(node=_name(parts, alarm.node), reason=alarm.reason)
-        for alarm in parts.alarms.raised()
+        AlarmInfo(node=_node_name(context, alarm.node), reason=alarm.reason)
+        for alarm in context.alarms.active_alarms()
     ]
 
 
 @operation()
-async def set_vm_memory_high_watermark(parts: NodeParts, watermark: str) -> MemoryLimit:
+async def set_vm_memory_high_watermark(context: NodeContext, watermark: str) -> MemoryLimit:
     """Set how much memory a node may use.
 
     Above this limit, publishers have to wait. Give a FRACTION of the machine's memory, or a
@@ -226,13 +226,15 @@ async def set_vm_memory_high_watermark(parts: NodeParts, watermark: str) -> Memo
     try:
         wanted = WATERMARK.parse(watermark)
     except ValueError as error:
-        raise ControlError("malformed", f"{watermark!r}: {error}") from None
-    parts.alarms.set_memory_watermark(wanted)
-    return MemoryLimit(node=parts.identity.name, memory_limit_bytes=parts.alarms.memory_limit_bytes)
+        raise OperationError("malformed", f"{watermark!r}: {error}") from None
+    context.alarms.set_memory_watermark(wanted)
+    return MemoryLimit(
+        node=context.identity.name, memory_limit_bytes=context.alarms.memory_limit_bytes
+    )
 
 
-@operation(said="the certificates were read, and new connections use them")
-async def reload_certificates(parts: NodeParts) -> Outcome:
+@operation(success_message="the certificates were read, and new connections use them")
+async def reload_certificates(context: NodeContext) -> ChangeOutcome:
     """Reload the TLS certificates of the client ports.
 
     A node also does this on its own, some seconds after the files have changed. Open
@@ -242,44 +244,44 @@ async def reload_certificates(parts: NodeParts) -> Outcome:
     Examples:
       leveret ctl reload_certificates --node node-2
     """
-    if parts.certificates is None:
-        raise ControlError(
+    if context.certificates is None:
+        raise OperationError(
             "refused",
             "this node has no port for AMQP with TLS",
             remedy="see the setting amqp.tls_listen",
         )
     try:
-        parts.certificates.reload()
+        context.certificates.reload()
     except OSError as error:
-        raise ControlError(
+        raise OperationError(
             "refused",
             f"the new certificates cannot be used, so the node keeps the old ones: {error}",
             remedy="see the settings amqp.tls_certificate, amqp.tls_key and amqp.tls_ca",
         ) from None
-    return Outcome(outcome="changed")
+    return ChangeOutcome(outcome="changed")
 
 
-TELL_WITHIN_S: Final = 3.0
-COUNT_MAX: Final = 200
+RPC_TIMEOUT_S: Final = 3.0
+LOG_EVENTS_MAX: Final = 200
 
 
-Level = Literal["debug", "info", "warning", "error"]
+LogLevel = Literal["debug", "info", "warning", "error"]
 
 
-@operation(right=MONITORING, http="GET /api/logs/{node}")
+@operation(access=MONITORING, http="GET /api/logs/{node}")
 async def log(
-    parts: NodeParts,
-    level: Level = "info",
+    context: NodeContext,
+    level: LogLevel = "info",
     text: str = "",
-    count: int = COUNT_MAX,
+    count: int = LOG_EVENTS_MAX,
     node: str = "",
 ) -> list[LogEvent]:
     """Show a node's latest log events. You can filter them by minimum level and by text."""
-    member = find_member(parts, node or parts.identity.name)
-    return await parts.admin.ask(
+    member = find_member(context, node or context.identity.name)
+    return await context.rpc.call(
         NodeId(member.id),
-        log_here,
-        within_s=TELL_WITHIN_S,
+        read_local_log,
+        timeout_s=RPC_TIMEOUT_S,
         level=level,
         text=text,
         count=count,
@@ -287,151 +289,154 @@ async def log(
 
 
 @operation(name="node log")
-async def log_here(
-    parts: NodeParts,  # noqa: ARG001 - as every operation
-    level: Level = "info",
+async def read_local_log(
+    context: NodeContext,  # noqa: ARG001 - every operation takes the context
+    level: LogLevel = "info",
     text: str = "",
-    count: int = COUNT_MAX,
+    count: int = LOG_EVENTS_MAX,
 ) -> list[LogEvent]:
-    """Return the newest first."""
+    """Return this node's matching log records, newest first."""
     least = logging.getLevelNamesMapping()[level.upper()]
     wanted = text.lower()
     found: list[LogEvent] = []
     for event in reversed(recent_events()):
-        if len(found) >= min(count, COUNT_MAX):
+        if len(found) >= min(count, LOG_EVENTS_MAX):
             break
         if logging.getLevelNamesMapping().get(event.level.upper(), 0) < least:
             continue
-        said = (event.message, event.logger, *event.fields.values(), event.stack)
-        if not wanted or any(wanted in one.lower() for one in said):
+        texts = (event.message, event.logger, *event.fields.values(), event.stack)
+        if not wanted or any(wanted in one.lower() for one in texts):
             found.append(event)
     return found
 
 
-@alarms.route(f"{CHECKS}/alarms")
-async def check_alarms(_: Call, reply: list[AlarmSeen]) -> object:
+@alarms.route(f"{CHECKS_ENDPOINT}/alarms")
+async def check_alarms(_: ApiCall, reply: list[AlarmInfo]) -> object:
     """Check that no node has an alarm."""
-    return _alarms(reply, "the cluster")
+    return _alarms_response(reply, "the cluster")
 
 
-@alarms.route(f"{CHECKS}/local-alarms")
-async def check_local_alarms(call: Call, reply: list[AlarmSeen]) -> object:
+@alarms.route(f"{CHECKS_ENDPOINT}/local-alarms")
+async def check_local_alarms(call: ApiCall, reply: list[AlarmInfo]) -> object:
     """Check that this node has no alarm."""
-    own = call.parts.identity.name
-    return _alarms([alarm for alarm in reply if alarm.node == own], "this node")
+    own = call.context.identity.name
+    return _alarms_response([alarm for alarm in reply if alarm.node == own], "this node")
 
 
-@health.route(f"anonymous {CHECKS}/is-in-service", f"anonymous {CHECKS}/ready-to-serve-clients")
-async def check_service(_: Call, reply: NodeHealth) -> object:
+@health.route(
+    f"anonymous {CHECKS_ENDPOINT}/is-in-service",
+    f"anonymous {CHECKS_ENDPOINT}/ready-to-serve-clients",
+)
+async def check_service(_: ApiCall, reply: NodeHealth) -> object:
     """Check that the node serves clients. This call is for load balancers, and needs no login."""
     if reply.phase != "serving":
-        return _failed(f"the node is {reply.phase}")
+        return _failed_check_reply(f"the node is {reply.phase}")
     if reply.is_disk_slow:
-        return _failed("the node's disk hangs or is very slow")
+        return _failed_check_reply("the node's disk hangs or is very slow")
     if not reply.has_majority:
-        return _failed("the node cannot reach a majority of the cluster's nodes")
-    return OK
+        return _failed_check_reply("the node cannot reach a majority of the cluster's nodes")
+    return CHECK_PASSED
 
 
-@health.route(f"anonymous {CHECKS}/below-node-connection-limit")
-async def check_connections(_: Call, reply: NodeHealth) -> object:
+@health.route(f"anonymous {CHECKS_ENDPOINT}/below-node-connection-limit")
+async def check_connections(_: ApiCall, reply: NodeHealth) -> object:
     """Check that the node is below its connection limit. Needs no login."""
     if reply.connections < reply.connections_max:
-        return OK
-    return _failed("node connection limit is reached")
+        return CHECK_PASSED
+    return _failed_check_reply("node connection limit is reached")
 
 
-@health.route(f"{CHECKS}/node-is-quorum-critical")
-async def check_quorum(_: Call, reply: NodeHealth) -> object:
+@health.route(f"{CHECKS_ENDPOINT}/node-is-quorum-critical")
+async def check_quorum(_: ApiCall, reply: NodeHealth) -> object:
     """Check that every queue would still have a majority of its replicas without this node."""
     critical = reply.critical_groups
     if not critical:
-        return OK
-    return _failed(
+        return CHECK_PASSED
+    return _failed_check_reply(
         "There are queues that would lose their quorum if the target node is shut down",
         groups=critical,
     )
 
 
-@health.route(f"{CHECKS}/port-listener/{{port}}")
-async def check_port(_: Call, reply: NodeHealth, port: str) -> object:
+@health.route(f"{CHECKS_ENDPOINT}/port-listener/{{port}}")
+async def check_port(_: ApiCall, reply: NodeHealth, port: str) -> object:
     """Check that the node listens on a port."""
     if not is_whole_number(port):
         raise bad_request(f"{port[:40]!r} is not a port number")
-    ports = [int(address.rpartition(":")[2]) for _, address in addresses_of(reply)]
+    ports = [int(address.rpartition(":")[2]) for _, address in listener_addresses_of(reply)]
     if int(port) in ports:
-        return OK | {"port": int(port)}
-    return _failed("No active listener", missing=int(port), ports=ports)
+        return CHECK_PASSED | {"port": int(port)}
+    return _failed_check_reply("No active listener", missing=int(port), ports=ports)
 
 
-@health.route(f"{CHECKS}/protocol-listener/{{protocols}}")
-async def check_protocols(_: Call, reply: NodeHealth, protocols: str) -> object:
+@health.route(f"{CHECKS_ENDPOINT}/protocol-listener/{{protocols}}")
+async def check_protocols(_: ApiCall, reply: NodeHealth, protocols: str) -> object:
     """Check that the node speaks these protocols, for example `amqp,mqtt`."""
-    known = {protocol for protocol, _ in addresses_of(reply)}
+    known = {protocol for protocol, _ in listener_addresses_of(reply)}
     wanted = {one.strip().lower() for one in protocols.split(",")}
     wanted = {{"amqp091": "amqp", "amqps": "amqp/ssl"}.get(one, one) for one in wanted}
     if wanted <= known:
-        return OK
+        return CHECK_PASSED
     missing = sorted(wanted - known)
-    return _failed("No active listener", missing=missing, protocols=sorted(known))
+    return _failed_check_reply("No active listener", missing=missing, protocols=sorted(known))
 
 
-@operation(right=MANAGEMENT)
-async def certificate_expiry(parts: NodeParts) -> datetime | None:
+@operation(access=MANAGEMENT)
+async def certificate_expiry(context: NodeContext) -> datetime | None:
     """Return when the node's TLS certificate expires, or None if the node has none."""
-    path = parts.config.amqp.tls_certificate
+    path = context.config.amqp.tls_certificate
     if path is None:
         return None
-    certificate = x509.load_pem_x509_certificate(await parts.in_thread(path.read_bytes))
+    certificate = x509.load_pem_x509_certificate(await context.in_thread(path.read_bytes))
     return certificate.not_valid_after_utc
 
 
-@certificate_expiry.route(f"{CHECKS}/certificate-expiration/{{within}}/{{unit}}")
-async def check_certificate(call: Call, within: str, unit: str) -> object:
+@certificate_expiry.route(f"{CHECKS_ENDPOINT}/certificate-expiration/{{within}}/{{unit}}")
+async def check_certificate(call: ApiCall, within: str, unit: str) -> object:
     """Check that the node's TLS certificate won't expire within a period such as `1/months`."""
-    days = DAYS.get(unit.lower())
+    days = DAYS_PER_UNIT.get(unit.lower())
     if days is None or not is_whole_number(within):
         raise bad_request(
             "the URL must end with a time span in the form /NUMBER/UNIT, such as /3/months. The "
-            f"units are: {', '.join(DAYS)}"
+            f"units are: {', '.join(DAYS_PER_UNIT)}"
         )
-    until = await call.ask(certificate_expiry)
+    until = await call.invoke(certificate_expiry)
     if until is None:
-        return OK
-    left_ms = until.timestamp() * 1000 - call.parts.directory.now_ms()
+        return CHECK_PASSED
+    left_ms = until.timestamp() * 1000 - call.context.directory.now_ms()
     if left_ms > int(within) * days * DAY_MS:
-        return OK
+        return CHECK_PASSED
     expired = {"certfile_expires_on": until.isoformat(sep=" ", timespec="seconds")}
-    return _failed("Certificates expiring", expired=[expired])
+    return _failed_check_reply("Certificates expiring", expired=[expired])
 
 
 @alarms.route(
     "GET /api/healthchecks/node",
     "GET /api/healthchecks/node/{name}",
-    f"{CHECKS}/virtual-hosts",
-    f"{CHECKS}/reached-target-cluster-size",
-    f"{CHECKS}/metadata-store/initialized",
-    f"{CHECKS}/metadata-store/initialized/with-data",
+    f"{CHECKS_ENDPOINT}/virtual-hosts",
+    f"{CHECKS_ENDPOINT}/reached-target-cluster-size",
+    f"{CHECKS_ENDPOINT}/metadata-store/initialized",
+    f"{CHECKS_ENDPOINT}/metadata-store/initialized/with-data",
 )
-async def check_by_asking(call: Call) -> Shown:
+async def check_responsive(call: ApiCall) -> JsonObject:
     """Check that the node answers."""
-    await call.ask(alarms)
-    return OK
+    await call.invoke(alarms)
+    return CHECK_PASSED
 
 
-def _alarms(raised: Sequence[AlarmSeen], where: str) -> object:
-    if not raised:
-        return OK
-    rows = [{"node": alarm.node, "resource": alarm.reason} for alarm in raised]
-    return _failed(f"There are alarms in effect in {where}", alarms=rows)
+def _alarms_response(active_alarms: Sequence[AlarmInfo], scope_text: str) -> object:
+    if not active_alarms:
+        return CHECK_PASSED
+    rows = [{"node": alarm.node, "resource": alarm.reason} for alarm in active_alarms]
+    return _failed_check_reply(f"There are alarms in effect in {scope_text}", alarms=rows)
 
 
-def _failed(reason: str, **facts: object) -> HttpReply:
-    return HttpReply(503, {"status": "failed", "reason": reason, **facts})
+def _failed_check_reply(reason: str, **details: object) -> HttpReply:
+    return HttpReply(503, {"status": "failed", "reason": reason, **details})
 
 
-def addresses_of(node: NodeStatus | NodeHealth) -> Iterator[tuple[str, str]]:
-    """Yield the protocols that a node speaks, each with an address."""
+def listener_addresses_of(node: NodeStatus | NodeHealth) -> Iterator[tuple[str, str]]:
+    """Yield the protocol and address of each of a node's listeners."""
     for protocol in ("amqp", "mqtt", "stomp", "stream"):
         yield from ((protocol, address) for address in getattr(node, protocol))
         yield from ((f"{protocol}/ssl", address) for address in getattr(node, f"{protocol}_tls"))

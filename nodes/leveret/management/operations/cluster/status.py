@@ -1,4 +1,4 @@
-"""`cluster status`: all nodes and groups, put together from what each reachable node tells."""
+"""The `cluster status` operation, which combines the reports of all reachable nodes."""
 
 from __future__ import annotations
 
@@ -7,30 +7,30 @@ from typing import Final
 
 import trio
 
-from leveret.catalog.model import Node, Program
-from leveret.management.operations.admin import Admin
-from leveret.management.operations.controls import ControlError
+from leveret.catalog.model import Node, NodeVersion
+from leveret.management.operations.access_rules import MANAGEMENT
+from leveret.management.operations.cluster_rpc import ClusterRpc
+from leveret.management.operations.context import NodeContext
 from leveret.management.operations.operation import operation
-from leveret.management.operations.parts import NodeParts
 from leveret.management.operations.replies import (
     ClusterStatus,
-    GroupHere,
-    GroupSeen,
-    MemberSeen,
-    NodeSeen,
+    GroupInfo,
+    LocalGroupStatus,
+    MemberInfo,
+    NodeInfo,
     NodeStatus,
 )
-from leveret.management.operations.rights import MANAGEMENT
+from leveret.management.operations.table import OperationError
 from leveret.transport import NodeId
 
 from .node import status
 
-TELL_WITHIN_S: Final = 1.5
-"""A node that did not tell its status by then counts as silent."""
+RPC_TIMEOUT_S: Final = 1.5
+"""A node that doesn't reply within this time is shown without its status."""
 
 
-@operation(name="cluster status", right=MANAGEMENT)
-async def cluster_status(parts: NodeParts) -> ClusterStatus:
+@operation(name="cluster status", access=MANAGEMENT)
+async def cluster_status(context: NodeContext) -> ClusterStatus:
     """Show the nodes and Raft groups, with each group's leader and lag.
 
     Group 0 contains users, exchanges and queues, and the other groups contain messages. A group
@@ -42,120 +42,126 @@ async def cluster_status(parts: NodeParts) -> ClusterStatus:
       leveret ctl cluster status --node node-2
       leveret ctl cluster status --json | jq '.nodes[] | select(.is_up | not)'
     """
-    told = await ask_all(parts.admin)
-    groups = seen_groups(told, parts)
+    reported = await collect_statuses(context.rpc)
+    groups = merge_group_statuses(reported, context)
     leads: dict[int, list[int]] = {}
     for group in groups:
         if group.leader is not None:
             leads.setdefault(group.leader, []).append(group.group)
-    model = parts.catalog.model
+    model = context.catalog.model
     nodes = [
-        _node_seen(
+        _node_info(
             node,
-            told.get(node.id),
-            model.program(node.id),
-            is_up=node.id == parts.admin.node or node.id in parts.admin.others,
-            leads=leads.get(node.id, []),
+            reported.get(node.id),
+            model.node_version(node.id),
+            is_up=node.id == context.rpc.node or node.id in context.rpc.connected_peers,
+            led_groups=leads.get(node.id, []),
         )
         for node in sorted(model.nodes(), key=lambda node: node.id)
     ]
     return ClusterStatus(
-        cluster=parts.identity.cluster,
-        asked=parts.admin.node,
+        cluster=context.identity.cluster,
+        asked=context.rpc.node,
         nodes=nodes,
         groups=groups,
         format=model.format,
     )
 
 
-def _node_seen(
+def _node_info(
     node: Node,
-    told: NodeStatus | None,
-    remembered: Program | None,
+    node_status: NodeStatus | None,
+    recorded_version: NodeVersion | None,
     *,
     is_up: bool,
-    leads: list[int],
-) -> NodeSeen:
+    led_groups: list[int],
+) -> NodeInfo:
     version, newest_format = None, None
-    if told is not None:
-        version, newest_format = told.version, told.newest_format
-    elif remembered is not None:
-        version = remembered.software.removeprefix("leveret ")
-        newest_format = remembered.newest_format
-    return NodeSeen(
+    if node_status is not None:
+        version, newest_format = node_status.version, node_status.newest_format
+    elif recorded_version is not None:
+        version = recorded_version.software.removeprefix("leveret ")
+        newest_format = recorded_version.newest_format
+    return NodeInfo(
         node=node.id,
         name=node.name,
         is_up=is_up,
         addresses=list(node.addresses),
         incarnation=node.incarnation,
         boot=node.boot,
-        phase=told.phase if told else None,
+        phase=node_status.phase if node_status else None,
         version=version,
-        leads=leads,
+        leads=led_groups,
         newest_format=newest_format,
-        put_aside=len(told.put_aside) if told else 0,
-        is_disk_slow=told is not None and told.is_disk_slow,
-        relayed=told.relayed if told else {},
+        put_aside=len(node_status.put_aside) if node_status else 0,
+        is_disk_slow=node_status is not None and node_status.is_disk_slow,
+        relayed=node_status.relayed if node_status else {},
     )
 
 
-async def ask_all(admin: Admin) -> dict[int, NodeStatus]:
-    """Return the status of each node that tells it in time."""
-    told = {int(admin.node): await admin.ask(admin.node, status, within_s=1)}
+async def collect_statuses(rpc: ClusterRpc) -> dict[int, NodeStatus]:
+    """Return the status of each node that replies in time."""
+    reported = {int(rpc.node): await rpc.call(rpc.node, status, timeout_s=1)}
 
-    async def ask(node: NodeId) -> None:
+    async def fetch_status(node: NodeId) -> None:
         try:
-            told[node] = await admin.ask(node, status, within_s=TELL_WITHIN_S)
-        except ControlError:
-            return  # it is shown as one that is silent
+            reported[node] = await rpc.call(node, status, timeout_s=RPC_TIMEOUT_S)
+        except OperationError:
+            return  # the node is shown without its status
 
     async with trio.open_nursery() as nursery:
-        for node in admin.others:
-            nursery.start_soon(ask, node)
-    return told
+        for node in rpc.connected_peers:
+            nursery.start_soon(fetch_status, node)
+    return reported
 
 
-def seen_groups(told: Mapping[int, NodeStatus], parts: NodeParts) -> list[GroupSeen]:
-    """Return all groups in use as the nodes that told their status see them together."""
-    cluster = parts.catalog.model.cluster
-    # One that starts with fewer groups is about to be told that it may not.
+def merge_group_statuses(
+    statuses: Mapping[int, NodeStatus], context: NodeContext
+) -> list[GroupInfo]:
+    """Combine the nodes' reports into one `GroupInfo` for each group in use."""
+    cluster = context.catalog.model.cluster
+    # A starting node may be configured with too few groups. Skip its missing groups; the cluster
+    # will soon refuse that node.
     return [
-        group_seen(
+        merge_group_status(
             number,
-            {node: by.groups[number] for node, by in told.items() if number < len(by.groups)},
+            {node: by.groups[number] for node, by in statuses.items() if number < len(by.groups)},
         )
         for number in range(1 + (cluster.shards if cluster else 0))
     ]
 
 
-def group_seen(number: int, here: Mapping[int, GroupHere]) -> GroupSeen:
-    """Put together what nodes tell of one group."""
-    leaders = [node for node, view in here.items() if view.role == "leader"]
-    # One of an older term does not know yet that it leads no more.
-    leader = max(leaders, key=lambda node: here[node].term, default=None)
-    best = here[leader] if leader else max(here.values(), key=lambda view: view.applied_index)
-    return GroupSeen(
-        group=number,
+def merge_group_status(group_number: int, views: Mapping[int, LocalGroupStatus]) -> GroupInfo:
+    """Combine the nodes' reports about one group."""
+    leaders = [node for node, view in views.items() if view.role == "leader"]
+    # A leader of an older term may not know yet that it was deposed.
+    leader = max(leaders, key=lambda node: views[node].term, default=None)
+    best = views[leader] if leader else max(views.values(), key=lambda view: view.applied_index)
+    return GroupInfo(
+        group=group_number,
         leader=leader,
-        term=max(view.term for view in here.values()),
+        term=max(view.term for view in views.values()),
         commit_index=best.commit_index,
         applied_index=best.applied_index,
         last_index=best.last_index,
         members=[
-            _member(node, here.get(node), best if leader else None, is_voter=node in best.voters)
+            _member_info(
+                node, views.get(node), best if leader else None, is_voter=node in best.voters
+            )
             for node in sorted({*best.voters, *best.learners})
         ],
     )
 
 
-def _member(
-    node: int, view: GroupHere | None, leader: GroupHere | None, *, is_voter: bool
-) -> MemberSeen:
+def _member_info(
+    node: int, view: LocalGroupStatus | None, leader: LocalGroupStatus | None, *, is_voter: bool
+) -> MemberInfo:
     peer = leader.peers.get(node) if leader else None
     if view is None and peer is not None and peer.match_index == 0:
-        peer = None  # it was gone when this one began to lead, who does not know what it has
+        # The node has been down since before this leader's election, so its progress is unknown.
+        peer = None
     is_leader = view is not None and view is leader
-    return MemberSeen(
+    return MemberInfo(
         node=node,
         is_voter=is_voter,
         role=view.role if view else None,

@@ -1,1 +1,1 @@
-"""What an operator can do with queues."""
+"""Operations on queues and their messages."""

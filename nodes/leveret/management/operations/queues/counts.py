@@ -1,4 +1,4 @@
-"""How full queues are, and how fast they fill: each node tells of those that it leads."""
+"""Message counts and rates, which each node reports for the queues that it leads."""
 
 from __future__ import annotations
 
@@ -9,28 +9,28 @@ import msgspec
 import trio
 
 from leveret.actors import tell
-from leveret.broker.queues.messages import Count, QueueFailed, QueueGone
+from leveret.broker.queues.messages import GetCounts, QueueFailed, QueueGone
 from leveret.broker.queues.protocol import QueueCounts
-from leveret.catalog.model import Model, Queue
+from leveret.catalog.model import CatalogModel, Queue
+from leveret.management.operations.access_rules import MONITORING
+from leveret.management.operations.context import NodeContext
 from leveret.management.operations.operation import operation
-from leveret.management.operations.parts import NodeParts
-from leveret.management.operations.rights import MONITORING
-from leveret.management.operations.rows import ROWS_AT_ONCE, shaped
+from leveret.management.operations.rows import ROWS_PER_STEP, map_cooperatively
 
 E = TypeVar("E")
 
-COUNT_WITHIN_S: Final = 2.0
-"""A queue that has not told how full it is by then is shown without: its leader changes."""
+COUNT_TIMEOUT_S: Final = 2.0
+"""A queue that doesn't reply in time is shown without counts; its leader is probably changing."""
 
 
-Rank = Literal[
+QueueSortKey = Literal[
     "messages", "ready", "unacknowledged", "consumers", "message_bytes", "arriving", "leaving"
 ]
-"""What queues can be sorted by."""
+"""The counts that queues can be sorted by."""
 
 
-class QueueFill(msgspec.Struct, frozen=True, array_like=True):
-    """How full a queue is."""
+class QueueCountsReport(msgspec.Struct, frozen=True, array_like=True):
+    """A queue's message counts and rates, as reported by its leader."""
 
     uid: int
     ready: int
@@ -38,115 +38,127 @@ class QueueFill(msgspec.Struct, frozen=True, array_like=True):
     consumers: int
     message_bytes: int = 0
     is_paused: bool = False
-    cycles: int = 0
+    dead_letter_cycles: int = 0
     is_crashed: bool = False
     arrived: int = 0
-    """All messages that ever came into it."""
+    """The total number of messages that have ever entered the queue."""
     arriving: float = 0.0
-    """A second, lately; likewise `leaving`."""
+    """The recent rate of incoming messages per second. `leaving` is the rate of outgoing
+    messages."""
     leaving: float = 0.0
 
 
-@operation(name="node count_queues", right=MONITORING)
-async def count_queues_here(
-    parts: NodeParts,
+@operation(name="node count_queues", access=MONITORING)
+async def count_local_queues(
+    context: NodeContext,
     vhost: str | None = None,
     names: list[str] | None = None,
     *,
     is_rough: bool = False,
-) -> list[QueueFill]:
-    """Return how full the queues are that this node leads: of all virtual hosts, all names.
+) -> list[QueueCountsReport]:
+    """Return the counts of the queues that this node leads, optionally filtered.
 
-    is_rough: without asking any queue, which takes a tenth of a millisecond each: nothing is told
-        of consumers, and what is delayed or being settled counts as ready.
+    is_rough: estimate the counts without asking each queue's actor, which takes 0.1 ms. Consumers
+        then aren't counted, and messages that are delayed or being settled count as ready.
     """
-    here, directory = parts.identity.node, parts.directory
+    local_node, directory = context.identity.node, context.directory
     counted: dict[int, QueueCounts] = {}
-    asked: list[tuple[int, Count]] = []
-    for place, queue in enumerate(queues_of(parts.catalog.model, vhost, names)):
-        if not place % ROWS_AT_ONCE:
+    requests: list[tuple[int, GetCounts]] = []
+    for index, queue in enumerate(select_queues(context.catalog.model, vhost, names)):
+        if not index % ROWS_PER_STEP:
             await trio.lowlevel.checkpoint()
-        group = parts.replicas.groups[queue.shard] if queue.shard else None
-        if not (queue.home == here if group is None else group.is_leader):
+        group = context.replicas.groups[queue.shard] if queue.shard else None
+        if not (queue.home == local_node if group is None else group.is_leader):
             continue
-        # For being looked at a queue gets no actor: ten thousand take 150 MB.
-        if is_rough or queue.uid not in directory.awake:
-            state, unacked = directory.state(queue.uid), directory.unacked(queue.uid)
-            live = 0 if state is None else state.live
+        # Don't start an actor just to count messages: 10,000 actors take 150 MB.
+        if is_rough or queue.uid not in directory.queue_actors:
+            state, unacked = directory.queue_state(queue.uid), directory.unacked_count(queue.uid)
+            live = 0 if state is None else state.live_count
             counted[queue.uid] = QueueCounts(max(live - unacked, 0), unacked, 0)
             continue
-        ref, count = directory.queue(queue.uid), Count()
+        ref, count = directory.queue(queue.uid), GetCounts()
         if ref is not None and tell(ref, count):
-            asked.append((queue.uid, count))
-    with trio.move_on_after(COUNT_WITHIN_S):
-        for uid, count in asked:
+            requests.append((queue.uid, count))
+    with trio.move_on_after(COUNT_TIMEOUT_S):
+        for uid, count in requests:
             try:
-                counted[uid] = await count.answered()
+                counted[uid] = await count.wait_for_reply()
             except QueueGone:
                 continue
             except QueueFailed:
-                state = directory.state(uid)
-                counted[uid] = QueueCounts(0 if state is None else state.live, 0, 0)
-    for _, count in asked:
+                state = directory.queue_state(uid)
+                counted[uid] = QueueCounts(0 if state is None else state.live_count, 0, 0)
+    for _, count in requests:
         count.is_withdrawn = True
-    return await shaped(counted.items(), lambda one: _fill(parts, *one))
+    return await map_cooperatively(counted.items(), lambda one: _build_report(context, *one))
 
 
 @operation(name="node count_messages")
-async def count_messages_here(
-    parts: NodeParts,
+async def count_local_messages(
+    context: NodeContext,
     vhost: str | None = None,
     names: list[str] | None = None,
     *,
     is_rough: bool = False,
 ) -> dict[str, tuple[int, int]]:
-    """Return how many messages are ready and unacknowledged there, by virtual host."""
-    return sum_fills(parts, await count_queues_here(parts, vhost, names, is_rough=is_rough))
+    """Return the ready and unacknowledged totals of the queues this node leads, by vhost."""
+    return sum_counts_by_vhost(
+        context, await count_local_queues(context, vhost, names, is_rough=is_rough)
+    )
 
 
-def sum_fills(parts: NodeParts, fills: Iterable[QueueFill]) -> dict[str, tuple[int, int]]:
-    """Return how many messages these are together, ready and unacknowledged, by virtual host."""
+def sum_counts_by_vhost(
+    context: NodeContext, reports: Iterable[QueueCountsReport]
+) -> dict[str, tuple[int, int]]:
+    """Add up the ready and unacknowledged messages by virtual host."""
     sums: dict[str, tuple[int, int]] = {}
-    for fill in fills:
-        queue = parts.catalog.model.queue_by_uid(fill.uid)
+    for report in reports:
+        queue = context.catalog.model.queue_by_uid(report.uid)
         if queue is not None:
             ready, unacknowledged = sums.get(queue.vhost, (0, 0))
-            sums[queue.vhost] = ready + fill.ready, unacknowledged + fill.unacknowledged
+            sums[queue.vhost] = ready + report.ready, unacknowledged + report.unacknowledged
     return sums
 
 
-def _fill(parts: NodeParts, uid: int, counts: QueueCounts) -> QueueFill:
-    directory = parts.directory
-    state = directory.state(uid)
-    if state is None:  # nothing ever came
-        return QueueFill(uid, counts.ready, counts.unacked, counts.consumers)
-    queue = parts.catalog.model.queue_by_uid(uid)
-    rates = (0.0, 0.0, 0.0) if queue is None else parts.pasts.rates(queue)[1]
-    return QueueFill(
+def _build_report(context: NodeContext, uid: int, counts: QueueCounts) -> QueueCountsReport:
+    directory = context.directory
+    state = directory.queue_state(uid)
+    if state is None:  # the queue has never had a message
+        return QueueCountsReport(uid, counts.ready, counts.unacked, counts.consumers)
+    queue = context.catalog.model.queue_by_uid(uid)
+    rates = (0.0, 0.0, 0.0) if queue is None else context.queue_history.rates(queue)[1]
+    return QueueCountsReport(
         uid,
         counts.ready,
         counts.unacked,
         counts.consumers,
         state.size_bytes,
         state.is_paused,
-        directory.cycles(uid),
-        directory.failure(uid) is not None,
-        state.next - 1,
+        directory.dead_letter_cycles(uid),
+        directory.quarantine_reason(uid) is not None,
+        state.next_sequence - 1,
         max(rates[0], 0.0),
         max(rates[0] - rates[1] - rates[2], 0.0),
     )
 
 
-def queues_of(model: Model, vhost: str | None, names: Sequence[str] | None) -> list[Queue]:
-    """Return the queues of a virtual host, or of all; of these only those of such a name."""
+def select_queues(
+    model: CatalogModel, vhost: str | None, names: Sequence[str] | None
+) -> list[Queue]:
+    """Return the queues of one or all virtual hosts, optionally only those in `names`."""
     if names is None:
-        return within(model, vhost, model.queues)
+        return entities_in_vhosts(model, vhost, model.queues)
     vhosts = [one.name for one in model.vhosts()] if vhost is None else [vhost]
     found = (model.queue(vhost, name) for vhost in vhosts for name in names)
     return [queue for queue in found if queue is not None]
 
 
-def within(model: Model, vhost: str | None, entities_of: Callable[[str], Iterable[E]]) -> list[E]:
-    """Return the entities of a virtual host, or of all."""
+def entities_in_vhosts(
+    model: CatalogModel, vhost: str | None, entities_of: Callable[[str], Iterable[E]]
+) -> list[E]:
+    """Return the queues or exchanges of `vhost`, or of all virtual hosts if it is None.
+
+    entities_of: returns the queues or exchanges of one virtual host.
+    """
     names = [one.name for one in model.vhosts()] if vhost is None else [vhost]
     return [entity for name in names for entity in entities_of(name)]

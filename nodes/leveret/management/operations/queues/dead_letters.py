@@ -1,4 +1,4 @@
-"""Queues where dead letters come to lie, and whose: as the catalog says, nobody is asked."""
+"""Finds dead-letter queues and their source queues, using only the catalog."""
 
 from __future__ import annotations
 
@@ -9,70 +9,79 @@ import msgspec
 import trio
 
 from leveret.broker.arguments import decode_arguments
-from leveret.broker.policies.merging import effective_text
-from leveret.broker.routing.explaining import explain
-from leveret.broker.routing.router import Routers
-from leveret.catalog.model import Exchange, Model
-from leveret.management.operations.changes import fresh_with
-from leveret.management.operations.http_call import Call
+from leveret.broker.policies.merge import effective_string
+from leveret.broker.routing.explain import explain_routing
+from leveret.broker.routing.router import RouterRegistry
+from leveret.catalog.model import CatalogModel, Exchange
+from leveret.management.operations.access_rules import VHOST_CONTENTS_ACCESS
+from leveret.management.operations.catalog_access import read_catalog_requiring
+from leveret.management.operations.context import NodeContext
+from leveret.management.operations.http_call import ApiCall
 from leveret.management.operations.operation import operation
-from leveret.management.operations.parts import NodeParts
-from leveret.management.operations.rights import IN_VHOSTS
-from leveret.management.operations.rows import PAGE_SIZE, ROWS_AT_ONCE, Shown
+from leveret.management.operations.rows import PAGE_SIZE, ROWS_PER_STEP, JsonObject
 
-from .counts import queues_of
-from .listing import QueueNamed, describe_queues
+from .counts import select_queues
+from .listing import QueueKey, describe_queues
 
-SOURCES_MAX: Final = 10
-"""Named of each."""
+SOURCE_QUEUES_MAX: Final = 10
+"""The maximum number of source queues to list for each dead-letter queue."""
 
 
-class Grave(msgspec.Struct, frozen=True, kw_only=True):
-    """A queue, and the first of those whose dead letters may come to it."""
+class DeadLetterQueueInfo(msgspec.Struct, frozen=True, kw_only=True):
+    """A dead-letter queue, and the first few queues that may send dead letters to it."""
 
     vhost: str
     queue: str
     sources: list[str]
 
 
-@operation(right=IN_VHOSTS)
-async def list_graves(parts: NodeParts, vhost: str | None = None) -> list[Grave]:
-    """Return the queues that dead letters may come to, each with where from."""
-    model = await fresh_with(parts, vhost=vhost)
-    policies = parts.directory.policies
-    routers = Routers(model, decode=decode_arguments, alternate=policies.alternate)
-    ways: dict[tuple[str, str, str | None], set[str]] = {}
-    graves: dict[tuple[str, str], list[str]] = {}
-    for place, queue in enumerate(queues_of(model, vhost, None)):
-        if not place % ROWS_AT_ONCE:
+@operation(name="list_graves", access=VHOST_CONTENTS_ACCESS)
+async def list_dead_letter_queues(
+    context: NodeContext, vhost: str | None = None
+) -> list[DeadLetterQueueInfo]:
+    """Return the queues that may receive dead letters, each with its source queues."""
+    model = await read_catalog_requiring(context, vhost=vhost)
+    policies = context.directory.policies
+    routers = RouterRegistry(model, decode=decode_arguments, alternate=policies.alternate_exchange)
+    targets_by_route: dict[tuple[str, str, str | None], set[str]] = {}
+    sources_by_queue: dict[tuple[str, str], list[str]] = {}
+    for index, queue in enumerate(select_queues(model, vhost, None)):
+        if not index % ROWS_PER_STEP:
             await trio.lowlevel.checkpoint()
-        given, definition = decode_arguments(queue.arguments), policies.definition(queue)
-        exchange = effective_text(given, definition, "x-dead-letter-exchange")
+        given, definition = decode_arguments(queue.arguments), policies.queue_definition(queue)
+        exchange = effective_string(given, definition, "x-dead-letter-exchange")
         if exchange is None:
             continue
-        key = effective_text(given, definition, "x-dead-letter-routing-key")
+        key = effective_string(given, definition, "x-dead-letter-routing-key")
         way = queue.vhost, exchange, key
-        if way not in ways:
-            ways[way] = _reached(model, routers, *way, alternate=policies.alternate)
-        for name in ways[way]:
-            sources = graves.setdefault((queue.vhost, name), [])
-            if len(sources) < SOURCES_MAX:
+        if way not in targets_by_route:
+            targets_by_route[way] = _reachable_queues(
+                model, routers, *way, alternate=policies.alternate_exchange
+            )
+        for name in targets_by_route[way]:
+            sources = sources_by_queue.setdefault((queue.vhost, name), [])
+            if len(sources) < SOURCE_QUEUES_MAX:
                 sources.append(queue.name)
     return [
-        Grave(vhost=where, queue=name, sources=sorted(sources))
-        for (where, name), sources in sorted(graves.items())
+        DeadLetterQueueInfo(vhost=where, queue=name, sources=sorted(sources))
+        for (where, name), sources in sorted(sources_by_queue.items())
         if model.queue(where, name) is not None
     ]
 
 
-@list_graves.route("GET /api/dead-letters", "GET /api/dead-letters/{vhost}")
-async def show_graves(call: Call, reply: list[Grave]) -> list[Shown]:
+@list_dead_letter_queues.route("GET /api/dead-letters", "GET /api/dead-letters/{vhost}")
+async def show_dead_letter_queues(
+    call: ApiCall, reply: list[DeadLetterQueueInfo]
+) -> list[JsonObject]:
     """List the queues that contain dead letters. The queue with the most messages comes first.
 
     The field `dead_letters_of` names the queues that the messages came from.
     """
-    sources = {(grave.vhost, grave.queue): grave.sources for grave in reply}
-    queues = await describe_queues(call, [QueueNamed(*place) for place in sorted(sources)])
+    sources = {
+        (dead_letter_queue.vhost, dead_letter_queue.queue): dead_letter_queue.sources
+        for dead_letter_queue in reply
+    }
+    queues = await describe_queues(call, [QueueKey(*key) for key in sorted(sources)])
     queues.sort(key=lambda queue: -queue.get("messages", 0))
     return [
         queue | {"dead_letters_of": sources[queue["vhost"], queue["name"]]}
@@ -80,25 +89,28 @@ async def show_graves(call: Call, reply: list[Grave]) -> list[Shown]:
     ]
 
 
-def _reached(
-    model: Model,
-    routers: Routers,
+def _reachable_queues(
+    model: CatalogModel,
+    routers: RouterRegistry,
     vhost: str,
     exchange: str,
-    key: str | None,
+    routing_key: str | None,
     *,
     alternate: Callable[[Exchange], str | None],
 ) -> set[str]:
-    """Return the queues that dead letters reach; without a key, all that their own may lead to."""
+    """Return the queues that dead letters can reach through `exchange`.
+
+    If `routing_key` is None, each message keeps its own key, so every binding is followed.
+    """
     start = routers.router(vhost, exchange)
     if start is None:
         return set()
-    if key is not None:
-        found = explain(routers, start, key, {}, alternate=alternate)
+    if routing_key is not None:
+        found = explain_routing(routers, start, routing_key, {}, alternate=alternate)
         return {way.destination for way in found if way.kind == "queue"}
     queues: set[str] = set()
     exchanges = [exchange]
-    for source in exchanges:  # grows meanwhile
+    for source in exchanges:  # the list grows during the loop
         for binding in model.bindings_from(vhost, source):
             if binding.kind == "queue":
                 queues.add(binding.destination)

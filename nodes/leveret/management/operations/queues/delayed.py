@@ -1,4 +1,4 @@
-"""What waits for its time in all queues together: each node tells of the queues that it leads."""
+"""Lists the delayed messages of all queues, as reported by each queue's leader."""
 
 from __future__ import annotations
 
@@ -9,67 +9,78 @@ from typing import Final
 import msgspec
 import trio
 
-from leveret.broker.queues.actions.peeking import PEEK_MAX, Waiting
+from leveret.broker.queues.actions.peek import PEEK_MESSAGES_MAX, CountDelayed
 from leveret.catalog.model import Queue
-from leveret.management.operations.cluster_wide import ask_each
-from leveret.management.operations.controls import ControlError
-from leveret.management.operations.http_call import Call
+from leveret.management.operations.access_rules import ReadableQueueAccess
+from leveret.management.operations.cluster_wide import call_all_nodes
+from leveret.management.operations.context import NodeContext
+from leveret.management.operations.http_call import ApiCall
 from leveret.management.operations.operation import operation
-from leveret.management.operations.parts import NodeParts
-from leveret.management.operations.replies import Listed
-from leveret.management.operations.rights import InReadableQueues
-from leveret.management.operations.rows import ROWS_AT_ONCE, Shown
+from leveret.management.operations.replies import ClusterListing
+from leveret.management.operations.rows import ROWS_PER_STEP, JsonObject
+from leveret.management.operations.table import OperationError
 
-from .counts import queues_of
-from .leaders import act_here
-from .messages import MessageSeen, list_delayed, peek_here
+from .counts import select_queues
+from .leaders import run_as_leader
+from .messages import MessageInfo, list_delayed, peek_local_queue
 
-TELL_WITHIN_S: Final = 3.0
-LOOK_WITHIN_S: Final = 2.0
-"""A queue that has not told by then is left out: its leader changes."""
-DELAYED_SHOWN: Final = 100
-DELAYED_ASKED: Final = 10
-"""Queues that are asked once more."""
+RPC_TIMEOUT_S: Final = 3.0
+SCAN_TIMEOUT_S: Final = 2.0
+"""The timeout for scanning a node's queues for delayed messages. Queues that haven't replied by
+then are omitted."""
+DELAYED_SHOWN_MAX: Final = 100
+DELAYED_REFETCH_MAX: Final = 10
+"""The maximum number of queues to query one by one if the first reply has too few delayed messages
+that the user may see."""
 
 
-class QueueWaiting(msgspec.Struct, frozen=True, kw_only=True):
-    """A queue with `messages` that wait, and the `first` of them: those due soon among all."""
+class DelayedQueueInfo(msgspec.Struct, frozen=True, kw_only=True):
+    """A queue's number of delayed messages, and the first of these messages.
+
+    `first` holds only messages that are among the next due across all queues.
+    """
 
     vhost: str
     queue: str
     messages: int
-    first: list[MessageSeen]
+    first: list[MessageInfo]
 
 
-@operation(right=InReadableQueues())
-async def list_waiting(
-    parts: NodeParts, vhost: str | None = None, count: int = PEEK_MAX, body_bytes: int = 200
-) -> Listed[QueueWaiting]:
-    """Return the queues in which messages are delayed, with the next ones to be due."""
-    told, silent = await ask_each(
-        parts,
-        list_waiting_here,
-        within_s=TELL_WITHIN_S,
+@operation(name="list_waiting", access=ReadableQueueAccess())
+async def list_delayed_messages(
+    context: NodeContext,
+    vhost: str | None = None,
+    count: int = PEEK_MESSAGES_MAX,
+    body_bytes: int = 200,
+) -> ClusterListing[DelayedQueueInfo]:
+    """Return the queues that have delayed messages, with the messages that are due next."""
+    replies, silent = await call_all_nodes(
+        context,
+        list_local_delayed_queues,
+        timeout_s=RPC_TIMEOUT_S,
         vhost=vhost,
-        count=max(0, min(count, PEEK_MAX)),
+        count=max(0, min(count, PEEK_MESSAGES_MAX)),
         body_bytes=body_bytes,
     )
-    return Listed(
-        rows=[row for listed in told.values() for row in listed.rows],
-        silent=sorted({*silent, *(name for listed in told.values() for name in listed.silent)}),
+    return ClusterListing(
+        rows=[row for listed in replies.values() for row in listed.rows],
+        silent=sorted({*silent, *(name for listed in replies.values() for name in listed.silent)}),
     )
 
 
-@list_waiting.route("GET /api/delayed", "GET /api/delayed/{vhost}", count=DELAYED_SHOWN)
-async def show_delayed(call: Call, reply: Listed[QueueWaiting]) -> Shown:
+@list_delayed_messages.route(
+    "GET /api/delayed", "GET /api/delayed/{vhost}", count=DELAYED_SHOWN_MAX
+)
+async def show_delayed(call: ApiCall, reply: ClusterListing[DelayedQueueInfo]) -> JsonObject:
     """Show the 100 delayed messages that are due next."""
-    # The first ones were chosen among all queues, also those that the caller does not see.
+    # The reply's messages were chosen from all queues, including queues that the user can't see. So
+    # more messages may have to be fetched from the visible queues.
     unknown = [row for row in reply.rows if not row.first]
     firsts = {(row.vhost, row.queue): row.first for row in reply.rows}
-    if sum(map(len, firsts.values())) < DELAYED_SHOWN:
-        for row in unknown[:DELAYED_ASKED]:
-            with suppress(ControlError):  # it is gone, or changes its leader
-                firsts[row.vhost, row.queue] = await call.ask(
+    if sum(map(len, firsts.values())) < DELAYED_SHOWN_MAX:
+        for row in unknown[:DELAYED_REFETCH_MAX]:
+            with suppress(OperationError):  # the queue was deleted, or its leader is changing
+                firsts[row.vhost, row.queue] = await call.invoke(
                     list_delayed, vhost=row.vhost, queue=row.queue
                 )
     items = [
@@ -81,50 +92,64 @@ async def show_delayed(call: Call, reply: Listed[QueueWaiting]) -> Shown:
     return {
         "messages": sum(row.messages for row in reply.rows),
         "queues": len(reply.rows),
-        "items": items[:DELAYED_SHOWN],
+        "items": items[:DELAYED_SHOWN_MAX],
         "silent": reply.silent,
     }
 
 
 @operation(name="node list_waiting")
-async def list_waiting_here(
-    parts: NodeParts, vhost: str | None = None, count: int = PEEK_MAX, body_bytes: int = 200
-) -> Listed[QueueWaiting]:
-    """First only the times are asked for: messages of many queues would be read for nothing.
+async def list_local_delayed_queues(
+    context: NodeContext,
+    vhost: str | None = None,
+    count: int = PEEK_MESSAGES_MAX,
+    body_bytes: int = 200,
+) -> ClusterListing[DelayedQueueInfo]:
+    """Return the queues led by this node that have delayed messages.
 
-    If the time is over before all queues have told, this node counts as silent, too.
+    The due times are collected first, so that only the messages due next are read. If the scan
+    times out, this node is listed in `silent`.
     """
     waiting: list[tuple[Queue, int]] = []
     soon: list[tuple[int, int]] = []
-    with trio.move_on_after(LOOK_WITHIN_S) as look:
-        for place, queue in enumerate(queues_of(parts.catalog.model, vhost, None)):
-            if not place % ROWS_AT_ONCE:
+    with trio.move_on_after(SCAN_TIMEOUT_S) as scope:
+        for index, queue in enumerate(select_queues(context.catalog.model, vhost, None)):
+            if not index % ROWS_PER_STEP:
                 await trio.lowlevel.checkpoint()
-            state = parts.directory.state(queue.uid)
-            if state is None or "due" not in state.traits or not _is_led_here(parts, queue):
+            state = context.directory.queue_state(queue.uid)
+            if (
+                state is None
+                or "due" not in state.attribute_names
+                or not _is_led_locally(context, queue)
+            ):
                 continue
             try:
-                waits, times = await act_here(parts, queue.uid, Waiting(count))
-            except ControlError:
+                delayed_count, times = await run_as_leader(context, queue.uid, CountDelayed(count))
+            except OperationError:
                 continue
-            if waits:
-                waiting.append((queue, waits))
+            if delayed_count:
+                waiting.append((queue, delayed_count))
                 soon = nsmallest(count, [*soon, *((at, queue.uid) for at in times)])
     rows = []
-    for queue, waits in waiting:
-        first: list[MessageSeen] = []
+    for queue, delayed_count in waiting:
+        first: list[MessageInfo] = []
         wanted = sum(uid == queue.uid for _, uid in soon)
         if wanted:
             try:
-                first = await peek_here(parts, queue.uid, 0, wanted, body_bytes, only_delayed=True)
-            except ControlError:
+                first = await peek_local_queue(
+                    context, queue.uid, 0, wanted, body_bytes, only_delayed=True
+                )
+            except OperationError:
                 continue
-        rows.append(QueueWaiting(vhost=queue.vhost, queue=queue.name, messages=waits, first=first))
-    here = parts.catalog.model.node(parts.admin.node)
-    return Listed(rows=rows, silent=[here.name] if here and look.cancelled_caught else [])
+        rows.append(
+            DelayedQueueInfo(
+                vhost=queue.vhost, queue=queue.name, messages=delayed_count, first=first
+            )
+        )
+    here = context.catalog.model.node(context.rpc.node)
+    return ClusterListing(rows=rows, silent=[here.name] if here and scope.cancelled_caught else [])
 
 
-def _is_led_here(parts: NodeParts, queue: Queue) -> bool:
+def _is_led_locally(context: NodeContext, queue: Queue) -> bool:
     if queue.shard:
-        return parts.replicas.groups[queue.shard].is_leader
-    return queue.home == parts.identity.node
+        return context.replicas.groups[queue.shard].is_leader
+    return queue.home == context.identity.node

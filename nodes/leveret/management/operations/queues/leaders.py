@@ -1,4 +1,4 @@
-"""Asking the leader of a queue for what only it knows or may do, from whatever node was asked."""
+"""Routes requests about a queue to the queue's leader, from any node."""
 
 from __future__ import annotations
 
@@ -7,143 +7,145 @@ from typing import Final, TypeVar, cast
 import trio
 
 from leveret.actors import ActorStopped, Ref
-from leveret.broker.queues.actions.action import LeadAction, NotForStreams, NotLeading
+from leveret.broker.queues.actions.action import LeaderAction, NotForStreams, NotLeader
 from leveret.broker.queues.messages import QueueFailed, QueueGone, QueueRequest
 from leveret.catalog.model import Queue
-from leveret.management.operations.admin import Question
-from leveret.management.operations.changes import fresh_with
-from leveret.management.operations.controls import ControlError
-from leveret.management.operations.parts import NodeParts
+from leveret.management.operations.catalog_access import read_catalog_requiring
+from leveret.management.operations.cluster_rpc import RemoteOperation
+from leveret.management.operations.context import NodeContext
+from leveret.management.operations.table import OperationError
 from leveret.transport import NodeId
 
 R = TypeVar("R")
 
-LEADER_WITHIN_S: Final = 5.0
-"""How long a leader is looked for."""
-LOOK_S: Final = 0.05
-"""How often, while the one that was asked does not lead any more."""
+LEADER_TIMEOUT_S: Final = 5.0
+"""How long to wait for a queue's leader."""
+RETRY_DELAY_S: Final = 0.05
+"""The delay before retrying when the contacted node is no longer the leader."""
 
 
-async def ask_actor(parts: NodeParts, queue: Queue, request: QueueRequest[R]) -> R:
-    """Ask a queue's actor on this node, which passes it on to the leader.
+async def ask_queue_actor(context: NodeContext, queue: Queue, request: QueueRequest[R]) -> R:
+    """Send a request to the queue's local actor, and return the leader's reply.
 
     Raises:
-        ControlError: it has none now, or is deleted.
+        OperationError: the queue has no leader, or was deleted.
     """
     try:
-        return await _ask(parts, queue, request)
+        return await _send_to_actor(context, queue, request)
     except trio.TooSlowError:
-        raise _no_leader(queue) from None
+        raise _no_leader_error(queue) from None
     finally:
         request.is_withdrawn = True
 
 
-async def act_here(parts: NodeParts, uid: int, action: LeadAction[R]) -> R:
-    """Have this node do what it is asked to do as the leader of a queue.
+async def run_as_leader(context: NodeContext, uid: int, action: LeaderAction[R]) -> R:
+    """Run an action on a queue that this node leads.
 
     Raises:
-        ControlError: it does not lead, or the queue is deleted.
+        OperationError: this node isn't the leader, or the queue was deleted.
     """
-    queue = parts.catalog.model.queue_by_uid(uid)
+    queue = context.catalog.model.queue_by_uid(uid)
     if queue is None:
-        raise _NOT_LEADING  # its catalog may be behind that of the node that asks
+        raise _NOT_LEADER_ERROR  # this node's catalog may lag behind the caller's
     try:
-        return await _ask(parts, queue, action)
-    except NotLeading:
-        raise _NOT_LEADING from None
+        return await _send_to_actor(context, queue, action)
+    except NotLeader:
+        raise _NOT_LEADER_ERROR from None
     except NotForStreams:
-        raise ControlError(
+        raise OperationError(
             "refused",
             f'queue "{queue.name}" is a stream, and streams do not support this operation',
         ) from None
     except trio.TooSlowError:
-        raise _no_leader(queue) from None
+        raise _no_leader_error(queue) from None
 
 
-async def ask_leader(
-    parts: NodeParts, queue: Queue, question: Question[R], /, **arguments: object
+async def call_queue_leader(
+    context: NodeContext, queue: Queue, remote_operation: RemoteOperation[R], /, **arguments: object
 ) -> R:
-    """Have the node that leads `queue` do something; it is asked about the queue's `uid`.
+    """Run an operation on the queue's leader, passing it the queue's `uid`.
 
     Raises:
-        ControlError: there is no leader now, or it refused.
+        OperationError: the queue has no leader, or the leader refused.
     """
-    with trio.move_on_after(LEADER_WITHIN_S):
+    with trio.move_on_after(LEADER_TIMEOUT_S):
         while True:
-            leader = _leader(parts, queue)
+            leader = _leader_of(context, queue)
             if leader is not None:
                 try:
-                    return await parts.admin.ask(
+                    return await context.rpc.call(
                         NodeId(leader),
-                        question,
-                        within_s=LEADER_WITHIN_S,
+                        remote_operation,
+                        timeout_s=LEADER_TIMEOUT_S,
                         uid=queue.uid,
                         **arguments,
                     )
-                except ControlError as error:
-                    if error.kind == "malformed" and leader != parts.admin.node:
-                        raise _too_old(queue, leader) from None
-                    if error.text != _NOT_LEADING.text:
+                except OperationError as error:
+                    if error.kind == "malformed" and leader != context.rpc.node:
+                        raise _leader_too_old_error(queue, leader) from None
+                    if error.text != _NOT_LEADER_ERROR.text:
                         raise
-            await trio.sleep(LOOK_S)
-    raise _no_leader(queue)
+            await trio.sleep(RETRY_DELAY_S)
+    raise _no_leader_error(queue)
 
 
-async def find_queue(parts: NodeParts, vhost: str, name: str) -> Queue:
-    """Return a queue as it is now.
+async def find_queue(context: NodeContext, vhost: str, name: str) -> Queue:
+    """Look up a queue in an up-to-date catalog.
 
     Raises:
-        ControlError: there is none of that name, or no majority to say so.
+        OperationError: the queue doesn't exist, or no majority is reachable.
     """
-    queue = (await fresh_with(parts, vhost=vhost)).queue(vhost, name)
+    queue = (await read_catalog_requiring(context, vhost=vhost)).queue(vhost, name)
     if queue is None:
-        raise no_queue(vhost, name)
+        raise queue_not_found(vhost, name)
     return queue
 
 
-def no_queue(vhost: str, name: str) -> ControlError:
-    """Return the error about a queue that is not there."""
-    return ControlError(
+def queue_not_found(vhost: str, name: str) -> OperationError:
+    """Return the error for a queue that doesn't exist."""
+    return OperationError(
         "not_found",
         f'no queue "{name}" in virtual host "{vhost}"',
         remedy="see `leveret ctl list_queues`",
     )
 
 
-async def _ask(parts: NodeParts, queue: Queue, request: QueueRequest[R] | LeadAction[R]) -> R:
-    ref = parts.directory.queue(queue.uid)
+async def _send_to_actor(
+    context: NodeContext, queue: Queue, request: QueueRequest[R] | LeaderAction[R]
+) -> R:
+    ref = context.directory.queue(queue.uid)
     if ref is None:
-        raise no_queue(queue.vhost, queue.name)
+        raise queue_not_found(queue.vhost, queue.name)
     try:
-        return await cast("Ref[QueueRequest[R] | LeadAction[R]]", ref).ask(
-            request, within_s=LEADER_WITHIN_S
+        return await cast("Ref[QueueRequest[R] | LeaderAction[R]]", ref).ask(
+            request, within_s=LEADER_TIMEOUT_S
         )
     except (QueueGone, ActorStopped):
-        raise no_queue(queue.vhost, queue.name) from None
+        raise queue_not_found(queue.vhost, queue.name) from None
     except QueueFailed as error:
-        raise ControlError(
+        raise OperationError(
             "unavailable", str(error), remedy="look at the log of the node that hosts the queue"
         ) from None
 
 
-def _leader(parts: NodeParts, queue: Queue) -> int | None:
-    return parts.replicas.groups[queue.shard].leader if queue.shard else queue.home
+def _leader_of(context: NodeContext, queue: Queue) -> int | None:
+    return context.replicas.groups[queue.shard].leader if queue.shard else queue.home
 
 
-def _too_old(queue: Queue, leader: int) -> ControlError:
-    return ControlError(
+def _leader_too_old_error(queue: Queue, leader: int) -> OperationError:
+    return OperationError(
         "unavailable",
         f'node {leader} leads queue "{queue.name}", but its version is too old for this request',
         remedy="upgrade this node",
     )
 
 
-def _no_leader(queue: Queue) -> ControlError:
-    return ControlError(
+def _no_leader_error(queue: Queue) -> OperationError:
+    return OperationError(
         "unavailable",
         f'queue "{queue.name}" has no leader: its node, or a majority of the nodes, is down',
         remedy="look at `leveret ctl cluster status`",
     )
 
 
-_NOT_LEADING: Final = ControlError("unavailable", "this node is not the leader of the queue")
+_NOT_LEADER_ERROR: Final = OperationError("unavailable", "this node is not the leader of the queue")

@@ -13,53 +13,72 @@ from typing import Annotated, Any, Final, Literal, NamedTuple
 
 import msgspec
 
-from leveret.broker.queues.messages import Count, Purge
+from leveret.broker.queues.messages import GetCounts, Purge
 from leveret.catalog.commands import DeleteQueue
 from leveret.catalog.model import Exchange, Policy, Queue
-from leveret.management.operations.changes import Outcome, change, fresh_with
+from leveret.management.operations.access_rules import (
+    VHOST_CONTENTS_ACCESS,
+    VHOST_OVERVIEW_ACCESS,
+    AmqpQueueAccess,
+)
+from leveret.management.operations.catalog_access import (
+    ChangeOutcome,
+    change_catalog,
+    read_catalog_requiring,
+)
 from leveret.management.operations.clients import consumers_of
 from leveret.management.operations.cluster.status import cluster_status
-from leveret.management.operations.cluster_wide import ask_each
-from leveret.management.operations.controls import ControlError
+from leveret.management.operations.cluster_wide import call_all_nodes
+from leveret.management.operations.context import NodeContext
 from leveret.management.operations.direct_channel import direct_channel
-from leveret.management.operations.http_call import EMPTY, Call, bad_request, not_found
+from leveret.management.operations.http_call import EMPTY_TABLE, ApiCall, bad_request, not_found
 from leveret.management.operations.operation import (
+    CommandTarget,
     Option,
-    Terminal,
-    VirtualHost,
-    Where,
+    VhostArgument,
+    VhostFilter,
     columns_argument,
     operation,
 )
-from leveret.management.operations.parts import NodeParts
-from leveret.management.operations.queue_pasts import Sample
+from leveret.management.operations.queue_history import QueueSample
 from leveret.management.operations.queues.counts import (
-    QueueFill,
-    Rank,
-    count_messages_here,
-    count_queues_here,
-    queues_of,
-    sum_fills,
-    within,
+    QueueCountsReport,
+    QueueSortKey,
+    count_local_messages,
+    count_local_queues,
+    entities_in_vhosts,
+    select_queues,
+    sum_counts_by_vhost,
 )
-from leveret.management.operations.queues.leaders import ask_actor, find_queue, no_queue
-from leveret.management.operations.rates import PAST_EVERY_MS
-from leveret.management.operations.replies import Listed
-from leveret.management.operations.rights import IN_VHOSTS, OF_VHOSTS, AsClients
-from leveret.management.operations.rows import Rows, Shown, fields, shaped
-from leveret.management.operations.stats import AGES, DELIVERIES, add_past, counted, less
-from leveret.node.definitions.plain_tables import plain_arguments
+from leveret.management.operations.queues.leaders import (
+    ask_queue_actor,
+    find_queue,
+    queue_not_found,
+)
+from leveret.management.operations.rates import HISTORY_INTERVAL_MS
+from leveret.management.operations.replies import ClusterListing
+from leveret.management.operations.rows import JsonObject, Rows, map_cooperatively, pick_fields
+from leveret.management.operations.stats import (
+    DELIVERY_STATS,
+    HISTORY_PARAMETERS,
+    add_samples,
+    net_count,
+    stats_json,
+)
+from leveret.management.operations.table import OperationError
+from leveret.node.definitions.json_tables import arguments_as_json
 from leveret.transport import NodeId
 
-from .traffic import PastOfQueue, Traffic, list_traffic, queue_past
+from .traffic import QueueTimeSeries, QueueTraffic, get_queue_history, list_traffic
 
 SUBJECT: Final = "Queues, exchanges and clients"
-TELL_WITHIN_S: Final = 4.0
-COUNTED_MAX: Final = 1_000
-"""Queues that are counted exactly to be ranked, which takes up to a tenth of a millisecond each."""
+RPC_TIMEOUT_S: Final = 4.0
+EXACT_COUNT_QUEUES_MAX: Final = 1_000
+"""With more queues than this, sorting uses estimated message counts, because an exact count takes
+up to 0.1 ms per queue."""
 
 
-State = Literal["running", "paused", "crashed", "down"]
+QueueRunState = Literal["running", "paused", "crashed", "down"]
 COUNT_COLUMNS: Final = frozenset(
     {
         *("messages", "messages_ready", "messages_unacknowledged", "consumers", "message_bytes"),
@@ -67,7 +86,7 @@ COUNT_COLUMNS: Final = frozenset(
     }
 )
 """The columns whose values come from the queues' leaders."""
-RANKS: Final[Mapping[str, Rank]] = {
+SORT_KEY_BY_FIELD: Final[Mapping[str, QueueSortKey]] = {
     "messages": "messages",
     "messages_ready": "ready",
     "messages_unacknowledged": "unacknowledged",
@@ -77,28 +96,31 @@ RANKS: Final[Mapping[str, Rank]] = {
     "message_stats.ack_details.rate": "leaving",
     "message_stats.deliver_get_details.rate": "leaving",
 }
-"""Fields by which queues are sorted without a description of each."""
-QUEUE_BYTES: Final = 1_100
-"""What a queue takes of memory, and a message beside its body: see the figures in the docs."""
-MESSAGE_BYTES: Final = 17
-NOTHING: Final = Sample(0, 0, 0)
-NO_DELIVERIES: Final = counted(DELIVERIES, [(NOTHING, NOTHING)])
-"""Of the many queues that nobody takes from."""
-FIELDS: Final = (
+"""Maps the API fields that queues can be sorted by cheaply to their counts. Sorting by other fields
+requires the full details of every queue."""
+MEMORY_PER_QUEUE_BYTES: Final = 1_100
+"""The approximate memory use of an empty queue, in bytes."""
+MEMORY_PER_MESSAGE_BYTES: Final = 17
+ZERO_SAMPLE: Final = QueueSample(0, 0, 0)
+NO_DELIVERIES: Final = stats_json(DELIVERY_STATS, [(ZERO_SAMPLE, ZERO_SAMPLE)])
+"""All-zero delivery statistics, shared by all queues that have had no deliveries."""
+CATALOG_FIELDS: Final = (
     *("name", "vhost", "type", "durable", "auto_delete", "exclusive", "arguments", "state"),
     *("policy", "operator_policy", "effective_policy_definition"),
 )
-"""What is known of a queue without asking its leader."""
+"""The queue fields that are known without contacting the queue's leader."""
 
 
-class QueueSeen(msgspec.Struct, frozen=True, kw_only=True):
-    """A queue; the names of the fields are rabbitmqctl's columns, but for group.
+class QueueInfo(msgspec.Struct, frozen=True, kw_only=True):
+    """A queue. Except for `group`, the field names match rabbitmqctl's columns.
 
-    The counts are None if nobody told them. `leader` is the node that has the queue, None without;
-    `group` is the Raft group that replicates it, None if it is on that node alone. `members` are
-    the nodes that keep it, `online` those of them that are there. `message_bytes` are those of
-    stored messages with their properties. `dead_letter_cycles` are the dead letters that its node
-    dropped, since it leads, because they would have gone round.
+    The counts are None if no leader reported them.
+
+    leader: the node that leads the queue, or None.
+    group: the Raft group that replicates the queue, or None if it isn't replicated.
+    members, online: the nodes with a replica, and those of them that are up.
+    message_bytes: the size of the stored messages, including their properties.
+    dead_letter_cycles: how many dead letters the current leader has dropped to break a cycle.
     """
 
     name: str
@@ -109,7 +131,7 @@ class QueueSeen(msgspec.Struct, frozen=True, kw_only=True):
     consumers: int | None = None
     message_bytes: int | None = None
     dead_letter_cycles: int | None = None
-    state: State
+    state: QueueRunState
     leader: str | None
     members: list[str]
     online: list[str]
@@ -121,50 +143,55 @@ class QueueSeen(msgspec.Struct, frozen=True, kw_only=True):
     policy: str | None
     operator_policy: str | None
     effective_policy_definition: dict[str, Any]
-    """What the two say together; an argument goes before it, or the smaller number counts."""
+    """The merged settings of the queue's policy and operator policy. Queue arguments aren't
+    included, although they can override these settings."""
     vhost: str
     arrived: int | None = None
-    """All messages that ever came into it."""
+    """The total number of messages that have ever entered the queue."""
     arriving: float | None = None
-    """Messages a second that come, lately; likewise `leaving`."""
+    """The recent rate of incoming messages per second. `leaving` is the rate of outgoing
+    messages."""
     leaving: float | None = None
 
 
-class QueueNamed(NamedTuple):
-    """A queue, and nothing of what it is like: for who looks for a few among many."""
+class QueueKey(NamedTuple):
+    """A queue's virtual host and name.
+
+    It is much cheaper to build than a `QueueInfo`, so it is used to sort and page many queues.
+    """
 
     vhost: str
     name: str
 
 
-class QueueRanked(QueueNamed):
-    """One that was counted to be ranked, so that whoever shows it need not ask again."""
+class RankedQueue(QueueKey):
+    """A `QueueKey` that keeps the counts fetched for sorting, to avoid fetching them again."""
 
-    fill: QueueFill | None = None
+    counts: QueueCountsReport | None = None
 
 
-class VirtualHostFill(msgspec.Struct, frozen=True, kw_only=True):
-    """How many messages the queues of a virtual host have."""
+class VirtualHostCounts(msgspec.Struct, frozen=True, kw_only=True):
+    """The total numbers of ready and unacknowledged messages in a virtual host."""
 
     vhost: str
     messages_ready: int
     messages_unacknowledged: int
 
 
-class Purged(msgspec.Struct, frozen=True, kw_only=True):
-    """How many messages went."""
+class PurgeResult(msgspec.Struct, frozen=True, kw_only=True):
+    """The number of messages that a purge deleted."""
 
     messages: int
 
 
-@operation(right=IN_VHOSTS)
+@operation(access=VHOST_CONTENTS_ACCESS)
 async def list_queues(
-    parts: NodeParts,
-    vhost: Where = None,
+    context: NodeContext,
+    vhost: VhostFilter = None,
     *,
     counts: bool = True,
     names: list[str] | None = None,
-) -> Listed[QueueSeen]:
+) -> ClusterListing[QueueInfo]:
     """List queues with their numbers of messages.
 
     Columns: name type messages messages_ready messages_unacknowledged consumers message_bytes
@@ -180,120 +207,143 @@ async def list_queues(
       leveret ctl list_queues -q name messages
       leveret ctl list_queues -p shop name leader --json
     """
-    model = await fresh_with(parts, vhost=vhost)
-    fills: dict[int, QueueFill] = {}
+    model = await read_catalog_requiring(context, vhost=vhost)
+    counts_by_uid: dict[int, QueueCountsReport] = {}
     silent: list[str] = []
     if counts:
-        fills, silent = await _fills(parts, vhost, names)
-    queues = sorted(queues_of(model, vhost, names), key=full_name)
+        counts_by_uid, silent = await _fetch_queue_counts(context, vhost, names)
+    queues = sorted(select_queues(model, vhost, names), key=full_name)
     groups = {queue.shard for queue in queues if queue.shard}
-    voters = {group: sorted(parts.replicas.groups[group].status().voters) for group in groups}
+    voters = {group: sorted(context.replicas.groups[group].status().voters) for group in groups}
 
-    def seen(queue: Queue) -> QueueSeen:
-        return filled(_queue_seen(parts, queue, voters.get(queue.shard)), fills.get(queue.uid))
+    def info_of(queue: Queue) -> QueueInfo:
+        return with_counts(
+            _queue_info(context, queue, voters.get(queue.shard)), counts_by_uid.get(queue.uid)
+        )
 
-    return Listed(rows=await shaped(queues, seen), silent=silent)
+    return ClusterListing(rows=await map_cooperatively(queues, info_of), silent=silent)
 
 
-@list_queues.command(columns_argument(QueueSeen))
-def _print_queues(target: Terminal, vhost: str, columns: tuple[str, ...]) -> None:
+@list_queues.command(columns_argument(QueueInfo))
+def _print_queues(target: CommandTarget, vhost: str, columns: tuple[str, ...]) -> None:
     counts = ("messages_ready", "messages_unacknowledged", "messages", "consumers")
     columns = columns or ("name", "type", *counts, "leader")
-    listed = target.do(list_queues, vhost=vhost, counts=not COUNT_COLUMNS.isdisjoint(columns))
-    target.show(listed.rows, columns)
-    target.warn_of(listed.silent, "the list lacks the message counts of some queues")
+    listed = target.invoke(list_queues, vhost=vhost, counts=not COUNT_COLUMNS.isdisjoint(columns))
+    target.print_table(listed.rows, columns)
+    target.warn_unresponsive(listed.silent, "the list lacks the message counts of some queues")
 
 
-@operation(right=IN_VHOSTS)
+@operation(access=VHOST_CONTENTS_ACCESS)
 async def rank_queues(
-    parts: NodeParts, by: Rank, vhost: str | None = None, *, is_reversed: bool = False
-) -> list[QueueNamed]:
-    """Return the names in that order; of equal ones the first by name is always first."""
-    queues = queues_of(await fresh_with(parts, vhost=vhost), vhost, None)
-    is_rough = by != "consumers" and len(queues) > COUNTED_MAX
-    fills, _ = await _fills(parts, vhost, None, is_rough=is_rough)
+    context: NodeContext, by: QueueSortKey, vhost: str | None = None, *, is_reversed: bool = False
+) -> list[QueueKey]:
+    """Return the queues sorted by `by`, with ties always in order of name."""
+    queues = select_queues(await read_catalog_requiring(context, vhost=vhost), vhost, None)
+    is_rough = by != "consumers" and len(queues) > EXACT_COUNT_QUEUES_MAX
+    counts_by_uid, _ = await _fetch_queue_counts(context, vhost, None, is_rough=is_rough)
     sign = -1 if is_reversed else 1
 
-    def rank(queue: Queue) -> tuple[float, QueueNamed]:
-        fill = fills.get(queue.uid)
+    def rank(queue: Queue) -> tuple[float, QueueKey]:
+        queue_counts = counts_by_uid.get(queue.uid)
         if is_rough:
-            place = QueueNamed(queue.vhost, queue.name)
+            key = QueueKey(queue.vhost, queue.name)
         else:
-            place = QueueRanked(queue.vhost, queue.name)
-            place.fill = fill
-        if fill is None:
-            return -sign, place
-        count = fill.ready + fill.unacknowledged if by == "messages" else getattr(fill, by)
-        return sign * count, place
+            key = RankedQueue(queue.vhost, queue.name)
+            key.counts = queue_counts
+        if queue_counts is None:
+            return -sign, key
+        count = (
+            queue_counts.ready + queue_counts.unacknowledged
+            if by == "messages"
+            else getattr(queue_counts, by)
+        )
+        return sign * count, key
 
-    return [place for _, place in sorted(await shaped(queues, rank))]
+    return [key for _, key in sorted(await map_cooperatively(queues, rank))]
 
 
-async def _fills(
-    parts: NodeParts, vhost: str | None, names: list[str] | None, *, is_rough: bool = False
-) -> tuple[dict[int, QueueFill], list[str]]:
-    """Return how full queues are by uid, and the nodes that did not tell."""
-    told, silent = await ask_each(
-        parts,
-        count_queues_here,
-        within_s=TELL_WITHIN_S,
-        as_before=partial(_fills_as_before, parts, vhost),
+async def _fetch_queue_counts(
+    context: NodeContext, vhost: str | None, names: list[str] | None, *, is_rough: bool = False
+) -> tuple[dict[int, QueueCountsReport], list[str]]:
+    """Return the queues' counts by uid, and the names of the nodes that didn't reply."""
+    replies, silent = await call_all_nodes(
+        context,
+        count_local_queues,
+        timeout_s=RPC_TIMEOUT_S,
+        fallback=partial(_fetch_counts_from_old_node, context, vhost),
         vhost=vhost,
         names=names,
-        **({"is_rough": True} if is_rough else {}),  # earlier releases do not know it
+        **({"is_rough": True} if is_rough else {}),  # earlier releases reject this argument
     )
-    return {fill.uid: fill for of_node in told.values() for fill in of_node}, silent
+    return {
+        queue_counts.uid: queue_counts for of_node in replies.values() for queue_counts in of_node
+    }, silent
 
 
-async def _fills_as_before(parts: NodeParts, vhost: str | None, node: NodeId) -> list[QueueFill]:
-    """Ask a node of the first release, which tells of one virtual host at a time."""
-    vhosts = [one.name for one in parts.catalog.model.vhosts()] if vhost is None else [vhost]
+async def _fetch_counts_from_old_node(
+    context: NodeContext, vhost: str | None, node: NodeId
+) -> list[QueueCountsReport]:
+    """Fetch counts from a node that runs Leveret's first release.
+
+    Such a node can report only one virtual host per request.
+    """
+    vhosts = [one.name for one in context.catalog.model.vhosts()] if vhost is None else [vhost]
     return [
-        fill
+        queue_counts
         for name in vhosts
-        for fill in await parts.admin.ask(
-            node, count_queues_here, within_s=TELL_WITHIN_S, vhost=name
+        for queue_counts in await context.rpc.call(
+            node, count_local_queues, timeout_s=RPC_TIMEOUT_S, vhost=name
         )
     ]
 
 
-def filled(seen: QueueSeen, fill: QueueFill | None) -> QueueSeen:
-    """Return a queue with how full it is."""
-    if fill is None:
-        return seen
+def with_counts(info: QueueInfo, queue_counts: QueueCountsReport | None) -> QueueInfo:
+    """Return a queue's info with its message counts added."""
+    if queue_counts is None:
+        return info
     return msgspec.structs.replace(
-        seen,
-        messages=fill.ready + fill.unacknowledged,
-        messages_ready=fill.ready,
-        messages_unacknowledged=fill.unacknowledged,
-        consumers=fill.consumers,
-        message_bytes=fill.message_bytes,
-        dead_letter_cycles=fill.cycles,
-        state="crashed" if fill.is_crashed else "paused" if fill.is_paused else seen.state,
-        arrived=fill.arrived,
-        arriving=fill.arriving,
-        leaving=fill.leaving,
+        info,
+        messages=queue_counts.ready + queue_counts.unacknowledged,
+        messages_ready=queue_counts.ready,
+        messages_unacknowledged=queue_counts.unacknowledged,
+        consumers=queue_counts.consumers,
+        message_bytes=queue_counts.message_bytes,
+        dead_letter_cycles=queue_counts.dead_letter_cycles,
+        state="crashed"
+        if queue_counts.is_crashed
+        else "paused"
+        if queue_counts.is_paused
+        else info.state,
+        arrived=queue_counts.arrived,
+        arriving=queue_counts.arriving,
+        leaving=queue_counts.leaving,
     )
 
 
-def _queue_seen(parts: NodeParts, queue: Queue, voters: Sequence[int] | None) -> QueueSeen:
-    arguments = plain_arguments(queue.arguments)
+def _queue_info(context: NodeContext, queue: Queue, voters: Sequence[int] | None) -> QueueInfo:
+    arguments = arguments_as_json(queue.arguments)
     leader: int | None = queue.home
     if queue.shard:
-        leader = parts.replicas.groups[queue.shard].leader
-    if leader is not None and leader != parts.admin.node and leader not in parts.admin.others:
+        leader = context.replicas.groups[queue.shard].leader
+    if (
+        leader is not None
+        and leader != context.rpc.node
+        and leader not in context.rpc.connected_peers
+    ):
         leader = None
-    in_force = parts.directory.policies.of_queue(queue)
-    node = parts.catalog.model.node(leader) if leader is not None else None
+    in_force = context.directory.policies.for_queue(queue)
+    node = context.catalog.model.node(leader) if leader is not None else None
     members = [queue.home] if voters is None else voters
-    known = [member for number in members if (member := parts.catalog.model.node(number))]
-    return QueueSeen(
+    known = [member for number in members if (member := context.catalog.model.node(number))]
+    return QueueInfo(
         name=queue.name,
         type=str(arguments.get("x-queue-type", "classic")),
         state="running" if node is not None else "down",
         leader=node.name if node is not None else None,
         members=[member.name for member in known],
-        online=[m.name for m in known if m.id == parts.admin.node or m.id in parts.admin.others],
+        online=[
+            m.name for m in known if m.id == context.rpc.node or m.id in context.rpc.connected_peers
+        ],
         group=queue.shard or None,
         durable=queue.durable,
         auto_delete=queue.auto_delete,
@@ -301,7 +351,7 @@ def _queue_seen(parts: NodeParts, queue: Queue, voters: Sequence[int] | None) ->
         arguments=arguments,
         policy=policy_name(in_force.policy),
         operator_policy=policy_name(in_force.operator_policy),
-        effective_policy_definition=dict(parts.directory.policies.definition(queue)),
+        effective_policy_definition=dict(context.directory.policies.queue_definition(queue)),
         vhost=queue.vhost,
     )
 
@@ -316,72 +366,72 @@ def policy_name(policy: Policy | None) -> str | None:
     return None if policy is None else policy.name
 
 
-@operation(right=OF_VHOSTS)
+@operation(access=VHOST_OVERVIEW_ACCESS)
 async def count_messages(
-    parts: NodeParts,
+    context: NodeContext,
     vhost: str | None = None,
-    names: list[str] | None = None,  # noqa: ARG001 - some scripts give it, to no effect
+    names: list[str] | None = None,  # noqa: ARG001 - ignored, but some scripts pass it
     *,
-    is_rough: bool = False,  # noqa: ARG001 - likewise
-) -> list[VirtualHostFill]:
+    is_rough: bool = False,  # noqa: ARG001 - ignored, but some scripts pass it
+) -> list[VirtualHostCounts]:
     """Return how many messages the virtual hosts have."""
 
-    async def as_before(node: NodeId) -> dict[str, tuple[int, int]]:
-        return sum_fills(parts, await _fills_as_before(parts, vhost, node))
+    async def fallback(node: NodeId) -> dict[str, tuple[int, int]]:
+        return sum_counts_by_vhost(context, await _fetch_counts_from_old_node(context, vhost, node))
 
-    told, _ = await ask_each(
-        parts, count_messages_here, within_s=TELL_WITHIN_S, as_before=as_before, vhost=vhost
+    replies, _ = await call_all_nodes(
+        context, count_local_messages, timeout_s=RPC_TIMEOUT_S, fallback=fallback, vhost=vhost
     )
     return [
-        VirtualHostFill(
+        VirtualHostCounts(
             vhost=where,
-            messages_ready=sum(sums.get(where, (0, 0))[0] for sums in told.values()),
-            messages_unacknowledged=sum(sums.get(where, (0, 0))[1] for sums in told.values()),
+            messages_ready=sum(sums.get(where, (0, 0))[0] for sums in replies.values()),
+            messages_unacknowledged=sum(sums.get(where, (0, 0))[1] for sums in replies.values()),
         )
-        for where in sorted({where for sums in told.values() for where in sums})
+        for where in sorted({where for sums in replies.values() for where in sums})
     ]
 
 
-@operation(right=IN_VHOSTS)
-async def name_queues(parts: NodeParts, vhost: str | None = None) -> list[QueueNamed]:
+@operation(name="name_queues", access=VHOST_CONTENTS_ACCESS)
+async def list_queue_keys(context: NodeContext, vhost: str | None = None) -> list[QueueKey]:
     """Return the names of the queues, in order."""
-    model = await fresh_with(parts, vhost=vhost)
-    queues = within(model, vhost, model.queues)
-    return sorted(QueueNamed(queue.vhost, queue.name) for queue in queues)
+    model = await read_catalog_requiring(context, vhost=vhost)
+    queues = entities_in_vhosts(model, vhost, model.queues)
+    return sorted(QueueKey(queue.vhost, queue.name) for queue in queues)
 
 
-@operation(right=IN_VHOSTS, http="PUT /api/queues/{vhost}/{queue}")
+@operation(access=VHOST_CONTENTS_ACCESS, http="PUT /api/queues/{vhost}/{queue}")
 async def declare_queue(
-    parts: NodeParts,
+    context: NodeContext,
     vhost: str,
     queue: str,
     *,
     durable: bool = False,
     auto_delete: bool = False,
     exclusive: bool = False,
-    arguments: dict[str, Any] = EMPTY,
-) -> Outcome:
+    arguments: dict[str, Any] = EMPTY_TABLE,
+) -> ChangeOutcome:
     """Declare a queue. The queue is transient unless you set `"durable": true`.
     The field `exclusive` must be false or left out.
     """  # noqa: D205 - the reference shows only the first paragraph
     if exclusive:
-        raise ControlError(
+        raise OperationError(
             "refused",
             "an exclusive queue cannot be declared over HTTP, because it would be deleted as soon "
             "as the request ends: declare it over AMQP",
         )
-    is_new = (await fresh_with(parts, vhost=vhost)).queue(vhost, queue) is None
-    async with direct_channel(parts, vhost) as channel:
+    is_new = (await read_catalog_requiring(context, vhost=vhost)).queue(vhost, queue) is None
+    async with direct_channel(context, vhost) as channel:
         await channel.declare_queue(queue, arguments, durable=durable, auto_delete=auto_delete)
-    return Outcome(outcome="created" if is_new else "exists")
+    return ChangeOutcome(outcome="created" if is_new else "exists")
 
 
 @operation(
-    right=AsClients("read", "queue.purge"),
+    access=AmqpQueueAccess("read", "queue.purge"),
     http="DELETE /api/queues/{vhost}/{queue}/contents",
-    said='{messages} messages of queue "{queue}" were deleted',
+    success_message='{messages} messages of queue "{queue}" were deleted',
 )
-async def purge_queue(parts: NodeParts, vhost: VirtualHost, queue: str) -> Purged:
+async def purge_queue(context: NodeContext, vhost: VhostArgument, queue: str) -> PurgeResult:
     """Delete all ready messages of QUEUE.
 
     Consumers keep the messages that they have not acknowledged yet.
@@ -389,14 +439,14 @@ async def purge_queue(parts: NodeParts, vhost: VirtualHost, queue: str) -> Purge
     Examples:
       leveret ctl purge_queue -p shop orders
     """
-    found = await find_queue(parts, vhost, queue)
-    return Purged(messages=await ask_actor(parts, found, Purge()))
+    found = await find_queue(context, vhost, queue)
+    return PurgeResult(messages=await ask_queue_actor(context, found, Purge()))
 
 
-@operation(right=AsClients("configure"), said='queue "{queue}" is deleted')
+@operation(access=AmqpQueueAccess("configure"), success_message='queue "{queue}" is deleted')
 async def delete_queue(
-    parts: NodeParts,
-    vhost: VirtualHost,
+    context: NodeContext,
+    vhost: VhostArgument,
     queue: str,
     *,
     if_empty: Annotated[
@@ -405,7 +455,7 @@ async def delete_queue(
     if_unused: Annotated[
         bool, Option("Only if the queue has no consumers.", ("--if-unused", "-u"))
     ] = False,
-) -> Outcome:
+) -> ChangeOutcome:
     """Delete QUEUE with its messages and bindings.
 
     Its consumers are cancelled.
@@ -413,97 +463,101 @@ async def delete_queue(
     Examples:
       leveret ctl delete_queue orders --if-unused --if-empty
     """
-    found = await find_queue(parts, vhost, queue)
+    found = await find_queue(context, vhost, queue)
     if if_empty or if_unused:
-        counts = await ask_actor(parts, found, Count())
+        counts = await ask_queue_actor(context, found, GetCounts())
         if if_empty and counts.ready + counts.unacked:
-            raise ControlError(
+            raise OperationError(
                 "refused",
                 f'queue "{found.name}" has {counts.ready + counts.unacked} messages',
                 remedy="purge it first, or leave out --if-empty",
             )
         if if_unused and counts.consumers:
-            raise ControlError(
+            raise OperationError(
                 "refused",
                 f'queue "{found.name}" has {counts.consumers} consumers',
                 remedy="see `leveret ctl list_consumers`, or leave out --if-unused",
             )
-    done = await change(parts, DeleteQueue(found.vhost, found.name, found.uid))
+    done = await change_catalog(context, DeleteQueue(found.vhost, found.name, found.uid))
     if done.outcome == "absent":
-        raise no_queue(found.vhost, found.name)
-    return Outcome(outcome="deleted")
+        raise queue_not_found(found.vhost, found.name)
+    return ChangeOutcome(outcome="deleted")
 
 
 @delete_queue.route("DELETE /api/queues/{vhost}/{queue}")
-async def remove_queue(call: Call, vhost: str, queue: str) -> None:
+async def remove_queue(call: ApiCall, vhost: str, queue: str) -> None:
     """Delete a queue.
 
     With `if-empty=true`, the call fails if the queue has ready messages. With `if-unused=true`, the
     call fails if the queue has consumers.
     """
-    seen = await queue_in_path(call, vhost, queue)
+    info = await get_queue_info(call, vhost, queue)
     is_empty, is_unused = (call.query.get(name) == "true" for name in ("if-empty", "if-unused"))
-    # As over AMQP, where messages that consumers hold do not count.
-    if is_unused and seen.consumers:
+    # As in AMQP, unacknowledged messages don't count.
+    if is_unused and info.consumers:
         raise bad_request(f"queue '{queue}' in vhost '{vhost}' in use")
-    if is_empty and seen.messages_ready:
+    if is_empty and info.messages_ready:
         raise bad_request(f"queue '{queue}' in vhost '{vhost}' not empty")
-    # If its leader did not tell how full it is, it has to now.
-    is_asked = is_empty and seen.messages is None
-    place = {"vhost": vhost, "queue": queue}
-    await call.ask(delete_queue, **place, if_empty=is_asked, if_unused=is_unused)
+    # If the leader didn't report a count, the operation has to check it.
+    is_asked = is_empty and info.messages is None
+    key = {"vhost": vhost, "queue": queue}
+    await call.invoke(delete_queue, **key, if_empty=is_asked, if_unused=is_unused)
 
 
-class _Ranked(Rows[QueueNamed]):
-    """Queues of which only those of a page are described."""
+class _SortedQueues(Rows[QueueKey]):
+    """A sorted list of queues, of which only the requested page is described in full."""
 
     is_sorted = True
 
-    def __init__(self, call: Call, places: Sequence[QueueNamed]) -> None:
-        super().__init__(places)
+    def __init__(self, call: ApiCall, keys: Sequence[QueueKey]) -> None:
+        super().__init__(keys)
         self._call = call
 
-    async def shown(self, rows: Sequence[QueueNamed]) -> list[Shown]:
+    async def render(self, rows: Sequence[QueueKey]) -> list[JsonObject]:
         return await describe_queues(self._call, rows)
 
 
 @list_queues.route("GET /api/queues", "GET /api/queues/detailed", "GET /api/queues/{vhost}")
-async def show_queues(call: Call, vhost: str | None = None) -> object:
+async def show_queues(call: ApiCall, vhost: str | None = None) -> object:
     """List queues."""
     query = call.query
     order, is_reversed = query.get("sort") or "name", query.get("sort_reverse") == "true"
-    if "page" in query and order in RANKS:
-        by = RANKS[order]
-        places = await call.ask(rank_queues, vhost=vhost, by=by, is_reversed=is_reversed)
-        return _Ranked(call, places)
+    if "page" in query and order in SORT_KEY_BY_FIELD:
+        by = SORT_KEY_BY_FIELD[order]
+        keys = await call.invoke(rank_queues, vhost=vhost, by=by, is_reversed=is_reversed)
+        return _SortedQueues(call, keys)
     if "page" in query and order == "name":
-        places = await call.ask(name_queues, vhost=vhost)
+        keys = await call.invoke(list_queue_keys, vhost=vhost)
         if query.get("sort"):
-            places.sort(key=attrgetter("name"))
-        return _Ranked(call, places[::-1] if is_reversed else places)
+            keys.sort(key=attrgetter("name"))
+        return _SortedQueues(call, keys[::-1] if is_reversed else keys)
     has_counts = query.get("disable_stats") != "true" or query.get("enable_queue_totals") == "true"
-    queues = await call.ask(list_queues, vhost=vhost, counts=has_counts)
-    return Rows(queues.rows, await _showing(call) if has_counts else partial(_shown, None))
+    queues = await call.invoke(list_queues, vhost=vhost, counts=has_counts)
+    return Rows(
+        queues.rows, await _queue_renderer(call) if has_counts else partial(_queue_json, None)
+    )
 
 
 @list_queues.route("GET /api/queues/{vhost}/{queue}")
-async def show_queue(call: Call, vhost: str, queue: str) -> Shown:
+async def show_queue(call: ApiCall, vhost: str, queue: str) -> JsonObject:
     """Show a queue with its consumers."""
-    seen = await queue_in_path(call, vhost, queue)
-    consumers = await consumers_of(call, vhost, queue) if seen.consumers else []
-    shown = (await _showing(call, [queue]))(seen)
-    if seen.messages is not None and not call.query.keys().isdisjoint(AGES):
-        _add_past(shown, call.query, await call.ask(queue_past, vhost=vhost, queue=queue))
-    return shown | {"consumer_details": consumers}
+    info = await get_queue_info(call, vhost, queue)
+    consumers = await consumers_of(call, vhost, queue) if info.consumers else []
+    result = (await _queue_renderer(call, [queue]))(info)
+    if info.messages is not None and not call.query.keys().isdisjoint(HISTORY_PARAMETERS):
+        _add_queue_history(
+            result, call.query, await call.invoke(get_queue_history, vhost=vhost, queue=queue)
+        )
+    return result | {"consumer_details": consumers}
 
 
 @list_queues.route("GET /api/queues/quorum/{vhost}/{queue}/status")
-async def show_replicas(call: Call, vhost: str, queue: str) -> list[Shown]:
+async def show_replicas(call: ApiCall, vhost: str, queue: str) -> list[JsonObject]:
     """Show the replicas of a queue."""
-    number = (await queue_in_path(call, vhost, queue)).group
+    number = (await get_queue_info(call, vhost, queue)).group
     if number is None:
         raise bad_request("the queue is not replicated")
-    status = await call.ask(cluster_status)
+    status = await call.invoke(cluster_status)
     names = {node.node: node.name for node in status.nodes}
     group = status.groups[number]
     return [
@@ -523,67 +577,71 @@ async def show_replicas(call: Call, vhost: str, queue: str) -> list[Shown]:
     ]
 
 
-async def queue_in_path(call: Call, vhost: str, queue: str) -> QueueSeen:
-    """Return a queue with how full it is.
+async def get_queue_info(call: ApiCall, vhost: str, queue: str) -> QueueInfo:
+    """Return a queue's info with its counts.
 
     Raises:
-        CallError: there is none.
+        HttpError: the queue doesn't exist.
     """
-    found = await call.ask(list_queues, vhost=vhost, names=[queue])
+    found = await call.invoke(list_queues, vhost=vhost, names=[queue])
     if not found.rows:
         raise not_found()
     return found.rows[0]
 
 
-async def describe_queues(call: Call, places: Sequence[QueueNamed]) -> list[Shown]:
-    """Return queues as callers read them, in this order, without those that are gone."""
-    names = sorted({place.name for place in places})
-    fills: dict[QueueNamed, QueueFill | None] = {
-        place: place.fill for place in places if isinstance(place, QueueRanked)
+async def describe_queues(call: ApiCall, keys: Sequence[QueueKey]) -> list[JsonObject]:
+    """Return the JSON for these queues, in order, skipping any that were deleted."""
+    names = sorted({key.name for key in keys})
+    counts_by_uid: dict[QueueKey, QueueCountsReport | None] = {
+        key: key.counts for key in keys if isinstance(key, RankedQueue)
     }
-    vhost, counts = call.path.get("vhost"), not fills
-    queues = await call.ask(list_queues, vhost=vhost, names=names, counts=counts)
-    by_place = {QueueNamed(queue.vhost, queue.name): queue for queue in queues.rows}
-    show = await _showing(call, names)
-    found = [(by_place[place], fills.get(place)) for place in places if place in by_place]
-    return [show(filled(queue, fill)) for queue, fill in found]
+    vhost, counts = call.path_params.get("vhost"), not counts_by_uid
+    queues = await call.invoke(list_queues, vhost=vhost, names=names, counts=counts)
+    by_key = {QueueKey(queue.vhost, queue.name): queue for queue in queues.rows}
+    show = await _queue_renderer(call, names)
+    found = [(by_key[key], counts_by_uid.get(key)) for key in keys if key in by_key]
+    return [show(with_counts(queue, queue_counts)) for queue, queue_counts in found]
 
 
-async def _showing(call: Call, names: list[str] | None = None) -> Callable[[QueueSeen], Shown]:
-    """Return what gives queues their shape, with what clients had of them."""
-    rows = await call.ask(list_traffic, vhost=call.path.get("vhost"), names=names)
+async def _queue_renderer(
+    call: ApiCall, names: list[str] | None = None
+) -> Callable[[QueueInfo], JsonObject]:
+    """Fetch the queues' traffic, and return a function that converts a queue to JSON."""
+    rows = await call.invoke(list_traffic, vhost=call.path_params.get("vhost"), names=names)
     traffic = {(row.vhost, row.name): row for row in rows}
-    return lambda queue: _shown(traffic.get((queue.vhost, queue.name)), queue)
+    return lambda queue: _queue_json(traffic.get((queue.vhost, queue.name)), queue)
 
 
-def _shown(traffic: Traffic | None, queue: QueueSeen) -> Shown:
-    """Return a queue as callers read it; what nobody told is left out."""
-    shown = fields(queue, *FIELDS)
+def _queue_json(traffic: QueueTraffic | None, queue: QueueInfo) -> JsonObject:
+    """Convert a queue to JSON, omitting the values that no node reported."""
+    result = pick_fields(queue, *CATALOG_FIELDS)
     if queue.messages is not None:
-        shown |= _counts(queue, traffic)
+        result |= _counts_json(queue, traffic)
     if queue.leader is not None:
-        shown |= {"node": queue.leader, "leader": queue.leader}
+        result |= {"node": queue.leader, "leader": queue.leader}
     if queue.group is not None:
-        shown |= {"members": queue.members, "online": queue.online}
-    return shown
+        result |= {"members": queue.members, "online": queue.online}
+    return result
 
 
-def _counts(queue: QueueSeen, traffic: Traffic | None) -> Shown:
+def _counts_json(queue: QueueInfo, traffic: QueueTraffic | None) -> JsonObject:
     ready, unacknowledged = queue.messages_ready or 0, queue.messages_unacknowledged or 0
     arriving = queue.arriving or 0.0
     growing = arriving - (queue.leaving or 0.0)
-    rates, eased = NOTHING, float(not ready)
-    shown: Shown = {}
+    rates, idle_fraction = ZERO_SAMPLE, float(not ready)
+    result: JsonObject = {}
     deliveries = NO_DELIVERIES
     if traffic is not None:
-        rates, eased = Sample._make(traffic.rates), traffic.eased
-        deliveries = counted(DELIVERIES, [(traffic.counts, rates)])
-        if traffic.changed:
-            since = datetime.fromtimestamp(traffic.changed * PAST_EVERY_MS // 1000, UTC)
-            shown["idle_since"] = since.isoformat(timespec="milliseconds")
-    # Nothing waits where consumers have room.
-    capacity = eased if queue.consumers else 0.0
-    return shown | {
+        rates, idle_fraction = QueueSample._make(traffic.rates), traffic.idle_fraction
+        deliveries = stats_json(DELIVERY_STATS, [(traffic.counts, rates)])
+        if traffic.last_changed_slot:
+            since = datetime.fromtimestamp(
+                traffic.last_changed_slot * HISTORY_INTERVAL_MS // 1000, UTC
+            )
+            result["idle_since"] = since.isoformat(timespec="milliseconds")
+    # Consumer capacity is the fraction of time in which no messages were waiting.
+    capacity = idle_fraction if queue.consumers else 0.0
+    return result | {
         "consumers": queue.consumers,
         "consumer_capacity": capacity,
         "consumer_utilisation": capacity,
@@ -593,7 +651,7 @@ def _counts(queue: QueueSeen, traffic: Traffic | None) -> Shown:
         "messages_ready_details": {"rate": growing - rates.unacknowledged},
         "messages_unacknowledged": unacknowledged,
         "messages_unacknowledged_details": {"rate": float(rates.unacknowledged)},
-        **_sizes(queue, ready, unacknowledged),
+        **_sizes_json(queue, ready, unacknowledged),
         "message_stats": {
             "publish": queue.arrived or 0,
             "publish_details": {"rate": arriving},
@@ -602,13 +660,18 @@ def _counts(queue: QueueSeen, traffic: Traffic | None) -> Shown:
     }
 
 
-def _sizes(queue: QueueSeen, ready: int, unacknowledged: int) -> Shown:
-    """Return what messages take; those of replicated queues are on disk, the others in memory."""
+def _sizes_json(queue: QueueInfo, ready: int, unacknowledged: int) -> JsonObject:
+    """Return a queue's memory and size statistics as JSON fields.
+
+    Messages of replicated queues are reported as on disk, and all others as in memory.
+    """
     size_bytes, messages = queue.message_bytes or 0, ready + unacknowledged
     ready_bytes = size_bytes * ready // (messages or 1)
     in_memory, on_disk = (0, 1) if queue.group is not None else (1, 0)
     return {
-        "memory": QUEUE_BYTES + MESSAGE_BYTES * messages + size_bytes * in_memory,
+        "memory": MEMORY_PER_QUEUE_BYTES
+        + MEMORY_PER_MESSAGE_BYTES * messages
+        + size_bytes * in_memory,
         "message_bytes": size_bytes,
         "message_bytes_ready": ready_bytes,
         "message_bytes_unacknowledged": size_bytes - ready_bytes,
@@ -621,14 +684,17 @@ def _sizes(queue: QueueSeen, ready: int, unacknowledged: int) -> Shown:
     }
 
 
-def _add_past(shown: Shown, query: Mapping[str, str], past: PastOfQueue) -> None:
-    """Add to a queue's numbers how they were, as callers ask for it."""
-    samples, end = past.samples, past.last_slot
+def _add_queue_history(
+    result: JsonObject, query: Mapping[str, str], series: QueueTimeSeries
+) -> None:
+    """Add the requested historical samples to a queue's JSON."""
+    samples, end = series.samples, series.last_slot
     publishes = {"publish": [max(one.arrived, 0) for one in samples]}
     deliveries = {
-        name: [int(less(one, parts)) for one in samples] for name, parts in DELIVERIES.items()
+        name: [int(net_count(one, counter_names)) for one in samples]
+        for name, counter_names in DELIVERY_STATS.items()
     }
-    add_past(shown["message_stats"], query, "msg_rates", publishes | deliveries, end=end)
+    add_samples(result["message_stats"], query, "msg_rates", publishes | deliveries, last_slot=end)
     ready = [one.ready for one in samples]
     unacknowledged = [one.unacknowledged for one in samples]
     lengths = {
@@ -636,4 +702,4 @@ def _add_past(shown: Shown, query: Mapping[str, str], past: PastOfQueue) -> None
         "messages_unacknowledged": unacknowledged,
         "messages": [sum(pair) for pair in zip(ready, unacknowledged, strict=True)],
     }
-    add_past(shown, query, "lengths", lengths, end=end)
+    add_samples(result, query, "lengths", lengths, last_slot=end)

@@ -1,4 +1,4 @@
-"""What is in a queue: its messages are shown as its leader sees them, and stay as they are."""
+"""Operations that show a queue's messages without changing them."""
 
 from __future__ import annotations
 
@@ -13,38 +13,48 @@ import msgspec
 from leveret.amqp.definitions import PROPERTIES
 from leveret.amqp.errors import AmqpError
 from leveret.amqp.events import split_route
-from leveret.amqp.plain import plain_table
+from leveret.amqp.json_tables import table_to_json
 from leveret.amqp.properties import Properties
-from leveret.broker.queues.actions.peeking import PEEK_MAX, Peek, Peeked, Place
-from leveret.management.operations.admin import Admin
-from leveret.management.operations.controls import ControlError
-from leveret.management.operations.http_call import Call, bad_request
-from leveret.management.operations.numbers import is_whole_number
-from leveret.management.operations.operation import Option, Terminal, VirtualHost, operation
-from leveret.management.operations.parts import NodeParts
-from leveret.management.operations.rights import OnQueues
+from leveret.broker.queues.actions.peek import (
+    PEEK_MESSAGES_MAX,
+    MessageStatus,
+    PeekedMessage,
+    PeekMessages,
+)
+from leveret.management.operations.access_rules import QueueAccess
+from leveret.management.operations.cluster_rpc import ClusterRpc
+from leveret.management.operations.context import NodeContext
+from leveret.management.operations.http_call import ApiCall, bad_request
+from leveret.management.operations.number_validation import is_whole_number
+from leveret.management.operations.operation import CommandTarget, Option, VhostArgument, operation
+from leveret.management.operations.table import OperationError
 from leveret.transport import NodeId
 
-from .leaders import act_here, ask_leader, find_queue
+from .leaders import call_queue_leader, find_queue, run_as_leader
 
 SUBJECT: Final = "Messages"
 BODY_BYTES_MAX: Final = 4096
-"""Of one message in an answer."""
-TELL_WITHIN_S: Final = 2.0
-"""A node that has not told by then whose consumers hold messages is passed over."""
-PAYLOAD_CHARACTERS: Final = 60
-"""A table shows this much of a message's body."""
-Offset = Annotated[int, Option("How many messages to skip.", within=(0, None))]
-MessageCount = Annotated[int, Option("How many messages to show.", within=(1, PEEK_MAX))]
+"""The maximum number of body bytes to return for each message."""
+RPC_TIMEOUT_S: Final = 2.0
+"""The timeout for a node to identify the consumers that hold messages. After it, the consumers are
+shown without names."""
+PAYLOAD_PREVIEW_LENGTH: Final = 60
+"""The number of characters of a message's body that a table shows."""
+Offset = Annotated[int, Option("How many messages to skip.", value_range=(0, None))]
+MessageCount = Annotated[
+    int, Option("How many messages to show.", value_range=(1, PEEK_MESSAGES_MAX))
+]
 BodyBytes = Annotated[
-    int, Option("How many bytes of each body to show.", ("--body",), within=(0, BODY_BYTES_MAX))
+    int,
+    Option("How many bytes of each body to show.", ("--body",), value_range=(0, BODY_BYTES_MAX)),
 ]
 
 
-class Holder(msgspec.Struct, frozen=True, kw_only=True):
-    """Who holds an unacknowledged message; connection and channel are called as in the lists.
+class HoldingConsumer(msgspec.Struct, frozen=True, kw_only=True):
+    """The consumer that holds an unacknowledged message.
 
-    The names are None if the consumer's node does not tell. The tag is empty after basic.get.
+    The connection and channel are named as in the listings, and are None if the consumer's node
+    didn't reply. The consumer tag is empty for `basic.get`.
     """
 
     node: int
@@ -54,20 +64,20 @@ class Holder(msgspec.Struct, frozen=True, kw_only=True):
     since_ms: int
 
 
-class MessageSeen(msgspec.Struct, frozen=True, kw_only=True):
-    """A message; times are in milliseconds since 1970, None if there is none.
+class MessageInfo(msgspec.Struct, frozen=True, kw_only=True):
+    """A message in a queue. Times are in milliseconds since 1970, or None if not set.
 
-    `payload` is the beginning of the body, a text or base64; `payload_bytes` is its whole size.
+    `payload` is the start of the body, as text or base64; `payload_bytes` is the body's full size.
     """
 
     position: int
     sequence: int
-    state: Place
+    state: MessageStatus
     redelivered: bool
     delivery_count: int
     due_at_ms: int | None
     expires_at_ms: int | None
-    holder: Holder | None
+    holder: HoldingConsumer | None
     exchange: str
     routing_key: str
     properties: dict[str, object]
@@ -77,7 +87,7 @@ class MessageSeen(msgspec.Struct, frozen=True, kw_only=True):
     payload: str
 
 
-class _HolderHere(msgspec.Struct, frozen=True):
+class _LocalConsumer(msgspec.Struct, frozen=True):
     number: int
     connection: str
     channel: int
@@ -85,7 +95,7 @@ class _HolderHere(msgspec.Struct, frozen=True):
 
 
 async def _peek(
-    parts: NodeParts,
+    context: NodeContext,
     vhost: str,
     queue: str,
     offset: int,
@@ -93,21 +103,21 @@ async def _peek(
     body_bytes: int,
     *,
     only_delayed: bool,
-) -> list[MessageSeen]:
+) -> list[MessageInfo]:
     for name, value, highest in (
         ("offset", offset, None),
-        ("count", count, PEEK_MAX),
+        ("count", count, PEEK_MESSAGES_MAX),
         ("body_bytes", body_bytes, BODY_BYTES_MAX),
     ):
         if value < 0 or (highest is not None and value > highest):
             limit = "0 or more" if highest is None else f"0 to {highest}"
-            raise ControlError(
+            raise OperationError(
                 "refused", f"the parameter {name} is out of range: {value} (allowed: {limit})"
             )
-    return await ask_leader(
-        parts,
-        await find_queue(parts, vhost, queue),
-        peek_here,
+    return await call_queue_leader(
+        context,
+        await find_queue(context, vhost, queue),
+        peek_local_queue,
         offset=offset,
         count=count,
         body_bytes=body_bytes,
@@ -115,15 +125,15 @@ async def _peek(
     )
 
 
-@operation(right=OnQueues(queue="read"))
+@operation(access=QueueAccess(queue="read"))
 async def peek(
-    parts: NodeParts,
-    vhost: VirtualHost,
+    context: NodeContext,
+    vhost: VhostArgument,
     queue: str,
     offset: Offset = 0,
     count: MessageCount = 10,
     body_bytes: BodyBytes = 200,
-) -> list[MessageSeen]:
+) -> list[MessageInfo]:
     """Show messages of QUEUE without changing them.
 
     The state of a message is ready, unacknowledged, delayed, or leaving, if it is just being
@@ -134,11 +144,11 @@ async def peek(
       leveret ctl peek orders
       leveret ctl peek -p shop orders --offset 1000 --count 1 --body 4096 --json
     """
-    return await _peek(parts, vhost, queue, offset, count, body_bytes, only_delayed=False)
+    return await _peek(context, vhost, queue, offset, count, body_bytes, only_delayed=False)
 
 
 @peek.route("GET /api/queues/{vhost}/{queue}/peek")
-async def show_messages(call: Call, vhost: str, queue: str) -> list[MessageSeen]:
+async def show_messages(call: ApiCall, vhost: str, queue: str) -> list[MessageInfo]:
     """Show messages without changing them. Parameters: `offset`, `count`, `body_bytes`."""
     numbers: dict[str, Any] = {}
     for name in ("offset", "count", "body_bytes"):
@@ -147,165 +157,181 @@ async def show_messages(call: Call, vhost: str, queue: str) -> list[MessageSeen]
             if not is_whole_number(text.strip()):
                 raise bad_request(f"{name} must be a number, not {text!r}")
             numbers[name] = int(text)
-    return await call.ask(peek, vhost=vhost, queue=queue, **numbers)
+    return await call.invoke(peek, vhost=vhost, queue=queue, **numbers)
 
 
-@operation(right=OnQueues(queue="read"))
+@operation(access=QueueAccess(queue="read"))
 async def list_delayed(
-    parts: NodeParts,
-    vhost: VirtualHost,
+    context: NodeContext,
+    vhost: VhostArgument,
     queue: str,
     offset: Offset = 0,
     count: MessageCount = 10,
     body_bytes: BodyBytes = 200,
-) -> list[MessageSeen]:
+) -> list[MessageInfo]:
     """List the delayed messages of QUEUE, sorted by due time.
 
     Examples:
       leveret ctl list_delayed reminders
       leveret ctl list_delayed reminders --count 100 --json
     """
-    return await _peek(parts, vhost, queue, offset, count, body_bytes, only_delayed=True)
+    return await _peek(context, vhost, queue, offset, count, body_bytes, only_delayed=True)
 
 
 @operation(name="node peek")
-async def peek_here(
-    parts: NodeParts, uid: int, offset: int, count: int, body_bytes: int, *, only_delayed: bool
-) -> list[MessageSeen]:
+async def peek_local_queue(
+    context: NodeContext, uid: int, offset: int, count: int, body_bytes: int, *, only_delayed: bool
+) -> list[MessageInfo]:
     """Return messages of a queue that this node leads.
 
     Raises:
-        ControlError: it does not lead, or the queue is gone.
+        OperationError: this node isn't the leader, or the queue was deleted.
     """
-    peeked = await act_here(
-        parts,
+    peeked = await run_as_leader(
+        context,
         uid,
-        Peek(
+        PeekMessages(
             offset=offset,
             count=count,
             body_bytes=body_bytes,
             only_delayed=only_delayed,
         ),
     )
-    return await with_holders(parts, uid, peeked)
+    return await describe_messages(context, uid, peeked)
 
 
-async def with_holders(parts: NodeParts, uid: int, peeked: list[Peeked]) -> list[MessageSeen]:
-    """Return messages as operators see them, with the names of the consumers that hold them."""
+async def describe_messages(
+    context: NodeContext, uid: int, peeked: list[PeekedMessage]
+) -> list[MessageInfo]:
+    """Convert peeked messages to `MessageInfo`, naming the consumers that hold them."""
     keys = {one.holder for one in peeked if one.holder is not None}
-    known = await _find_holders(parts.admin, uid, keys)
-    return [_seen(one, known) for one in peeked]
+    known = await _find_holders(context.rpc, uid, keys)
+    return [_message_info(one, known) for one in peeked]
 
 
 async def _find_holders(
-    admin: Admin, uid: int, keys: Iterable[tuple[int, int]]
-) -> dict[tuple[int, int], _HolderHere]:
+    rpc: ClusterRpc, uid: int, keys: Iterable[tuple[int, int]]
+) -> dict[tuple[int, int], _LocalConsumer]:
     by_node: dict[int, list[int]] = {}
     for node, number in keys:
         by_node.setdefault(node, []).append(number)
-    known: dict[tuple[int, int], _HolderHere] = {}
+    known: dict[tuple[int, int], _LocalConsumer] = {}
     for node, numbers in by_node.items():
         try:
-            told = await admin.ask(
+            reported = await rpc.call(
                 NodeId(node),
-                holders_here,
-                within_s=TELL_WITHIN_S,
+                describe_local_consumers,
+                timeout_s=RPC_TIMEOUT_S,
                 uid=uid,
                 numbers=numbers,
             )
-        except ControlError:
+        except OperationError:
             continue
-        known |= {(node, one.number): one for one in told}
+        known |= {(node, one.number): one for one in reported}
     return known
 
 
 @operation(name="node holders")
-async def holders_here(parts: NodeParts, uid: int, numbers: list[int]) -> list[_HolderHere]:
-    """Return who the consumers are, by the names of the lists of connections and consumers."""
-    clients = {id(client.ref): client.session.number for client in parts.listener.clients()}
+async def describe_local_consumers(
+    context: NodeContext, uid: int, numbers: list[int]
+) -> list[_LocalConsumer]:
+    """Return the connection, channel and tag of the given consumers on this node."""
+    clients = {id(client.ref): client.session.number for client in context.listener.clients()}
     found = []
     for number in numbers:
-        consumer = parts.directory.consumer(uid, number)
+        consumer = context.directory.consumer(uid, number)
         connection = None if consumer is None else clients.get(id(consumer.connection))
         if consumer is not None and connection is not None:
-            name = f"{parts.identity.name}.{connection}"
-            found.append(_HolderHere(number, name, consumer.channel, consumer.tag or ""))
+            name = f"{context.identity.name}.{connection}"
+            found.append(_LocalConsumer(number, name, consumer.channel, consumer.tag or ""))
     return found
 
 
-def _seen(one: Peeked, known: dict[tuple[int, int], _HolderHere]) -> MessageSeen:
-    exchange, routing_key = split_route(one.route)
-    properties, headers = _properties(one.header)
-    encoding, payload = _text(one.body, is_whole=len(one.body) == one.body_size)
+def _message_info(
+    message: PeekedMessage, holders: dict[tuple[int, int], _LocalConsumer]
+) -> MessageInfo:
+    exchange, routing_key = split_route(message.route)
+    properties, headers = _decode_properties(message.header)
+    encoding, payload = _encode_payload(
+        message.body, is_complete=len(message.body) == message.body_size
+    )
     holder = None
-    if one.holder is not None:
-        told = known.get(one.holder)
-        holder = Holder(
-            node=one.holder[0],
-            connection=told.connection if told else None,
-            channel=told.channel if told else None,
-            consumer_tag=told.tag if told else None,
-            since_ms=one.held_since_ms,
+    if message.holder is not None:
+        reported = holders.get(message.holder)
+        holder = HoldingConsumer(
+            node=message.holder[0],
+            connection=reported.connection if reported else None,
+            channel=reported.channel if reported else None,
+            consumer_tag=reported.tag if reported else None,
+            since_ms=message.held_since_ms,
         )
-    return MessageSeen(
-        position=one.position,
-        sequence=one.sequence,
-        state=one.place,
-        redelivered=one.redelivered,
-        delivery_count=one.returns,
-        due_at_ms=one.due_ms or None,
-        expires_at_ms=one.expires_ms or None,
+    return MessageInfo(
+        position=message.position,
+        sequence=message.sequence,
+        state=message.place,
+        redelivered=message.redelivered,
+        delivery_count=message.returns,
+        due_at_ms=message.due_ms or None,
+        expires_at_ms=message.expires_ms or None,
         holder=holder,
         exchange=exchange,
         routing_key=routing_key,
         properties=properties,
         headers=headers,
-        payload_bytes=one.body_size,
+        payload_bytes=message.body_size,
         payload_encoding=encoding,
         payload=payload,
     )
 
 
-def _properties(header: bytes) -> tuple[dict[str, object], dict[str, object]]:
-    """Return the properties that are there, and the headers; none of those that are malformed."""
+def _decode_properties(header: bytes) -> tuple[dict[str, object], dict[str, object]]:
+    """Decode a content header into the properties that are set, and the message headers.
+
+    If the message headers are malformed, they are returned as empty.
+    """
     decoded = Properties.decode(header)
     properties: dict[str, object] = {}
     for name, _ in PROPERTIES:
         if name != "headers" and (value := getattr(decoded, name)) is not None:
             properties[name] = value
     try:
-        return properties, plain_table(decoded.headers or {})
+        return properties, table_to_json(decoded.headers or {})
     except AmqpError:
         return properties, {}
 
 
-def _text(body: bytes, *, is_whole: bool) -> tuple[Literal["string", "base64"], str]:
-    """Return the beginning of a body as text if it is one; it may end amid a character."""
+def _encode_payload(body: bytes, *, is_complete: bool) -> tuple[Literal["string", "base64"], str]:
+    """Return the encoding and the text for a body: UTF-8 if possible, otherwise base64.
+
+    Unless `is_complete` is set, the body may be truncated in the middle of a character.
+    """
     try:
-        return "string", codecs.getincrementaldecoder("utf-8")().decode(body, final=is_whole)
+        return "string", codecs.getincrementaldecoder("utf-8")().decode(body, final=is_complete)
     except UnicodeDecodeError:
         return "base64", base64.b64encode(body).decode()
 
 
 @peek.command()
-def _print_messages(target: Terminal, reply: list[MessageSeen]) -> None:
-    _print_table(target, reply, "position", "state", "held_by", "since")
+def _print_messages(target: CommandTarget, reply: list[MessageInfo]) -> None:
+    _print_message_table(target, reply, "position", "state", "held_by", "since")
 
 
 @list_delayed.command()
-def _print_delayed(target: Terminal, reply: list[MessageSeen]) -> None:
-    _print_table(target, reply, "sequence")
+def _print_delayed(target: CommandTarget, reply: list[MessageInfo]) -> None:
+    _print_message_table(target, reply, "sequence")
 
 
-def _print_table(target: Terminal, messages: list[MessageSeen], *first_columns: str) -> None:
+def _print_message_table(
+    target: CommandTarget, messages: list[MessageInfo], *first_columns: str
+) -> None:
     if target.as_json:
-        target.show(messages, MessageSeen.__struct_fields__)
+        target.print_table(messages, MessageInfo.__struct_fields__)
     else:
         columns = (*first_columns, "due", "routing_key", "bytes", "payload")
-        target.show(list(map(_row, messages)), columns)
+        target.print_table(list(map(_message_row, messages)), columns)
 
 
-def _row(message: MessageSeen) -> dict[str, object]:
+def _message_row(message: MessageInfo) -> dict[str, object]:
     """Return a message as a short row of a table."""
     row: dict[str, object] = msgspec.to_builtins(message)
     holder = message.holder
@@ -316,16 +342,16 @@ def _row(message: MessageSeen) -> dict[str, object]:
         held_by = f"{holder.connection}.{holder.channel} {holder.consumer_tag or '(basic.get)'}"
     row |= {
         "held_by": held_by,
-        "since": None if holder is None else _time(holder.since_ms),
-        "due": _time(message.due_at_ms),
+        "since": None if holder is None else _format_time(holder.since_ms),
+        "due": _format_time(message.due_at_ms),
         "bytes": message.payload_bytes,
-        "payload": message.payload[:PAYLOAD_CHARACTERS],
+        "payload": message.payload[:PAYLOAD_PREVIEW_LENGTH],
     }
     return row
 
 
-def _time(milliseconds: int | None) -> str | None:
+def _format_time(milliseconds: int | None) -> str | None:
     if milliseconds is None:
         return None
-    moment = datetime.fromtimestamp(milliseconds / 1000, tz=UTC)
-    return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")
+    time = datetime.fromtimestamp(milliseconds / 1000, tz=UTC)
+    return time.isoformat(timespec="milliseconds").replace("+00:00", "Z")

@@ -1,4 +1,4 @@
-"""What clients had of queues, and how these have been lately: each node tells its part."""
+"""Delivery statistics and recent history of queues, combined from all nodes."""
 
 from __future__ import annotations
 
@@ -10,144 +10,153 @@ from typing import Final, NamedTuple
 import msgspec
 
 from leveret.catalog.model import Queue
-from leveret.management.operations.cluster_wide import ask_each
-from leveret.management.operations.http_call import Call
+from leveret.management.operations.access_rules import VHOST_CONTENTS_ACCESS
+from leveret.management.operations.cluster_wide import call_all_nodes
+from leveret.management.operations.context import NodeContext
+from leveret.management.operations.http_call import ApiCall
 from leveret.management.operations.operation import operation
-from leveret.management.operations.parts import NodeParts
-from leveret.management.operations.queue_pasts import Past, Sample
-from leveret.management.operations.rates import PAST_EVERY_MS, PAST_MAX
-from leveret.management.operations.rights import IN_VHOSTS
-from leveret.management.operations.rows import Shown, shaped
+from leveret.management.operations.queue_history import QueueHistory, QueueSample
+from leveret.management.operations.rates import HISTORY_INTERVAL_MS, HISTORY_SLOTS_MAX
+from leveret.management.operations.rows import JsonObject, map_cooperatively
 
-from .counts import queues_of
+from .counts import select_queues
 from .leaders import find_queue
 
-TELL_WITHIN_S: Final = 2.0
+RPC_TIMEOUT_S: Final = 2.0
 
 
-class Traffic(msgspec.Struct, frozen=True, array_like=True):
-    """What clients of a node, or of all, had of a queue, and how much that grows a second."""
+class QueueTraffic(msgspec.Struct, frozen=True, array_like=True):
+    """A queue's counters and their rates per second, from one node or summed over all nodes."""
 
     vhost: str
     name: str
-    counts: Sample
+    counts: QueueSample
     rates: tuple[float, ...]
-    changed: int
-    """When it changed last, in `PAST_EVERY_MS` since 1970; 0: long ago."""
-    eased: float
-    """How much of the last minute nothing waited in it, as its leader knows: 0 to 1."""
+    last_changed_slot: int
+    """The time slot in which the counters last changed, counted in intervals of
+    `HISTORY_INTERVAL_MS` since 1970. It is 0 if unknown."""
+    idle_fraction: float
+    """The fraction of the last minute in which the queue had no backlog, from 0 to 1."""
 
 
-class PastOfQueue(NamedTuple):
-    """How a queue was at one time after the other, `PAST_EVERY_MS` apart, and when at last."""
+class QueueTimeSeries(NamedTuple):
+    """A queue's samples at intervals of `HISTORY_INTERVAL_MS`, ending at `last_slot`."""
 
     last_slot: int
-    samples: list[Sample]
+    samples: list[QueueSample]
 
 
 @operation(name="node list_traffic")
-async def list_traffic_here(
-    parts: NodeParts, vhost: str | None = None, names: list[str] | None = None
-) -> list[Traffic]:
-    """Return what this node's clients had of queues."""
-    pasts = parts.pasts
-    busy = pasts.busy()
-    queues = queues_of(parts.catalog.model, vhost, names)
+async def list_local_traffic(
+    context: NodeContext, vhost: str | None = None, names: list[str] | None = None
+) -> list[QueueTraffic]:
+    """Return the queues' traffic with this node's clients."""
+    histories = context.queue_history
+    busy = histories.active_queues()
+    queues = select_queues(context.catalog.model, vhost, names)
 
-    def traffic(queue: Queue) -> Traffic:
-        changed, eased = pasts.ease(queue)
-        is_led = parts.directory.logs.leads(queue)
-        return Traffic(
-            queue.vhost, queue.name, *pasts.rates(queue), changed, eased if is_led else 0.0
+    def traffic(queue: Queue) -> QueueTraffic:
+        changed, idle_fraction = histories.idle_stats(queue)
+        is_led = context.directory.logs.is_leader_of(queue)
+        return QueueTraffic(
+            queue.vhost,
+            queue.name,
+            *histories.rates(queue),
+            changed,
+            idle_fraction if is_led else 0.0,
         )
 
-    return await shaped((queue for queue in queues if queue.uid in busy), traffic)
+    return await map_cooperatively((queue for queue in queues if queue.uid in busy), traffic)
 
 
-@operation(right=IN_VHOSTS)
+@operation(access=VHOST_CONTENTS_ACCESS)
 async def list_traffic(
-    parts: NodeParts, vhost: str | None = None, names: list[str] | None = None
-) -> list[Traffic]:
-    """Return what all clients had of queues."""
-    told, _ = await ask_each(
-        parts,
-        list_traffic_here,
-        within_s=TELL_WITHIN_S,
+    context: NodeContext, vhost: str | None = None, names: list[str] | None = None
+) -> list[QueueTraffic]:
+    """Return the queues' traffic with the clients of all nodes."""
+    replies, _ = await call_all_nodes(
+        context,
+        list_local_traffic,
+        timeout_s=RPC_TIMEOUT_S,
         vhost=vhost,
         names=names,
     )
-    by_queue: dict[tuple[str, str], list[Traffic]] = {}
-    for of_node in told.values():
+    by_queue: dict[tuple[str, str], list[QueueTraffic]] = {}
+    for of_node in replies.values():
         for one in of_node:
             by_queue.setdefault((one.vhost, one.name), []).append(one)
-    return await shaped(by_queue.values(), _sum_of)
+    return await map_cooperatively(by_queue.values(), _sum_traffic)
 
 
-def _sum_of(parts: Sequence[Traffic]) -> Traffic:
-    """Return what the clients of several nodes had of one queue together."""
-    first, *others = parts
+def _sum_traffic(per_node: Sequence[QueueTraffic]) -> QueueTraffic:
+    """Add up the traffic that several nodes reported for one queue."""
+    first, *others = per_node
     if not others:
         return first
-    counts = zip(*(one.counts for one in parts), strict=True)
-    rates = zip(*(one.rates for one in parts), strict=True)
-    return Traffic(
+    counts = zip(*(one.counts for one in per_node), strict=True)
+    rates = zip(*(one.rates for one in per_node), strict=True)
+    return QueueTraffic(
         first.vhost,
         first.name,
-        Sample(*map(sum, counts)),
+        QueueSample(*map(sum, counts)),
         tuple(map(sum, rates)),
-        max(one.changed for one in parts),
-        max(one.eased for one in parts),
+        max(one.last_changed_slot for one in per_node),
+        max(one.idle_fraction for one in per_node),
     )
 
 
 @operation(name="node queue_past")
-async def queue_past_here(parts: NodeParts, uid: int) -> Past:
-    """Return how a queue was lately, as far as this node knows."""
-    queue = parts.catalog.model.queue_by_uid(uid)
-    return [] if queue is None else parts.pasts.of(queue)
+async def local_queue_history(context: NodeContext, uid: int) -> QueueHistory:
+    """Return this node's recent samples for a queue."""
+    queue = context.catalog.model.queue_by_uid(uid)
+    return [] if queue is None else context.queue_history.history_of(queue)
 
 
-@operation(right=IN_VHOSTS)
-async def queue_past(parts: NodeParts, vhost: str, queue: str) -> PastOfQueue:
-    """Return how a queue was lately."""
-    found = await find_queue(parts, vhost, queue)
-    told, _ = await ask_each(parts, queue_past_here, within_s=TELL_WITHIN_S, uid=found.uid)
-    last = parts.directory.now_ms() // PAST_EVERY_MS
-    pasts = [past for past in told.values() if past]
-    # Nobody knows how it was before, or whether it existed.
-    first = min((past[0][0] for past in pasts), default=last)
-    slots = range(max(min(first, last), last - PAST_MAX + 1), last + 1)
-    of_nodes = [_filled(past, slots) for past in pasts]
-    return PastOfQueue(last, [_together(samples) for samples in zip(*of_nodes, strict=True)])
+@operation(name="queue_past", access=VHOST_CONTENTS_ACCESS)
+async def get_queue_history(context: NodeContext, vhost: str, queue: str) -> QueueTimeSeries:
+    """Return a queue's recent history, combined from all nodes."""
+    found = await find_queue(context, vhost, queue)
+    replies, _ = await call_all_nodes(
+        context, local_queue_history, timeout_s=RPC_TIMEOUT_S, uid=found.uid
+    )
+    last = context.directory.now_ms() // HISTORY_INTERVAL_MS
+    histories = [history for history in replies.values() if history]
+    # Start at the oldest sample, because the queue may not have existed before.
+    first = min((history[0][0] for history in histories), default=last)
+    slots = range(max(min(first, last), last - HISTORY_SLOTS_MAX + 1), last + 1)
+    of_nodes = [_resample(history, slots) for history in histories]
+    return QueueTimeSeries(
+        last, [_merge_samples(samples) for samples in zip(*of_nodes, strict=True)]
+    )
 
 
-@queue_past.route("GET /api/queues/{vhost}/{queue}/history")
-async def show_queue_past(_: Call, reply: PastOfQueue) -> Shown:
+@get_queue_history.route("GET /api/queues/{vhost}/{queue}/history")
+async def show_queue_history(_: ApiCall, reply: QueueTimeSeries) -> JsonObject:
     """Show a queue's message statistics for the last 15 minutes.
 
     The format is the same as for the whole cluster (`GET /history`).
     """
-    samples, every_s = reply.samples, PAST_EVERY_MS / 1000
+    samples, every_s = reply.samples, HISTORY_INTERVAL_MS / 1000
 
-    def grown(name: str) -> list[float]:
+    def rates_of(name: str) -> list[float]:
         counts = [max(getattr(one, name), 0) for one in samples]
         return [max(after - before, 0) / every_s for before, after in pairwise(counts)]
 
     first = reply.last_slot - len(samples) + 2
     return {
-        "every_ms": PAST_EVERY_MS,
-        "times_ms": [slot * PAST_EVERY_MS for slot in range(first, reply.last_slot + 1)],
-        "published": grown("arrived"),
-        "delivered": grown("delivered"),
-        "acknowledged": grown("acknowledged"),
+        "every_ms": HISTORY_INTERVAL_MS,
+        "times_ms": [slot * HISTORY_INTERVAL_MS for slot in range(first, reply.last_slot + 1)],
+        "published": rates_of("arrived"),
+        "delivered": rates_of("delivered"),
+        "acknowledged": rates_of("acknowledged"),
         "ready": [one.ready for one in samples[1:]],
         "unacknowledged": [one.unacknowledged for one in samples[1:]],
     }
 
 
-def _filled(past: Past, slots: range) -> list[Sample]:
-    """Return a sample for each of `slots`; before a node's first one it was like that."""
-    samples, left = [], list(past)
+def _resample(history: QueueHistory, slots: range) -> list[QueueSample]:
+    """Return one sample per slot. Slots before the first sample repeat that sample."""
+    samples, left = [], list(history)
     for slot in slots:
         while len(left) > 1 and left[1][0] <= slot:
             del left[0]
@@ -155,7 +164,9 @@ def _filled(past: Past, slots: range) -> list[Sample]:
     return samples
 
 
-def _together(samples: Sequence[Sample]) -> Sample:
-    """Return what all nodes knew; how full a queue was knows the one that led it."""
+def _merge_samples(samples: Sequence[QueueSample]) -> QueueSample:
+    """Merge the nodes' samples: take the depths from the leader, and sum the other counts."""
     leader = max(samples, key=attrgetter("arrived"))
-    return Sample(*leader[:3], *(sum(counts) for counts in list(zip(*samples, strict=True))[3:]))
+    return QueueSample(
+        *leader[:3], *(sum(counts) for counts in list(zip(*samples, strict=True))[3:])
+    )

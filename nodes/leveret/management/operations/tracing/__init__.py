@@ -1,1 +1,1 @@
-"""Where did my message go: its timeline, searches inside queues, and why a queue is slow."""
+"""Troubleshooting operations: message timelines, message search and queue diagnosis."""

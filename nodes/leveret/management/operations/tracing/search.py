@@ -1,4 +1,4 @@
-"""Searching inside a queue, and moving or deleting what is found."""
+"""Searches a queue's messages, and optionally moves or deletes the matches."""
 
 from __future__ import annotations
 
@@ -10,35 +10,45 @@ import click
 import msgspec
 import trio
 
-from leveret.broker.queues.actions.criteria import Criteria, Matcher
-from leveret.broker.queues.actions.peeking import PEEK_BYTES_MAX, PEEK_MAX, Peeked
-from leveret.broker.queues.actions.searching import Search
-from leveret.management.operations.controls import ControlError
-from leveret.management.operations.operation import Option, Terminal, VirtualHost, operation
-from leveret.management.operations.parts import NodeParts
-from leveret.management.operations.queues.actions import discard_messages_here, move_messages_here
-from leveret.management.operations.queues.leaders import act_here, ask_leader, find_queue
+from leveret.broker.queues.actions.criteria import CriteriaMatcher, SearchCriteria
+from leveret.broker.queues.actions.peek import PEEK_BYTES_MAX, PEEK_MESSAGES_MAX, PeekedMessage
+from leveret.broker.queues.actions.search import SearchStep
+from leveret.management.operations.access_rules import QueueAccess
+from leveret.management.operations.context import NodeContext
+from leveret.management.operations.operation import CommandTarget, Option, VhostArgument, operation
+from leveret.management.operations.queues.actions import discard_local_messages, move_local_messages
+from leveret.management.operations.queues.leaders import (
+    call_queue_leader,
+    find_queue,
+    run_as_leader,
+)
 from leveret.management.operations.queues.listing import list_queues
-from leveret.management.operations.queues.messages import BODY_BYTES_MAX, MessageSeen, with_holders
-from leveret.management.operations.rights import OnQueues
+from leveret.management.operations.queues.messages import (
+    BODY_BYTES_MAX,
+    MessageInfo,
+    describe_messages,
+)
+from leveret.management.operations.table import OperationError
 from leveret.node.configuration.units import SECONDS, SIZE
 
 SUBJECT: Final = "Messages"
 
-SEARCH_FOR_S: Final = 1.0
-"""One request searches for this long; the next one continues."""
-CRITERION_MAX: Final = 1_000
-"""Characters of each criterion."""
+SEARCH_TIME_LIMIT_S: Final = 1.0
+"""The time limit for one search request. The client sends another request to continue."""
+CRITERION_LENGTH_MAX: Final = 1_000
+"""The maximum number of characters in a search criterion."""
 
 
-class Found(msgspec.Struct, frozen=True, kw_only=True):
-    """What one request found.
+class SearchResult(msgspec.Struct, frozen=True, kw_only=True):
+    """The result of one search request.
 
-    messages: the first matches. changed: how many matches were moved or deleted; messages that
-    consumers hold stay. after, until: unless `is_done`, pass both to the next request.
+    messages: the first matches.
+    changed: how many matches were moved or deleted; unacknowledged messages are skipped.
+    after, until: the range of sequence numbers that remains. Unless `is_done` is set, pass both to
+        the next request.
     """
 
-    messages: list[MessageSeen]
+    messages: list[MessageInfo]
     matched: int
     changed: int
     scanned: int
@@ -46,16 +56,16 @@ class Found(msgspec.Struct, frozen=True, kw_only=True):
     until: int
     is_done: bool
     is_full: bool = False
-    """The search ended, because the destination takes no more messages."""
+    """Whether the search stopped because the destination queue is full."""
 
 
 @operation(
-    right=OnQueues(queue="read", destination="write"),
+    access=QueueAccess(queue="read", destination="write"),
     http="POST /api/queues/{vhost}/{queue}/search",
 )
 async def search_messages(
-    parts: NodeParts,
-    vhost: VirtualHost,
+    context: NodeContext,
+    vhost: VhostArgument,
     queue: str,
     *,
     text: Annotated[str, Option("Text in the body, the headers or the routing key.")] = "",
@@ -70,7 +80,7 @@ async def search_messages(
     count: int = 20,
     after: int = 0,
     until: int | None = None,
-) -> Found:
+) -> SearchResult:
     """Search for messages, and optionally move or delete the ones that match.
 
     A message must meet all criteria. Searching doesn't disturb consumers. Without QUEUE, the
@@ -81,25 +91,27 @@ async def search_messages(
       leveret ctl search_messages orders --field customer.id=17 --older-than 2h
       leveret ctl search_messages dead --header x-first-death-queue=orders --move-to orders
     """
-    if max(map(len, (text, header, field))) > CRITERION_MAX:
-        raise _refused(f"a search criterion can have at most {CRITERION_MAX:,} characters")
+    if max(map(len, (text, header, field))) > CRITERION_LENGTH_MAX:
+        raise _refused_error(
+            f"a search criterion can have at most {CRITERION_LENGTH_MAX:,} characters"
+        )
     if any(one.strip().startswith("=") for one in (header, field)):
-        raise _refused(
+        raise _refused_error(
             "the search criterion must not begin with '='. Write NAME=VALUE, or only NAME"
         )
-    if not 0 <= count <= PEEK_MAX or after < 0:
-        raise _refused(
-            f"the parameter 'count' must be 0 to {PEEK_MAX}, and the parameter 'after' must not "
-            "be negative"
+    if not 0 <= count <= PEEK_MESSAGES_MAX or after < 0:
+        raise _refused_error(
+            f"the parameter 'count' must be 0 to {PEEK_MESSAGES_MAX}, and the parameter 'after' "
+            "must not be negative"
         )
     if delete and destination is not None:
-        raise _refused("you cannot both move and delete the messages")
-    now_ms = parts.directory.now_ms()
-    older_s = _quantity("older_than", older_than, SECONDS.parse)
-    newer_s = _quantity("newer_than", newer_than, SECONDS.parse)
-    larger = _quantity("larger_than", larger_than, SIZE.parse)
-    smaller = _quantity("smaller_than", smaller_than, SIZE.parse)
-    criteria = Criteria(
+        raise _refused_error("you cannot both move and delete the messages")
+    now_ms = context.directory.now_ms()
+    older_s = _parse_quantity("older_than", older_than, SECONDS.parse)
+    newer_s = _parse_quantity("newer_than", newer_than, SECONDS.parse)
+    larger = _parse_quantity("larger_than", larger_than, SIZE.parse)
+    smaller = _parse_quantity("smaller_than", smaller_than, SIZE.parse)
+    criteria = SearchCriteria(
         text=text.strip("\ufeff \t\r\n"),
         header=header.strip(),
         field=field.strip(),
@@ -108,14 +120,16 @@ async def search_messages(
         before_ms=None if older_s is None else now_ms - int(older_s * 1000),
         since_ms=None if newer_s is None else now_ms - int(newer_s * 1000),
     )
-    if criteria == Criteria():
-        raise _refused("a search needs at least one criterion: text, header, field, age or size")
-    source = await find_queue(parts, vhost, queue)
-    target = None if destination is None else await find_queue(parts, vhost, destination)
-    return await ask_leader(
-        parts,
+    if criteria == SearchCriteria():
+        raise _refused_error(
+            "a search needs at least one criterion: text, header, field, age or size"
+        )
+    source = await find_queue(context, vhost, queue)
+    target = None if destination is None else await find_queue(context, vhost, destination)
+    return await call_queue_leader(
+        context,
         source,
-        search_here,
+        search_local_queue,
         criteria=msgspec.to_builtins(criteria),
         destination=None if target is None else target.uid,
         delete=delete,
@@ -131,7 +145,7 @@ async def search_messages(
     click.Option(["--delete"], is_flag=True, help="Delete all matches."),
     click.Option(
         ["--count"],
-        type=click.IntRange(0, PEEK_MAX),
+        type=click.IntRange(0, PEEK_MESSAGES_MAX),
         default=20,
         show_default=True,
         help="How many matches to show.",
@@ -140,13 +154,13 @@ async def search_messages(
     without=("queue",),
 )
 def _search_queues(
-    target: Terminal,
+    target: CommandTarget,
     *,
     queues: tuple[str, ...],
     move_to: str | None,
     requeue: bool,
     count: int,
-    **asked: Any,  # noqa: ANN401 - click's
+    **asked: Any,  # noqa: ANN401 - click's signature
 ) -> None:
     changes = (move_to is not None) + requeue + asked["delete"]
     if changes > 1:
@@ -154,14 +168,14 @@ def _search_queues(
     if changes and not queues:
         raise click.UsageError("the argument QUEUE is missing")
     if not queues:
-        listed = target.do(list_queues, vhost=asked["vhost"])
+        listed = target.invoke(list_queues, vhost=asked["vhost"])
         queues = tuple(row.name for row in listed.rows if row.messages != 0)
     rows: list[dict[str, object]] = []
     totals = Counter(matched=0, scanned=0, changed=0)
     for queue in queues:
         found = None
         while found is None or not found.is_done:
-            found = target.do(
+            found = target.invoke(
                 search_messages,
                 queue=queue,
                 destination=queue if requeue else move_to,
@@ -176,50 +190,52 @@ def _search_queues(
             target.warn(f'the queue "{move_to}" is full')
     if not target.as_json and rows:
         short = [row | {"payload": str(row["payload"])[:60]} for row in rows]
-        target.show(
+        target.print_table(
             short, ("queue", "sequence", "state", "routing_key", "payload_bytes", "payload")
         )
     text = f"{totals['matched']} of {totals['scanned']} messages match"
     if changes:
         text += f"; {totals['changed']} were {'deleted' if asked['delete'] else 'moved'}"
-    target.say({**totals, "messages": rows}, text)
+    target.print_result({**totals, "messages": rows}, text)
 
 
-def _refused(text: str) -> ControlError:
-    return ControlError("refused", text)
+def _refused_error(text: str) -> OperationError:
+    return OperationError("refused", text)
 
 
-def _quantity(name: str, given: str | float, parse: Callable[[object], float]) -> float | None:
-    if not str(given).strip():
+def _parse_quantity(
+    name: str, value: str | float, parse: Callable[[object], float]
+) -> float | None:
+    if not str(value).strip():
         return None
     try:
-        return min(parse(given), 1e15)
+        return min(parse(value), 1e15)
     except (ValueError, OverflowError) as error:
-        raise _refused(f"{name}: {error}") from None
+        raise _refused_error(f"{name}: {error}") from None
 
 
 @operation(name="node search_messages")
-async def search_here(
-    parts: NodeParts,
+async def search_local_queue(
+    context: NodeContext,
     uid: int,
-    criteria: Criteria,
+    criteria: SearchCriteria,
     destination: int | None,
     count: int,
     after: int,
     until: int | None,
     *,
     delete: bool,
-) -> Found:
-    """Search a queue that this node leads, in turns between which the queue serves its clients."""
-    queue = parts.catalog.model.queue_by_uid(uid)
-    matcher = Matcher(criteria)
-    shown: list[Peeked] = []
+) -> SearchResult:
+    """Search a queue that this node leads, in short steps so that it keeps serving clients."""
+    queue = context.catalog.model.queue_by_uid(uid)
+    matcher = CriteriaMatcher(criteria)
+    shown: list[PeekedMessage] = []
     matched = changed = scanned = 0
     is_full = False
-    deadline_s = trio.current_time() + SEARCH_FOR_S
+    deadline_s = trio.current_time() + SEARCH_TIME_LIMIT_S
     while True:
         is_large = sum(len(one.header) + len(one.body) for one in shown) > 4 * PEEK_BYTES_MAX
-        search = Search(
+        search = SearchStep(
             matcher,
             after=after,
             until=until,
@@ -227,24 +243,24 @@ async def search_here(
             body_bytes=BODY_BYTES_MAX,
             is_replicated=queue is not None and queue.shard != 0,
         )
-        turn = await act_here(parts, uid, search)
+        turn = await run_as_leader(context, uid, search)
         after, until, sequences = turn.last, turn.until, turn.sequences
         shown += turn.shown
         matched += len(sequences)
         scanned += turn.scanned
         if sequences and delete:
-            changed += (await discard_messages_here(parts, uid, sequences)).messages
+            changed += (await discard_local_messages(context, uid, sequences)).messages
         elif sequences and destination is not None:
-            moved = await move_messages_here(
-                parts, uid, destination, len(sequences), sequences=sequences
+            moved = await move_local_messages(
+                context, uid, destination, len(sequences), sequences=sequences
             )
             changed += moved.messages
             is_full = moved.end == "full"
         if is_full or after >= until or trio.current_time() >= deadline_s:
             break
         await trio.lowlevel.checkpoint()
-    return Found(
-        messages=await with_holders(parts, uid, shown),
+    return SearchResult(
+        messages=await describe_messages(context, uid, shown),
         matched=matched,
         changed=changed,
         scanned=scanned,

@@ -1,1 +1,1 @@
-"""The runs of workflows: list them, show their timelines, and send messages to them."""
+"""Operations that list workflow runs, show their timelines and send messages to them."""

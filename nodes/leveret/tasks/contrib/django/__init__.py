@@ -1,1 +1,4 @@
-"""What programs import from `celery.contrib.django`; `leveret.tasks.django` has the rest."""
+"""Provides the names of `celery.contrib.django`.
+
+Leveret's own Django integration is in `leveret.tasks.django`.
+"""

@@ -1,4 +1,4 @@
-"""The class of tasks in Django projects: every task here has `delay_on_commit`."""
+"""`DjangoTask`, an alias of `Task`, because every Leveret task has `delay_on_commit`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ DjangoTask = Task
 
 
 def __getattr__(name: str) -> Any:
-    """Return Django's `transaction`, which tests patch here. Only then is Django needed."""
+    """Import Django's `transaction` module on first access, so that tests can patch it here."""
     if name != "transaction":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return import_module("django.db.transaction")

@@ -6,14 +6,14 @@ from collections.abc import Generator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
-from leveret.tasks import current
 from leveret.tasks.app import App
+from leveret.tasks.runtime import current
 
 
 def TestApp(  # noqa: N802 - Celery's name
     name: str | None = None, config: Mapping[str, Any] | None = None, **options: Any
 ) -> App:
-    """Return an app that isn't the current one."""
+    """Return an app for tests, without making it the current app."""
     options = {"set_as_current": False, "backend": "rpc://", **options}
     options.pop("enable_logging", None)
     app = App(name or "celery.tests", **options)
@@ -23,7 +23,7 @@ def TestApp(  # noqa: N802 - Celery's name
 
 
 class Trap:
-    """Stands in for the current app, so that whatever uses that fails."""
+    """Replaces the current app in tests, so that any use of it raises an error."""
 
     def __getattr__(self, name: str) -> Any:
         raise RuntimeError(
@@ -34,7 +34,7 @@ class Trap:
 
 @contextmanager
 def setup_default_app(app: App, *, use_trap: bool = False) -> Generator[None]:
-    """Close the app afterwards, and have the current app be the one of before."""
+    """On exit, close `app` and restore the previous current app."""
     before = list(current._apps)
     if use_trap:
         current._apps.append(Trap())  # type: ignore[arg-type]  # it must not be used as one

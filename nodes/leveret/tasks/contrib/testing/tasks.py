@@ -1,4 +1,4 @@
-"""A task by which a test sees that a worker runs."""
+"""A task that tests use to check that a worker is running."""
 
 from __future__ import annotations
 
@@ -7,5 +7,5 @@ from leveret.tasks.app import shared_task
 
 @shared_task(name="celery.ping")  # type: ignore[untyped-decorator]
 def ping() -> str:
-    """Answer."""
+    """Return "pong"."""
     return "pong"

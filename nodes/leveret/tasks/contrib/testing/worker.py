@@ -1,4 +1,4 @@
-"""A worker in a thread of the tests' own process."""
+"""Runs a worker in a thread of the test process."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from collections.abc import Generator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final
 
+from leveret.tasks.results.join_guard import allow_join_result
 from leveret.tasks.signals import Signal
 from leveret.tasks.utils.nodenames import anon_nodename
-from leveret.tasks.within import allow_join_result
 from leveret.tasks.worker import WorkController, Worker
 
 from .tasks import ping
@@ -24,11 +24,12 @@ test_worker_stopped: Final = Signal("test_worker_stopped")
 
 TestWorkController = WorkController
 WORKER_LOGLEVEL: Final = os.environ.get("WORKER_LOGLEVEL")
-"""The log level of test workers. Without it, the log stays as the tests have set it up."""
+"""The log level of test workers. If it is unset, the tests' logging configuration is left
+unchanged."""
 
 
 def setup_app_for_worker(app: App, loglevel: int | str | None, logfile: str | None) -> None:
-    """Make an app the current one, and set up the log if a level is given."""
+    """Make `app` the current app and finalize it. Set up logging if `loglevel` is given."""
     app.set_current()
     app.finalize()
     if loglevel:
@@ -48,9 +49,9 @@ def start_worker(
     shutdown_timeout: float = 10.0,
     **options: Any,
 ) -> Generator[Worker]:
-    """Run a worker within a `with`: it takes tasks when the block begins.
+    """Run a worker for the duration of a `with` block. It is ready when the block starts.
 
-    Its functions run in threads, whatever `pool` says. Celery's other options are taken.
+    Tasks always run in threads, regardless of `pool`. Celery's other options are accepted.
 
     Raises:
         RuntimeError: tasks still run after `shutdown_timeout` seconds.
@@ -59,8 +60,10 @@ def start_worker(
     test_worker_starting.send(app)
     setup_app_for_worker(app, loglevel, logfile)
     options.setdefault("hostname", anon_nodename())
-    beats = not options.get("without_heartbeat", True)
-    controller = WorkController(app, concurrency=concurrency, heartbeats=beats, **options)
+    sends_heartbeats = not options.get("without_heartbeat", True)
+    controller = WorkController(
+        app, concurrency=concurrency, heartbeats=sends_heartbeats, **options
+    )
 
     def serve() -> None:
         try:

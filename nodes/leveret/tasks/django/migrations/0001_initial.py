@@ -1,4 +1,4 @@
-"""Make the table of the outbox."""
+"""The migration that creates the outbox table."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from django.db import migrations, models
 
 
 class Migration(migrations.Migration):
-    """The first one."""
+    """Creates the outbox table."""
 
     initial = True
     dependencies: ClassVar[list[tuple[str, str]]] = []

@@ -1,1 +1,1 @@
-"""How the table of the outbox came to be."""
+"""Django migrations for the outbox table."""

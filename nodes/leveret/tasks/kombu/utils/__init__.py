@@ -1,10 +1,10 @@
-"""What programs import from `kombu.utils`."""
+"""Provides the names that programs import from `kombu.utils`."""
 
 from __future__ import annotations
 
 from functools import cached_property
 
-from leveret.tasks.ids import new_id as uuid
+from leveret.tasks.protocol.ids import new_id as uuid
 from leveret.tasks.utils.imports import symbol_by_name
 
 __all__ = ["cached_property", "symbol_by_name", "uuid"]

@@ -1,4 +1,4 @@
-"""Texts and bytes, as programs import it from `kombu.utils.encoding`."""
+"""Conversions between `str` and `bytes`, as in `kombu.utils.encoding`."""
 
 from __future__ import annotations
 

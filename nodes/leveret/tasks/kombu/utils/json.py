@@ -1,11 +1,11 @@
-"""JSON as it stands in tasks' messages: with times, decimals, UUIDs and a program's own classes."""
+"""The JSON codec for task messages, which supports times, decimals, UUIDs and custom classes."""
 
 from __future__ import annotations
 
 from typing import Any
 
-from leveret.tasks import content
-from leveret.tasks.content import register_type
+from leveret.tasks.protocol import serialization
+from leveret.tasks.protocol.serialization import register_type
 
 __all__ = ["dumps", "loads", "register_type"]
 
@@ -18,13 +18,13 @@ def dumps(value: Any, **_: object) -> str:
         >>> loads(dumps([datetime.date(2030, 1, 1)]))
         [datetime.date(2030, 1, 1)]
     """
-    return content.encode(value, "json").body.decode()
+    return serialization.encode(value, "json").body.decode()
 
 
 def loads(text: str | bytes | bytearray | memoryview, **_: object) -> Any:
-    """Return the value of some JSON.
+    """Parse JSON.
 
     Raises:
-        ValueError: it is no JSON.
+        ValueError: the text isn't valid JSON.
     """
-    return content.from_json(text.encode() if isinstance(text, str) else bytes(text))
+    return serialization.from_json(text.encode() if isinstance(text, str) else bytes(text))

@@ -1,0 +1,141 @@
+"""Lets a node use a Raft group of which it has no replica.
+
+A member learns the results of its commands by applying them. A non-member gets them from the leader
+instead. Every member keeps the replies to each node's latest batches, so a new leader can answer
+for its predecessor.
+
+A removed member learns of its removal from a `LeaderAnnouncement`, and deletes its replica. This is
+safe because only committed configurations are announced, in order with the appends, so nothing
+depends on that replica any more. If the node is added again, it doesn't vote until its log contains
+the configuration that removed it. An older configuration could let it form a majority on its own.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from typing import Final, NamedTuple
+
+from leveret.consensus.entries import NO_OP, Batch
+from leveret.consensus.membership import (
+    Configuration,
+    decode_configuration,
+    encode_configuration,
+)
+from leveret.consensus.messages import BatchReplies, LeaderAnnouncement, Message
+from leveret.consensus.raft.engine import RaftEngine
+from leveret.consensus.snapshots.transfer import SnapshotStore
+from leveret.consensus.state.applier import BatchResult, EntryApplier
+from leveret.consensus.state.sessions import SessionTable
+from leveret.storage import GroupLog
+from leveret.transport import NodeId
+
+NON_MEMBERS_FIRST_FORMAT: Final = 3
+"""The first format version that supports non-members. In earlier formats, every node is a member of
+every group."""
+
+
+class LeaderHint(NamedTuple):
+    """A non-member's knowledge of a group's leader and membership."""
+
+    leader: NodeId | None
+    term: int
+    configuration_index: int
+    configuration: Configuration
+
+    @classmethod
+    def from_announcement(cls, leader: NodeId, message: LeaderAnnouncement) -> LeaderHint:
+        return cls(
+            leader,
+            message.term,
+            message.configuration_index,
+            decode_configuration(message.configuration),
+        )
+
+
+async def delete_replica(
+    hint: LeaderHint, log: GroupLog, applier: EntryApplier, snapshots: SnapshotStore
+) -> bool:
+    """Erase a removed member's log and state. Return False if the disk is too full.
+
+    The caller must remove the snapshots afterwards.
+    """
+    if not await snapshots.mark_removed(hint.configuration_index):
+        return False
+    if hint.term > log.term:
+        # Save the term, so that messages from earlier leaders are ignored.
+        log.save_vote(hint.term, None)
+    log.clear()
+    log.append(NO_OP, 1, 0)
+    applier.reset()
+    return True
+
+
+class NonMembers:
+    """The leader's record of the connected non-voters, to which it sends replies.
+
+    needs_announcement: whether the leader must announce itself as soon as the membership is
+        committed.
+    """
+
+    def __init__(
+        self,
+        recent_replies: Mapping[NodeId, Iterable[BatchResult]],
+        send: Callable[[NodeId, Message], object],
+    ) -> None:
+        self._recent_replies = recent_replies
+        self._send = send
+        self.last_reply_by_node: dict[NodeId, tuple[int, int]] = {}
+        """For each non-voter, the (boot, sequence) of the last reply sent to it."""
+        self.needs_announcement = False
+
+    def clear(self) -> None:
+        """Forget all nodes, because the leadership has changed."""
+        self.last_reply_by_node.clear()
+        self.needs_announcement = True
+
+    def forget(self, node: NodeId) -> None:
+        """Forget a disconnected node, so that its latest replies are resent later."""
+        self.last_reply_by_node.pop(node, None)
+
+    def announce_leader(self, engine: RaftEngine, connected: Iterable[NodeId]) -> None:
+        """Announce this leader to the non-members, and send replies to all non-voters.
+
+        Learners get replies too, because they may lag too far behind to compute them.
+        """
+        self.needs_announcement = False
+        configuration = engine.configuration
+        announcement = LeaderAnnouncement(
+            engine.term, engine.configuration_index, encode_configuration(configuration)
+        )
+        nodes = [node for node in connected if node not in configuration.voters]
+        self.last_reply_by_node = {
+            node: self.last_reply_by_node.get(node, (0, 0)) for node in nodes
+        }
+        for node in nodes:
+            if node not in configuration.learners:
+                self._send(node, announcement)
+        self.send_replies()
+
+    def send_replies(self) -> None:
+        """Send the replies that are new since the last call."""
+        for node, last_sent in self.last_reply_by_node.items():
+            for result in self._recent_replies.get(node, ()):
+                boot, sequence, replies = result
+                if (boot, sequence) > last_sent:
+                    self._send(node, BatchReplies(boot, sequence, tuple(replies)))
+                    self.last_reply_by_node[node] = boot, sequence
+
+    def resend_reply(self, batch: Batch, sessions: SessionTable) -> None:
+        """Reply to a non-voter's repeated batch, if the batch was already applied."""
+        node, boot, sequence = batch[:3]
+        if node not in self.last_reply_by_node or sessions.last_applied_batch(node) < (
+            boot,
+            sequence,
+        ):
+            return
+        for result in self._recent_replies.get(node, ()):
+            if result[:2] == (boot, sequence):
+                self._send(node, BatchReplies(boot, sequence, tuple(result[2])))
+                return
+        # The batch was applied before this member started, so its replies are unknown.
+        self._send(node, BatchReplies(boot, sequence, ()))

@@ -1,0 +1,257 @@
+"""Applies log entries to a group's state machine, session table and timestamp.
+
+A command that makes the state machine raise is a *poison command*, and is skipped. Its partial
+effects are undone by replaying the log from the last snapshot. State machines are deterministic, so
+every member skips the same commands.
+"""
+
+from __future__ import annotations
+
+import logging
+from array import array
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterable, Iterator
+from typing import NamedTuple, Protocol
+
+from leveret.consensus.entries import (
+    CONFIGURATION_PREFIX,
+    NO_OP,
+    decode_entry,
+    split_commands,
+    unframe_entry,
+)
+from leveret.consensus.errors import SafetyViolation
+from leveret.consensus.formats import FormatVersions
+from leveret.consensus.membership import Configuration
+from leveret.consensus.state.manifest import SnapshotManifest
+from leveret.consensus.state.sessions import BATCHES_IN_FLIGHT_MAX, SessionTable
+from leveret.storage import GroupLog, Snapshot
+from leveret.transport import NodeId
+
+log = logging.getLogger(__name__)
+
+FORCE_SNAPSHOT_ENTRY_COUNT = 1 << 32
+"""An entry count that is so high that it forces a snapshot. It is used after a replay, so that the
+next replay is short."""
+
+BatchResult = tuple[int, int, list[object]]
+"""A batch's boot and sequence number, and the replies to its commands."""
+
+
+class PoisonCommand(NamedTuple):
+    """A command that every member skipped, because it makes the state machine raise."""
+
+    group: int
+    entry: int
+    offset: int
+    """The command's byte offset in the entry."""
+    command: bytes
+    reason: str
+
+
+class _CommandToApply(NamedTuple):
+    """The arguments of `StateMachine.apply` for one command."""
+
+    entry: int
+    timestamp_ms: int
+    command: bytes | memoryview
+    offset: int
+
+
+class EntryApplier:
+    """Applies entries to one group's state on this node.
+
+    newest_snapshot: returns the last saved snapshot.
+    quarantine: called with each poison command.
+    """
+
+    def __init__(
+        self,
+        group: int,
+        machine: StateMachine,
+        *,
+        node: NodeId,
+        boot: int,
+        log: GroupLog,
+        newest_snapshot: Callable[[], Snapshot | None],
+        formats: FormatVersions,
+        quarantine: Callable[[PoisonCommand], None],
+    ) -> None:
+        self.sessions = SessionTable()
+        self.timestamp_ms = 0
+        """The timestamp of the last applied entry."""
+        self.entries_since_snapshot = self.bytes_since_snapshot = 0
+        """The number and size of the entries applied since the last snapshot."""
+        self.was_replayed = False
+        """Whether the state was rebuilt from the log and the listeners haven't been told yet."""
+        self._group = group
+        self._machine = machine
+        self._node = node
+        self._boot = boot
+        self._log = log
+        self._newest_snapshot = newest_snapshot
+        self._formats = formats
+        self._quarantine = quarantine
+        self._empty_state = machine.snapshot()
+        self._poison_commands: set[tuple[int, int]] = set()
+        """The (entry, offset) of each command to skip."""
+        self.completed_batches: list[tuple[int, list[object]]] = []
+        """The sequence number and replies of each of this node's applied batches that hasn't been
+        collected yet."""
+        self.recent_replies: defaultdict[NodeId, deque[BatchResult]] = defaultdict(
+            lambda: deque(maxlen=BATCHES_IN_FLIGHT_MAX)
+        )
+        """The replies to each other node's most recent batches."""
+
+    def take_completed_batches(self) -> list[tuple[int, list[object]]]:
+        """Return this node's applied batches since the last call, with their replies."""
+        completed, self.completed_batches = self.completed_batches, []
+        return completed
+
+    def apply(self, index: int, payload: memoryview) -> None:
+        """Apply an entry.
+
+        Raises:
+            NewerFormat: the entry needs a newer release.
+            SafetyViolation: the entry is from a later boot of this node.
+        """
+        timestamp_ms, batches = decode_entry(payload, newest_format=self._formats.newest)
+        self.timestamp_ms = timestamp_ms = max(timestamp_ms, self.timestamp_ms)
+        self.entries_since_snapshot += 1
+        self.bytes_since_snapshot += len(payload)
+        for batch, batch_offset in batches:
+            if batch.node == self._node and batch.boot > self._boot:
+                raise SafetyViolation(
+                    f"the data folder of node {self._node} is out of date; perhaps it was copied "
+                    "from a back-up. Replace it with the node's latest data folder, or with an "
+                    "empty one"
+                )
+            if not self.sessions.admit(batch):
+                continue
+            replies: list[object] = []
+            for command, offset in split_commands(batch):
+                to_apply = _CommandToApply(index, timestamp_ms, command, batch_offset + offset)
+                replies.append(self._apply_command(to_apply) if command else None)
+            if batch.node != self._node:
+                self.recent_replies[batch.node].append((batch.boot, batch.sequence, replies))
+            elif batch.boot == self._boot:
+                self.completed_batches.append((batch.sequence, replies))
+
+    def _apply_command(self, to_apply: _CommandToApply) -> object:
+        try:
+            return self._machine.apply(*to_apply)
+        except (MemoryError, RecursionError):
+            raise  # These errors aren't caused by the command, so a restart may succeed.
+        except Exception as error:
+            log.exception(
+                "skipped a command in the Raft log, because it causes an error on every node; "
+                "please report the stack trace",
+                extra={"group": self._group, "entry": to_apply.entry, "offset": to_apply.offset},
+            )
+            reason = f"{type(error).__name__}: {error}"
+            self._poison_commands.add((to_apply.entry, to_apply.offset))
+            self._replay_until(to_apply)
+            self._quarantine(
+                PoisonCommand(
+                    self._group, to_apply.entry, to_apply.offset, bytes(to_apply.command), reason
+                )
+            )
+            return self._machine.poison_reply
+
+    def _replay_until(self, until: _CommandToApply) -> None:
+        """Rebuild the state machine's state as it was just before the command `until`."""
+        snapshot = self._newest_snapshot()
+        manifest = None if snapshot is None else SnapshotManifest.decode(snapshot.state)
+        self._machine.restore(self._empty_state if manifest is None else manifest.machine_state)
+        for to_apply in self._logged_commands(
+            1 if snapshot is None else snapshot.index, manifest, until.entry
+        ):
+            if (to_apply.entry, to_apply.offset) == (until.entry, until.offset):
+                break
+            if (to_apply.entry, to_apply.offset) not in self._poison_commands:
+                self._machine.apply(*to_apply)
+        # Discard the replayed commands' events, which were already delivered.
+        self._machine.restore(self._machine.snapshot())
+        self.was_replayed = True
+        self.entries_since_snapshot = FORCE_SNAPSHOT_ENTRY_COUNT
+
+    def _logged_commands(
+        self, after: int, manifest: SnapshotManifest | None, last: int
+    ) -> Iterator[_CommandToApply]:
+        """Yield the commands after index `after`, exactly as they were first applied."""
+        sessions = SessionTable() if manifest is None else manifest.sessions
+        newest_ms = 0 if manifest is None else manifest.timestamp_ms
+        for index in range(after + 1, last + 1):
+            framed = self._log.command_at(index)
+            payload = bytes(unframe_entry(framed))
+            if framed == NO_OP or payload.startswith(CONFIGURATION_PREFIX):
+                continue
+            timestamp_ms, batches = decode_entry(payload, newest_format=self._formats.newest)
+            newest_ms = max(newest_ms, timestamp_ms)
+            for batch, batch_offset in batches:
+                if sessions.admit(batch):
+                    for command, offset in split_commands(batch):
+                        if command:
+                            yield _CommandToApply(index, newest_ms, command, batch_offset + offset)
+
+    def take_snapshot(self, configuration: Configuration) -> SnapshotManifest:
+        """Return the current state as a snapshot, and reset the entry and byte counters."""
+        self.entries_since_snapshot = self.bytes_since_snapshot = 0
+        return SnapshotManifest(
+            self.timestamp_ms,
+            configuration,
+            self.sessions,
+            array("Q", self._machine.live_entries()),
+            self._machine.snapshot(),
+        )
+
+    def reset(self) -> None:
+        """Reset to the empty state of a new member."""
+        self.timestamp_ms = self.entries_since_snapshot = self.bytes_since_snapshot = 0
+        self.sessions = SessionTable()
+        self.recent_replies.clear()
+        self.completed_batches.clear()
+        self._machine.restore(self._empty_state)
+
+    def restore(self, manifest: SnapshotManifest) -> None:
+        """Replace the state with that of a snapshot."""
+        self.timestamp_ms = manifest.timestamp_ms
+        self.sessions = manifest.sessions
+        self._machine.restore(manifest.machine_state)
+
+
+class StateMachine(Protocol):
+    """A replicated state machine, which every member computes from the same entries.
+
+    It must reply to any command, even an invalid one, without raising. It must be deterministic: no
+    clock other than the entry's timestamp, no randomness and no I/O.
+    """
+
+    @property
+    def poison_reply(self) -> object:
+        """The reply to a command that was skipped because `apply` raised."""
+        ...
+
+    def apply(
+        self, index: int, timestamp_ms: int, command: bytes | memoryview, offset: int
+    ) -> object:
+        """Apply one command and return the reply for its submitter.
+
+        index: the log entry that contains the command.
+        timestamp_ms: the leader's wall clock; never lower than for an earlier entry.
+        command: may be a view of the entry, so copy any bytes that the state keeps.
+        offset: the command's byte offset in `Group.read_entry(index)`.
+        """
+        ...
+
+    def snapshot(self) -> bytes:
+        """Return the encoded state. This is called only between entries."""
+        ...
+
+    def restore(self, state: bytes) -> None:
+        """Replace the state with a value that `snapshot` returned."""
+        ...
+
+    def live_entries(self) -> Iterable[int]:
+        """Return, in ascending order, the indexes of the log entries that the state refers to."""
+        ...

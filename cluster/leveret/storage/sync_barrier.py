@@ -1,0 +1,102 @@
+"""Holds back a node's output until the journal records that it depends on are on disk.
+
+A node without peers applies each entry as soon as it is written, while the disk is still syncing
+(see `journal`). Replies and deliveries are then ready when the sync ends, but must not be sent
+earlier. So after a crash, no client has seen anything that was lost.
+
+Records written during a sync need the next sync, so each waiter remembers its own record number.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+
+import trio
+
+
+class SyncBarrier:
+    """Delays callbacks until everything applied so far is on disk.
+
+    applies_before_sync: whether groups may apply entries before the sync. This is allowed only
+        until the first peer connects.
+    is_closed: whether something was applied that isn't on disk yet.
+    written_count: the number of journal records up to the last one that was applied before its
+        sync.
+    durable_count: the number of journal records on disk.
+    """
+
+    __slots__ = (
+        "_call_at_turn_end",
+        "_waiters",
+        "applies_before_sync",
+        "durable_count",
+        "is_closed",
+        "poll_sync",
+        "written_count",
+    )
+
+    def __init__(
+        self,
+        poll_sync: Callable[[], None] = lambda: None,
+        call_at_turn_end: Callable[[Callable[[], None]], object] = lambda _: None,
+    ) -> None:
+        """Create an open barrier.
+
+        poll_sync: opens the barrier if the sync has finished.
+        call_at_turn_end: schedules a callback to run after all ready actors have run.
+        """
+        self.applies_before_sync = self.is_closed = False
+        self.written_count = self.durable_count = 0
+        self.poll_sync = poll_sync
+        self._waiters: deque[tuple[int, Callable[[], None]]] = deque()
+        self._call_at_turn_end = call_at_turn_end
+
+    def call_when_durable(
+        self, callback: Callable[[], None], *, before_others: bool = False
+    ) -> None:
+        """Call `callback` once everything applied so far is on disk.
+
+        Use this only while the barrier is closed.
+
+        before_others: call it before the callbacks that are already waiting.
+        """
+        if not self._waiters:
+            self._call_at_turn_end(self.poll_sync)
+        if before_others:
+            self._waiters.appendleft((self.written_count, callback))
+        else:
+            self._waiters.append((self.written_count, callback))
+
+    def call_after_current_sync(self, callback: Callable[[], None]) -> None:
+        """Call `callback` after the current sync ends, before the next one starts."""
+        if not self._waiters:
+            self._call_at_turn_end(self.poll_sync)
+        self._waiters.append((0, callback))
+
+    async def wait_durable(self) -> None:
+        """Wait until everything applied so far is on disk.
+
+        This is a trio checkpoint only if it waits.
+        """
+        if self.is_closed:
+            event = trio.Event()
+            self.call_when_durable(event.set)
+            await event.wait()
+
+    # The journal calls the following methods.
+
+    def close(self, written_count: int) -> None:
+        """Close the barrier, because records are being applied before they are synced."""
+        self.is_closed, self.written_count = True, written_count
+
+    def open(self, durable_count: int) -> None:
+        """Run, in order, the callbacks whose records are among the first `durable_count`."""
+        self.durable_count = durable_count
+        self.is_closed = durable_count < self.written_count
+        waiting, self._waiters = self._waiters, deque()
+        for written, callback in waiting:
+            if written <= durable_count:
+                callback()
+            else:
+                self._waiters.append((written, callback))

@@ -1,0 +1,283 @@
+"""Tracks a channel's unacknowledged messages, and passes acks and nacks to the queues."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from itertools import groupby, takewhile
+from operator import attrgetter
+from typing import Final
+
+from leveret.amqp import errors
+from leveret.broker.clients.counters import ChannelCounts
+from leveret.broker.publishing.batch import ChannelIdentity
+from leveret.broker.queues.messages import (
+    Detach,
+    LocalConsumer,
+    Reject,
+    Requeue,
+    Settle,
+    StreamCredit,
+)
+from leveret.broker.stream_arguments import not_supported_error
+from leveret.broker.tracing.archive import EventKind
+
+from .consumer_entry import ConsumerEntry
+from .interfaces import Connection
+from .notifications import send_to_queue
+from .shared_prefetch import SharedPrefetch
+from .transaction import AckOutcome, Settlement, Transaction
+from .unacked import UnackedMessage, UnackedMessages
+
+ASSUMED_PREFETCH: Final = 4_000
+"""The prefetch assumed for a consumer without a limit, to decide whether its acks are urgent."""
+
+_source_of, _sequence_of = attrgetter("uid", "consumer"), attrgetter("sequence")
+
+
+class AckHandler:
+    """Handles a channel's acks, nacks and rejects, and forwards them in batches."""
+
+    def __init__(
+        self,
+        connection: Connection,
+        channel: int,
+        consumers: Mapping[str, ConsumerEntry],
+        transaction: Transaction,
+        *,
+        counts: ChannelCounts,
+    ) -> None:
+        """consumers: the channel's consumers, by tag."""
+        self._connection = connection
+        self._channel = channel
+        self._consumers = consumers
+        self._transaction = transaction
+        self._counters = connection.services.counters
+        self._counts = counts
+        self._recorder = connection.services.directory.recorder
+        session = connection.session
+        self.client_identity = ChannelIdentity(session.vhost, session.name, channel, session.user)
+        """The client's identity, for message traces."""
+        self.unacked = UnackedMessages()
+        self.shared_prefetch: SharedPrefetch | None = None
+        """Divides the channel-wide prefetch limit among the consumers. None if there is no such
+        limit."""
+        self.cancelled_consumers: dict[LocalConsumer, int] = {}
+        """The cancelled consumers that still have unacknowledged messages, mapped to their queue
+        uids."""
+        self._pending_acks: dict[int, list[int]] = {}
+        self._pending_stream_acks: dict[LocalConsumer, tuple[int, list[int]]] = {}
+        """For each stream consumer, its queue's uid and the sequence numbers of acks not yet
+        forwarded."""
+        self._non_urgent_ack_count = 0
+        """The number of acks sent as non-urgent, which the queue's leader may not have received
+        yet."""
+
+    def unsettled(self) -> Iterator[UnackedMessage]:
+        """Yield the unacknowledged messages, including those settled in an open transaction."""
+        yield from self.unacked.values()
+        for _, unacked in self._transaction.settled_messages():
+            yield unacked
+
+    # Requests from the client
+
+    def settle(self, tag: int, outcome: AckOutcome, *, multiple: bool) -> None:
+        """Apply an ack, nack or reject. In a transaction, hold it until the commit.
+
+        Raises:
+            AmqpError: 406 for an unknown delivery tag, 540 for a nack or reject on a stream.
+        """
+        if not self._transaction.is_selected:
+            messages = self.unacked.take(tag, multiple=multiple)
+            if outcome != "ack":
+                self._check_outcome(outcome, messages)
+            self._apply_outcome(outcome, messages)
+            return
+        tags = [tag]
+        if multiple:
+            tags = list(takewhile(lambda one: not tag or one <= tag, self.unacked))
+        messages = self.unacked.take(tag, multiple=multiple)
+        self._check_outcome(outcome, messages)
+        self._transaction.settlements.append(
+            Settlement(outcome, dict(zip(tags, messages, strict=True)))
+        )
+
+    def ack_with_confirmation(self, tags: Collection[int]) -> list[UnackedMessage]:
+        """Acknowledge deliveries for a client that wants a confirmation, and return them.
+
+        The caller must forward the acks to the queues. Only acks for streams are forwarded here.
+
+        Raises:
+            AmqpError: 406, there is no such delivery.
+        """
+        self.flush_acks()
+        if unknown := [tag for tag in tags if tag not in self.unacked]:
+            raise errors.precondition_failed(f"unknown delivery tag {unknown[0]}")
+        messages = [self.unacked.pop(tag) for tag in tags]
+        self._apply_outcome("ack", messages)
+        settled, self._pending_acks = self._pending_acks, {}
+        for uid, sequences in settled.items():
+            self._counters.settled += len(sequences)
+            if uid not in self._recorder.untraced_queues:
+                self._recorder.on_settled(uid, self.client_identity, "acknowledged", sequences)
+        return messages
+
+    def recover(self) -> None:
+        """Requeue all of the client's unacknowledged messages.
+
+        Raises:
+            AmqpError: 540 if any of them came from a stream.
+        """
+        self._raise_if_from_stream("basic.recover", self.unacked.values())
+        self._apply_outcome("requeue", self.unacked.take_all())
+
+    def commit(self) -> None:
+        """Apply the acks, nacks and rejects of the transaction.
+
+        Raises:
+            AmqpError: 406 if a queue refused one of its publishes. Nothing is settled.
+        """
+        self._transaction.check_selected()
+        if self._transaction.has_refused_publish:
+            raise errors.precondition_failed("partial tx completion")
+        settlements, self._transaction.settlements = self._transaction.settlements, []
+        for outcome, messages in settlements:
+            self._apply_outcome(outcome, messages.values())
+
+    def roll_back(self) -> None:
+        """Mark the messages that the transaction settled as unacknowledged again."""
+        if self._transaction.settlements:
+            # Acks with `multiple` need the messages sorted by tag.
+            self.unacked = UnackedMessages(
+                sorted([*self.unacked.items(), *self._transaction.settled_messages()])
+            )
+
+    def set_global_prefetch(self, count: int) -> None:
+        """Set the channel-wide prefetch limit. With 0, only per-consumer limits apply."""
+        if count:
+            self.shared_prefetch = SharedPrefetch(
+                self._connection, self._channel, self._consumers, count, self.unsettled()
+            )
+        elif self.shared_prefetch is not None:
+            self.shared_prefetch.remove_limit()
+            self.shared_prefetch = None
+
+    def _check_outcome(self, outcome: AckOutcome, messages: Iterable[UnackedMessage]) -> None:
+        """Raise an error for a nack or reject on a stream, which can't requeue or dead-letter."""
+        if outcome != "ack":
+            self._raise_if_from_stream("basic.nack and basic.reject", messages)
+
+    def _raise_if_from_stream(self, operation: str, messages: Iterable[UnackedMessage]) -> None:
+        for unacked in messages:
+            if unacked.consumer.stream is not None:
+                queue = self._connection.services.catalog.model.queue_by_uid(unacked.uid)
+                if queue is not None:
+                    raise not_supported_error(operation, queue)
+
+    def _apply_outcome(self, outcome: AckOutcome, messages: Collection[UnackedMessage]) -> None:
+        if self.shared_prefetch is not None:
+            for unacked in messages:
+                self.shared_prefetch.on_settled(unacked)
+        if outcome == "ack":
+            self._counters.acknowledged += len(messages)
+            self._counts.acknowledged += len(messages)
+            queues = self._counters.queues
+            for (uid, consumer), group in groupby(messages, _source_of):
+                sequences = list(map(_sequence_of, group))
+                queues[uid].acknowledged += len(sequences)
+                if consumer.stream is None:
+                    self._pending_acks.setdefault(uid, []).extend(sequences)
+                else:
+                    self._pending_stream_acks.setdefault(consumer, (uid, []))[1].extend(sequences)
+            return
+        by_consumer: dict[LocalConsumer, tuple[int, list[int]]] = {}
+        for unacked in messages:
+            by_consumer.setdefault(unacked.consumer, (unacked.uid, []))[1].append(unacked.sequence)
+        for consumer, (uid, sequences) in by_consumer.items():
+            if uid not in self._recorder.untraced_queues:
+                kind: EventKind = "requeued" if outcome == "requeue" else "rejected"
+                self._recorder.on_settled(uid, self.client_identity, kind, sequences)
+            if outcome == "requeue":
+                send_to_queue(self._connection, uid, Requeue(consumer, sequences, delivered=True))
+            else:
+                self._counters.settled += len(sequences)
+                send_to_queue(self._connection, uid, Reject(consumer, sequences))
+
+    # Messages to the queues
+
+    def auto_ack(self, uid: int, sequences: Iterable[int]) -> None:
+        """Acknowledge messages that were written to an auto-ack consumer."""
+        self._pending_acks.setdefault(uid, []).extend(sequences)
+
+    def flush_acks(self) -> None:
+        """Send the queues all acknowledgements collected since the last flush."""
+        if self.shared_prefetch is not None:
+            # Send the new prefetch shares before the acks. Otherwise the queue leaders would give
+            # the freed slots to the same consumers again.
+            self.shared_prefetch.send_prefetch_updates()
+        to_settle, self._pending_acks = self._pending_acks, {}
+        for uid, sequences in to_settle.items():
+            self._counters.settled += len(sequences)
+            if uid not in self._recorder.untraced_queues:
+                self._recorder.on_settled(uid, self.client_identity, "acknowledged", sequences)
+            is_urgent = self._is_ack_urgent(uid, len(sequences))
+            send_to_queue(self._connection, uid, Settle(sequences, is_urgent=is_urgent))
+        if self._pending_stream_acks:
+            read, self._pending_stream_acks = self._pending_stream_acks, {}
+            for consumer, (uid, sequences) in read.items():
+                self._counters.settled += len(sequences)
+                send_to_queue(self._connection, uid, StreamCredit(consumer, sequences))
+        if self.cancelled_consumers:
+            self._detach_cancelled()
+
+    def _is_ack_urgent(self, uid: int, settled: int) -> bool:
+        """Return whether the queue's leader needs these acks at once to keep delivering.
+
+        Acks aren't urgent while three quarters of the prefetch window are free. Delaying them saves
+        the leader one wake-up per message when messages arrive one at a time.
+        """
+        if len(self._consumers) == 1:
+            (entry,) = self._consumers.values()
+            # The ack is for a basic.get from another queue, whose leader may be on another node.
+            if entry.uid != uid:
+                return True
+            spare = (entry.consumer.prefetch or ASSUMED_PREFETCH) // 4
+            late = self._non_urgent_ack_count + settled
+            if late + len(self.unacked) <= spare:
+                self._non_urgent_ack_count = late
+                return False
+        self._non_urgent_ack_count = 0
+        return True
+
+    def detach_when_settled(self, consumer: LocalConsumer, uid: int) -> None:
+        """Detach a consumer from queue `uid` once the client has settled all its messages."""
+        if self.shared_prefetch is not None:
+            self.shared_prefetch.remove_consumer(consumer)
+        self.cancelled_consumers[consumer] = uid
+        self._detach_cancelled()
+
+    def _detach_cancelled(self) -> None:
+        """Detach the cancelled consumers that no longer hold any messages."""
+        holding = {unacked.consumer for unacked in self.unsettled()}
+        for consumer in [c for c in self.cancelled_consumers if c not in holding]:
+            send_to_queue(
+                self._connection, self.cancelled_consumers.pop(consumer), Detach(consumer)
+            )
+
+    def requeue_all(
+        self, consumers: Mapping[LocalConsumer, int], *, is_unacked_complete: bool
+    ) -> None:
+        """Detach all consumers, requeueing their unacknowledged messages.
+
+        consumers: maps each consumer to its queue's uid.
+        is_unacked_complete: False after a crash, when the client may hold unrecorded messages.
+        """
+        held: dict[LocalConsumer, list[int]] = {}
+        for unacked in self.unsettled():
+            held.setdefault(unacked.consumer, []).append(unacked.sequence)
+        for consumer, uid in {**self.cancelled_consumers, **consumers}.items():
+            if consumer in held and uid not in self._recorder.untraced_queues:
+                self._recorder.on_settled(uid, self.client_identity, "returned", held[consumer])
+            seen = held.get(consumer, ()) if is_unacked_complete else None
+            send_to_queue(self._connection, uid, Detach(consumer, seen))
+        self.cancelled_consumers.clear()
+        self.unacked.clear()

@@ -1,0 +1,360 @@
+"""Manages a channel's consumers and writes their deliveries to the client."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+from weakref import WeakMethod
+
+from leveret.amqp.delivery import Record, content_header_with_int64
+from leveret.broker.queues.messages import (
+    AdjustPrefetch,
+    Attach,
+    LocalConsumer,
+    Requeue,
+    StreamCredit,
+    split_by_redelivered,
+)
+from leveret.broker.stream_arguments import OFFSET_ARGUMENT
+
+from .consumer_entry import ConsumerEntry
+from .notifications import report_consumer_event, send_to_queue, trace_deliveries
+from .unacked import REVOKED_UID, UnackedMessage
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from leveret.broker.clients.counters import ChannelCounts
+    from leveret.broker.direct_reply_to import ReplyConsumer, ReplyDelivery
+    from leveret.broker.queues.messages import ConsumerTimedOut, Deliver, StreamPosition
+    from leveret.broker.queues.protocol import GetOk
+
+    from .ack_handler import AckHandler
+    from .interfaces import Connection, DeliveryEncoder
+
+
+class DeliveryHandler:
+    """The consuming side of a channel: its consumers, deliveries and basic.get."""
+
+    def __init__(
+        self,
+        connection: Connection,
+        channel: int,
+        consumers: dict[str, ConsumerEntry],
+        ack_handler: AckHandler,
+        *,
+        counts: ChannelCounts,
+    ) -> None:
+        """consumers: the channel's consumers, by tag."""
+        self._connection = connection
+        self._channel = channel
+        self._consumers = consumers
+        self._ack_handler = ack_handler
+        self._counters = connection.services.counters
+        self._counts = counts
+        self._recorder = connection.services.directory.recorder
+        self.basic_get_consumers: dict[tuple[int, bool], ConsumerEntry] = {}
+        """Pseudo-consumers that hold the messages fetched by basic.get, by (queue uid, no_ack)."""
+        self.reply_consumer: ReplyConsumer | None = None
+        self._reply_encoder: DeliveryEncoder | None = None
+        self._last_delivery_tag = 0
+
+    # Consumers
+
+    def start_deliveries(self, tag: str, *, via_mailbox: bool = False) -> None:
+        """Start writing a consumer's deliveries, now that the client has been sent consume-ok.
+
+        via_mailbox: put buffered deliveries back into the connection's mailbox instead of writing
+            them at once, so that the connection can pace them.
+        """
+        entry = self._consumers.get(tag)
+        if entry is None:  # The queue was deleted before consume-ok was written.
+            self._connection.on_cancel(self._channel, tag)
+            return
+        entry.is_ready = True
+        report_consumer_event(self._connection, self._channel, "consumer.created", entry)
+        buffered, entry.buffered = entry.buffered, []
+        if via_mailbox:
+            for message in reversed(buffered):
+                self._connection.ref.push_front(message)
+        else:
+            for message in buffered:
+                self.deliver(message)
+        self.flush_buffered()
+
+    def on_leader_changed(self, uid: int, consumer: LocalConsumer) -> None:
+        """Reattach a consumer to its queue's new leader, reporting the messages it holds."""
+        ack_handler = self._ack_handler
+        # Flush first, or the new leader would think that no consumer holds these messages.
+        self.flush_buffered()
+        ack_handler.flush_acks()
+        if (
+            self._find_entry(uid, consumer) is None
+            and consumer not in ack_handler.cancelled_consumers
+        ):
+            return  # The consumer was removed, and its `Detach` has already been sent.
+        send_to_queue(
+            self._connection,
+            uid,
+            Attach(consumer, self.sequences_held_by(consumer), is_reattach=True),
+        )
+        if ack_handler.shared_prefetch is not None and ack_handler.shared_prefetch.is_paused(
+            consumer
+        ):
+            send_to_queue(self._connection, uid, AdjustPrefetch(consumer, paused=True))
+
+    def sequences_held_by(self, consumer: LocalConsumer) -> list[int]:
+        """Return the sequence numbers of a consumer's unacknowledged and buffered messages."""
+        held = [
+            unacked.sequence
+            for unacked in self._ack_handler.unsettled()
+            if unacked.consumer is consumer and unacked.uid != REVOKED_UID
+        ]
+        entry = self._consumers.get(consumer.tag or "")
+        if entry is not None and entry.consumer is consumer:
+            held += [sequence for message in entry.buffered for sequence in message.sequences]
+        return held if consumer.pending_get is None else [*held, consumer.pending_get]
+
+    def remove_consumer(self, tag: str) -> None:
+        """Remove a consumer. The client can still acknowledge the messages that it holds."""
+        entry = self._consumers.pop(tag, None)
+        if entry is not None:
+            if entry.is_ready:
+                report_consumer_event(self._connection, self._channel, "consumer.deleted", entry)
+            for message in entry.buffered:
+                self._requeue_unsent(message)
+            self._ack_handler.detach_when_settled(entry.consumer, entry.uid)
+
+    def set_reply_consumer(self, consumer: ReplyConsumer) -> None:
+        """Make `consumer` the channel's consumer of direct reply-to."""
+        self.reply_consumer = consumer
+        self._reply_encoder = self._connection.make_delivery_encoder(self._channel, consumer.tag)
+
+    def remove_reply_consumer(self) -> None:
+        """Remove the direct reply-to consumer, if there is one."""
+        if self.reply_consumer is not None:
+            self._connection.services.directory.reply_router.remove_consumer(self.reply_consumer)
+            self.reply_consumer = None
+
+    def on_cancelled(self, uid: int, consumer: LocalConsumer) -> bool:
+        """Remove a consumer that its queue has cancelled.
+
+        Return whether the client knows the consumer and so must be notified.
+        """
+        entry = self._find_entry(uid, consumer)
+        if entry is None:
+            return False
+        if consumer.tag is None:
+            del self.basic_get_consumers[uid, consumer.no_ack]
+            return False
+        self.remove_consumer(consumer.tag)
+        return entry.is_ready
+
+    def on_timed_out(self, message: ConsumerTimedOut) -> None:
+        """Revoke the messages that a consumer held for too long.
+
+        The client may still acknowledge them, but that has no effect.
+        """
+        self._recorder.on_settled(
+            message.uid, self._ack_handler.client_identity, "timed_out", message.sequences
+        )
+        lost = set(message.sequences)
+        for unacked in self._ack_handler.unsettled():
+            if unacked.consumer is message.consumer and unacked.sequence in lost:
+                unacked.uid = REVOKED_UID
+
+    def has_consumer(self, uid: int, consumer: LocalConsumer) -> bool:
+        """Return whether a consumer or basic.get pseudo-consumer still belongs to this channel."""
+        return self._find_entry(uid, consumer) is not None
+
+    def _find_entry(self, uid: int, consumer: LocalConsumer) -> ConsumerEntry | None:
+        """Return the channel's entry for `consumer`, or None if the consumer was removed."""
+        if consumer.tag is None:
+            entry = self.basic_get_consumers.get((uid, consumer.no_ack))
+        else:
+            entry = self._consumers.get(consumer.tag)
+        return entry if entry is not None and entry.consumer is consumer else None
+
+    def close(self, *, has_crashed: bool) -> None:
+        """Remove all consumers and requeue the client's unacknowledged messages."""
+        self.remove_reply_consumer()
+        entries = (*self._consumers.values(), *self.basic_get_consumers.values())
+        self._ack_handler.requeue_all(
+            {entry.consumer: entry.uid for entry in entries}, is_unacked_complete=not has_crashed
+        )
+        for entry in self._consumers.values():
+            if entry.is_ready:
+                report_consumer_event(self._connection, self._channel, "consumer.deleted", entry)
+        self._consumers.clear()
+        self.basic_get_consumers.clear()
+
+    # Deliveries
+
+    def deliver(self, message: Deliver) -> bool:
+        """Write deliveries, or buffer them if consumers share a channel-wide prefetch limit.
+
+        Return whether they were buffered until `flush_buffered`.
+        """
+        consumer = message.consumer
+        entry = self._consumers.get(consumer.tag or "")
+        if entry is None or entry.consumer is not consumer:
+            self._requeue_unsent(message)
+        elif not entry.is_ready:
+            entry.buffered.append(message)
+        elif consumer.stream is not None:
+            self._deliver_from_stream(entry, consumer.stream, message)
+        elif (
+            (shared_prefetch := self._ack_handler.shared_prefetch)
+            and not consumer.no_ack
+            and shared_prefetch.try_buffer(message)
+        ):
+            return True
+        else:
+            self._write_deliveries(message, 0, len(message.sequences))
+        return False
+
+    def flush_buffered(self) -> None:
+        """Write buffered deliveries round-robin up to the channel's limit. Requeue the rest."""
+        if self._ack_handler.shared_prefetch is not None:
+            taken, refused = self._ack_handler.shared_prefetch.take_buffered()
+            for message, start, stop in taken:
+                self._write_deliveries(message, start, stop)
+            for message, start, _ in refused:
+                self._requeue_unsent(message, start)
+
+    def _write_deliveries(self, message: Deliver, start: int, stop: int) -> None:
+        """Write the deliveries in `message` from index `start` up to `stop` to the client."""
+        connection, consumer = self._connection, message.consumer
+        entry = self._consumers[consumer.tag or ""]
+        sequences, records = message.sequences[start:stop], message.records[start:stop]
+        redelivered = message.redelivered[start:stop]
+        out, frame_max, tag = connection.out, connection.frame_max, self._last_delivery_tag
+        encoder, is_held, unacked = entry.encoder, not entry.auto_ack, self._ack_handler.unacked
+        assert encoder is not None
+        size_bytes = 0
+        for sequence, record, is_redelivered in zip(sequences, records, redelivered, strict=True):
+            tag += 1
+            encoder.append(out, tag, is_redelivered, record, frame_max)
+            size_bytes += len(record)
+            if is_held:
+                unacked[tag] = UnackedMessage(message.uid, sequence, consumer)
+        if entry.auto_ack and not consumer.no_ack:
+            self._ack_handler.auto_ack(message.uid, sequences)
+        self._last_delivery_tag = tag
+        self._counters.count_deliveries(
+            self._counts, message.uid, len(sequences), sum(redelivered), needs_ack=is_held
+        )
+        connection.record_deliveries(message, len(sequences), size_bytes)
+        if (
+            connection.services.directory.firehose.traced_vhosts
+            or message.uid not in self._recorder.untraced_queues
+        ):
+            self._trace_deliveries(entry, sequences, records, redelivered)
+
+    def _trace_deliveries(
+        self,
+        entry: ConsumerEntry,
+        sequences: Sequence[int],
+        records: Sequence[bytes | memoryview],
+        redelivered: Sequence[bool],
+    ) -> None:
+        """Report deliveries to the firehose and to the message trace recorder."""
+        uid, consumer = entry.uid, entry.consumer
+        if self._connection.services.directory.firehose.traced_vhosts:
+            trace_deliveries(self._connection, self._channel, uid, records, redelivered)
+        if uid not in self._recorder.untraced_queues:
+            to, tag = self._ack_handler.client_identity, consumer.tag or ""
+            self._recorder.on_delivered(
+                uid, to, tag, sequences, records, redelivered, no_ack=consumer.no_ack
+            )
+
+    def _requeue_unsent(self, message: Deliver, start: int = 0) -> None:
+        """Requeue the deliveries from position `start` on, which the client hasn't seen."""
+        for was_delivered, sequences in split_by_redelivered(message, start):
+            back = Requeue(message.consumer, sequences, delivered=was_delivered)
+            send_to_queue(self._connection, message.uid, back)
+        records = message.records[start:]
+        self._connection.record_deliveries(message, len(records), sum(map(len, records)))
+
+    def _deliver_from_stream(
+        self, entry: ConsumerEntry, position: StreamPosition, message: Deliver
+    ) -> None:
+        """Write a stream's deliveries with their offsets, skipping duplicates.
+
+        The channel-wide prefetch limit doesn't apply, because requeueing would reorder the stream.
+        """
+        consumer, records = message.consumer, message.records
+        repeated = position.advance(message)
+        if repeated:
+            size_bytes = sum(map(len, records[: len(repeated)]))
+            self._connection.record_deliveries(message, len(repeated), size_bytes)
+            held = {u.sequence for u in self._ack_handler.unsettled() if u.consumer is consumer}
+            # The leader counts the duplicates as unacknowledged. Return the credit for those that
+            # the client has already acknowledged.
+            settled = [sequence for sequence in repeated if sequence not in held]
+            send_to_queue(self._connection, message.uid, StreamCredit(consumer, settled))
+        self._write_stream_deliveries(entry, message)
+
+    def _write_stream_deliveries(self, entry: ConsumerEntry, message: Deliver) -> None:
+        connection = self._connection
+        out, frame_max = connection.out, connection.frame_max
+        encoder, unacked = entry.encoder, self._ack_handler.unacked
+        assert encoder is not None
+        size_bytes = 0
+        for sequence, data in zip(message.sequences, message.records, strict=True):
+            self._last_delivery_tag += 1
+            record = Record(data)
+            header = content_header_with_int64(record, OFFSET_ARGUMENT, sequence - 1)
+            encoder.append_changed(out, self._last_delivery_tag, record, header, frame_max)
+            size_bytes += len(data)
+            unacked[self._last_delivery_tag] = UnackedMessage(
+                message.uid, sequence, message.consumer
+            )
+        self._counters.count_deliveries(self._counts, message.uid, len(message.sequences))
+        connection.record_deliveries(message, len(message.sequences), size_bytes)
+        self._trace_deliveries(entry, message.sequences, message.records, message.redelivered)
+
+    def deliver_replies(self, message: ReplyDelivery) -> None:
+        """Write direct replies, unless their consumer has been cancelled."""
+        if message.consumer is not self.reply_consumer:
+            return
+        encoder, frame_max = self._reply_encoder, self._connection.frame_max
+        assert encoder is not None
+        for record in message.records:
+            self._last_delivery_tag += 1
+            encoder.append(self._connection.out, self._last_delivery_tag, False, record, frame_max)
+        self._counters.delivered += len(message.records)
+        self._counts.delivered += len(message.records)
+
+    # basic.get
+
+    def basic_get_consumer(self, uid: int, *, no_ack: bool) -> ConsumerEntry:
+        """Return the pseudo-consumer that holds the messages fetched from a queue by basic.get."""
+        entry = self.basic_get_consumers.get((uid, no_ack))
+        if entry is None:
+            consumer = LocalConsumer(
+                number=self._connection.services.directory.next_consumer_number(),
+                connection=self._connection.ref,
+                channel=self._channel,
+                tag=None,
+                no_ack=no_ack,
+                exclusive=False,
+                prefetch=0,
+                priority=0,
+            )
+            consumer.get_unacked_sequences = WeakMethod(self.sequences_held_by)
+            entry = self.basic_get_consumers[uid, no_ack] = ConsumerEntry(uid, consumer, None, 0)
+        return entry
+
+    def register_get(self, entry: ConsumerEntry, get_ok: GetOk) -> int:
+        """Record a message fetched with basic.get, and return its delivery tag."""
+        self._last_delivery_tag += 1
+        no_ack, entry.consumer.pending_get = entry.consumer.no_ack, None
+        self._counters.count_get(
+            self._counts, entry.uid, redelivered=get_ok.redelivered, no_ack=no_ack
+        )
+        if not no_ack:
+            self._ack_handler.unacked[self._last_delivery_tag] = UnackedMessage(
+                entry.uid, get_ok.sequence, entry.consumer
+            )
+        self._trace_deliveries(entry, [get_ok.sequence], [get_ok.record], [get_ok.redelivered])
+        return self._last_delivery_tag

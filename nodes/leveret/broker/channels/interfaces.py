@@ -1,0 +1,80 @@
+"""The interfaces that a channel needs from its connection."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Protocol
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable
+
+    from leveret.actors import Ref
+    from leveret.amqp.delivery import Record
+    from leveret.amqp.errors import AmqpError
+    from leveret.broker.clients.exclusive_queues import ExclusiveQueues
+    from leveret.broker.clients.flow_control import FlowControl
+    from leveret.broker.clients.permissions import ClientPermissions
+    from leveret.broker.clients.services import BrokerServices
+    from leveret.broker.clients.session import Session
+    from leveret.broker.queues.messages import Deliver
+
+    from .confirms import Confirm
+
+
+class DeliveryEncoder(Protocol):
+    """Encodes one consumer's deliveries in the client's protocol."""
+
+    def append(
+        self,
+        out: list[bytes | memoryview],
+        delivery_tag: int,
+        redelivered: bool,  # noqa: FBT001 - positional for speed: called once per delivery
+        record: bytes | memoryview,
+        frame_max: int,
+    ) -> None:
+        """Append the frames that deliver `record` to `out`."""
+
+    def append_changed(
+        self,
+        out: list[bytes | memoryview],
+        delivery_tag: int,
+        record: Record,
+        header: bytes,
+        frame_max: int,
+    ) -> None:
+        """Append the frames that deliver `record` to `out`, with `header` as the content header."""
+
+
+class Connection(Protocol):
+    """The interface through which a channel uses its connection."""
+
+    ref: Ref[object]
+    services: BrokerServices
+    session: Session
+    permissions: ClientPermissions
+    flow: FlowControl
+    exclusive_queues: ExclusiveQueues
+    out: list[bytes | memoryview]
+    """Encoded frames that wait for the next flush."""
+    frame_max: int
+    """The negotiated maximum frame size, in bytes."""
+
+    def on_confirm(self, channel: int, confirm: Confirm) -> None:
+        """Tell a publisher the outcome of one or more messages."""
+
+    def on_return(self, channel: int, record: bytes) -> None:
+        """Return an unroutable mandatory message to a publisher that doesn't use confirms."""
+
+    def on_cancel(self, channel: int, tag: str) -> None:
+        """Tell the client that the broker has cancelled one of its consumers."""
+
+    def on_channel_error(self, channel: int, error: AmqpError) -> None:
+        """Close a channel, or the whole connection, because of `error`."""
+
+    def make_delivery_encoder(self, channel: int, tag: str) -> DeliveryEncoder:
+        """Return the encoder for a new consumer's deliveries."""
+
+    def record_deliveries(self, message: Deliver, count: int, size_bytes: int) -> None:
+        """Count deliveries as handled, so that the next flush returns their credit to the queue."""
+
+    def start_background(self, task: Awaitable[None]) -> None:
+        """Run a task in the background, outside the connection's actor."""

@@ -1,0 +1,85 @@
+"""A channel's notifications to queues, the event exchange and the firehose."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Literal
+
+from leveret.actors import tell
+from leveret.amqp.fields import Long, Value
+from leveret.broker.publishing.batch import ChannelIdentity
+from leveret.broker.queues.messages import (
+    AdjustPrefetch,
+    Annotate,
+    Attach,
+    Detach,
+    Reject,
+    Requeue,
+    Settle,
+    StreamCredit,
+)
+
+from .consumer_entry import ConsumerEntry
+from .interfaces import Connection
+
+MessageToQueue = (
+    AdjustPrefetch | Annotate | Attach | StreamCredit | Detach | Settle | Reject | Requeue
+)
+
+
+def send_to_queue(connection: Connection, uid: int, message: MessageToQueue) -> None:
+    """Send a message to a queue's actor, if the queue exists."""
+    ref = connection.services.directory.queue(uid)
+    if ref is not None:
+        tell(ref, message)
+
+
+def report_consumer_event(
+    connection: Connection,
+    channel: int,
+    key: Literal["consumer.created", "consumer.deleted"],
+    entry: ConsumerEntry,
+) -> None:
+    """Count a created or deleted consumer, and publish the event."""
+    services = connection.services
+    services.counters.consumers += 1 if key == "consumer.created" else -1
+    events = services.directory.events
+    if not events.has_subscribers:
+        return
+    consumer = entry.consumer
+    queue = services.catalog.model.queue_by_uid(entry.uid)
+    headers: dict[str, Value] = {
+        "consumer_tag": consumer.tag or "",
+        "queue": "" if queue is None else queue.name,
+        "vhost": connection.session.vhost,
+        "channel": connection.session.channel_event_headers(channel)["pid"],
+    }
+    if key == "consumer.created":
+        headers["exclusive"] = consumer.exclusive
+        headers["ack_required"] = not entry.auto_ack
+        headers["prefetch_count"] = Long(entry.own_prefetch)
+    events.publish(key, headers)
+
+
+def firehose_origin(connection: Connection, channel: int) -> ChannelIdentity | None:
+    """Return a channel's identity for the firehose, or None if it isn't being traced."""
+    session, firehose = connection.session, connection.services.directory.firehose
+    if not firehose.traced_vhosts or not firehose.is_active(session.vhost):
+        return None
+    return ChannelIdentity(session.vhost, session.endpoints, channel, session.user)
+
+
+def trace_deliveries(
+    connection: Connection,
+    channel: int,
+    uid: int,
+    records: Sequence[bytes | memoryview],
+    redelivered: Sequence[bool],
+) -> None:
+    """Copy deliveries to the firehose, if it is active for the virtual host."""
+    origin = firehose_origin(connection, channel)
+    if origin is not None:
+        services = connection.services
+        queue = services.catalog.model.queue_by_uid(uid)
+        name = "" if queue is None else queue.name
+        services.directory.firehose.trace_delivery(origin, name, records, redelivered)

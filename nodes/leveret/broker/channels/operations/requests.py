@@ -1,0 +1,269 @@
+"""A channel's requests to the catalog and to queue leaders, and their errors.
+
+A node replies to a metadata request only after committing a command or a barrier to the catalog's
+log, so a partitioned node never replies. A client can at once use what it has declared, through any
+node. Only publish and get rely on this node's possibly stale catalog, because their outcome is
+decided by the queue's own log.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, TypeVar, cast
+
+import trio
+
+from leveret.actors import ActorStopped, current_turn
+from leveret.amqp import errors
+from leveret.broker.announcements.event_exchange import (
+    DECLARE_EVENT_EXCHANGE,
+    EVENT_EXCHANGE,
+    EVENT_VHOST,
+)
+from leveret.broker.queues.messages import GetCounts, QueueFailed, QueueGone, QueueRequest
+from leveret.broker.queues.protocol import QueueCounts
+from leveret.catalog.catalog import CatalogTimeout, ChangeRefused
+from leveret.catalog.commands import (
+    Command,
+    CommandResult,
+    DeclareQueue,
+    Refusal,
+)
+from leveret.catalog.model import Entity, Queue
+from leveret.histories.records import is_history_queue
+
+from .names import owns_queue
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from leveret.actors import Ref
+    from leveret.broker.channels.state import ChannelState
+
+
+_LookupResult = TypeVar("_LookupResult")
+_Reply = TypeVar("_Reply")
+_ChangedEntity = TypeVar("_ChangedEntity", bound=Entity)
+
+REQUEST_TIMEOUT_S: Final = 30.0
+"""How long an operation waits for a majority or a leader before it fails."""
+NO_LEADER_TIMEOUT_S: Final = 2.0
+"""How long declare and consume wait for a leaderless queue before they succeed anyway.
+
+This is longer than an election, and far shorter than clients' usual connection timeout (10 s)."""
+
+
+def refusal_to_amqp_error(refusal: Refusal) -> errors.AmqpError:
+    """Convert a catalog refusal that the operation didn't handle into an AMQP error."""
+    match refusal.kind, refusal.subject:
+        case _, "node":
+            return errors.connection_forced("this node is not a member of the cluster any more")
+        case "limit", "queue":
+            return errors.precondition_failed(
+                f"cannot declare queue '{refusal.name}': queue limit in vhost '{refusal.vhost}' "
+                f"({refusal.limit}) is reached"
+            )
+        case _, "vhost":
+            return errors.connection_forced(f"vhost '{refusal.name}' is deleted")
+        case "malformed", _:
+            return errors.precondition_failed(f"invalid declaration: {refusal.name}")
+    return errors.internal_error()
+
+
+def to_amqp_error(error: ChangeRefused | QueueFailed) -> errors.AmqpError:
+    """Convert the error of a failed operation into an AMQP error."""
+    if isinstance(error, ChangeRefused):
+        return refusal_to_amqp_error(error.refusal)
+    return errors.not_found(str(error))
+
+
+async def ensure_event_exchange(channel: ChannelState, name: str) -> None:
+    """Create the event exchange if `name` refers to it and it doesn't exist yet.
+
+    It is created on first use, so clusters that don't use it are unaffected.
+    """
+    if (
+        name == EVENT_EXCHANGE
+        and channel.vhost == EVENT_VHOST
+        and channel.services.catalog.model.exchange(EVENT_VHOST, EVENT_EXCHANGE) is None
+    ):
+        await change_catalog(channel, DECLARE_EVENT_EXCHANGE)
+
+
+async def find_or_raise(
+    channel: ChannelState, look_up: Callable[[], _LookupResult | None], error: errors.AmqpError
+) -> _LookupResult:
+    """Bring the local catalog up to date, and return `look_up()` or raise `error`."""
+    await sync_catalog(channel)
+    found = look_up()
+    if found is None:
+        raise error
+    return found
+
+
+async def find_existing(
+    channel: ChannelState, look_up: Callable[[], _LookupResult | None]
+) -> _LookupResult | None:
+    """Look up an existing queue or exchange, after making sure that all nodes know it.
+
+    If the local catalog doesn't have it, return None at once. The caller's declaration then finds
+    out whether it exists.
+    """
+    if look_up() is None:
+        return None
+    await sync_catalog(channel)
+    await channel.services.catalog.wait_applied_on_all()
+    return look_up()
+
+
+async def sync_catalog(channel: ChannelState) -> None:
+    """Wait until this node's catalog has every change that any node has confirmed.
+
+    Raises:
+        AmqpError: 506 if no majority is reachable.
+    """
+    try:
+        await channel.services.catalog.barrier(REQUEST_TIMEOUT_S)
+    except CatalogTimeout:
+        raise no_majority_error() from None
+
+
+async def change_catalog(
+    channel: ChannelState, command: Command[_ChangedEntity]
+) -> CommandResult[_ChangedEntity]:
+    """Commit `command` to the catalog, and wait until the nodes have applied it.
+
+    The change affects only the channel's later publishes.
+
+    Raises:
+        ChangeRefused: the catalog rejected the command.
+        AmqpError: 506 if no majority is reachable.
+    """
+    catalog = channel.services.catalog
+    await channel.publish_handler.wait_routed()
+    try:
+        result = await catalog.change(command, REQUEST_TIMEOUT_S)
+    except CatalogTimeout:
+        raise no_majority_error() from None
+    await catalog.wait_applied_on_all()
+    return result
+
+
+async def submit_queue_declaration(
+    channel: ChannelState, command: DeclareQueue
+) -> CommandResult[Queue]:
+    """Declare a queue in the catalog, and return the result.
+
+    The connection becomes the owner of an exclusive queue even if this call is cancelled.
+    """
+    await channel.publish_handler.wait_routed()
+    await channel.services.catalog.wait_for_format(command)
+    answers: list[CommandResult[Queue] | Refusal] = []
+    answered = trio.Event()
+
+    def on_result(answer: CommandResult[Queue] | Refusal) -> None:
+        # If the command was submitted twice, the result may be `exists` even though this command
+        # created the queue.
+        if isinstance(answer, CommandResult) and command.exclusive:
+            queue = cast("Queue", answer.entity)
+            if queue.exclusive and owns_queue(channel, queue):
+                channel.connection.exclusive_queues.add(queue)
+        if isinstance(answer, CommandResult) and is_history_queue(command.name):
+            # The workflow's start message will follow. If the queue's actor is already running by
+            # then, one disk sync stores both copies of that message.
+            channel.services.directory.queue(cast("Queue", answer.entity).uid)
+        answers.append(answer)
+        answered.set()
+
+    catalog = channel.services.catalog
+    with current_turn():  # A single-node cluster replies within this event loop iteration.
+        catalog.submit(command, on_result)
+    if not answers:
+        with trio.move_on_after(REQUEST_TIMEOUT_S):
+            await answered.wait()
+    if not answers:
+        raise no_majority_error()
+    if isinstance(answers[0], Refusal):
+        raise ChangeRefused(answers[0])
+    await catalog.wait_applied_on_all()
+    return answers[0]
+
+
+async def request_from_leader(
+    channel: ChannelState,
+    queue: Queue,
+    request: QueueRequest[_Reply],
+    *,
+    within_s: float = REQUEST_TIMEOUT_S,
+) -> _Reply:
+    """Send a request to the queue's leader, after the channel's publishes are stored.
+
+    Raises:
+        AmqpError: 404 if this queue, or one that the channel published to, has no leader.
+        QueueGone: the queue was deleted, or the channel closed.
+    """
+    has_published = channel.publish_handler.in_flight > 0
+    try:
+        with trio.fail_after(within_s):
+            await channel.publish_handler.wait_stored()
+            ref = channel.services.directory.queue(queue.uid)
+            if ref is None or channel.is_closed:
+                raise QueueGone
+            asked = cast("Ref[QueueRequest[_Reply]]", ref)
+            return await asked.ask(request, within_s=within_s)
+    except ActorStopped:
+        raise QueueGone from None
+    except trio.TooSlowError:
+        others = ", or one that this channel published to," if has_published else ""
+        raise errors.not_found(
+            f"queue '{queue.name}' in vhost '{queue.vhost}'{others} has no leader: "
+            "its node, or a majority of the nodes, is down or not reachable"
+        ) from None
+    finally:
+        request.is_withdrawn = True
+
+
+async def request_unless_deleted(
+    channel: ChannelState, queue: Queue, request: QueueRequest[_Reply]
+) -> _Reply | None:
+    """Send a request to the queue's leader. Return None if the queue was deleted."""
+    try:
+        return await request_from_leader(channel, queue, request)
+    except QueueGone:
+        return None
+
+
+async def fetch_queue_counts(channel: ChannelState, queue: Queue) -> QueueCounts | None:
+    """Return a queue's message and consumer counts, or None if it was deleted.
+
+    If a replicated queue has no leader, return the local replica's count instead of failing. A
+    program that declares all its queues at start-up can then still use its other queues.
+
+    Raises:
+        AmqpError: 404 if the node of a transient queue doesn't respond.
+    """
+    directory = channel.services.directory
+    # Double the timeout at each attempt, so that even a slow leader can reply. The timeouts add up
+    # to `REQUEST_TIMEOUT_S`.
+    for within_s in (
+        NO_LEADER_TIMEOUT_S,
+        2 * NO_LEADER_TIMEOUT_S,
+        4 * NO_LEADER_TIMEOUT_S,
+        8 * NO_LEADER_TIMEOUT_S,
+    ):
+        try:
+            return await request_from_leader(channel, queue, GetCounts(), within_s=within_s)
+        except QueueGone:
+            return None
+        except errors.AmqpError as error:
+            no_leader = error
+        if queue.shard and not directory.logs.has_reachable_leader(queue):
+            break
+    if not queue.shard:
+        raise no_leader
+    state = directory.queue_state(queue.uid)
+    return QueueCounts(0 if state is None else state.live_count, 0, 0)
+
+
+def no_majority_error() -> errors.AmqpError:
+    """Return the 506 error for a catalog request that timed out."""
+    return errors.resource_error("no majority of the cluster's nodes is reachable")

@@ -1,0 +1,132 @@
+"""Validates and rewrites the message properties that the broker interprets. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+from leveret.amqp import errors
+from leveret.amqp.editing import HeaderEditor
+from leveret.amqp.fields import encode_shortstr
+from leveret.amqp.properties import (
+    EXPIRATION,
+    HEADERS,
+    REPLY_TO,
+    USER_ID,
+    Properties,
+    flags,
+    with_reply_to,
+)
+from leveret.broker.direct_reply_to import REPLY_QUEUE, ReplyConsumer
+from leveret.broker.queues.replicated.message_attributes import (
+    has_ttl_or_delay,
+    parse_expiration,
+    read_delay,
+)
+from leveret.broker.wire_types import wire_type
+
+INSPECTED_PROPERTIES: Final = EXPIRATION | HEADERS | REPLY_TO | USER_ID
+"""The flags of the message properties that the broker interprets.
+
+A content header without any of these properties is stored unchanged."""
+
+NO_CC_KEYS: Final[tuple[str, ...]] = ()
+
+_REPLY_QUEUE: Final = encode_shortstr(REPLY_QUEUE)
+_CC_HEADER_NAME: Final = b"CC"
+"""The bytes to search for, as a quick test of whether a message may have a CC or BCC header."""
+
+
+class CheckedProperties(NamedTuple):
+    """The result of validating a published message's properties."""
+
+    header: bytes
+    """The content header to store."""
+    has_attributes: bool
+    """Whether the message has an expiration or may have a delay."""
+    cc_keys: tuple[str, ...]
+    """Additional routing keys from the CC and BCC headers."""
+
+
+def check_properties(
+    header: bytes,
+    *,
+    user: str,
+    reply_consumer: ReplyConsumer | None,
+    may_impersonate: Callable[[], bool] = lambda: False,
+) -> CheckedProperties:
+    """Validate the content header of a publish, and rewrite it if necessary.
+
+    user: the publisher's user name.
+    reply_consumer: the channel's direct reply-to consumer, if any.
+    may_impersonate: called if `user_id` names another user. Returns whether that is allowed.
+
+    Raises:
+        AmqpError: 406 if a property is invalid.
+    """
+    present = flags(header)
+    cc_keys = NO_CC_KEYS
+    expiration: str | None = None
+    if present & (EXPIRATION | USER_ID) or (present & REPLY_TO and _REPLY_QUEUE in header):
+        properties = Properties.decode(header)
+        if properties.reply_to == REPLY_QUEUE:
+            if reply_consumer is None:
+                raise errors.precondition_failed("fast reply consumer does not exist")
+            header = with_reply_to(header, reply_consumer.name)
+        if properties.user_id not in {None, user} and not may_impersonate():
+            raise errors.precondition_failed(
+                f"user_id property set to '{properties.user_id}' "
+                f"but authenticated user was '{user}'"
+            )
+        expiration = properties.expiration
+    if present & HEADERS and _CC_HEADER_NAME in header:
+        header, cc_keys = _extract_cc_keys(header)
+    has_attributes = has_ttl_or_delay(header)
+    if has_attributes:
+        _check_expiration_and_delay(header, expiration)
+    return CheckedProperties(header, has_attributes, cc_keys)
+
+
+def _extract_cc_keys(header: bytes) -> tuple[bytes, tuple[str, ...]]:
+    """Remove BCC from a content header. Return the header and the routing keys in CC and BCC.
+
+    Raises:
+        AmqpError: 406 if CC or BCC is not a list.
+    """
+    try:
+        edited = HeaderEditor(header)
+    except errors.AmqpError:
+        return header, NO_CC_KEYS  # a malformed table has no CC or BCC
+    keys: list[str] = []
+    for name in ("CC", "BCC"):
+        value = edited.get(name)
+        if value is None:
+            continue
+        if not isinstance(value, list):
+            raise errors.precondition_failed(
+                f'invalid message: {{unacceptable_type_in_header,"{name}",{wire_type(value)}}}'
+            )
+        keys += [key for key in value if isinstance(key, str)]
+    if "BCC" in edited:
+        edited.discard("BCC")
+        header = edited.encode()
+    return header, tuple(keys)
+
+
+def _check_expiration_and_delay(header: bytes, expiration: str | None) -> None:
+    """Validate a message's expiration and delay.
+
+    Raises:
+        AmqpError: 406 if one isn't a number of milliseconds, or exceeds ten years.
+    """
+    if expiration is not None:
+        try:
+            parse_expiration(expiration)
+        except ValueError as error:
+            raise errors.precondition_failed(
+                f"invalid expiration '{expiration}': {error}"
+            ) from None
+    try:
+        read_delay(header)
+    except ValueError as error:
+        raise errors.precondition_failed(f"invalid header 'x-delay': {error}") from None

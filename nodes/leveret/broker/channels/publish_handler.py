@@ -1,0 +1,395 @@
+"""Batches a channel's publishes, sends them to exchanges, and confirms them."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from leveret.actors import tell
+from leveret.amqp import errors
+from leveret.amqp.delivery import encode_record, encode_records
+from leveret.amqp.events import split_route
+from leveret.amqp.properties import flags
+from leveret.broker.publishing.batch import ChannelIdentity, PublishBatch
+from leveret.broker.tracing.fingerprints import TASK_OUTCOMES_ROUTING_KEY
+
+from .notifications import firehose_origin
+from .property_checks import INSPECTED_PROPERTIES, NO_CC_KEYS, check_properties
+from .shared_prefetch import WaitTimeout
+
+if TYPE_CHECKING:
+    from leveret.actors import Ref
+    from leveret.broker.clients.counters import ChannelCounts
+    from leveret.broker.publishing.publisher_sequence import PublisherSequence
+
+    from .confirms import ConfirmTracker
+    from .delivery_handler import DeliveryHandler
+    from .interfaces import Connection
+    from .transaction import Transaction
+
+CACHED_ROUTES_MAX: Final = 1_024
+"""The maximum number of authorized (exchange, routing key) pairs that a channel caches.
+
+The cache is cleared when it is full."""
+
+BATCH_BYTES_MAX: Final = 1 << 20
+"""The size at which a batch is sent to its exchange, even if more messages could join it."""
+
+CONFIRM_ORDER_TIMEOUT_S: Final = 1.0
+"""The maximum time that a confirm or reply waits for the confirms of earlier messages.
+
+This is longer than a healthy queue needs, but keeps a queue without a leader from blocking the
+channel."""
+
+
+CC_KEYS_MAX: Final = 256
+"""The maximum number of routing keys in CC and BCC. Each key may produce a copy of the message."""
+CC_WORDS_MAX: Final = 4096
+"""The maximum total number of words in the CC and BCC routing keys.
+
+A topic exchange matches these keys without yielding to other actors."""
+
+
+class PublishHandler:
+    """The publishing side of a channel: batching, confirms, returns and transactions."""
+
+    def __init__(
+        self,
+        connection: Connection,
+        channel: int,
+        epoch: int,
+        *,
+        publisher_sequence: PublisherSequence | None,
+        delivery_handler: DeliveryHandler,
+        transaction: Transaction,
+        counts: ChannelCounts,
+    ) -> None:
+        """delivery_handler: provides the channel's direct reply-to consumer."""
+        self._connection = connection
+        self._channel = channel
+        self._epoch = epoch
+        self._counters = connection.services.counters
+        self._counts = counts
+        self._directory = connection.services.directory
+        self._vhost = connection.session.vhost
+        self._recorder = self._directory.recorder
+        self._client_identity = ChannelIdentity(
+            self._vhost, connection.session.name, channel, connection.session.user
+        )
+        self._permissions = connection.permissions
+        self._flow = connection.flow
+        self._publisher_sequence = publisher_sequence
+        self._delivery_handler = delivery_handler
+        self._transaction = transaction
+        self.confirms: ConfirmTracker | None = None
+        """The tracker of publisher confirms, or None until the client sends confirm.select."""
+        self.in_flight = 0
+        """The number of published messages that their queues haven't stored yet."""
+        self._pending_response_count = 0
+        """The number of in-flight messages that may still need a confirm or a return.
+
+        In confirm mode, all messages count. Otherwise only mandatory messages do."""
+        self._batches_to_return: set[PublishBatch] = set()
+        """Unroutable mandatory batches that will be returned to the client when they complete."""
+        self._is_timer_set = False
+        self._oldest_at_timer_start = 0
+        """The confirm tag of the oldest unconfirmed message when the timer was started."""
+        self.open_batch: PublishBatch | None = None
+        """The batch that is being filled. The next message may join it."""
+        self._batch_key: tuple[bytes, bool] | None = None
+        self._exchange_actor: Ref[PublishBatch] | None = None
+        """The destination of the open batch."""
+        self._last_batch: PublishBatch | None = None
+        self._route_cache: dict[bytes, tuple[str, str, Ref[PublishBatch]]] = {}
+        self._route_cache_version = 0
+        """The directory's `publish_cache_version` for which the route cache is valid."""
+        self._all_stored = trio.Event()
+        self._is_closed = False
+        self._has_published = False
+
+    def publish(self, route: bytes, header: bytes, body: bytes, *, mandatory: bool) -> bool:
+        """Add a client's message to the open batch. Return False if the exchange is unknown here.
+
+        route: the exchange and routing key, encoded by `encode_route`.
+        header: the encoded properties.
+
+        Raises:
+            AmqpError: the message is refused.
+        """
+        version = self._directory.publish_cache_version
+        if version != self._route_cache_version:
+            self._route_cache.clear()
+            self._route_cache_version = version
+        cached_route = self._route_cache.get(route)
+        if cached_route is None:
+            self.flush_batch()
+            exchange, routing_key = split_route(route)
+            actor = self._permissions.authorize_publish(exchange, routing_key)
+            if actor is None:
+                return False
+            if len(self._route_cache) >= CACHED_ROUTES_MAX:
+                self._route_cache.clear()
+            cached_route = self._route_cache[route] = (exchange, routing_key, actor)
+        has_attributes, is_recorded, cc_keys = False, False, NO_CC_KEYS
+        if flags(header) & INSPECTED_PROPERTIES:
+            is_recorded = any(map(header.__contains__, self._recorder.always_traced_header_bytes))
+            header, has_attributes, cc_keys = check_properties(
+                header,
+                user=self._connection.session.user,
+                may_impersonate=self._permissions.may_impersonate,
+                reply_consumer=self._delivery_handler.reply_consumer,
+            )
+            if cc_keys:
+                _check_cc_keys(cc_keys)
+                self.flush_batch()
+                for key in cc_keys:
+                    # As in RabbitMQ 4.0 and later, each CC key needs the same permission as a
+                    # publish.
+                    self._permissions.authorize_publish(cached_route[0], key)
+        batch = self.open_batch
+        if batch is None or self._batch_key != (route, mandatory):
+            if batch is not None:
+                self.flush_batch()
+            if self._transaction.is_selected:
+                self._flow.check_transaction_limit()
+            self._exchange_actor = cached_route[2]
+            batch = self.open_batch = PublishBatch(
+                connection=self._connection.ref,
+                channel=self._channel,
+                epoch=self._epoch,
+                exchange=cached_route[0],
+                routing_key=cached_route[1],
+                mandatory=mandatory,
+                first_confirm=0 if self.confirms is None else self.confirms.last_issued_tag + 1,
+                publisher_sequence=None if self.confirms is None else self._publisher_sequence,
+            )
+            if self._directory.firehose.traced_vhosts:
+                batch.firehose_origin = firehose_origin(self._connection, self._channel)
+            self._batch_key = (route, mandatory)
+        if self.confirms is not None:
+            self.confirms.last_issued_tag += 1
+        record = encode_record(route, header, body)
+        batch.records.append(record)
+        batch.size_bytes += len(record)
+        self._counters.count_bodies(len(body))
+        if has_attributes:
+            batch.has_attributes = True
+        if is_recorded:
+            batch.is_always_traced = True
+        batch.cc_keys = cc_keys
+        if cc_keys or batch.size_bytes >= BATCH_BYTES_MAX:
+            self.flush_batch()
+        return True
+
+    def extend_batch(
+        self, route: bytes, headers: list[bytes], bodies: list[bytes], *, mandatory: bool
+    ) -> bool:
+        """Add many messages with the same route and flags to the open batch at once.
+
+        Return False and add none if any of them needs individual checks.
+        """
+        batch = self.open_batch
+        if batch is None or self._batch_key != (route, mandatory):
+            return False
+        if any(flags(header) & INSPECTED_PROPERTIES for header in set(headers)):
+            return False
+        records = encode_records(route, headers, bodies)
+        if self.confirms is not None:
+            self.confirms.last_issued_tag += len(records)
+        batch.records += records
+        batch.size_bytes += sum(map(len, records))
+        for size_bytes, count in Counter(map(len, bodies)).items():
+            self._counters.count_bodies(size_bytes, count)
+        if batch.size_bytes >= BATCH_BYTES_MAX:
+            self.flush_batch()
+        return True
+
+    def flush_batch(self) -> None:
+        """Send the open batch to its exchange, or hold it in the transaction."""
+        batch, self.open_batch, self._batch_key = self.open_batch, None, None
+        if batch is None:
+            return
+        if self._transaction.is_selected:
+            self._transaction.batches.append(batch)
+            self._flow.charge_transaction(batch.cost_bytes)
+            return
+        actor = self._exchange_actor
+        assert actor is not None, "a run has an exchange"
+        self.send_batch(batch, actor)
+
+    def send_batch(self, batch: PublishBatch, actor: Ref[PublishBatch]) -> None:
+        """Send `batch` to the exchange `actor`, in order after all earlier batches."""
+        batch.sender = self._client_identity
+        if batch.is_always_traced and batch.routing_key == TASK_OUTCOMES_ROUTING_KEY:
+            self._recorder.on_unroutable(self._vhost, batch)
+        self._flow.on_batch_sent(batch)
+        self.in_flight += len(batch.records)
+        if batch.needs_response:
+            self._pending_response_count += len(batch.records)
+        self._counters.published += len(batch.records)
+        self._counts.published += len(batch.records)
+        if not self._has_published:
+            self._has_published = True
+            self._counters.publishers += 1
+        if self.confirms is not None:
+            self._counters.published_to_confirm += len(batch.records)
+        previous_batch, self._last_batch = self._last_batch, batch
+        if previous_batch is None and self._directory.route_directly(self._vhost, batch):
+            return
+        if previous_batch is None:
+            batch.is_sent = True
+            if not tell(actor, batch):
+                batch.reject()
+        else:
+            previous_batch.send_after(batch, actor)
+
+    def on_batch_complete(self, batch: PublishBatch) -> None:
+        """Handle a batch that every destination queue has stored or refused."""
+        self.in_flight -= len(batch.records)
+        if batch.needs_response:
+            self._pending_response_count -= len(batch.records)
+        returned: tuple[bytes, ...] = ()
+        if batch in self._batches_to_return:
+            self._batches_to_return.remove(batch)
+            returned = tuple(batch.records)
+        if batch.is_dropped:
+            self._recorder.on_unroutable(self._vhost, batch)
+            if batch.mandatory:
+                self._counters.returned += len(batch.records)
+                self._counts.returned += len(batch.records)
+            else:
+                self._counters.dropped += len(batch.records)
+                self._counts.dropped += len(batch.records)
+        if self._last_batch is batch:
+            self._last_batch = None
+        if not self.in_flight:
+            # The last batch may have been split, so the identity check above can miss it.
+            self._last_batch = None
+            self._all_stored.set()
+        if self.confirms is not None and batch.first_confirm_tag:
+            count = len(batch.records)
+            taken = min(batch.accepted_count, count)
+            if taken:
+                self.confirms.record_outcome(
+                    batch.first_confirm_tag, taken, refused=False, returned=returned
+                )
+                self._counters.confirmed += taken
+                self._counts.confirmed += taken
+            if taken < count:
+                self.confirms.record_outcome(
+                    batch.first_confirm_tag + taken, count - taken, refused=True
+                )
+            return
+        for record in returned:
+            self._connection.on_return(self._channel, record)
+        if batch.is_refused and self._transaction.is_selected:
+            self._transaction.has_refused_publish = True
+
+    async def wait_routed(self) -> None:
+        """Wait until the exchanges have routed all earlier publishes of this channel."""
+        last = self._last_batch
+        if last is not None and not last.is_routed:
+            routed = trio.Event()
+            last.on_routed = routed.set
+            await routed.wait()
+
+    async def wait_stored(self) -> None:
+        """Wait until the queues have stored all earlier publishes of this channel.
+
+        The client's next request to a queue must see these messages.
+        """
+        while self.in_flight and not self._is_closed:
+            if self._all_stored.is_set():
+                self._all_stored = trio.Event()
+            await self._all_stored.wait()
+
+    @property
+    def has_pending_responses(self) -> bool:
+        """Whether any publish may still need a confirm or a return."""
+        return self._pending_response_count > 0
+
+    async def wait_for_responses(self) -> None:
+        """Wait until all pending confirms and returns are known, or a timeout passes."""
+        if self.has_pending_responses:
+            with trio.move_on_after(CONFIRM_ORDER_TIMEOUT_S):
+                await self.wait_stored()
+
+    def close(self) -> None:
+        """Wake all waiters, because the channel is closed."""
+        self._is_closed = True
+        self._counters.publishers -= self._has_published
+        self._has_published = False
+        self._all_stored.set()
+
+    def on_returned(self, batch: PublishBatch) -> None:
+        """Mark the mandatory messages of `batch` to be returned when it completes."""
+        self._batches_to_return.add(batch)
+
+    def write_confirms(self) -> None:
+        """Write the confirms that have become ready since the last call."""
+        if self.confirms is None:
+            return
+        for confirm in self.confirms.take_frames():
+            self._connection.on_confirm(self._channel, confirm)
+        if self.confirms.unsent_outcomes and not self._is_timer_set:
+            self._is_timer_set = True
+            self._oldest_at_timer_start = self.confirms.next_unconfirmed
+            timers, ref = self._connection.services.timers, self._connection.ref
+            timers.send_after(CONFIRM_ORDER_TIMEOUT_S, ref, WaitTimeout(self._channel, self))
+
+    def flush_responses(self) -> None:
+        """Write all available confirms, so that they precede the reply to the next method."""
+        if (
+            self.confirms is not None and self.has_pending_responses
+        ):  # `wait_for_responses` has timed out.
+            self.confirms.skip_oldest()
+        self.write_confirms()
+
+    def on_wait_timeout(self) -> None:
+        """Send confirms out of order if an earlier message has blocked them for too long."""
+        self._is_timer_set = False
+        if self.confirms is not None and not self._is_closed:
+            if self.confirms.next_unconfirmed == self._oldest_at_timer_start:
+                self.confirms.skip_oldest()
+            self.write_confirms()
+
+    def commit(self) -> None:
+        """Publish the transaction's messages. Use `wait_stored` to wait for them.
+
+        Raises:
+            AmqpError: 406 if the channel isn't transactional, 404 if an exchange was deleted, 403
+                if the user lost write access. Nothing is published.
+        """
+        transaction = self._transaction
+        transaction.check_selected()
+        actors: list[Ref[PublishBatch]] = []
+        for batch in transaction.batches:
+            actor = self._permissions.authorize_publish(batch.exchange, batch.routing_key)
+            if actor is None:
+                raise no_exchange_error(self._connection.session.vhost, batch.exchange)
+            actors.append(actor)
+        self._flow.release_transaction(transaction.cost_bytes)
+        batches, transaction.batches = transaction.batches, []
+        transaction.has_refused_publish = False
+        for batch, actor in zip(batches, actors, strict=True):
+            self.send_batch(batch, actor)
+
+
+def no_exchange_error(vhost: str, name: str) -> errors.AmqpError:
+    """Return the 404 error for an exchange that doesn't exist."""
+    return errors.not_found(f"no exchange '{name}' in vhost '{vhost}'")
+
+
+def _check_cc_keys(keys: tuple[str, ...]) -> None:
+    """Raise an error if routing all these CC and BCC keys would stall the node."""
+    if len(keys) > CC_KEYS_MAX:
+        raise errors.precondition_failed(
+            f"CC and BCC may have {CC_KEYS_MAX} routing keys, not {len(keys)}"
+        )
+    words = sum(key.count(".") + 1 for key in keys)
+    if words > CC_WORDS_MAX:
+        raise errors.precondition_failed(
+            f"the routing keys in CC and BCC may have {CC_WORDS_MAX} words in all, not {words}"
+        )

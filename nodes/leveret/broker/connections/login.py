@@ -1,0 +1,299 @@
+"""The base class for every protocol's login.
+
+A login is a fixed sequence of steps, so it is a coroutine with one deadline rather than an actor.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, TypeVar
+
+import trio
+
+from leveret.actors import Pacer
+from leveret.amqp import errors
+from leveret.amqp.fields import decode_table
+from leveret.broker.access import LoginRefused
+
+from .codec import Codec
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Coroutine, Iterator, Mapping
+
+    from leveret.amqp.fields import Value
+    from leveret.broker.access import AccessControl
+    from leveret.broker.clients.session import Session
+    from leveret.broker.connection_counts import ConnectionCounts
+    from leveret.catalog.model import User
+
+    from .server_info import ServerInfo
+    from .sockets import ClientStream
+
+log = logging.getLogger(__name__)
+
+LOGIN_READ_BYTES: Final = 16_384
+LOGIN_BYTES_MAX: Final = 64 * 1024
+
+C = TypeVar("C", bound=Codec)
+
+
+class HandshakeFailed(Exception):
+    """The login failed, and the connection must be closed.
+
+    Any error reply has already been sent.
+    """
+
+
+class LoginBase(Generic[C]):
+    """Reads a client's handshake and authenticates it. Each protocol has a subclass."""
+
+    def __init__(
+        self,
+        stream: ClientStream,
+        protocol: C,
+        *,
+        server_info: ServerInfo,
+        access: AccessControl,
+        connection_counts: ConnectionCounts,
+        is_loopback: bool,
+        address: str,
+        name: str,
+        certificate_user: Callable[[], str] | None = None,
+        on_attempt: Callable[[str, str, str | None], None] | None = None,
+    ) -> None:
+        """Prepare the login of a newly connected client.
+
+        address: the client's host, which is used to count failed logins.
+        certificate_user: returns the user name from the client's certificate, or raises
+            LoginRefused. If None, no certificate was requested and EXTERNAL isn't offered.
+        on_attempt: called with the user name, the mechanism, and the reason for a refusal or None.
+        """
+        self._stream = stream
+        self._protocol = protocol
+        self._server_info = server_info
+        self._access = access
+        self._connection_counts = connection_counts
+        self._is_loopback = is_loopback
+        self._address = address
+        self._name = name
+        self._certificate_user = certificate_user
+        self._on_attempt = on_attempt
+        self.initial_data = b""
+        """Bytes that were already read in order to detect the protocol."""
+        self.bytes_max = LOGIN_BYTES_MAX
+        """The maximum number of bytes that a client may send before it has logged in."""
+        self._events: deque[Any] = deque()
+        """Events that are decoded, but not handled yet."""
+        self._received_bytes = 0
+        self._pacer = Pacer()
+        self.has_received_data = False
+        """Whether the client has sent any data. A load balancer's port check sends none."""
+        self.is_checking_password = False
+        """Whether the client is waiting for the node to verify its password."""
+        self.mechanism = ""
+        """The SASL mechanism that the client used."""
+        self.allowed_mechanisms = server_info.mechanisms
+
+    async def run(self, number: int) -> tuple[Session, list[Any]]:
+        """Log the client in. Return its session and any events that followed the login.
+
+        number: the connection's number. It is counted until `ConnectionCounts.remove_connection`.
+
+        Raises:
+            HandshakeFailed: the login failed, and the reason was logged.
+        """
+        raise NotImplementedError
+
+    async def _peek_event(self) -> Any:  # noqa: ANN401 - each codec has its own types
+        """Wait for the next event, and return it without removing it from `_events`."""
+        while not self._events:
+            await self._read_events()
+        return self._events[0]
+
+    async def _read_events(self) -> None:
+        """Read once from the client, and add the completed events to `_events`."""
+        data, self.initial_data = (
+            self.initial_data or await self._stream.receive(LOGIN_READ_BYTES),
+            b"",
+        )
+        if not data:
+            level = logging.INFO if self.has_received_data else logging.DEBUG
+            log.log(
+                level,
+                "a client disconnected before it had logged in",
+                extra={"connection": self._name},
+            )
+            raise HandshakeFailed
+        self.has_received_data = True
+        self._events.extend(await self._decode(data))
+
+    async def _decode(self, data: bytes) -> list[Any]:
+        """Return the events that `data` completes.
+
+        Raises:
+            HandshakeFailed: the client had already sent too much.
+        """
+        if self._received_bytes > self.bytes_max:
+            log.warning(
+                "closed a client's connection, because the client sent too much before its login",
+                extra={"connection": self._name, "limit_bytes": self.bytes_max},
+            )
+            raise HandshakeFailed
+        self._received_bytes += len(data)
+        with await self._pacer.admit(len(data) + self._protocol.unfinished_bytes):
+            return self._protocol.receive_data(data)
+
+    def _log_refusal(self, reason: object) -> None:
+        extra = {"connection": self._name, "reason": str(reason)}
+        log.warning("refused a client's connection", extra=extra)
+
+    def _log_invalid_input(self, error: Exception) -> None:
+        log.warning(
+            "closed a client's connection before the login, because the client sent something "
+            "invalid",
+            extra={"connection": self._name, "reason": str(error)},
+        )
+
+    async def _refuse(self, reason: object, reply: bytes) -> NoReturn:
+        """Log `reason`, send `reply`, and raise `HandshakeFailed`."""
+        self._log_refusal(reason)
+        await self._stream.send_all(reply)
+        raise HandshakeFailed
+
+    @contextmanager
+    def _admit_connection(self, number: int, user: str, vhost: str) -> Iterator[None]:
+        """Count the connection against its limits. If the block raises, it is no longer counted.
+
+        Raises:
+            VirtualHostRefused: a limit is reached, or the user may not use the virtual host.
+        """
+        self._connection_counts.add_connection(number, user, vhost)
+        try:
+            self._access.check_vhost(user, vhost)
+            yield
+        except BaseException:
+            self._connection_counts.remove_connection(number)
+            raise
+
+    def _usable_mechanisms(self, *mechanisms: str) -> list[str]:
+        """Return the SASL mechanisms among `mechanisms` that this client can use."""
+        unusable = {
+            "EXTERNAL": self._certificate_user is None,
+            "ANONYMOUS": not self._server_info.anonymous_user,
+        }
+        return [
+            one for one in mechanisms if one in self.allowed_mechanisms and not unusable.get(one)
+        ]
+
+    async def _await_if_allowed(
+        self, mechanism: str, lookup: Coroutine[object, object, User]
+    ) -> User:
+        if mechanism not in self.allowed_mechanisms:
+            lookup.close()
+            raise LoginRefused(
+                f"the client asked for the login mechanism {mechanism!r}, which this node does "
+                "not offer; see the setting amqp.login_mechanisms"
+            )
+        return await lookup
+
+    async def _log_in_as(
+        self, name: str, mechanism: str, lookup: Coroutine[object, object, User]
+    ) -> str:
+        """Await `lookup`, report the attempt, and return the user's name.
+
+        A refusal always takes the same time, so it doesn't reveal whether the user exists.
+
+        name: the name that the client gave, if it could be read.
+
+        Raises:
+            LoginRefused: the text gives the reason, for the log.
+        """
+        started_s = trio.current_time()
+        self.mechanism = mechanism
+        self.is_checking_password = True
+        try:
+            user = await self._await_if_allowed(mechanism, lookup)
+        except LoginRefused as error:
+            self.is_checking_password = False
+            log.warning(
+                "refused a client's login", extra={"connection": self._name, "reason": str(error)}
+            )
+            self._report_attempt(name, mechanism, str(error))
+            await trio.sleep_until(started_s + self._server_info.refused_login_delay_s)
+            raise
+        self.is_checking_password = False
+        self._report_attempt(user.name, mechanism, None)
+        return user.name
+
+    async def _authenticate(self, name: str | None, password: bytes | None) -> str:
+        """Log in by name and password, or else by certificate, or else anonymously.
+
+        Raises:
+            LoginRefused: see `_log_in_as`.
+        """
+        if name:
+            lookup = self._check_password(name, password or b"")
+            return await self._log_in_as(name, "PLAIN", lookup)
+        mechanism = "ANONYMOUS" if self._certificate_user is None else "EXTERNAL"
+        return await self._log_in_as(
+            "", mechanism, self._authenticate_without_name(has_password=bool(password))
+        )
+
+    async def _check_password(self, name: str, password: bytes) -> User:
+        return await self._access.authenticate(
+            name, password, is_loopback=self._is_loopback, address=self._address
+        )
+
+    async def _authenticate_without_name(self, *, has_password: bool = False) -> User:
+        """Return the certificate's user or the anonymous user, for a client without a name."""
+        if self._certificate_user is not None:
+            name = self._certificate_user()
+        elif has_password or not self._server_info.anonymous_user:
+            raise LoginRefused("the client sent neither a user name nor a certificate")
+        else:
+            name = self._server_info.anonymous_user
+        return self._access.authenticate_without_password(name, is_loopback=self._is_loopback)
+
+    def _report_attempt(self, user: str, mechanism: str, error: str | None) -> None:
+        if self._on_attempt is not None:
+            self._on_attempt(user, mechanism, error)
+
+
+def claimed_user_name(mechanism: str, response: bytes) -> str:
+    """Return the user name in a SASL response, or "" if it has none or is malformed."""
+    try:
+        return parse_credentials(mechanism, response)[0]
+    except LoginRefused:
+        return ""
+
+
+def parse_credentials(mechanism: str, response: bytes) -> tuple[str, bytes]:
+    """Return the user name and the password in a SASL response.
+
+    Raises:
+        LoginRefused: the mechanism is not offered, or the response is malformed.
+    """
+    if mechanism == "PLAIN":
+        parts = response.split(b"\0")
+        if len(parts) == 3 and not parts[0]:
+            return parts[1].decode("utf-8", "surrogateescape"), parts[2]
+    elif mechanism == "AMQPLAIN":
+        try:
+            table: Mapping[str, Value] = decode_table(
+                len(response).to_bytes(4, "big") + response, 0
+            )[0]
+        except errors.AmqpError:
+            table = {}
+        match table:
+            case {"LOGIN": str(name), "PASSWORD": str(password)}:
+                return name, password.encode("utf-8", "surrogateescape")
+    else:
+        message = (
+            f"the client asked for the login mechanism {mechanism!r}, which this node does not "
+            "offer"
+        )
+        raise LoginRefused(message)
+    message = f"the client sent malformed login data for the mechanism {mechanism}"
+    raise LoginRefused(message)

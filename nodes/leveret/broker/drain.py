@@ -1,0 +1,44 @@
+"""Lets a stopping node finish its work, so that other nodes don't have to repeat it."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+if TYPE_CHECKING:
+    from .directory import ActorDirectory
+
+POLL_INTERVAL_S: Final = 0.02
+ACK_IDLE_TIMEOUT_S: Final = 0.2
+"""The node stops waiting for consumers if they acknowledge nothing for this long."""
+STEP_TIMEOUT_S: Final = 1.0
+"""The timeout for each of the two waiting phases of `drain_node`."""
+
+
+async def drain_node(directory: ActorDirectory) -> None:
+    """Stop delivering, and wait briefly for pending acknowledgements and dead letters."""
+    directory.is_draining = True
+    with trio.move_on_after(STEP_TIMEOUT_S):
+        before = 0
+        while (unacked := _count_unacked(directory)) not in {0, before}:
+            before = unacked
+            await trio.sleep(ACK_IDLE_TIMEOUT_S)
+    # Refuse new acknowledgements that need a confirmation. If the node stopped before confirming
+    # one, the client couldn't know whether it took effect.
+    directory.accepts_confirmed_acks = False
+    with trio.move_on_after(STEP_TIMEOUT_S):
+        while directory.pending_confirmed_acks or any(  # noqa: ASYNC110 - there is no event for it
+            actor_state.orphaned_dead_letters or actor_state.pending_acks
+            for actor_state in directory.actor_states()
+        ):
+            await trio.sleep(POLL_INTERVAL_S)
+
+
+def _count_unacked(directory: ActorDirectory) -> int:
+    return sum(
+        len(consumer.unacked_sequences())
+        for actor_state in directory.actor_states()
+        for consumer in actor_state.consumers.values()
+        if consumer.stream is None
+    )

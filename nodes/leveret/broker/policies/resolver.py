@@ -1,0 +1,262 @@
+"""Finds the policies that apply to a queue or an exchange.
+
+Among the policies that match its name and kind, the highest priority wins, and ties go to the
+alphabetically first policy name.
+As in RabbitMQ, a policy is skipped for a queue whose type doesn't support one of its settings.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Final, NamedTuple
+
+import msgspec
+
+from leveret.broker.arguments import decode_arguments
+from leveret.broker.patterns import Pattern
+from leveret.catalog.model import CatalogModel, Exchange, Policy, Queue
+
+from .merge import EMPTY_DEFINITION, merge_policies
+
+CACHED_ALTERNATES_MAX: Final = 16_384
+"""The maximum number of cached alternate exchange lookups. The cache is cleared when it is full."""
+
+EXCHANGE: Final = "exchange"
+QUEUE_KINDS: Final = frozenset({"classic", "quorum", "stream"})
+
+_KINDS_BY_APPLY_TO: Final[Mapping[str, frozenset[str]]] = {
+    "all": QUEUE_KINDS | {EXCHANGE},
+    "queues": QUEUE_KINDS,
+    "classic_queues": frozenset({"classic"}),
+    "quorum_queues": frozenset({"quorum"}),
+    "streams": frozenset({"stream"}),
+    "exchanges": frozenset({EXCHANGE}),
+}
+
+_UNSUPPORTED_BY_CLASSIC: Final = frozenset(
+    {
+        "dead-letter-strategy",
+        "delivery-limit",
+        "initial-cluster-size",
+        "max-age",
+        "queue-leader-locator",
+        "stream-max-segment-size-bytes",
+    }
+)
+_UNSUPPORTED_BY_QUORUM: Final = frozenset(
+    {
+        "ha-mode",
+        "ha-params",
+        "ha-promote-on-failure",
+        "ha-promote-on-shutdown",
+        "ha-sync-mode",
+        "initial-cluster-size",
+        "max-age",
+        "queue-master-locator",
+        "queue-mode",
+        "stream-max-segment-size-bytes",
+    }
+)
+_UNSUPPORTED_BY_STREAMS: Final = frozenset(
+    {
+        "dead-letter-exchange",
+        "dead-letter-routing-key",
+        "dead-letter-strategy",
+        "delivery-limit",
+        "expires",
+        "ha-mode",
+        "ha-params",
+        "ha-promote-on-failure",
+        "ha-promote-on-shutdown",
+        "ha-sync-mode",
+        "max-in-memory-bytes",
+        "max-in-memory-length",
+        "max-length",
+        "message-ttl",
+        "overflow",
+        "queue-master-locator",
+        "queue-mode",
+    }
+)
+_UNSUPPORTED_SETTINGS: Final = {
+    "classic": _UNSUPPORTED_BY_CLASSIC,
+    "quorum": _UNSUPPORTED_BY_QUORUM,
+    "stream": _UNSUPPORTED_BY_STREAMS,
+}
+"""For each queue type, the settings that make RabbitMQ 3.10.8 skip a policy (found by testing)."""
+
+
+class EffectivePolicies(NamedTuple):
+    """The user policy and the operator policy that apply to a queue."""
+
+    policy: Policy | None
+    operator_policy: Policy | None
+
+
+NO_POLICIES: Final = EffectivePolicies(None, None)
+
+
+class _CompiledPolicy:
+    """A policy with its pattern compiled and its definition parsed."""
+
+    def __init__(self, policy: Policy) -> None:
+        self.policy = policy
+        self.definition: Mapping[str, object] = msgspec.json.decode(
+            policy.definition, type=dict[str, object]
+        )
+        self.pattern: Pattern | None
+        try:
+            self.pattern = Pattern(policy.pattern)
+        except ValueError:
+            # A newer node wrote a pattern that this node can't compile, so it matches nothing here.
+            self.pattern = None
+        self.kinds = frozenset(
+            kind
+            for kind in _KINDS_BY_APPLY_TO[policy.apply_to]
+            if self.definition.keys().isdisjoint(_UNSUPPORTED_SETTINGS.get(kind, ()))
+        )
+
+    def matches(self, name: str) -> bool:
+        return self.pattern is not None and self.pattern.matches(name)
+
+
+class _VhostPolicies:
+    """The policies of one virtual host, in order of precedence."""
+
+    def __init__(self, rules: list[_CompiledPolicy]) -> None:
+        rules.sort(key=lambda rule: (-rule.policy.priority, rule.policy.name))
+        self.user_policies = [rule for rule in rules if not rule.policy.is_operator]
+        self.operator_policies = [rule for rule in rules if rule.policy.is_operator]
+
+
+class PolicyResolver:
+    """Looks up and caches effective policies, using this node's catalog."""
+
+    def __init__(self, model: CatalogModel) -> None:
+        self._model = model
+        self._cached_version = model.policy_version
+        self._compiled_policies: dict[Policy, _CompiledPolicy] = {}
+        """Compiled policies, kept so that a change to one policy doesn't recompile the others."""
+        self._by_vhost: dict[str, _VhostPolicies] = {}
+        self._merged_definitions: dict[EffectivePolicies, Mapping[str, object]] = {}
+        self._alternate_exchanges: dict[Exchange, str | None] = {}
+
+    def for_queue(self, queue: Queue) -> EffectivePolicies:
+        """Return the policies that are in force for `queue`."""
+        rules = self._vhost_policies(queue.vhost)
+        if not rules.user_policies and not rules.operator_policies:
+            return NO_POLICIES
+        return EffectivePolicies(
+            _first_match_for_queue(rules.user_policies, queue),
+            _first_match_for_queue(rules.operator_policies, queue),
+        )
+
+    def queue_definition(self, queue: Queue) -> Mapping[str, object]:
+        """Return the merged definition of the policies that apply to `queue`."""
+        in_force = self.for_queue(queue)
+        if in_force == NO_POLICIES:
+            return EMPTY_DEFINITION
+        merged = self._merged_definitions.get(in_force)
+        if merged is None:
+            merged = self._merged_definitions[in_force] = merge_policies(
+                self._definition(in_force.policy), self._definition(in_force.operator_policy)
+            )
+        return merged
+
+    def for_exchange(self, exchange: Exchange) -> Policy | None:
+        """Return the policy that is in force for `exchange`."""
+        return _first_match_for_exchange(
+            self._vhost_policies(exchange.vhost).user_policies, exchange
+        )
+
+    def exchange_definition(self, exchange: Exchange) -> Mapping[str, object]:
+        """Return the definition of the policy that applies to `exchange`."""
+        return self._definition(self.for_exchange(exchange))
+
+    def preview_policy(self, policy: Policy) -> Callable[[Queue | Exchange], Policy | None]:
+        """Return a function that shows the effect of setting `policy`.
+
+        Given a queue or exchange, the function returns `policy`, or another policy that takes
+        precedence. It returns None if `policy` doesn't match.
+        """
+        candidate, rules = _CompiledPolicy(policy), self._vhost_policies(policy.vhost)
+        known = rules.operator_policies if policy.is_operator else rules.user_policies
+        others = [rule for rule in known if rule.policy.name != policy.name]
+        wanted = _VhostPolicies([*others, candidate])
+        ordered = wanted.operator_policies if policy.is_operator else wanted.user_policies
+
+        def find(entity: Queue | Exchange) -> Policy | None:
+            if isinstance(entity, Exchange):
+                is_matched = _first_match_for_exchange([candidate], entity) is not None
+                return _first_match_for_exchange(ordered, entity) if is_matched else None
+            return (
+                None
+                if _first_match_for_queue([candidate], entity) is None
+                else _first_match_for_queue(ordered, entity)
+            )
+
+        return find
+
+    def alternate_exchange(self, exchange: Exchange) -> str | None:
+        """Return the name of an exchange's alternate exchange. An argument overrides a policy."""
+        self._invalidate_if_changed()
+        if exchange in self._alternate_exchanges:
+            return self._alternate_exchanges[exchange]
+        name = decode_arguments(exchange.arguments).get("alternate-exchange")
+        if name is None:
+            name = self.exchange_definition(exchange).get("alternate-exchange")
+        if len(self._alternate_exchanges) >= CACHED_ALTERNATES_MAX:
+            self._alternate_exchanges.clear()
+        self._alternate_exchanges[exchange] = answer = name if isinstance(name, str) else None
+        return answer
+
+    def _definition(self, policy: Policy | None) -> Mapping[str, object]:
+        return EMPTY_DEFINITION if policy is None else self._compile(policy).definition
+
+    def _vhost_policies(self, vhost: str) -> _VhostPolicies:
+        self._invalidate_if_changed()
+        rules = self._by_vhost.get(vhost)
+        if rules is None:
+            rules = _VhostPolicies(
+                [self._compile(policy) for policy in self._model.policies(vhost)]
+            )
+            self._by_vhost[vhost] = rules
+        return rules
+
+    def _compile(self, policy: Policy) -> _CompiledPolicy:
+        rule = self._compiled_policies.get(policy)
+        if rule is None:
+            rule = self._compiled_policies[policy] = _CompiledPolicy(policy)
+        return rule
+
+    def _invalidate_if_changed(self) -> None:
+        """Clear the caches if any policy has changed."""
+        if self._cached_version != self._model.policy_version:
+            self._cached_version = self._model.policy_version
+            self._alternate_exchanges.clear()
+            existing = {p for v in self._model.vhosts() for p in self._model.policies(v.name)}
+            self._compiled_policies = {
+                p: rule for p, rule in self._compiled_policies.items() if p in existing
+            }
+            self._by_vhost.clear()
+            self._merged_definitions.clear()
+
+
+def _first_match_for_exchange(rules: list[_CompiledPolicy], exchange: Exchange) -> Policy | None:
+    for rule in rules:
+        if EXCHANGE in rule.kinds and rule.matches(exchange.name):
+            return rule.policy
+    return None
+
+
+def _first_match_for_queue(rules: list[_CompiledPolicy], queue: Queue) -> Policy | None:
+    kind = ""
+    for rule in rules:
+        if rule.kinds.isdisjoint(QUEUE_KINDS) or not rule.matches(queue.name):
+            continue
+        if not rule.kinds >= QUEUE_KINDS:
+            kind = kind or str(decode_arguments(queue.arguments).get("x-queue-type", "classic"))
+            if kind not in rule.kinds:
+                continue
+        return rule.policy
+    return None

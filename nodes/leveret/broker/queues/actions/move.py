@@ -1,0 +1,432 @@
+"""Moves messages to another queue exactly once, even across leader changes.
+
+Within a shard, one log entry removes the messages from one queue and adds them to the other. To
+reach another log, they are published with the source queue as an idempotent publisher, and then
+settled. The move is recorded along with the leader's fencing token (see `operator_actions`). If the
+leader fails, its successor repeats the move with the same sequence numbers, and the destination
+drops the duplicates.
+"""
+
+from __future__ import annotations
+
+from itertools import islice
+from typing import TYPE_CHECKING, Final, NamedTuple, cast
+
+from leveret.actors import tell
+from leveret.amqp.delivery import Record
+from leveret.amqp.properties import Properties
+from leveret.broker.publishing.batch import PublishBatch
+from leveret.broker.publishing.publisher_sequence import PublisherSequence
+from leveret.broker.queues.messages import QueueGone
+from leveret.broker.queues.replicated import machine
+from leveret.broker.queues.replicated.message_attributes import (
+    has_ttl_or_delay,
+    mark_delay_elapsed,
+    read_attributes,
+)
+from leveret.broker.queues.replicated.ranges import to_ranges
+
+from .action import LeaderAction, NotForStreams
+from .operator_actions import LeaderBusy, acquire_fence, select_ready_or_delayed, withdraw_messages
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator, Sequence
+
+    from leveret.actors import Ref
+    from leveret.broker.publishing.batch import ConnectionMessage
+    from leveret.broker.queues.interfaces import MoveDestination
+    from leveret.broker.queues.leader.queue_leader import QueueLeader
+    from leveret.broker.queues.replicated.state import Location
+
+    _LocatedMessage = tuple[int, int, Location]
+    """A message's publisher sequence number, its sequence number in the source queue, and its
+    location."""
+
+MOVE_MESSAGES_MAX: Final = 1_000
+MOVE_BYTES_MAX: Final = 4 << 20
+"""The maximum total size of the messages that one action moves. A single message may exceed it."""
+
+
+class MoveResult(NamedTuple):
+    """How many messages were moved, and whether the destination was full."""
+
+    messages: int
+    is_full: bool
+
+
+class DestinationGone(Exception):
+    """The destination queue doesn't exist."""
+
+
+class MoveInterrupted(Exception):
+    """The leader changed during a move. The next leader may still complete it."""
+
+
+class MoveSelection(NamedTuple):
+    """The messages to move. By default, those that would be delivered next."""
+
+    sequences: list[int] | None = None
+    """The exact messages to move, even if they are delayed."""
+    origin: str | None = None
+    """If set, only messages that were first dead-lettered from this queue are moved.
+
+    The action looks at up to `MOVE_MESSAGES_MAX` messages that follow the sequence number
+    `after`."""
+    after: int = 0
+
+
+NEXT_READY: Final = MoveSelection()
+
+
+class DeadLetterSources(NamedTuple):
+    """The queues that messages were dead-lettered from, and the last message scanned.
+
+    last: None if the scan reached the end of the queue.
+    """
+
+    origins: list[str]
+    last: int | None
+
+
+class FindDeadLetterSources(LeaderAction[DeadLetterSources]):
+    """Lists the queues from which messages were first dead-lettered.
+
+    The scan starts after the sequence number `after`.
+    """
+
+    def __init__(self, after: int) -> None:
+        super().__init__()
+        self._after = after
+
+    def execute(self, leader: QueueLeader) -> None:
+        """Scan up to `MOVE_MESSAGES_MAX` messages, and reply at once."""
+        leader.scan_new_messages()
+        origins: dict[str, None] = {}
+        last = self._after
+        for sequence, origin in _scan_dead_letter_sources(leader, self._after):
+            last = sequence
+            if origin is not None:
+                origins[origin] = None
+        has_more = leader.state.live_count_from(last + 1) > 0
+        self.reply(DeadLetterSources(list(origins), last if has_more else None))
+
+
+class MoveMessages(LeaderAction[MoveResult]):
+    """Moves up to `MOVE_MESSAGES_MAX` messages to another queue, or to this queue's tail."""
+
+    def __init__(self, destination: int, count: int, selection: MoveSelection = NEXT_READY) -> None:
+        super().__init__()
+        self._destination = destination
+        self._count = min(count, MOVE_MESSAGES_MAX)
+        self._choice = selection
+
+    def execute(self, leader: QueueLeader) -> None:
+        """Start the move, and reply when the destination has stored the messages.
+
+        The request can fail with `LeaderBusy`, `DestinationGone`, `MoveInterrupted` or
+        `NotForStreams`.
+        """
+        destination = leader.move_destination(self._destination)
+        if destination is None:
+            self.fail(DestinationGone())
+            return
+        if destination.features.stream is not None:
+            self.fail(NotForStreams())
+            return
+        if leader.is_running_action:
+            self.fail(LeaderBusy())
+            return
+        chosen = _select_messages(leader, self._count, self._choice)
+        if not chosen:
+            self.reply(MoveResult(0, is_full=False))
+            return
+        _MoveTask(leader, destination, chosen, self).start()
+
+
+class MoveBatch(PublishBatch):
+    """A batch of messages that are being moved to a queue with a different log.
+
+    On completion, it reports how many of them the destination has stored.
+    """
+
+    is_queue_move = True
+
+    def __init__(
+        self,
+        source: int,
+        first: int,
+        records: list[bytes],
+        on_complete: Callable[[MoveBatch], None],
+    ) -> None:
+        """Create a batch whose messages are numbered from `first` for deduplication."""
+        super().__init__(
+            connection=cast("Ref[ConnectionMessage]", _CompletionTarget(on_complete)),
+            channel=0,
+            epoch=0,
+            exchange="",
+            routing_key="",
+            mandatory=False,
+            first_confirm=1,
+            # The space avoids clashes: a client's publisher ID can't contain one.
+            publisher_sequence=PublisherSequence(f"move {source}", first - 1),
+        )
+        self.records = records
+        self.size_bytes = sum(map(len, records))
+        self.has_attributes = any(has_ttl_or_delay(Record(record).header) for record in records)
+        self.pending_queue_count = 1
+
+    def on_queue_deleted(self) -> None:
+        """Report that nothing was stored, so that the source keeps the messages."""
+        self.on_queue_done(accepted=0)
+
+
+class _CompletionTarget:
+    """Receives a completed `MoveBatch`, in place of a connection's actor."""
+
+    def __init__(self, on_complete: Callable[[MoveBatch], None]) -> None:
+        self._on_complete = on_complete
+
+    def tell(self, batch: MoveBatch) -> None:
+        self._on_complete(batch)
+
+
+class _MoveTask:
+    """A move in progress."""
+
+    def __init__(
+        self,
+        leader: QueueLeader,
+        destination: MoveDestination,
+        chosen: list[int],
+        action: MoveMessages,
+    ) -> None:
+        self._leader = leader
+        self._destination = destination
+        self._sequences = chosen
+        self._action = action
+        self._was_redelivered = {
+            sequence: leader.messages.is_redelivered(sequence) for sequence in chosen
+        }
+        self._delayed: set[int] = set()
+        self._removal_trace = leader.settler.prepare_removal_trace(chosen, to=destination.uid)
+
+    def start(self) -> None:
+        leader, destination = self._leader, self._destination
+        self._delayed = withdraw_messages(leader, self._sequences)
+        if destination.is_in_same_log:
+            acquire_fence(leader, self._move_within_shard, self._fail)
+        else:
+            bounds = [bound for pair in to_ranges(self._sequences) for bound in pair]
+            acquire_fence(leader, self._publish, self._fail, (destination.uid, bounds))
+
+    def _fail(self, error: Exception) -> None:
+        self._action.fail(error if isinstance(error, QueueGone) else MoveInterrupted())
+
+    def _move_within_shard(self, fencing_token: int, _: int) -> None:
+        leader, features = self._leader, self._destination.features
+        located = [
+            location for s in self._sequences if (location := leader.state.locate(s)) is not None
+        ]
+        if len(located) < len(self._sequences):  # some were purged or settled meanwhile
+            self._sequences = [s for s in self._sequences if leader.state.locate(s) is not None]
+        attributes = read_attributes(
+            [bytes(leader.read_record(location)) for location in located], features
+        )
+        attributes.clear_delays()
+        limit = (features.max_length, features.max_length_bytes)
+        if self._destination.uid == leader.uid:
+            limit = (None, None)  # the queue's length doesn't change
+        command = machine.move_fenced(
+            leader.uid,
+            fencing_token,
+            to_ranges(self._sequences),
+            self._destination.uid,
+            attributes,
+            limit,
+        )
+        replies: list[object] = []
+        leader.submit(command, replies.append)
+        leader.submit(
+            machine.release_fence(leader.uid, fencing_token),
+            lambda _: self._on_moved_within_shard(replies[0]),
+        )
+
+    def _on_moved_within_shard(self, reply: object) -> None:
+        match reply:
+            case ("done", int(count)):
+                self._finish(count)
+            case machine.DESTINATION_GONE:
+                self._restore_unmoved()
+                self._action.fail(DestinationGone())
+            case _:
+                self._leader.is_running_action = False
+                self._fail(QueueGone() if reply == machine.GONE else MoveInterrupted())
+
+    def _publish(self, fencing_token: int, moved_before: int) -> None:
+        numbered = list(enumerate(self._sequences, moved_before + 1))
+        _publish_and_settle(
+            self._leader, self._destination, numbered, self._on_published, fencing_token
+        )
+
+    def _on_published(self, count: int | None) -> None:
+        if count is None:
+            self._fail(MoveInterrupted())
+        elif count == 0 and self._leader.move_destination(self._destination.uid) is None:
+            self._restore_unmoved()
+            self._action.fail(DestinationGone())
+        else:
+            self._finish(count)
+
+    def _finish(self, count: int) -> None:
+        stayed = set(filter(self._leader.state.is_live, self._sequences))
+        self._removal_trace.report("moved", self._destination.features.name, without=stayed)
+        is_full = self._restore_unmoved() > 0
+        self._action.reply(MoveResult(count, is_full=is_full))
+
+    def _restore_unmoved(self) -> int:
+        """Put the messages that weren't moved back in place, and return their number."""
+        leader = self._leader
+        leader.is_running_action = False
+        rest = [s for s in self._sequences if leader.state.locate(s) is not None]
+        leader.messages.restore_to_delayed(self._delayed.intersection(rest))
+        for was_delivered in (False, True):
+            back = [
+                s
+                for s in rest
+                if self._was_redelivered[s] == was_delivered and s not in self._delayed
+            ]
+            leader.messages.restore_to_ready(back, delivered=was_delivered)
+        leader.schedule_flush()
+        return len(rest)
+
+
+def resume_move(leader: QueueLeader) -> None:
+    """Finish a move that an earlier leader left unfinished, then release its fencing token."""
+    state = leader.state
+    fencing_token = state.fencing_token
+    if state.move_intent is not None:
+        uid, before, bounds = state.move_intent
+        sequences = [
+            s
+            for low, high in zip(bounds[::2], bounds[1::2], strict=True)
+            for s in range(low, high + 1)
+        ]
+        numbered = list(enumerate(sequences, before + 1))
+        left = [s for s in sequences if state.locate(s) is not None]
+        destination = leader.move_destination(uid)
+        if left and destination is not None:
+            leader.is_running_action = True
+            leader.scan_new_messages()
+            delayed = withdraw_messages(leader, left)
+
+            def done(_: int | None) -> None:
+                leader.is_running_action = False
+                rest = [s for s in left if state.locate(s) is not None]
+                leader.messages.restore_to_delayed(delayed.intersection(rest))
+                leader.messages.restore_to_ready(
+                    (s for s in rest if s not in delayed), delivered=False
+                )
+                leader.schedule_flush()
+
+            _publish_and_settle(leader, destination, numbered, done, fencing_token)
+            return
+    leader.submit(machine.release_fence(leader.uid, fencing_token), lambda _: None)
+
+
+def _scan_dead_letter_sources(leader: QueueLeader, after: int) -> Iterator[tuple[int, str | None]]:
+    """Yield messages in arrival order, each with its `x-first-death-queue`.
+
+    The queue is None for a message that has none or isn't ready. The scan reads no more messages
+    and bytes than one action may move.
+    """
+    size = 0
+    looked = leader.messages.scanned_until
+    for sequence, location in islice(leader.state.live_from(after + 1), MOVE_MESSAGES_MAX):
+        if sequence >= looked:
+            return  # The leader hasn't scanned this message yet, so it may be a delayed one.
+        if leader.messages.is_delayed(sequence) or not leader.messages.is_ready(sequence):
+            yield sequence, None
+            continue
+        if size and size + location.size > MOVE_BYTES_MAX:
+            return
+        size += location.size
+        headers = Properties.decode(Record(leader.read_record(location)).header).headers or {}
+        origin = headers.get("x-first-death-queue")
+        yield sequence, origin if isinstance(origin, str) else None
+
+
+def _select_messages(leader: QueueLeader, count: int, selection: MoveSelection) -> list[int]:
+    leader.scan_new_messages()
+    ready: Iterable[int] = leader.messages.ready_in_order()
+    if selection.sequences is not None:
+        ready = select_ready_or_delayed(leader, selection.sequences)
+    elif selection.origin is not None:
+        found = _scan_dead_letter_sources(leader, selection.after)
+        ready = (sequence for sequence, source_queue in found if source_queue == selection.origin)
+    chosen: list[int] = []
+    size = 0
+    for sequence in islice(ready, count):
+        location = leader.state.locate(sequence)
+        if location is None:
+            continue
+        size += location.size
+        if chosen and size > MOVE_BYTES_MAX:
+            break
+        chosen.append(sequence)
+    return sorted(chosen)
+
+
+def _publish_and_settle(
+    leader: QueueLeader,
+    destination: MoveDestination,
+    numbered: Sequence[tuple[int, int]],
+    on_done: Callable[[int | None], None],
+    fencing_token: int,
+) -> None:
+    """Publish messages to the destination, remove the stored ones, and release the fencing token.
+
+    numbered: pairs of (deduplication number, sequence number in the source queue).
+    on_done: gets the number of messages moved, or None if leadership was lost. The next leader then
+        repeats the move.
+    """
+    stored: list[int] = []
+    batches: dict[MoveBatch, list[int]] = {}
+
+    def on_complete(batch: MoveBatch) -> None:
+        sequences = batches.pop(batch)
+        stored.extend(sequences[: batch.accepted_count])
+        if batches:
+            return
+        if not leader.is_current:
+            on_done(None)
+            return
+        leader.submit(machine.settle(leader.uid, to_ranges(stored)), lambda _: None)
+        leader.submit(
+            machine.release_fence(leader.uid, fencing_token), lambda _: on_done(len(stored))
+        )
+
+    located = [
+        (number, sequence, location)
+        for number, sequence in numbered
+        if (location := leader.state.locate(sequence)) is not None
+    ]
+    for group in _consecutive_groups(located):
+        records = [mark_delay_elapsed(leader.read_record(location)) for _, _, location in group]
+        batch = MoveBatch(leader.uid, group[0][0], records, on_complete)
+        batches[batch] = [sequence for _, sequence, _ in group]
+    if not batches:
+        leader.submit(machine.release_fence(leader.uid, fencing_token), lambda _: on_done(0))
+    for batch in list(batches):
+        if not tell(destination.ref, batch):
+            batch.on_queue_deleted()
+
+
+def _consecutive_groups(located: Iterable[_LocatedMessage]) -> list[list[_LocatedMessage]]:
+    """Split messages into groups with consecutive publisher sequence numbers."""
+    groups: list[list[_LocatedMessage]] = []
+    for one in located:
+        if groups and groups[-1][-1][0] == one[0] - 1:
+            groups[-1].append(one)
+        else:
+            groups.append([one])
+    return groups

@@ -1,0 +1,68 @@
+"""A snapshot of a queue and its consumers, as seen by the leader."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from leveret.broker.queues.leader.queue_leader import QueueLeader
+from leveret.broker.queues.leader.stream_leader import StreamLeader
+
+from .action import LeaderAction
+
+
+class QueueObservation(NamedTuple):
+    """A snapshot of a queue's state. The numbers are message counts unless noted otherwise."""
+
+    arrived: int
+    left: int
+    is_paused: bool
+    ready: int = 0
+    delayed: int = 0
+    held: int = 0
+    consumers: int = 0
+    """The number of subscribed consumers."""
+    unread: int = 0
+    """The number of consumers that aren't reading their deliveries."""
+    prefetch: int = 0
+    """The largest prefetch among the consumers that are at their limit, or 0."""
+    oldest_ms: int = 0
+    """When the oldest unacknowledged message was delivered, or 0 if there is none."""
+    slows_publishers: bool = False
+
+
+class ObserveQueue(LeaderAction[QueueObservation]):
+    """Describes a queue. The cost is linear in the number of consumers."""
+
+    def execute(self, leader: QueueLeader) -> None:
+        """Reply at once with the observation."""
+        leader.scan_new_messages()
+        state, dispatcher, messages = leader.state, leader.dispatcher, leader.messages
+        consumers = dispatcher.consumers.values()
+        full = [one for one in consumers if not one.available_credit()]
+        at_limit = [one for one in full if one.paused or 0 < one.prefetch <= len(one.held_messages)]
+        since = (next(iter(one.held_messages.values())) for one in consumers if one.held_messages)
+        self.reply(
+            QueueObservation(
+                arrived=state.next_sequence - 1,
+                left=state.next_sequence - 1 - state.live_count,
+                is_paused=state.is_paused,
+                ready=messages.ready_count,
+                delayed=messages.delayed_count,
+                held=leader.unacked,
+                consumers=dispatcher.subscribed_count,
+                unread=len(full) - len(at_limit),
+                prefetch=max(
+                    (one.prefetch or len(one.held_messages) for one in at_limit), default=0
+                ),
+                oldest_ms=min(since, default=0),
+                slows_publishers=leader.lag.is_behind,
+            )
+        )
+
+    def execute_on_stream(self, leader: StreamLeader) -> None:
+        """Reply at once. Consuming removes nothing from a stream, so it has no backlog."""
+        self.reply(
+            QueueObservation(
+                arrived=leader.state.next_sequence - 1, left=0, is_paused=leader.state.is_paused
+            )
+        )

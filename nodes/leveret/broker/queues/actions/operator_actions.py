@@ -1,0 +1,177 @@
+"""Operator actions on a queue's leader: pause, resume and remove messages.
+
+Only the leader knows which messages are delivered. So a removal must not reach the log after a new
+leader, unaware of it, has delivered those messages. A *fencing token* prevents that. The leader
+acquires one through the log, and if it still leads, submits the removal with that token. The next
+leader replaces the token before it delivers anything, which invalidates the removal.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from leveret.broker.queues.messages import QueueGone
+from leveret.broker.queues.replicated import machine
+from leveret.broker.queues.replicated.ranges import to_ranges
+from leveret.storage import DamagedEntry
+
+from .action import LeaderAction, NotLeader
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Sequence
+
+    from leveret.broker.queues.leader.queue_leader import QueueLeader
+    from leveret.broker.queues.leader.stream_leader import StreamLeader
+
+CANCEL_MESSAGES_MAX: Final = 10_000
+"""The maximum number of delayed messages that one action cancels."""
+
+
+class LeaderBusy(Exception):
+    """The leader is already running another operator action."""
+
+
+class SetPaused(LeaderAction[bool]):
+    """Pauses or resumes a queue's deliveries. The reply says whether the state changed."""
+
+    def __init__(self, *, is_paused: bool) -> None:
+        super().__init__()
+        self._is_paused = is_paused
+
+    def execute(self, leader: QueueLeader) -> None:
+        """Submit the change, and reply when the log has applied it."""
+        self._pause(leader)
+
+    def execute_on_stream(self, leader: StreamLeader) -> None:
+        """Pause or resume a stream, as `execute` does for a queue."""
+        self._pause(leader)
+
+    def _pause(self, leader: QueueLeader | StreamLeader) -> None:
+        if leader.state.is_paused == self._is_paused:
+            self.reply(False)
+            return
+
+        def done(reply: object) -> None:
+            if reply == machine.OK:
+                self.reply(True)
+            else:
+                self.fail(QueueGone())
+
+        leader.submit(machine.pause(leader.uid, is_paused=self._is_paused), done)
+
+
+class CancelDelayed(LeaderAction[int]):
+    """Removes delayed messages before they are due. The reply is the number removed."""
+
+    def __init__(self, sequence: int | None) -> None:
+        """Cancel the message `sequence`.
+
+        If it is None, cancel the messages that are due soonest.
+        """
+        super().__init__()
+        self._sequence = sequence
+
+    def execute(self, leader: QueueLeader) -> None:
+        """Reply when the log has applied the removal, or fail with `LeaderBusy`."""
+        leader.scan_new_messages()
+        messages = leader.messages
+        if self._sequence is None:
+            chosen = messages.next_delayed(CANCEL_MESSAGES_MAX)
+        else:
+            chosen = [self._sequence] if messages.is_delayed(self._sequence) else []
+        if not chosen:
+            self.reply(0)
+            return
+        _remove_messages(leader, chosen, self)
+
+
+class DiscardMessages(LeaderAction[int]):
+    """Removes the given ready or delayed messages. The reply is the number removed."""
+
+    def __init__(self, sequences: Iterable[int]) -> None:
+        super().__init__()
+        self._sequences = sequences
+
+    def execute(self, leader: QueueLeader) -> None:
+        """Reply when the log has applied the removal, or fail with `LeaderBusy`."""
+        chosen = select_ready_or_delayed(leader, self._sequences)
+        if chosen:
+            _remove_messages(leader, chosen, self)
+        else:
+            self.reply(0)
+
+
+def select_ready_or_delayed(leader: QueueLeader, sequences: Iterable[int]) -> list[int]:
+    """Return the given sequence numbers that are ready or delayed, in ascending order."""
+    leader.scan_new_messages()
+    messages, state = leader.messages, leader.state
+    return [
+        sequence
+        for sequence in sorted(set(sequences))
+        if state.locate(sequence) is not None
+        and (messages.is_delayed(sequence) or messages.is_ready(sequence))
+    ]
+
+
+def withdraw_messages(leader: QueueLeader, sequences: Iterable[int]) -> set[int]:
+    """Exclude messages from delivery because they are about to be removed.
+
+    Return the messages that were delayed.
+    """
+    delayed = set(filter(leader.messages.is_delayed, sequences))
+    leader.messages.withdraw_delayed(delayed)
+    leader.messages.withdraw(sequence for sequence in sequences if sequence not in delayed)
+    return delayed
+
+
+def _remove_messages(leader: QueueLeader, chosen: Sequence[int], action: LeaderAction[int]) -> None:
+    if leader.is_running_action:
+        action.fail(LeaderBusy())
+        return
+    withdraw_messages(leader, chosen)
+    removal_trace = leader.settler.prepare_removal_trace(chosen)
+
+    def on_fenced(fencing_token: int, _: int) -> None:
+        leader.submit(
+            machine.remove_fenced(leader.uid, fencing_token, to_ranges(chosen)), on_removed
+        )
+        leader.submit(machine.release_fence(leader.uid, fencing_token), lambda _: None)
+
+    def on_removed(reply: object) -> None:
+        leader.is_running_action = False
+        match reply:
+            case ("done", int(count)):
+                removal_trace.report("deleted")
+                action.reply(count)
+            case _:
+                action.fail(QueueGone() if reply == machine.GONE else NotLeader())
+
+    acquire_fence(leader, on_fenced, action.fail)
+
+
+def acquire_fence(
+    leader: QueueLeader,
+    on_acquired: Callable[[int, int], None],
+    on_error: Callable[[Exception], None],
+    pending_move: machine.PendingMove | None = None,
+) -> None:
+    """Acquire a fencing token and call `on_acquired`, or `on_error` if leadership is lost.
+
+    on_acquired: called with the token and the number of messages moved earlier.
+    """
+    leader.is_running_action = True
+
+    def on_reply(reply: object) -> None:
+        match reply:
+            case ("held", int(fencing_token), int(before)) if leader.is_current:
+                try:
+                    on_acquired(fencing_token, before)
+                # This runs inside the Raft group's actor, which must not crash.
+                except DamagedEntry as error:
+                    leader.report_damaged_entry(error)
+                    on_error(NotLeader())
+            case _:
+                leader.is_running_action = False
+                on_error(QueueGone() if reply == machine.GONE else NotLeader())
+
+    leader.submit(machine.acquire_fence(leader.uid, pending_move), on_reply)

@@ -1,0 +1,169 @@
+"""Reads a queue's messages without delivering or changing them."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, Literal, NamedTuple
+
+from leveret.amqp.delivery import Record
+from leveret.broker.queues.leader.chunk_unpacker import ChunkCursor
+
+from .action import LeaderAction
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from leveret.broker.queues.leader.consumer import ConsumerKey
+    from leveret.broker.queues.leader.queue_leader import QueueLeader
+    from leveret.broker.queues.leader.stream_leader import StreamLeader
+
+MessageStatus = Literal["ready", "unacknowledged", "delayed", "leaving"]
+"""The state of a message in a queue.
+
+"leaving" means that its removal, dead-lettering or requeue is still pending in the log."""
+
+PEEK_MESSAGES_MAX: Final = 100
+"""The maximum number of messages per reply. Each message may have to be read from disk."""
+PEEK_BYTES_MAX: Final = 256 * 1024
+"""The maximum size of the headers and bodies in a reply. The first message is always included."""
+
+
+class PeekedMessage(NamedTuple):
+    """A message as the queue's leader sees it; times are in milliseconds since 1970."""
+
+    position: int
+    """The zero-based position among the queue's messages, in arrival order."""
+    sequence: int
+    place: MessageStatus
+    redelivered: bool
+    returns: int
+    """How often the message was requeued, if the queue counts that."""
+    due_ms: int
+    """When a delayed message is due, or 0."""
+    expires_ms: int
+    """When the message expires, or 0 for never."""
+    holder: ConsumerKey | None
+    held_since_ms: int
+    route: bytes
+    header: bytes
+    body_size: int
+    body: bytes
+    """The first bytes of the body."""
+
+
+class PeekMessages(LeaderAction["list[PeekedMessage]"]):
+    """Returns a queue's messages from position `offset` on."""
+
+    def __init__(self, *, offset: int, count: int, body_bytes: int, only_delayed: bool) -> None:
+        super().__init__()
+        self._offset = offset
+        self._count = min(count, PEEK_MESSAGES_MAX)
+        self._body_bytes = body_bytes
+        self._only_delayed = only_delayed
+        self._cursor = ChunkCursor()
+
+    def execute(self, leader: QueueLeader) -> None:
+        """Reply at once with the messages."""
+        leader.scan_new_messages()
+        if self._only_delayed:
+            first_due = leader.messages.next_delayed(self._offset + self._count)
+            chosen = list(enumerate(first_due))[self._offset :]
+        else:
+            first = leader.state.nth_live(self._offset)
+            live = leader.state.live_from(first)
+            chosen = [
+                (self._offset + at, sequence)
+                for at, (sequence, _) in zip(range(self._count), live, strict=False)
+            ]
+        self._reply_within_limit(
+            peek_message(leader, at, sequence, self._body_bytes) for at, sequence in chosen
+        )
+
+    def execute_on_stream(self, leader: StreamLeader) -> None:
+        """Reply at once. A stream has no delayed or unacknowledged messages."""
+        if self._only_delayed:
+            self.reply([])
+            return
+        records = leader.records_from(self._offset, self._cursor)
+        self._reply_within_limit(
+            describe_record(self._offset + at, sequence, "ready", Record(record), self._body_bytes)
+            for at, (sequence, record) in zip(range(self._count), records, strict=False)
+        )
+
+    def _reply_within_limit(self, messages: Iterable[PeekedMessage | None]) -> None:
+        seen: list[PeekedMessage] = []
+        size = 0
+        for peeked in messages:
+            if peeked is None:
+                continue
+            size += len(peeked.header) + len(peeked.body)
+            if seen and size > PEEK_BYTES_MAX:
+                break
+            seen.append(peeked)
+        self.reply(seen)
+
+
+def peek_message(
+    leader: QueueLeader, position: int, sequence: int, body_bytes: int
+) -> PeekedMessage | None:
+    """Return a message with its delivery state, or None if it has left the queue."""
+    state, messages = leader.state, leader.messages
+    location = state.locate(sequence)
+    if location is None:
+        return None
+    holder = messages.holder_of(sequence)
+    status: MessageStatus = "leaving"
+    if holder is not None:
+        status = "unacknowledged"
+    elif messages.is_delayed(sequence):
+        status = "delayed"
+    elif messages.is_ready(sequence):
+        status = "ready"
+    record = Record(leader.read_record(location))
+    return describe_record(position, sequence, status, record, body_bytes)._replace(
+        redelivered=messages.is_redelivered(sequence),
+        returns=state.requeue_counts.get(sequence, 0),
+        due_ms=state.attribute("due", sequence) if status == "delayed" else 0,
+        expires_ms=state.attribute("deadline", sequence),
+        holder=None if holder is None else holder.key,
+        held_since_ms=0 if holder is None else holder.held_messages[sequence],
+    )
+
+
+def describe_record(
+    position: int, sequence: int, status: MessageStatus, record: Record, body_bytes: int
+) -> PeekedMessage:
+    """Describe a stored message, without any delivery state."""
+    return PeekedMessage(
+        position=position,
+        sequence=sequence,
+        place=status,
+        redelivered=False,
+        returns=0,
+        due_ms=0,
+        expires_ms=0,
+        holder=None,
+        held_since_ms=0,
+        route=record.route,
+        header=record.header,
+        body_size=record.body_size,
+        body=record.body_start(body_bytes),
+    )
+
+
+class CountDelayed(LeaderAction[tuple[int, list[int]]]):
+    """Returns the number of delayed messages, and when the first `count` are due."""
+
+    def __init__(self, count: int) -> None:
+        super().__init__()
+        self._count = count
+
+    def execute(self, leader: QueueLeader) -> None:
+        """Reply at once. The times are in milliseconds since 1970."""
+        leader.scan_new_messages()
+        first = leader.messages.next_delayed(self._count)
+        times = [leader.state.attribute("due", sequence) for sequence in first]
+        self.reply((leader.messages.delayed_count, times))
+
+    def execute_on_stream(self, leader: StreamLeader) -> None:
+        """Reply with 0, because a stream has no delayed messages."""
+        self.reply((0, []))

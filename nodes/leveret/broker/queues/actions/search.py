@@ -1,0 +1,140 @@
+"""Searches a queue or stream for messages, in short read-only steps."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Final, NamedTuple
+
+from leveret.amqp.delivery import Record
+from leveret.broker.queues.leader.chunk_unpacker import ChunkCursor
+from leveret.broker.queues.leader.queue_leader import QueueLeader
+from leveret.broker.queues.leader.stream_leader import StreamLeader
+from leveret.broker.queues.replicated.state import Location, QueueState
+from leveret.consensus.entries import payload_timestamp
+
+from .action import LeaderAction
+from .criteria import CriteriaMatcher
+from .peek import PeekedMessage, describe_record, peek_message
+
+WORK_PER_STEP_MAX: Final = 1_000
+"""The work budget of one step, about 2 ms. One unit is a text search in a small message."""
+MATCH_BYTES_PER_STEP_MAX: Final = 2 << 20
+"""The maximum total size of one step's matches, so that a single action can move them all."""
+
+_MessageIterator = Iterator[tuple[int, memoryview, int | None]]
+"""Yields each message's sequence number, stored bytes and arrival time."""
+
+
+class SearchStepResult(NamedTuple):
+    """The matches found in one step of a search."""
+
+    sequences: list[int]
+    shown: list[PeekedMessage]
+    """The details of the first few matches."""
+    scanned: int
+    last: int
+    """The sequence number of the last message scanned."""
+    until: int
+    """The last sequence number to scan. The search is complete if this equals `last`."""
+
+
+class SearchStep(LeaderAction[SearchStepResult]):
+    """One step of a search, which scans messages between the sequence numbers `after` and `until`.
+
+    If `until` is None, the search ends at the queue's current end.
+    """
+
+    def __init__(
+        self,
+        matcher: CriteriaMatcher,
+        *,
+        after: int,
+        until: int | None,
+        count: int,
+        body_bytes: int,
+        is_replicated: bool,
+    ) -> None:
+        """count: the maximum number of matches for which details are returned."""
+        super().__init__()
+        self._matcher = matcher
+        self._after = after
+        self._until = until
+        self._count = count
+        self._body_bytes = body_bytes
+        self._is_replicated = is_replicated
+        self._cursor = ChunkCursor()
+
+    def execute(self, leader: QueueLeader) -> None:
+        """Run one step of the search, and reply at once."""
+        state = leader.state
+
+        def messages() -> _MessageIterator:
+            index, entry, arrived_ms = -1, memoryview(b""), None
+            for sequence, (at, offset, size) in state.live_from(self._after + 1):
+                if at != index:
+                    index, entry = at, leader.read_record(Location(at, 0, 1 << 40))
+                    arrived_ms = payload_timestamp(entry) if self._is_replicated else None
+                    # The entry may have to be read from disk.
+                    self._matcher.work_done += 4 + (len(entry) >> 12)
+                yield sequence, entry[offset : offset + size], arrived_ms
+
+        def describe_match(sequence: int, _: memoryview) -> PeekedMessage | None:
+            position = state.live_count - state.live_count_from(sequence)
+            return peek_message(leader, position, sequence, self._body_bytes)
+
+        leader.scan_new_messages()
+        self._search(state, messages(), describe_match)
+
+    def execute_on_stream(self, leader: StreamLeader) -> None:
+        """Run one step of the search on a stream, and reply at once."""
+        state, first = leader.state, leader.state.first_sequence
+        arrivals = state.arrivals
+
+        def describe_match(sequence: int, record: memoryview) -> PeekedMessage:
+            return describe_record(
+                sequence - first, sequence, "ready", Record(record), self._body_bytes
+            )
+
+        messages = (
+            (
+                sequence,
+                record,
+                None if arrivals is None else arrivals.end_of_second_ms(sequence) - 1000,
+            )
+            for sequence, record in leader.records_from(
+                max(self._after + 1 - first, 0), self._cursor
+            )
+        )
+        self._search(state, messages, describe_match)
+
+    def _search(
+        self,
+        state: QueueState,
+        messages: _MessageIterator,
+        describe_match: Callable[[int, memoryview], PeekedMessage | None],
+    ) -> None:
+        matcher = self._matcher
+        until = state.next_sequence - 1 if self._until is None else self._until
+        matcher.work_done = scanned = found_bytes = 0
+        last = until  # This value stays if there are no more messages to scan.
+        sequences: list[int] = []
+        shown: list[PeekedMessage] = []
+        for sequence, record, arrived_ms in messages:
+            if sequence > until or (
+                sequences and found_bytes + len(record) > MATCH_BYTES_PER_STEP_MAX
+            ):
+                break
+            last = sequence
+            scanned += 1
+            if matcher.matches(record, arrived_ms):
+                sequences.append(sequence)
+                found_bytes += len(record)
+                if (
+                    len(shown) < self._count
+                    and (peeked := describe_match(sequence, record)) is not None
+                ):
+                    shown.append(peeked)
+                    matcher.work_done += 20
+            if matcher.work_done >= WORK_PER_STEP_MAX:
+                break
+        self.reply(SearchStepResult(sequences, shown, scanned, last, until))

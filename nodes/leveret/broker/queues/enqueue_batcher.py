@@ -1,0 +1,232 @@
+"""Submits this node's publishes and acknowledgements to a queue's log.
+
+All publishes that the queue's actor receives between two flushes become one command. The reply to
+that command completes all of them.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Final, cast
+
+from leveret.actors import tell
+from leveret.broker.publishing.batch import ALL_MESSAGES
+from leveret.consensus import UnknownReply
+
+from .interfaces import UNREACHABLE
+from .leader.dead_letterer import dead_letter_refused_publishes
+from .leader.incremental import STEP_MESSAGES_MAX
+from .logs.transient import RemoteTransientLog
+from .messages import ResumeWork
+from .replicated import machine
+from .replicated.incoming import PublisherRange
+from .replicated.message_attributes import read_attributes
+from .replicated.ranges import to_ranges
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from leveret.actors import Ref
+    from leveret.broker.publishing.batch import PublishBatch
+    from leveret.broker.publishing.lag import ConsumerLag
+
+    from .features import QueueFeatures
+    from .interfaces import QueueActorState, QueueContext, QueueLog
+    from .leader.queue_leader import QueueLeader
+    from .messages import ConfirmedSettle, LeaderEvent
+
+COMMAND_BYTES_MAX: Final = 1 << 20
+"""The size at which publishes are split into another command, to keep log entries small."""
+
+
+class EnqueueBatcher:
+    """Turns the publishes and acks collected in `QueueActorState` into log commands."""
+
+    def __init__(
+        self,
+        uid: int,
+        features: QueueFeatures,
+        *,
+        log: QueueLog,
+        context: QueueContext,
+        actor_state: QueueActorState,
+        ref: Ref[LeaderEvent],
+    ) -> None:
+        """Submit commands for queue `uid`, whose actor is `ref`."""
+        self._uid = uid
+        self.features = features
+        self._log = log
+        self._context = context
+        self._actor_state = actor_state
+        self._ref = ref
+        self.lag: ConsumerLag | None = None
+        """The leader's consumer lag, if this node leads the queue."""
+        self.has_no_sync_consumer = False
+        """Whether this node has had a consumer whose deliveries don't wait for a disk sync."""
+
+    def submit_publishes(self) -> None:
+        """Submit all pending publishes to the log."""
+        batches: list[PublishBatch] = []
+        size = 0
+        incoming, self._actor_state.pending_publishes = self._actor_state.pending_publishes, []
+        for batch in incoming:
+            if batch.is_queue_move:
+                if batches:
+                    self._submit_batches(batches)
+                    batches, size = [], 0
+                self._submit_batches([batch])
+                continue
+            batches.append(batch)
+            size += batch.size_bytes
+            if size >= COMMAND_BYTES_MAX:
+                self._submit_batches(batches)
+                batches, size = [], 0
+        if batches:
+            self._submit_batches(batches)
+
+    def _submit_batches(self, batches: list[PublishBatch]) -> None:
+        features = self.features
+        records: list[bytes] = []
+        is_deduplicated = is_always_traced = False
+        limit = features.limit if batches[0].is_queue_move else features.publish_limit
+        has_attributes = features.needs_message_attributes or limit is not None
+        for batch in batches:
+            records += batch.records
+            is_deduplicated = is_deduplicated or batch.publisher_sequence is not None
+            has_attributes = has_attributes or batch.has_attributes
+            is_always_traced = is_always_traced or batch.is_always_traced
+        if is_always_traced or self._uid not in self._context.recorder.untraced_queues:
+            self._context.recorder.on_published(self._uid, batches)
+        if features.stream is not None:
+            command = machine.enqueue_stream(self._uid, records, publisher_ranges(batches))
+        elif has_attributes:
+            attributes = read_attributes(records, features)
+            command = machine.enqueue_with_attributes(
+                self._uid, records, publisher_ranges(batches), attributes, limit
+            )
+        elif is_deduplicated:
+            command = machine.enqueue_deduplicated(self._uid, records, publisher_ranges(batches))
+        else:
+            command = machine.enqueue(self._uid, records)
+        durability = features.durability
+        # Skip group commit, which would delay a client that doesn't wait for the disk. Do this only
+        # for single messages, because under load it would produce many small log entries.
+        if len(records) == 1 and (self.has_no_sync_consumer or not durability.waits_for_sync):
+            durability = durability.immediate
+        stored = partial(self._on_stored, batches)
+        cannot_be_refused = limit is None and not batches[0].is_queue_move
+        if (
+            isinstance(self._log, RemoteTransientLog)
+            and cannot_be_refused
+            and any(batch.queue_count > 1 for batch in batches)
+        ):
+            self._log.submit_fan_out(command, stored)
+        else:
+            self._log.submit(command, stored, durability)
+
+    def _on_stored(self, batches: list[PublishBatch], reply: object) -> None:
+        features = self.features
+        if features.overflow == "reject-publish-dlx" and not batches[0].is_queue_move:
+            match reply:
+                case ("full", int(taken)):
+                    refused = [record for batch in batches for record in batch.records][taken:]
+                    dead_letter_refused_publishes(
+                        self._uid, refused, features, self._context, self._ref
+                    )
+        if reply is UnknownReply.REPLY and features.publish_limit is not None:
+            # The reply was lost and may have been a refusal. Nack the messages, because a duplicate
+            # is better than a loss.
+            reply = machine.full_reply(0)
+        if self.lag is not None and self.lag.is_behind:
+            for batch in batches:
+                # One lagging queue shouldn't slow down a publisher that fans out to several queues.
+                if batch.queue_count == 1:
+                    batch.lag = self.lag
+        if self._log.is_durable and features.durability.waits_for_sync:
+            for batch in batches:
+                batch.durability = features.durability
+        if reply == machine.OK:
+            for batch in batches:
+                batch.on_queue_done()
+            return
+        match reply:
+            case ("full", int(taken)):
+                self._context.recorder.on_refused(self._uid, batches, taken)
+            case _ if reply in (UNREACHABLE, machine.INVALID):
+                self._context.recorder.on_refused(self._uid, batches, 0)
+        _complete_batches(batches, reply)
+
+    def submit_acks(self, leader: QueueLeader | None) -> None:
+        """Submit a command that removes the acknowledged messages.
+
+        leader: the queue's leader object if this node leads the queue, otherwise None.
+        """
+        actor_state = self._actor_state
+        sequences, actor_state.pending_acks = (
+            actor_state.pending_acks[:STEP_MESSAGES_MAX],
+            actor_state.pending_acks[STEP_MESSAGES_MAX:],
+        )
+        if actor_state.pending_acks:
+            tell(self._ref, ResumeWork())
+
+        # No client waits for this. If it is lost with this node, the messages are redelivered.
+        on_removed = (lambda _: None) if leader is None else leader.settler.track_removal(sequences)
+        command = machine.settle(self._uid, to_ranges(sequences))
+        self._log.submit(command, on_removed, self.features.durability.deferred)
+
+    def submit_confirmed_ack(self, settle: ConfirmedSettle, leader: QueueLeader | None) -> None:
+        """Submit the removal of messages at once, and report the outcome when it is durable."""
+        sequences = settle.sequences
+        on_removed = None if leader is None else leader.settler.track_removal(sequences)
+
+        def applied(reply: object) -> None:
+            if on_removed is not None:
+                on_removed(reply)
+            match reply:
+                case ("taken", [*taken]):
+                    bounds = cast("list[int]", taken)
+                    pairs = zip(bounds[::2], bounds[1::2], strict=True)
+                    settle.on_removed({one for low, high in pairs for one in range(low, high + 1)})
+                case machine.OK | machine.GONE:
+                    settle.on_removed(sequences)
+                # The reply was lost, so another consumer may have acknowledged the messages first.
+                case _:
+                    settle.on_removed(())
+
+        can_take = self._context.cluster_format() >= machine.SETTLE_AND_REPORT_FORMAT
+        command = (machine.settle_and_report if can_take else machine.settle)(
+            self._uid, to_ranges(sequences)
+        )
+        self._log.submit(command, applied)
+
+
+def publisher_ranges(batches: Iterable[PublishBatch]) -> list[PublisherRange]:
+    """Return the publisher sequence ranges of `batches`, merging adjacent ranges."""
+    origins: list[PublisherRange] = []
+    for batch in batches:
+        before = origins[-1] if origins else PublisherRange("", 0, 0)
+        publisher, first = "", 0 if before.publisher else before.stop
+        if batch.publisher_sequence is not None:
+            publisher, first = batch.publisher_sequence.publisher, batch.first_publisher_sequence
+        stop = first + len(batch.records)
+        if origins and (before.publisher, before.stop) == (publisher, first):
+            origins[-1] = before._replace(stop=stop)
+        else:
+            origins.append(PublisherRange(publisher, first, stop))
+    return origins
+
+
+def _complete_batches(batches: list[PublishBatch], reply: object) -> None:
+    match reply:
+        case ("full", int(taken)):
+            for batch in batches:
+                batch.on_queue_done(accepted=max(taken, 0))
+                taken -= len(batch.records)
+        case machine.GONE:
+            for batch in batches:
+                batch.on_queue_deleted()
+        case _:
+            for batch in batches:
+                batch.on_queue_done(
+                    accepted=0 if reply in (UNREACHABLE, machine.INVALID) else ALL_MESSAGES
+                )

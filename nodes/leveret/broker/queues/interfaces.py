@@ -1,0 +1,249 @@
+"""The interfaces that a queue's actor needs, and the state that survives its crash."""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeVar
+
+from leveret.consensus import Durability
+
+if TYPE_CHECKING:
+    from collections import Counter
+    from collections.abc import Callable, Collection, Iterable
+
+    from leveret.actors import Ref
+    from leveret.broker.publishing.batch import PublishBatch
+    from leveret.broker.tracing.recorder import TraceRecorder
+
+    from .dead_letters import DeadLetter, DeadLetterReason
+    from .features import QueueFeatures
+    from .messages import LocalConsumer
+    from .protocol import LinkMessage
+    from .replicated.chunks import AllowedUserId
+    from .replicated.state import Location, QueueState
+
+    Selector = Callable[[memoryview], bool]
+    """A predicate for whether a consumer wants a stored message."""
+
+M = TypeVar("M")
+
+UNREACHABLE: Final = "unreachable"
+"""The reply to a command whose outcome is unknown.
+
+This happens when the link to the node that stores a transient queue breaks."""
+RECENT_SEQUENCES_MAX: Final = 4_000
+"""The maximum number of recent rejections, and of no-ack deliveries, that a node remembers.
+
+The node reports them to the next leader if the current one fails."""
+CYCLE_WARNING_INTERVAL_MS: Final = 60_000
+"""The minimum time between a queue's log warnings about dead-letter cycles."""
+
+
+class QueueLog(Protocol):
+    """The log to which a queue submits its commands.
+
+    For a durable queue, this is a shard's Raft log. For a transient queue, it is a stand-in on the
+    one node that stores the queue.
+    """
+
+    @property
+    def is_durable(self) -> bool:
+        """Whether the log's contents survive a restart of this node."""
+
+    @property
+    def leader(self) -> int | None:
+        """The node that leads the queue, if known."""
+
+    @property
+    def is_leader(self) -> bool:
+        """Whether this node is the leader and has applied all entries of earlier terms."""
+
+    @property
+    def leader_epoch(self) -> int:
+        """A counter that grows whenever `leader` or `is_leader` may have changed."""
+
+    @property
+    def term(self) -> int:
+        """The Raft term, which has at most one leader."""
+
+    def submit(
+        self,
+        command: bytes,
+        done: Callable[[object], None],
+        durability: Durability = Durability.SYNCED,
+    ) -> None:
+        """Submit `command`, and call `done` with the state machine's reply.
+
+        Commands are applied exactly once, in the order of submission. A command that adds messages
+        must not use a deferred durability.
+        """
+
+    def queue_state(self, uid: int) -> QueueState | None:
+        """Return this node's replica of the queue's state, or None before its first message."""
+
+    def now_ms(self) -> int:
+        """Return the timestamp that a command would get now. Call it only on the leader."""
+
+    def read(self, entry: int) -> memoryview:
+        """Return the bytes of log entry `entry`, which holds a live message."""
+
+
+class EntryReader(Protocol):
+    """The part of a `QueueLog` from which messages are read."""
+
+    def read(self, entry: int) -> memoryview:
+        """Return the bytes of an entry."""
+
+
+def read_record(log: EntryReader, location: Location) -> memoryview:
+    """Read the stored message at `location` from the log."""
+    entry = log.read(location.entry)
+    return entry[location.offset : location.offset + location.size]
+
+
+class TimerHandle(Protocol):
+    """A scheduled actor message that can be cancelled."""
+
+    def cancel(self) -> None:
+        """Cancel the timer."""
+
+
+class MoveDestination(NamedTuple):
+    """The queue to which messages are moved."""
+
+    uid: int
+    ref: Ref[PublishBatch]
+    features: QueueFeatures
+    is_in_same_log: bool
+
+
+class QueueContext(Protocol):
+    """The services that a queue's actor needs from its node."""
+
+    node: int
+    dead_letter_counts: Counter[DeadLetterReason]
+    """Counts of dead-lettered messages by reason, for metrics."""
+    recorder: TraceRecorder
+    is_draining: bool
+    """Whether the node is about to stop. Its consumers then get no messages that need an ack."""
+
+    def peers(self) -> Collection[int]:
+        """Return the nodes to which this node is connected."""
+
+    def send_to_peer(
+        self, node: int, uid: int, message: LinkMessage, *, is_urgent: bool = True
+    ) -> bool:
+        """Send a message to the queue's actor on `node`. Return False if the link is down.
+
+        is_urgent: False if it may wait to be sent with the next message to that node.
+        """
+
+    def is_congested(self, node: int) -> bool:
+        """Return whether the link to a node is so backed up that deliveries should wait."""
+
+    def delete_queue(self, uid: int, done: Callable[[object], None]) -> None:
+        """Delete an unused queue, then call `done`."""
+
+    def exchange(self, vhost: str, name: str) -> Ref[PublishBatch] | None:
+        """Return the actor of an exchange, or None if there is no such exchange."""
+
+    def park_dead_letter(self, vhost: str, letter: DeadLetter) -> bool:
+        """Store an unroutable dead letter in the parking queue. Return False if it isn't stored.
+
+        If it is stored, the dead letter is completed a second time.
+        """
+
+    def move_destination(self, source: int, uid: int) -> MoveDestination | None:
+        """Return queue `uid` as the destination for messages moved from queue `source`.
+
+        Return None if either queue doesn't exist.
+        """
+
+    def cluster_format(self) -> int:
+        """Return the data format version that the cluster has agreed on."""
+
+    def compile_selector(self, source: bytes) -> Selector:
+        """Compile a consumer's message filter. Its syntax depends on the consumer's protocol."""
+
+    def convert_stream_message(
+        self, stream: str, message: bytes, filter_value: str | None, sender: AllowedUserId
+    ) -> bytes:
+        """Return the stored form of a message that was published with the stream protocol."""
+
+    def now_ms(self) -> int:
+        """Return the current wall-clock time in milliseconds."""
+
+    def after(self, delay_s: float, ref: Ref[M], message: M) -> TimerHandle:
+        """Send `message` to `ref` after `delay_s` seconds."""
+
+
+class HasUnackedCount(Protocol):
+    """The part of a queue's leader that metrics need."""
+
+    @property
+    def unacked(self) -> int:
+        """The number of unacknowledged messages."""
+
+
+class QueueActorState:
+    """The part of a queue actor's state that survives a crash and restart of the actor."""
+
+    def __init__(self) -> None:
+        self.pending_publishes: list[PublishBatch] = []
+        self.pending_acks: list[int] = []
+        self.consumers: dict[int, LocalConsumer] = {}
+        self.last_request_number = 0
+        """The ID of the most recent request that this node sent to the queue's leader."""
+        self.was_started = False
+        self.dead_letter_cycle_count = 0
+        """The number of dead letters that were dropped here because of a cycle."""
+        self.last_cycle_warning_ms = 0
+        self.last_led_term = 0
+        """The most recent Raft term in which this node acted as the queue's leader."""
+        self.leader: HasUnackedCount | None = None
+        """The queue's leader object, or None if this node isn't the leader."""
+        self.is_recovering = False
+        """Whether this node has just become leader and is waiting for the nodes' consumer
+        reports."""
+        self.last_recovery_id = 0
+        self.had_consumer = False
+        """Whether the queue has ever had a consumer. Tracked only for replicated auto-delete
+        queues."""
+        self.recently_rejected: deque[int] | None = None
+        """The messages that local consumers rejected most recently.
+
+        They are reported to a new leader, which dead-letters any that are still in the queue."""
+        self.recently_auto_acked: deque[int] | None = None
+        """The messages that a remote leader most recently delivered to local no-ack consumers.
+
+        If that leader fails, this node removes them from the queue."""
+        self.orphaned_dead_letters = 0
+        """The number of dead letters still in flight from earlier leader terms of this node."""
+
+    @property
+    def may_have_held_messages(self) -> bool:
+        """Whether this node may have held or settled a message."""
+        return bool(self.last_request_number or self.last_led_term)
+
+    def record_rejected(self, sequences: Iterable[int]) -> None:
+        """Remember rejected messages for the next leader."""
+        self.recently_rejected = self.recently_rejected or deque(maxlen=RECENT_SEQUENCES_MAX)
+        self.recently_rejected += sequences
+
+    def record_auto_acked(self, sequences: Iterable[int]) -> None:
+        """Remember no-ack deliveries, in case the leader fails before settling them."""
+        self.recently_auto_acked = self.recently_auto_acked or deque(maxlen=RECENT_SEQUENCES_MAX)
+        self.recently_auto_acked += sequences
+
+    @property
+    def unacked(self) -> int:
+        """The number of unacknowledged messages, or 0 if this node isn't the leader."""
+        return 0 if self.leader is None else self.leader.unacked
+
+    def count_dead_letter_cycles(self, count: int, now_ms: int) -> bool:
+        """Count dead letters dropped in a cycle. Return whether a log warning is due."""
+        self.dead_letter_cycle_count += count
+        is_time = now_ms >= self.last_cycle_warning_ms + CYCLE_WARNING_INTERVAL_MS
+        if is_time:
+            self.last_cycle_warning_ms = now_ms
+        return is_time

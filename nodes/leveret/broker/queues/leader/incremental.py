@@ -1,0 +1,141 @@
+"""Helpers that let a queue's leader defer work: in steps, until a commit, or by timer."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from leveret.actors import Ref
+from leveret.broker.queues.interfaces import QueueContext, TimerHandle
+from leveret.broker.queues.messages import LeaderEvent, LeaderTimerFired
+
+STEP_MESSAGES_MAX: Final = 2_000
+"""The maximum number of messages handled in one step or one command. A step takes up to 5 ms."""
+
+
+class _Job:
+    __slots__ = ("on_done", "position", "sequences", "work")
+
+    def __init__(
+        self,
+        work: Callable[[Sequence[int]], None],
+        sequences: Sequence[int],
+        on_done: Callable[[], None] | None,
+    ) -> None:
+        self.work = work
+        self.sequences = sequences
+        self.on_done = on_done
+        self.position = 0
+
+
+class IncrementalWork:
+    """Processes many messages in steps, so that other actors can run in between.
+
+    Jobs run in order, so a consumer's acks are handled before the consumer is removed. The leader
+    delivers nothing while a job is pending, so to clients the job looks atomic.
+    """
+
+    def __init__(self) -> None:
+        self.pending_jobs: deque[_Job] = deque()
+        """The jobs that haven't finished."""
+        self._remaining_in_step = STEP_MESSAGES_MAX
+        """The number of messages that may still be handled before the next `step`."""
+
+    def run(
+        self,
+        work: Callable[[Sequence[int]], None],
+        sequences: Sequence[int],
+        on_done: Callable[[], None] | None = None,
+    ) -> None:
+        """Call `work` with slices of `sequences`, in order and spread over several steps.
+
+        If there are few messages and no job is pending, it runs at once.
+
+        on_done: called after the last step.
+        """
+        count = len(sequences)
+        if self.pending_jobs or count > self._remaining_in_step:
+            self.pending_jobs.append(_Job(work, sequences, on_done))
+            return
+        self._remaining_in_step -= count
+        work(sequences)
+        if on_done is not None:
+            on_done()
+
+    def step(self) -> None:
+        """Run the next step of the pending jobs."""
+        self._remaining_in_step = STEP_MESSAGES_MAX
+        while self.pending_jobs and self._remaining_in_step > 0:
+            job = self.pending_jobs[0]
+            part = job.sequences[job.position : job.position + self._remaining_in_step]
+            job.position += len(part)
+            self._remaining_in_step -= len(part)
+            job.work(part)
+            if job.position >= len(job.sequences):
+                self.pending_jobs.popleft()
+                if job.on_done is not None:
+                    job.on_done()
+
+
+class PendingRequeues:
+    """Tracks uncommitted requeue commands, and the requests that wait for them.
+
+    A requeued message isn't ready until the log has counted the requeue. A client that requeues a
+    message and then calls basic.get must still find it, so that request has to wait.
+    """
+
+    def __init__(self) -> None:
+        self._submitted = 0
+        self._applied = 0
+        self._waiting: deque[tuple[int, Callable[[], None]]] = deque()
+        """Callbacks, each with the number of commands that must be applied first."""
+
+    def on_submitted(self) -> None:
+        """Record that another requeue was submitted to the log."""
+        self._submitted += 1
+
+    def on_applied(self) -> None:
+        """Record that the next requeue was applied, and run the callbacks that waited for it."""
+        self._applied += 1
+        while self._waiting and self._waiting[0][0] <= self._applied:
+            self._waiting.popleft()[1]()
+
+    def when_applied(self, callback: Callable[[], None]) -> None:
+        """Call `callback` once all requeues submitted so far are applied, possibly at once."""
+        if self._applied == self._submitted:
+            callback()
+        else:
+            self._waiting.append((self._submitted, callback))
+
+
+class WakeTimer:
+    """A timer that wakes the leader at the earliest time for which it was set."""
+
+    def __init__(self, context: QueueContext, ref: Ref[LeaderEvent]) -> None:
+        """`ref` is the queue's actor, which receives `LeaderTimerFired`."""
+        self._context = context
+        self._ref = ref
+        self._timer: TimerHandle | None = None
+        self._time_ms = 0
+
+    def wake_no_later_than(self, time_ms: int, now_ms: int) -> None:
+        """Make sure that the leader is woken by `time_ms`."""
+        if self._timer is not None:
+            if self._time_ms <= time_ms:
+                return
+            self._timer.cancel()
+        self._time_ms = time_ms
+        self._timer = self._context.after(
+            max(time_ms - now_ms, 1) / 1000, self._ref, LeaderTimerFired()
+        )
+
+    def on_fired(self) -> None:
+        """Record that the timer has fired."""
+        self._timer = None
+
+    def cancel(self) -> None:
+        """Cancel the timer."""
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None

@@ -1,0 +1,593 @@
+"""The leader of a queue, which exists as long as this node leads the queue.
+
+It handles the requests of all nodes, follows the log, and runs the timers. Its parts do the rest:
+
+tracker     knows which messages are ready, held, delayed or settling
+dispatch    chooses the consumer for each ready message
+deliverer   reads the messages and sends them
+settler     drops, dead-letters and purges messages
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING
+
+from leveret.actors import tell
+from leveret.broker.publishing.lag import BACKLOG_MAX, ConsumerLag
+from leveret.broker.queues import protocol
+from leveret.broker.queues.interfaces import read_record
+from leveret.broker.queues.messages import ResumeWork
+from leveret.broker.queues.replicated import machine
+from leveret.broker.queues.replicated.ranges import split_for_peer_message, to_ranges
+from leveret.broker.queues.replicated.state import QueueState
+
+from .auto_delete import AutoDeleter
+from .consumer import Consumer, ConsumerKey
+from .consumer_timeouts import ConsumerTimeouts
+from .deliverer import Deliverer
+from .delivery_sender import DeliverySender
+from .dispatch import Dispatcher
+from .incremental import STEP_MESSAGES_MAX, IncrementalWork, PendingRequeues, WakeTimer
+from .limits import BodySizeMeasurer
+from .read_ahead import ReadAhead
+from .settler import Settler
+from .single_active import REATTACH_GRACE_MS
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Sequence
+
+    from leveret.actors import Ref
+    from leveret.broker.queues.features import QueueFeatures
+    from leveret.broker.queues.interfaces import MoveDestination, QueueContext, QueueLog
+    from leveret.broker.queues.messages import LeaderEvent
+    from leveret.broker.queues.replicated.state import Location
+    from leveret.storage import DamagedEntry
+
+    from .delivery_sender import LocalDeliverCallback, LocalReplyCallback
+
+
+class QueueLeader:
+    """The leader of a queue that isn't a stream. It assigns messages to consumers."""
+
+    def __init__(
+        self,
+        uid: int,
+        features: QueueFeatures,
+        *,
+        log: QueueLog,
+        context: QueueContext,
+        ref: Ref[LeaderEvent],
+        deliver_locally: LocalDeliverCallback,
+        reply_locally: LocalReplyCallback,
+    ) -> None:
+        """Start leading queue `uid` from its current replicated state.
+
+        ref: the queue's actor.
+        """
+        self.uid = uid
+        self._features = features
+        self._log = log
+        self._context = context
+        self._ref = ref
+        self._sender = DeliverySender(
+            uid,
+            context=context,
+            ref=ref,
+            deliver_locally=deliver_locally,
+            reply_locally=reply_locally,
+        )
+        self.leader_epoch, self.term = log.leader_epoch, log.term
+        self.trusted_handoff_term: int | None = None
+        """The Raft term whose leader's handoff report this leader may trust, or None."""
+        state = log.queue_state(uid)
+        self._has_replicated_state = state is not None
+        self._state = QueueState(uid) if state is None else state
+        self.dispatcher = Dispatcher(self._state, features=features)
+        self.messages = self.dispatcher.messages
+        self.messages.scan_new_messages(log.now_ms())
+        self.lag = ConsumerLag()
+        self._read_ahead = ReadAhead(self.dispatcher, self._sender)
+        self._may_read_ahead = False
+        """Whether any remote consumer has asked for read-ahead. If not, its bookkeeping is
+        skipped."""
+        self.settler = Settler(self.messages, log, context, ref)
+        self.dead_letterer, self._annotations = self.settler.dead_letterer, self.settler.annotations
+        self._deliverer = Deliverer(
+            self.dispatcher, self.settler, self._sender, self._read_ahead, log=log, ref=ref
+        )
+        # The queue has delivered before, so give the previously active consumer time to reattach.
+        if features.single_active_consumer and self._state.delivery_watermark > 1:
+            self.dispatcher.single_active.grace_until_ms = log.now_ms() + REATTACH_GRACE_MS
+        self._timeouts = ConsumerTimeouts(features.consumer_timeout_ms)
+        self.auto_deleter = AutoDeleter(uid, features, self.dispatcher, log=log, context=context)
+        self._body_measurer = BodySizeMeasurer(uid, log)
+        if features.max_length_bytes is not None:
+            self._body_measurer.start(self._state)
+        self._timer = WakeTimer(context, ref)
+        self.incremental_work = IncrementalWork()
+        self._pending_requeues = PendingRequeues()
+        self._claimed_sequences: dict[ConsumerKey, list[int]] = {}
+        """The unacknowledged messages reported for consumers whose `Attach` hasn't arrived yet."""
+        self.is_running_action = False
+        """Whether an operator action is running. Only one can run at a time."""
+
+    @property
+    def state(self) -> QueueState:
+        """The queue's replicated state."""
+        return self._state
+
+    @property
+    def is_current(self) -> bool:
+        """Whether leadership hasn't changed since this leader was started."""
+        return self.leader_epoch == self._log.leader_epoch
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether the queue has no consumers, pending work or timers."""
+        has_work = self.is_running_action or self.is_busy or self.messages.has_attributes
+        return not (has_work or self.dispatcher.consumers or self._features.has_idle_expiry)
+
+    @property
+    def unacked(self) -> int:
+        """The number of unacknowledged messages, excluding those in a read-ahead buffer."""
+        ahead = self._read_ahead.buffered_count if self._may_read_ahead else 0
+        return self.messages.unacked - ahead
+
+    def on_applied(self, effects: Iterable[machine.Effect]) -> None:
+        """Handle the effects of commands that the log has applied."""
+        if not self._has_replicated_state:
+            state = self._log.queue_state(self.uid)
+            if state is not None:
+                self._state = state
+                self.messages.set_state(state)
+                self.dead_letterer.set_state(state)
+                self._has_replicated_state = True
+        for effect in effects:
+            if isinstance(effect, machine.Settled):
+                self.messages.on_settled(effect.ranges)
+                if self._annotations.recent_notes:
+                    self._annotations.on_settled(effect.ranges)
+            elif isinstance(effect, machine.WatermarkAdvanced):
+                self._deliverer.on_watermark_applied(is_leader=self.is_current)
+        if self._features.drops_head and self.is_current:
+            # Enforce the limit now, before later requests in this batch can see the excess.
+            self.flush()
+
+    def flush(self) -> None:
+        """Deliver ready messages, and remove those that expired or exceed a limit."""
+        features, dispatcher, messages = self._features, self.dispatcher, self.messages
+        has_attributes = messages.has_attributes
+        now_ms = messages.now_ms = self._log.now_ms()
+        self.incremental_work.step()
+        if has_attributes:
+            # Expire before scanning, so that a new message can be delivered however short its TTL
+            # is.
+            self.settler.dead_letter_or_drop(messages.fire_timers(now_ms), "expired")
+            messages.scan_new_messages(now_ms)
+        if self._timeouts.next_check_ms is not None:
+            self._expire_consumers(now_ms)
+        if self._may_read_ahead:
+            self._read_ahead.update(
+                now_ms, is_allowed=not has_attributes and features.limit is None
+            )
+        if not self.is_busy:
+            gets, self._deliverer.deferred_requests = self._deliverer.deferred_requests, []
+            for get in gets:
+                get()
+            self._deliverer.dispatch()
+            if has_attributes:
+                self.settler.dead_letter_or_drop(messages.fire_timers(now_ms), "expired")
+        # If messages are dropped or skipped, the cursor doesn't show how fast the consumers are.
+        skips_messages = has_attributes or features.drops_head or messages.selections
+        if (
+            not skips_messages
+            and self._state.next_sequence - messages.cursor > BACKLOG_MAX
+            and dispatcher.subscribed_count
+        ):
+            self.lag.update(self._state.next_sequence, messages.cursor)
+        elif self.lag.is_behind:
+            self.lag.clear()
+        if features.max_length_bytes is not None:
+            self._body_measurer.step(self._state)
+        excess = messages.withdraw_excess() if features.drops_head else ()
+        if excess:
+            self.settler.dead_letter_or_drop(excess, "maxlen")
+        if features.publish_limit is not None and self._has_replicated_state:
+            self.settler.update_limit_exemption()
+        if (
+            has_attributes
+            or features.expires_ms is not None
+            or self.auto_deleter.grace_ends_ms is not None
+            or self.dead_letterer.needs_poll
+            or dispatcher.single_active.grace_until_ms > now_ms
+            or self._timeouts.next_check_ms is not None
+            or (self._may_read_ahead and self._read_ahead.next_update_ms is not None)
+        ):
+            self._run_timers()
+        if (
+            self.incremental_work.pending_jobs
+            or messages.is_catching_up
+            or len(excess) == STEP_MESSAGES_MAX
+        ):
+            self.schedule_flush()
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether pending work must finish before any message is delivered."""
+        return (
+            bool(self.incremental_work.pending_jobs or self._claimed_sequences)
+            or self.messages.is_catching_up
+            or (self._may_read_ahead and self._read_ahead.is_recalling)
+        )
+
+    def scan_new_messages(self) -> None:
+        """Bring the tracker up to date with the delays, TTLs and priorities of new messages."""
+        if self.messages.has_attributes:
+            self.messages.scan_new_messages(self._log.now_ms())
+
+    def set_features(self, features: QueueFeatures) -> None:
+        """Apply new features. The caller flushes afterwards.
+
+        Existing messages keep their expiry times. The queue's idle time restarts.
+        """
+        if features.max_length_bytes is not None and self._features.max_length_bytes is None:
+            self._body_measurer.start(self._state)
+        self._features = self.auto_deleter.features = features
+        self.messages.set_features(features)
+        self.auto_deleter.last_used_ms = now_ms = self._log.now_ms()
+        consumers = self.dispatcher.consumers.values()
+        self._timeouts.set_queue_timeout(features.consumer_timeout_ms, consumers, now_ms)
+        self.dead_letterer.set_features(features)
+
+    def on_timer(self) -> None:
+        """Record that the leader's timer has fired. The caller flushes afterwards."""
+        self._timer.on_fired()
+
+    def on_congestion_timer(self) -> None:
+        """Record that congested nodes should be retried. The caller flushes afterwards."""
+        self._sender.on_congestion_timer()
+
+    # Requeues and timers
+
+    def _requeue(
+        self, consumer: Consumer, sequences: Iterable[int], *, delivered: bool, failed: bool = False
+    ) -> None:
+        """Requeue messages that a consumer returned, or held when it failed."""
+        retry = self._features.delayed_retry
+        if retry is not None and not retry.applies_to(failed=failed):
+            retry = None
+        if delivered and (self._features.tracks_delivery_count or retry is not None):
+            taken = self.messages.withdraw_held(consumer, sequences, is_requeue=True)
+            if taken:
+                self._pending_requeues.on_submitted()
+                self._log.submit(
+                    machine.count_requeue(self.uid, to_ranges(taken), retry),
+                    partial(self._on_requeue_applied, taken),
+                )
+        else:
+            self.messages.requeue(consumer, sequences, delivered=delivered)
+
+    def _on_requeue_applied(self, sequences: Sequence[int], _: object) -> None:
+        """Make requeued messages ready, now that the log has updated their delivery counts.
+
+        This is driven by the command's reply rather than its effect. The effect arrives later,
+        perhaps after the messages were delivered again.
+        """
+        if self.is_current:
+            self.incremental_work.run(
+                self.settler.finish_requeue, sequences, self._pending_requeues.on_applied
+            )
+            self.schedule_flush()
+
+    def _run_timers(self) -> None:
+        """Run the timed work that is due, and set the timer for the next deadline."""
+        now_ms = self._log.now_ms()
+        times = [
+            self.messages.next_timer_ms,
+            self._timeouts.next_check_ms,
+            self._read_ahead.next_update_ms,
+            self.dead_letterer.poll(now_ms),
+            self.auto_deleter.delete_if_expired(now_ms),
+        ]
+        if self.dispatcher.single_active.grace_until_ms > now_ms:
+            times.append(self.dispatcher.single_active.grace_until_ms)
+        next_ms = min((time for time in times if time is not None), default=None)
+        if next_ms is not None:
+            self._timer.wake_no_later_than(next_ms, now_ms)
+
+    def _expire_consumers(self, now_ms: int) -> None:
+        """Cancel consumers that missed their ack timeout, and requeue the overdue messages."""
+        consumers = self.dispatcher.consumers.values()
+        for consumer, sequences in self._timeouts.find_overdue(consumers, now_ms):
+            subscribed_before = self.dispatcher.subscribed_count
+            self.dispatcher.unsubscribe(consumer)
+            for part in split_for_peer_message(sequences):
+                self._sender.send_reply(
+                    consumer.key[0], consumer.attachment, protocol.AckTimedOut(part)
+                )
+            requeue = partial(self._requeue, consumer, delivered=True, failed=True)
+            self.incremental_work.run(requeue, sequences)
+            self.auto_deleter.on_consumer_left(subscribed_before)
+
+    # Deliveries
+
+    def _dispatch_before_request(self) -> None:
+        """Serve waiting consumers before a get, count or purge sees the ready messages."""
+        if self.dispatcher.subscribed_count and not self.is_busy:
+            self._deliverer.dispatch()
+
+    def advance_watermark_with_publishes(self) -> None:
+        """Advance the delivery watermark a little early, along with a batch of publishes.
+
+        The two commands then share a log entry, which saves a disk sync.
+        """
+        if (
+            self.is_current
+            and self.dispatcher.subscribed_count
+            and self.messages.should_advance_watermark(soon=True)
+        ):
+            self._deliverer.advance_watermark()
+
+    # Methods for operator actions
+
+    def submit(self, command: bytes, done: Callable[[object], None]) -> None:
+        """Submit a command for this queue to the log."""
+        self._log.submit(command, done)
+
+    def move_destination(self, uid: int) -> MoveDestination | None:
+        """Return queue `uid` as a destination for a move, or None if it doesn't exist."""
+        return self._context.move_destination(self.uid, uid)
+
+    def schedule_flush(self) -> None:
+        """Schedule another flush of this leader."""
+        tell(self._ref, ResumeWork())
+
+    def report_damaged_entry(self, error: DamagedEntry) -> None:
+        """Report a damaged log entry to the queue's actor from outside that actor."""
+        tell(self._ref, error)
+
+    def read_record(self, location: Location) -> memoryview:
+        """Return a stored message."""
+        return read_record(self._log, location)
+
+    # Messages from queue actors
+
+    def release_acked(self, node: int, sequences: Sequence[int]) -> None:
+        """Free the prefetch slots of messages acknowledged on `node`, ahead of removal."""
+        if self._may_read_ahead:
+            self._read_ahead.on_settled(node, len(sequences))
+        self.incremental_work.run(self.messages.mark_acked, sequences)
+
+    def handle_message(self, node: int, message: protocol.ToLeader) -> None:
+        """Handle a message from the queue's actor on `node`."""
+        match message:
+            case protocol.DeliveriesWritten():
+                consumer = self.dispatcher.consumers.get((node, message.consumer))
+                if consumer is not None and consumer.attachment == message.attachment:
+                    self.dispatcher.on_written(consumer, message.count, message.size_bytes)
+            case protocol.ReleaseSettled():
+                self.release_acked(node, message.sequences)
+            case protocol.Requeue():
+                consumer = self.dispatcher.consumers.get((node, message.consumer))
+                if consumer is not None:
+                    requeue = partial(self._requeue, consumer, delivered=message.delivered)
+                    self.incremental_work.run(requeue, message.sequences)
+            case protocol.SeenByClient():
+                consumer = self.dispatcher.consumers.get((node, message.consumer))
+                if consumer is not None:
+                    consumer.seen_by_client = {*message.sequences, *(consumer.seen_by_client or ())}
+            case protocol.Reject():
+                consumer = self.dispatcher.consumers.get((node, message.consumer))
+                if consumer is not None:
+                    self.incremental_work.run(
+                        partial(self.settler.reject, consumer), message.sequences
+                    )
+            case protocol.RecentlyRejected():
+                self.incremental_work.run(self.settler.reject_ready, message.sequences)
+            case protocol.Annotate():
+                self.incremental_work.run(partial(self._annotate, node, message), message.sequences)
+            case protocol.ClaimHeld():
+                self._claimed_sequences.setdefault((node, message.consumer), []).extend(
+                    message.sequences
+                )
+            case protocol.AdjustPrefetch():
+                consumer = self.dispatcher.consumers.get((node, message.consumer))
+                if consumer is not None:
+                    consumer.prefetch, consumer.paused = message.prefetch, message.paused
+                    # The channel now has a channel-wide prefetch limit, which rules out read-ahead.
+                    consumer.reads_ahead = False
+            case protocol.EnableReadAhead():
+                consumer = self.dispatcher.consumers.get((node, message.consumer))
+                if consumer is not None:
+                    consumer.reads_ahead = node != self._context.node
+                    self._may_read_ahead |= consumer.reads_ahead
+            case protocol.Detach():
+                self._claimed_sequences.pop((node, message.consumer), None)
+                self._remove_consumer(self.dispatcher.consumers.get((node, message.consumer)))
+            case protocol.Cancel():
+                consumer = self.dispatcher.consumers.get((node, message.consumer))
+                subscribed_before = self.dispatcher.subscribed_count
+                if consumer is not None:
+                    self.dispatcher.unsubscribe(consumer)
+                # Reply only after an auto-delete has finished, and after read-ahead messages are
+                # available to other consumers again.
+                done = partial(self._sender.send_reply, node, message.request, protocol.Done())
+                self._deliverer.call_after_recall(
+                    partial(self.auto_deleter.on_consumer_left, subscribed_before, lambda _: done())
+                )
+            case protocol.Attach():
+                self.auto_deleter.last_used_ms = self.messages.now_ms = self._log.now_ms()
+                self._attach_consumer(node, message)
+            case protocol.Get():
+                self._mark_used_and_expire()
+                holder = self._basic_get_consumer((node, message.consumer), no_ack=message.no_ack)
+                take = partial(self._handle_get, holder, message.request)
+                self._pending_requeues.when_applied(
+                    partial(self._deliverer.call_after_recall, take)
+                )
+            case protocol.KnownConsumers():
+                known = set(message.consumers)
+                for key in [
+                    k for k in self._claimed_sequences if k[0] == node and k[1] not in known
+                ]:
+                    del self._claimed_sequences[key]
+                for consumer in [c for c in self.dispatcher.consumers.values() if c.key[0] == node]:
+                    if consumer.key[1] not in known:
+                        self._remove_consumer(consumer)
+            case protocol.UndeliveredFrom() if message.term == self.trusted_handoff_term:
+                self.messages.lower_watermark(message.first_undelivered)
+            case protocol.GetCounts():
+                self._mark_used_and_expire()
+                self._dispatch_before_request()
+                self._pending_requeues.when_applied(partial(self._handle_count, node, message))
+            case protocol.Purge():
+                self._mark_used_and_expire()
+                self._dispatch_before_request()
+                purge = partial(self._purge, node, message.request)
+                self._pending_requeues.when_applied(
+                    partial(self._deliverer.call_after_recall, purge)
+                )
+
+    def _mark_used_and_expire(self) -> None:
+        """Record that the queue is in use, and remove expired messages before they are seen."""
+        now_ms = self.auto_deleter.last_used_ms = self.messages.now_ms = self._log.now_ms()
+        if self.messages.has_attributes and not self.messages.is_catching_up:
+            self.messages.scan_new_messages(now_ms)
+            self.settler.dead_letter_or_drop(self.messages.fire_timers(now_ms), "expired")
+
+    def _attach_consumer(self, node: int, message: protocol.Attach) -> None:
+        key = node, message.consumer
+        known = self.dispatcher.consumers.get(key)
+        if known is not None:
+            self.dispatcher.remove_consumer(known)
+        claims = [*self._claimed_sequences.pop(key, ()), *message.held]
+        refuses_exclusive = (
+            self.dispatcher.subscribed_count or self._features.single_active_consumer
+        )
+        if message.is_subscribed and (
+            self.dispatcher.has_exclusive_consumer() or (message.exclusive and refuses_exclusive)
+        ):
+            if known is not None:
+                self.incremental_work.run(
+                    partial(self.messages.requeue, known), list(known.held_messages)
+                )
+            self._sender.send_reply(node, message.request, protocol.InExclusiveUse())
+            return
+        consumer = Consumer(
+            key,
+            prefetch=message.prefetch,
+            no_ack=message.no_ack,
+            exclusive=message.exclusive,
+            priority=message.priority,
+            attachment=message.request,
+            activation_stamp=message.activation_stamp,
+            timeout_ms=message.timeout_ms,
+            default_timeout_ms=message.default_timeout_ms,
+        )
+        if isinstance(message, protocol.AttachWithSelector) and message.is_subscribed:
+            wants, selections = (
+                self._context.compile_selector(message.selector),
+                self.messages.selections,
+            )
+            consumer.selection = selections.acquire(message.selector, wants, self._log.read)
+        self._timeouts.add_consumer(consumer, self.messages.now_ms)
+        self.dispatcher.add_consumer(consumer, is_subscribed=message.is_subscribed)
+        self.incremental_work.run(partial(self.messages.claim_held, consumer), claims)
+        # Requeue the messages that the consumer's channel no longer holds.
+        if known is not None:
+            self.incremental_work.run(
+                partial(self.messages.requeue, known), list(known.held_messages)
+            )
+        done = partial(self._sender.send_reply, node, message.request, protocol.Done())
+        if self.messages.ready_count and self.messages.should_advance_watermark():
+            # Reply after the watermark has moved: clients expect ready messages right after
+            # consume-ok.
+            self._deliverer.advance_watermark(done)
+        else:
+            done()
+
+    def _handle_count(self, node: int, message: protocol.GetCounts) -> None:
+        ready = self.messages.ready_count + self._read_ahead.buffered_count
+        if isinstance(message, protocol.CountMatches):
+            consumer = self.dispatcher.consumers.get((node, message.consumer))
+            if consumer is not None and consumer.selection is not None:
+                if not self._state.is_paused and (
+                    consumer.selection.is_searching or self._deliverer.is_advancing_watermark
+                ):
+                    self._deliverer.deferred_requests.append(
+                        partial(self._handle_count, node, message)
+                    )
+                    return
+                ready = sum(map(self.messages.is_ready, consumer.selection.matches))
+        counts = protocol.QueueCounts(ready, self.unacked, self.dispatcher.subscribed_count)
+        self._sender.send_reply(node, message.request, counts)
+
+    def _basic_get_consumer(self, key: ConsumerKey, *, no_ack: bool) -> Consumer:
+        """Return the pseudo-consumer that holds a channel's basic.get messages."""
+        holder = self.dispatcher.consumers.get(key)
+        if holder is None:
+            holder = Consumer(key, prefetch=0, no_ack=no_ack, exclusive=False)
+            self.dispatcher.add_consumer(holder, is_subscribed=False)
+        return holder
+
+    def _handle_get(self, holder: Consumer, request: int) -> None:
+        key, no_ack = holder.key, holder.no_ack
+        if self.dispatcher.consumers.get(key) is not holder:
+            return  # The channel closed or reattached while this request was waiting.
+        if self.is_busy:
+            self._deliverer.deferred_requests.append(partial(self._handle_get, holder, request))
+            return
+        self._dispatch_before_request()
+        delivery = None if self._state.is_paused else self.messages.assign_one(holder)
+        if delivery is not None:
+            self.dispatcher.on_written(holder, 1, delivery.location.size)
+            (record,) = self._deliverer.read_deliveries((delivery,))
+            # Drop the message only after reading it, because a log may discard it at once.
+            if no_ack:
+                self.settler.drop((delivery.sequence,))
+            ready = self.messages.ready_count
+            got = protocol.GetOk(delivery.sequence, delivery.redelivered, record, ready)
+            self._sender.send_reply(key[0], request, got)
+        elif self.messages.ready_count and not self._state.is_paused:
+            self._deliverer.advance_watermark(partial(self._handle_get, holder, request))
+        else:
+            self._sender.send_reply(key[0], request, protocol.GetEmpty())
+
+    def _purge(self, node: int, request: int) -> None:
+        reply = partial(self._sender.send_reply, node, request)
+        self.settler.purge(self.incremental_work, lambda count: reply(protocol.Purged(count)))
+
+    def _annotate(self, node: int, message: protocol.Annotate, sequences: Iterable[int]) -> None:
+        consumer = self.dispatcher.consumers.get((node, message.consumer))
+        offset = message.count_offset if self._features.tracks_delivery_count else None
+        if consumer is not None:
+            held = [sequence for sequence in sequences if sequence in consumer.held_messages]
+            self._annotations.add(self._state, held, message.headers, offset)
+
+    def _remove_consumer(self, consumer: Consumer | None) -> None:
+        if consumer is not None:
+            subscribed_before = self.dispatcher.subscribed_count
+            self.dispatcher.remove_consumer(consumer)
+            requeue = partial(self._requeue, consumer, delivered=True, failed=True)
+            held, seen = list(consumer.held_messages), consumer.seen_by_client
+            if seen is None:
+                # It is unknown which messages reached the client, but read-ahead messages beyond
+                # its prefetch didn't. Those aren't counted as requeues.
+                count = len(held) - consumer.read_ahead_count
+                self.incremental_work.run(requeue, held[:count])
+                self.incremental_work.run(partial(self.messages.requeue, consumer), held[count:])
+            else:
+                unseen = partial(self.messages.requeue, consumer, delivered=False)
+                self.incremental_work.run(unseen, [s for s in held if s not in seen])
+                self.incremental_work.run(requeue, [s for s in held if s in seen])
+            self.auto_deleter.on_consumer_left(subscribed_before)
+
+    def forget_node(self, node: int) -> None:
+        """Remove the consumers of a node whose link is down."""
+        for key in [key for key in self._claimed_sequences if key[0] == node]:
+            del self._claimed_sequences[key]
+        with self.auto_deleter.defer_auto_delete():
+            for consumer in [c for c in self.dispatcher.consumers.values() if c.key[0] == node]:
+                self._remove_consumer(consumer)
+        self.messages.on_node_lost(node)

@@ -1,0 +1,452 @@
+"""A stream's leader, which lets each consumer read from any position.
+
+Consuming doesn't remove messages, so nothing is requeued or flagged as redelivered. Each reader has
+a position, and an ack gives it credit for one more message. Readers aren't replicated. After a
+leader change, their channels reattach them after the last message written to the client, so nothing
+is skipped or repeated.
+
+Retention removes the oldest messages through the log, in steps. A reader that has fallen behind
+continues with the oldest remaining message.
+
+Clients count from 0 (offsets), the log from 1 (sequences).
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, cast
+
+from leveret.actors import is_time_slice_used_up, tell
+from leveret.broker.queues import protocol
+from leveret.broker.queues.interfaces import read_record
+from leveret.broker.queues.messages import LeaderTimerFired
+from leveret.broker.queues.replicated import machine
+from leveret.broker.queues.replicated.state import QueueState
+from leveret.consensus import Durability
+
+from .chunk_unpacker import UNPACK_STEP_BYTES, ChunkCursor, ChunkUnpacker
+from .consumer import WINDOW_BYTES, Consumer, Delivery
+from .delivery_sender import DeliverySender, read_records
+from .filters import FilterValueCache
+from .incremental import WakeTimer
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator, Sequence
+
+    from leveret.actors import Ref
+    from leveret.broker.queues.features import QueueFeatures
+    from leveret.broker.queues.interfaces import QueueContext, QueueLog
+    from leveret.broker.queues.messages import LeaderEvent
+    from leveret.broker.queues.replicated.chunks import AllowedUserId
+    from leveret.broker.stream_arguments import StartPosition, StreamFilter
+
+    from .consumer import ConsumerKey
+    from .delivery_sender import DeliveryBatch, LocalDeliverCallback, LocalReplyCallback
+
+SKIPPED_BEFORE_YIELD_MAX: Final = 1_000
+"""The maximum number of messages that a consumer's filter may skip before the actor yields."""
+
+UNPACKED_BYTES_PER_ROUND_MAX: Final = 4 << 20
+"""The maximum number of bytes unpacked from chunks in one round of deliveries.
+
+Beyond it, each remaining reader gets only one unpacking step."""
+
+TIME_CHECK_BYTES_MIN: Final = 16 << 10
+"""Once a round has unpacked this many bytes, it also ends if the actor's time slice is over."""
+
+ROUND_MESSAGES_MAX: Final = 4_000
+"""The work budget of one round of deliveries, shared by all readers.
+
+Each message and each KiB counts as one unit."""
+
+RETENTION_STEP_MAX: Final = 20_000
+"""The maximum number of messages or chunks that one retention command removes.
+
+A larger command would stall the node."""
+
+
+class UnpackingUnfinished(Exception):
+    """The first message isn't fully unpacked yet, so the operator's request must be retried."""
+
+    def __init__(self, cursor: ChunkCursor) -> None:
+        super().__init__()
+        self.cursor = cursor
+
+
+class StreamReader(Consumer):
+    """A consumer of the stream."""
+
+    __slots__ = ("cursor", "is_deferred", "position", "stream_filter")
+
+    def __init__(
+        self,
+        key: ConsumerKey,
+        position: int,
+        *,
+        prefetch: int,
+        attachment: int,
+        stream_filter: StreamFilter | None,
+    ) -> None:
+        super().__init__(
+            key, prefetch=prefetch, no_ack=False, exclusive=False, attachment=attachment
+        )
+        self.position = position
+        """The sequence number of the next message to deliver.
+
+        If retention has removed that message, the reader continues with the oldest remaining
+        one."""
+        self.stream_filter = stream_filter
+        """The reader's filter, or None to receive all messages."""
+        self.cursor = ChunkCursor()
+        self.is_deferred = False
+        """Whether the reader is paused until its next time slice, because filtering or unpacking is
+        slow."""
+
+
+class StreamLeader:
+    """Serves a stream's consumers and enforces its retention, on the node that leads it."""
+
+    unacked: Final = 0
+    """Always 0, because consuming doesn't take messages out of a stream."""
+
+    def __init__(
+        self,
+        uid: int,
+        features: QueueFeatures,
+        *,
+        log: QueueLog,
+        context: QueueContext,
+        ref: Ref[LeaderEvent],
+        deliver_locally: LocalDeliverCallback,
+        reply_locally: LocalReplyCallback,
+    ) -> None:
+        """Start leading stream `uid`. `ref` is the queue's actor."""
+        self.uid = uid
+        assert features.stream is not None
+        self._retention = features.stream
+        self._log = log
+        self._context = context
+        self._ref = ref
+        self._sender = DeliverySender(
+            uid,
+            context=context,
+            ref=ref,
+            deliver_locally=deliver_locally,
+            reply_locally=reply_locally,
+        )
+        self.leader_epoch = log.leader_epoch
+        self._readers: dict[ConsumerKey, StreamReader] = {}
+        self._pending_filters: dict[ConsumerKey, StreamFilter] = {}
+        """The filters of consumers that are about to attach."""
+        self._unpacker = ChunkUnpacker(
+            log, partial(_convert_stream_message, context, features.name)
+        )
+        self._filter_values = FilterValueCache(self._unpacker)
+        self._truncating_through = 0
+        """The last sequence number that the most recent retention command removes."""
+        self._timer = WakeTimer(context, ref)
+
+    @property
+    def state(self) -> QueueState:
+        """The stream's replicated state."""
+        return self._log.queue_state(self.uid) or QueueState(self.uid)
+
+    def submit(self, command: bytes, done: Callable[[object], None]) -> None:
+        """Submit a command for this stream to the log."""
+        self._log.submit(command, done)
+
+    def records_from(self, position: int, cursor: ChunkCursor) -> Iterator[tuple[int, memoryview]]:
+        """Yield (sequence number, stored message) from `position` on. The oldest has position 0.
+
+        The iteration may stop early to limit the work, but not before the first message.
+
+        Raises:
+            UnpackingUnfinished: call `retry_action`, and use the same cursor again.
+        """
+        state, skipped, has_yielded = self.state, 0, False
+        if state.stream is not None and cursor.pacer.must_wait(UNPACK_STEP_BYTES):
+            raise UnpackingUnfinished(cursor)
+        start = max(state.first_sequence + position, cursor.sequence)
+        with cursor.pacer.time_slice(UNPACK_STEP_BYTES):
+            for sequence, location in self._unpacker.messages_from(state, start, cursor):
+                if location is not None:
+                    has_yielded = True
+                    yield sequence, read_record(self._unpacker, location)
+                else:
+                    skipped += 1
+                if skipped == SKIPPED_BEFORE_YIELD_MAX or self._has_unpacked_enough(
+                    16 * UNPACK_STEP_BYTES
+                ):
+                    if has_yielded:
+                        return
+                    raise UnpackingUnfinished(cursor)
+
+    def retry_action(self, request: object, cursor: ChunkCursor) -> None:
+        """Retry an operator's request after other clients have been served."""
+        resume = partial(tell, cast("Ref[Any]", self._ref), request)
+        cursor.pacer.defer(UNPACK_STEP_BYTES, resume, cursor.unpacking_since_s)
+
+    def _has_unpacked_enough(self, timed_bytes_min: int) -> bool:
+        size_bytes = self._unpacker.unpacked_bytes
+        return size_bytes > UNPACKED_BYTES_PER_ROUND_MAX or (
+            size_bytes > timed_bytes_min and is_time_slice_used_up()
+        )
+
+    @property
+    def is_current(self) -> bool:
+        """Whether leadership hasn't changed since this leader was started."""
+        return self.leader_epoch == self._log.leader_epoch
+
+    def on_applied(self, effects: Iterable[machine.Effect]) -> None:
+        """Do nothing, because `flush` reads the replicated state directly."""
+
+    def set_features(self, features: QueueFeatures) -> None:
+        """Apply new retention limits. The caller flushes afterwards."""
+        assert features.stream is not None
+        self._retention = features.stream
+        self._timer.cancel()
+
+    def on_timer(self) -> None:
+        """Record that the leader's timer has fired. The caller flushes afterwards."""
+        self._timer.on_fired()
+
+    def on_congestion_timer(self) -> None:
+        """Record that congested nodes should be retried. The caller flushes afterwards."""
+        self._sender.on_congestion_timer()
+
+    def flush(self) -> None:
+        """Deliver new messages to the readers, and enforce retention."""
+        state = self.state
+        if not state.is_paused:
+            self._deliver(state)
+        self._unpacker.clear()
+        self._filter_values.release_entry()
+        self._enforce_retention(state)
+
+    def _deliver(self, state: QueueState) -> None:
+        """Deliver one round of messages to the readers that have credit, round-robin."""
+        left, served = ROUND_MESSAGES_MAX, []
+        for reader in self._readers.values():
+            if not self._sender.can_send_to(reader.key[0]):
+                continue
+            deliveries = self._next_deliveries(reader, state)
+            if deliveries:
+                self._sender.deliver(reader, deliveries, self._make_delivery_batch)
+                served.append(reader)
+                left -= len(deliveries) + sum(one.location.size for one in deliveries) // 1024
+                if left <= 0:
+                    self._ref.tell(
+                        LeaderTimerFired()
+                    )  # continue after the other messages in the mailbox
+                    break
+        if len(self._readers) > len(served):
+            for reader in served:
+                self._readers[reader.key] = self._readers.pop(reader.key)
+
+    def handle_message(self, node: int, message: protocol.ToLeader) -> None:
+        """Handle a message from the queue's actor on `node`."""
+        match message:
+            case protocol.StreamCredit():
+                reader = self._readers.get((node, message.consumer))
+                if reader is not None:
+                    for sequence in message.sequences:
+                        reader.held_messages.pop(sequence, None)
+            case protocol.DeliveriesWritten():
+                reader = self._readers.get((node, message.consumer))
+                if reader is not None and reader.attachment == message.attachment:
+                    reader.unwritten_count -= message.count
+                    reader.unwritten_bytes -= message.size_bytes
+            case protocol.StreamFilterValues():
+                self._pending_filters[node, message.consumer] = (
+                    tuple(message.values),
+                    message.matches_unfiltered,
+                )
+            case protocol.AttachToStream():
+                self._attach_reader(node, message)
+            case protocol.Cancel():
+                self._readers.pop((node, message.consumer), None)
+                self._sender.send_reply(node, message.request, protocol.Done())
+            case protocol.Detach():
+                self._readers.pop((node, message.consumer), None)
+            case protocol.KnownConsumers():
+                known = set(message.consumers)
+                for key in [k for k in self._readers if k[0] == node and k[1] not in known]:
+                    del self._readers[key]
+            case protocol.GetCounts():
+                counts = protocol.QueueCounts(self.state.live_count, 0, len(self._readers))
+                self._sender.send_reply(node, message.request, counts)
+            case protocol.Purge():
+                self._purge(node, message.request)
+
+    def forget_node(self, node: int) -> None:
+        """Remove the readers of a node whose link is down."""
+        for key in [key for key in self._readers if key[0] == node]:
+            del self._readers[key]
+
+    # Reading
+
+    def _attach_reader(self, node: int, message: protocol.AttachToStream) -> None:
+        key = node, message.consumer
+        self._readers.pop(key, None)
+        stream_filter = self._pending_filters.pop(key, None)
+        position = self._resolve_start(message.start)
+        if message.is_subscribed:  # a cancelled consumer gets no more deliveries
+            reader = self._readers[key] = StreamReader(
+                key,
+                position,
+                prefetch=message.prefetch,
+                attachment=message.request,
+                stream_filter=stream_filter,
+            )
+            reader.held_messages.update(dict.fromkeys(message.held, 0))
+        self._sender.send_reply(node, message.request, protocol.StreamAttached(position))
+
+    def _resolve_start(self, start: StartPosition) -> int:
+        """Convert a consumer's start position, such as ("offset", 5), into a sequence number."""
+        state = self.state
+        found: int | None = state.next_sequence
+        match start:
+            case ("first", _):
+                found = state.first_sequence
+            case ("last", _):
+                found = state.first_of_last_entry()
+            case ("offset", offset):
+                found = max(offset, 0) + 1
+            case ("sequence", sequence):
+                found = sequence
+            case ("time", time_ms) if state.arrivals is not None:
+                found = state.arrivals.first_since(time_ms)
+            case ("ago", span_ms) if state.arrivals is not None:
+                found = state.arrivals.first_since(max(self._log.now_ms() - span_ms, 0))
+        return state.next_sequence if found is None else found
+
+    def _make_delivery_batch(self, deliveries: Sequence[Delivery]) -> DeliveryBatch:
+        return (
+            [delivery.sequence for delivery in deliveries],
+            [False] * len(deliveries),
+            read_records(self._unpacker, deliveries),
+        )
+
+    def _next_deliveries(self, reader: StreamReader, state: QueueState) -> list[Delivery]:
+        """Return the next deliveries for `reader`, as far as its credit allows."""
+        room = reader.available_credit()
+        if room <= 0 or reader.position >= state.next_sequence or reader.is_deferred:
+            return []
+        if state.stream is None and reader.stream_filter is None:
+            return self._collect_deliveries(reader, state, room)
+        if reader.cursor.pacer.must_wait(UNPACK_STEP_BYTES):
+            self._defer_reader(reader)
+            return []
+        with reader.cursor.pacer.time_slice(UNPACK_STEP_BYTES):
+            return self._collect_deliveries(reader, state, room)
+
+    def _collect_deliveries(
+        self, reader: StreamReader, state: QueueState, room: int
+    ) -> list[Delivery]:
+        deliveries: list[Delivery] = []
+        skipped, stream_filter, messages = 0, reader.stream_filter, self._unpacker
+        for sequence, location in messages.messages_from(state, reader.position, reader.cursor):
+            reader.position = sequence + 1
+            if location is None or (
+                stream_filter is not None
+                and not self._filter_values.matches(stream_filter, sequence, location)
+            ):
+                skipped += 1
+                if skipped == SKIPPED_BEFORE_YIELD_MAX:
+                    # Continue after the other messages in the mailbox.
+                    self._ref.tell(LeaderTimerFired())
+                    break
+            else:
+                deliveries.append(Delivery(sequence, location, redelivered=False))
+                reader.held_messages[sequence] = 0
+                reader.unwritten_count += 1
+                reader.unwritten_bytes += location.size
+                if len(deliveries) == room or reader.unwritten_bytes >= WINDOW_BYTES:
+                    break
+            if (stream_filter is not None and is_time_slice_used_up()) or (
+                messages.unpacked_bytes and self._has_unpacked_enough(TIME_CHECK_BYTES_MIN)
+            ):
+                self._defer_reader(reader)
+                break
+        return deliveries
+
+    def _defer_reader(self, reader: StreamReader) -> None:
+        def resume() -> None:
+            reader.is_deferred = False
+            tell(self._ref, LeaderTimerFired())
+
+        reader.is_deferred = True
+        reader.cursor.pacer.defer(UNPACK_STEP_BYTES, resume, reader.cursor.unpacking_since_s)
+
+    # Retention
+
+    def _enforce_retention(self, state: QueueState) -> None:
+        """Submit the removal of messages that exceed the age or size limit."""
+        if self._truncating_through >= state.first_sequence or not state.live_count:
+            return
+        keep_from = max(self._first_within_max_age(state), self._first_within_max_bytes(state))
+        if keep_from > state.first_sequence:
+            self._truncating_through = _retention_step_end(state, keep_from) - 1
+            command = machine.settle(self.uid, [(state.first_sequence, self._truncating_through)])
+            self._log.submit(command, _ignore, Durability.SYNCED_DEFERRED)
+        elif self._retention.max_age_ms is not None and state.arrivals is not None:
+            over_ms = (
+                state.arrivals.end_of_second_ms(state.first_sequence) + self._retention.max_age_ms
+            )
+            self._timer.wake_no_later_than(over_ms, self._log.now_ms())
+
+    def _first_within_max_age(self, state: QueueState) -> int:
+        if self._retention.max_age_ms is None or state.arrivals is None:
+            return 0
+        until = state.arrivals.first_after(self._log.now_ms() - self._retention.max_age_ms)
+        return state.next_sequence if until is None else until
+
+    def _first_within_max_bytes(self, state: QueueState) -> int:
+        """Return the oldest message to keep under the size limit. The newest is always kept."""
+        if self._retention.max_bytes is None:
+            return 0
+        excess = state.size_bytes - self._retention.max_bytes
+        keep_from = state.first_sequence
+        for count, (sequence, part) in enumerate(
+            state.messages_and_chunks_from(keep_from) if excess > 0 else ()
+        ):
+            keep_from = sequence
+            if excess <= 0 or count == RETENTION_STEP_MAX:
+                break
+            excess -= part.size
+        return keep_from
+
+    def _purge(self, node: int, request: int) -> None:
+        """Remove all messages. Only operators may purge a stream."""
+        state = self.state
+        count = state.live_count
+        if not count:
+            self._sender.send_reply(node, request, protocol.Purged(0))
+            return
+        self._log.submit(
+            machine.settle(self.uid, [(state.first_sequence, state.next_sequence - 1)]),
+            lambda _: self._sender.send_reply(node, request, protocol.Purged(count)),
+        )
+
+
+def _retention_step_end(state: QueueState, keep_from: int) -> int:
+    """Return the first sequence number that remains after one retention command.
+
+    This is `keep_from`, unless that would remove more than `RETENTION_STEP_MAX` messages or chunks.
+    """
+    if state.stream is None:
+        return min(keep_from, state.first_sequence + RETENTION_STEP_MAX)
+    for count, (sequence, _) in enumerate(state.messages_and_chunks_from(state.first_sequence)):
+        if sequence >= keep_from or count == RETENTION_STEP_MAX:
+            return sequence
+    return keep_from
+
+
+def _convert_stream_message(
+    context: QueueContext, stream: str, message: bytes, value: str | None, sender: AllowedUserId
+) -> bytes:
+    return context.convert_stream_message(stream, message, value, sender)
+
+
+def _ignore(_: object) -> None:
+    pass

@@ -1,0 +1,70 @@
+"""Lets an outgoing leader tell its successor which messages were never delivered.
+
+Without this report, the successor must treat everything below the delivery watermark as redelivered
+(docs/decisions/0007). The report is valid only in the very next term, because no other node can
+have led in between. It is also valid only for that term's first leader object: one started after an
+actor crash doesn't know what the first one delivered.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TypeVar
+
+from . import protocol
+from .interfaces import QueueActorState, QueueLog
+from .leader.queue_leader import QueueLeader
+from .leader.stream_leader import StreamLeader
+
+AnyLeader = TypeVar("AnyLeader", bound="QueueLeader | StreamLeader")
+
+
+class LeaderHandoff:
+    """Handles the leadership handoffs of one queue on one node."""
+
+    def __init__(
+        self,
+        log: QueueLog,
+        actor_state: QueueActorState,
+        send_to_leader: Callable[[protocol.ToLeader], None],
+    ) -> None:
+        """Keep an outgoing leader's report until `send_to_leader` can deliver it."""
+        self._log = log
+        self._actor_state = actor_state
+        self._send_to_leader = send_to_leader
+        self._ended_term = 0
+        """The term of the last leader object that stopped on this node.
+
+        The next leader object may have the same term."""
+        self._handoff_messages: list[protocol.ToLeader] = []
+
+    def on_leader_started(self, leader: AnyLeader) -> AnyLeader:
+        """Set the term whose handoff report the new leader may trust. Return the leader."""
+        if isinstance(leader, QueueLeader):
+            if leader.term != self._actor_state.last_led_term:
+                leader.trusted_handoff_term = leader.term - 1
+            elif leader.term == self._ended_term:
+                leader.trusted_handoff_term = leader.term
+            self._actor_state.last_led_term, self._ended_term = leader.term, 0
+        return leader
+
+    def send_handoff_report(self, previous_leader: QueueLeader | StreamLeader | None) -> None:
+        """Send the outgoing leader's report, as soon as the next leader is known.
+
+        previous_leader: the leader that has just stopped, if any.
+        """
+        if isinstance(previous_leader, QueueLeader):
+            self._ended_term = previous_leader.term
+            self._handoff_messages = [
+                protocol.UndeliveredFrom(
+                    previous_leader.term, previous_leader.messages.first_undelivered
+                ),
+                protocol.ConsumerNodes(
+                    sorted({node for node, _ in previous_leader.dispatcher.consumers})
+                ),
+            ]
+            self._actor_state.orphaned_dead_letters += previous_leader.dead_letterer.in_flight
+        if self._log.leader is not None:
+            messages, self._handoff_messages = self._handoff_messages, []
+            for message in messages:
+                self._send_to_leader(message)

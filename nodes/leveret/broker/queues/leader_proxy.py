@@ -1,0 +1,417 @@
+"""Forwards local connections' requests to a queue's leader, and relays its replies.
+
+A consumer's *attachment* is the ID of the request that most recently registered it with the leader.
+Deliveries for an older attachment are ignored. The new attachment tells the leader which messages
+the consumer holds, and the leader redelivers the rest.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+
+from leveret.actors import Ref, tell
+from leveret.consensus import Durability
+
+from . import protocol
+from .interfaces import QueueActorState, QueueContext, QueueLog
+from .leader.read_ahead import ReadAheadBuffer
+from .messages import (
+    Attach,
+    Cancel,
+    ConsumerCancelled,
+    ConsumerFailed,
+    ConsumerTimedOut,
+    Deliver,
+    Detach,
+    ExclusiveUseConflict,
+    Get,
+    GetCounts,
+    LeaderChanged,
+    LocalConsumer,
+    Purge,
+    QueueFailed,
+    QueueGone,
+)
+from .replicated.ranges import split_for_peer_message
+
+LeaderRequest = Attach | Cancel | Get | GetCounts | Purge
+
+
+class LeaderProxy:
+    """The part of a queue's actor that represents the leader to local connections."""
+
+    def __init__(
+        self,
+        uid: int,
+        *,
+        log: QueueLog,
+        context: QueueContext,
+        actor_state: QueueActorState,
+        ref: Ref[Detach],
+        send_to_leader: Callable[[protocol.ToLeader], None],
+    ) -> None:
+        """Serve this node's connections. `ref` is the queue's actor."""
+        self._uid = uid
+        self._node = context.node
+        self._context = context
+        self._log = log
+        self._actor_state = actor_state
+        self._ref = ref
+        self._send_to_leader = send_to_leader
+        self.durability = Durability.SYNCED
+        """The queue's durability mode, copied from its features."""
+        self._consumers = actor_state.consumers
+        self._attachments: dict[int, int] = {}
+        """The ID of each consumer's latest attach request, by consumer number."""
+        self._pending_requests: dict[int, LeaderRequest] = {}
+        """The requests that the leader hasn't replied to yet, by request ID."""
+        self._request_by_consumer: dict[int, int] = {}
+        """For each consumer, the ID of the request that its channel is waiting for.
+
+        A channel sends only one request at a time."""
+        self.read_ahead_buffers: dict[int, ReadAheadBuffer] = {}
+        """Messages buffered on this node for consumers that read ahead, by consumer number."""
+        self._pending_reattach_counts = Counter[int]()
+        """For each consumer, how many `LeaderChanged` notifications its channel hasn't answered
+        yet."""
+        self._reported_consumers: set[int] = set()
+        """The consumers that haven't reattached yet, but whose messages this proxy has already
+        reported."""
+
+    @property
+    def is_reattaching(self) -> bool:
+        """Whether some local consumer has yet to report its messages to the leader."""
+        return not self._pending_reattach_counts.keys() <= self._reported_consumers
+
+    def forward_request(self, request: LeaderRequest) -> None:
+        """Send a request to the leader. It is resent if the leader changes before replying."""
+        if isinstance(request, GetCounts | Purge):
+            self._send_request(request)
+            return
+        number = request.consumer.number
+        if isinstance(request, Attach) and request.is_reattach:
+            if self._pending_reattach_counts[number] > 1:
+                # Skip this reattach, because a later one is on its way. The later one wouldn't list
+                # the messages delivered in between.
+                self._pending_reattach_counts[number] -= 1
+                return
+            self._pending_reattach_counts.pop(number, None)
+            earlier = self._pending_requests.pop(self._request_by_consumer.get(number, 0), None)
+            if isinstance(earlier, Attach):
+                earlier.update_from(request)
+                request, earlier = earlier, None
+            self._send_request(request)
+            # Resend it with a new request ID, so that a reply to the old ID is ignored.
+            if earlier is not None:
+                self._send_request(earlier)
+            return
+        self._send_request(request)
+
+    def _send_request(self, request: LeaderRequest) -> None:
+        self._actor_state.last_request_number = number = self._actor_state.last_request_number + 1
+        self._pending_requests[number] = request
+        if not isinstance(request, GetCounts | Purge):
+            consumer = request.consumer
+            if isinstance(request, Attach):
+                self._attachments[consumer.number] = number
+                if consumer.reads_ahead and self._log.leader != self._node:
+                    self.read_ahead_buffers[consumer.number] = ReadAheadBuffer(
+                        consumer.prefetch, request.held
+                    )
+            if not (isinstance(request, Attach) and request.is_reattach):
+                self._request_by_consumer[consumer.number] = number
+            self._consumers[consumer.number] = consumer
+        if isinstance(request, Cancel):
+            request.consumer.is_subscribed = False
+        for leader_message in _encode_request(request, number):
+            self._send_to_leader(leader_message)
+
+    def reattach_all(self) -> None:
+        """Resynchronize with a new leader, or one that lost its link to this node.
+
+        A consumer's requests are resent after its channel has reattached it.
+        """
+        self._attachments.clear()
+        self._reported_consumers.clear()
+        self._settle_recent_no_ack()
+        for number in self.read_ahead_buffers:
+            self.return_buffered(number)
+        self.read_ahead_buffers.clear()
+        waiting, self._pending_requests = self._pending_requests, {}
+        for number, request in waiting.items():
+            if isinstance(request, GetCounts | Purge):
+                if not request.is_withdrawn:
+                    self._pending_requests[number] = request
+            elif self._request_by_consumer.get(request.consumer.number) == number:
+                self._pending_requests[number] = request
+        if self._log.leader is None:
+            return
+        # List the current consumers, so that the leader doesn't wait for those that have left.
+        self._send_to_leader(protocol.KnownConsumers(list(self._consumers)))
+        for consumer in self._consumers.values():
+            if tell(consumer.connection, LeaderChanged(self._uid, consumer)):
+                self._pending_reattach_counts[consumer.number] += 1
+        for number, request in list(self._pending_requests.items()):
+            if isinstance(request, GetCounts | Purge):
+                del self._pending_requests[number]
+                self._send_request(request)
+
+    def _settle_recent_no_ack(self) -> None:
+        """Settle the recent no-ack deliveries, in case their leader failed before doing so."""
+        consumed, self._actor_state.recently_auto_acked = (
+            self._actor_state.recently_auto_acked,
+            None,
+        )
+        if consumed:
+            state = self._log.queue_state(self._uid)
+            self._actor_state.pending_acks += (
+                one
+                for one in consumed
+                if state is None or one >= state.next_sequence or state.is_live(one)
+            )
+
+    def report_slow_consumers(self) -> None:
+        """Report the messages held by consumers whose connections are too slow to reattach.
+
+        These consumers get no new messages until their channels reattach them.
+        """
+        for number in sorted(self._pending_reattach_counts.keys() - self._reported_consumers):
+            self._reported_consumers.add(number)
+            consumer = self._consumers[number]
+            held = consumer.unacked_sequences()
+            for message in consumer.connection.queued_messages():
+                if isinstance(message, Deliver) and message.consumer is consumer:
+                    held += message.sequences
+            if held and consumer.stream is None and not consumer.no_ack:
+                *first, last = split_for_peer_message(held)
+                for part in first:
+                    self._send_to_leader(protocol.ClaimHeld(number, part))
+                timeouts = consumer.timeout_ms, consumer.default_timeout_ms
+                holder = protocol.Attach(0, number, False, 0, False, False, 0, 0, *timeouts, last)
+                self._send_to_leader(holder)
+
+    def remove_consumer(self, consumer_number: int) -> None:
+        """Forget a consumer, and fail its pending request."""
+        self._consumers.pop(consumer_number, None)
+        self._attachments.pop(consumer_number, None)
+        self._pending_reattach_counts.pop(consumer_number, None)
+        self.read_ahead_buffers.pop(consumer_number, None)
+        earlier = self._pending_requests.pop(
+            self._request_by_consumer.pop(consumer_number, 0), None
+        )
+        if earlier is not None:
+            earlier.fail(QueueGone())
+
+    def fail_all(self, failure: QueueFailed | None) -> None:
+        """Fail all requests and cancel all consumers, because the queue failed or was deleted."""
+        for request in self._pending_requests.values():
+            if isinstance(request, Cancel):
+                request.reply(None)
+            else:
+                request.fail(failure or QueueGone())
+        self._pending_requests.clear()
+        self._request_by_consumer.clear()
+        self._attachments.clear()
+        self._pending_reattach_counts.clear()
+        self.read_ahead_buffers.clear()
+        for consumer in self._consumers.values():
+            notice = (
+                ConsumerCancelled(self._uid, consumer)
+                if failure is None
+                else ConsumerFailed(self._uid, consumer, failure)
+            )
+            tell(consumer.connection, notice)
+        self._consumers.clear()
+
+    def on_reply(
+        self, request_id: int, answer: protocol.LeaderReply | protocol.ConsumerNotice
+    ) -> None:
+        """Handle a reply from the leader, or an unsolicited notice about a consumer.
+
+        For a notice, `request_id` is the ID of the consumer's attach request.
+        """
+        if isinstance(answer, protocol.ConsumerNotice):
+            consumer = self._consumer_by_attachment(request_id)
+            if consumer is not None:
+                self._on_consumer_notice(consumer, answer)
+            return
+        request = self._pending_requests.get(request_id)
+        if request is None:
+            return  # already answered by an earlier leader, or withdrawn
+        if isinstance(request, Get) and isinstance(answer, protocol.GetOk):
+            holder = request.consumer
+            if holder.no_ack:
+                self._record_no_ack_deliveries((answer.sequence,))
+            elif holder.number in self._pending_reattach_counts:
+                # The new leader doesn't know about this message, so the request is resent instead.
+                return
+            else:
+                holder.pending_get = answer.sequence
+        del self._pending_requests[request_id]
+        if (
+            not isinstance(request, GetCounts | Purge)
+            and self._request_by_consumer.get(request.consumer.number) == request_id
+        ):
+            del self._request_by_consumer[request.consumer.number]
+        match request, answer:
+            case ((Attach() | Cancel()), protocol.Done()):
+                request.reply(None)
+            case Attach(), protocol.StreamAttached():
+                stream = request.consumer.stream
+                assert stream is not None
+                stream.resolve(answer.position)
+                request.reply(None)
+            case Attach(), protocol.InExclusiveUse():
+                self.remove_consumer(request.consumer.number)
+                request.fail(ExclusiveUseConflict())
+                if request.is_reattach:
+                    # Another consumer attached to the new leader first.
+                    tell(
+                        request.consumer.connection,
+                        ConsumerCancelled(self._uid, request.consumer),
+                    )
+            case Get(), protocol.GetEmpty():
+                request.reply(None)
+            case Get(), protocol.GetOk():
+                request.reply(answer)
+            case GetCounts(), protocol.QueueCounts():
+                request.reply(answer)
+            case Purge(), protocol.Purged():
+                request.reply(answer.count)
+
+    def _on_consumer_notice(self, consumer: LocalConsumer, notice: protocol.ConsumerNotice) -> None:
+        """Handle an unsolicited message from the leader about a consumer."""
+        match notice:
+            case protocol.ActiveConsumerChanged():
+                consumer.activation_stamp = notice.activation_stamp
+            case protocol.AckTimedOut():
+                consumer.is_subscribed = False
+                late = ConsumerTimedOut(self._uid, consumer, notice.sequences)
+                tell(consumer.connection, late)
+            case protocol.RecallReadAhead():
+                self.return_buffered(consumer.number)
+
+    def _consumer_by_attachment(self, attachment: int) -> LocalConsumer | None:
+        """Return the consumer whose latest attach request has the ID `attachment`, if any."""
+        for number, attached in self._attachments.items():
+            if attached == attachment:
+                return self._consumers[number]
+        return None
+
+    def on_deliver(self, leader_message: protocol.Deliver) -> None:
+        """Pass the leader's deliveries to a consumer, buffering those beyond its prefetch."""
+        # Ignore deliveries from before the consumer's latest attach request, because the leader
+        # will redeliver them. No-ack deliveries are the exception: they are already settled.
+        number, attachment = leader_message.consumer, leader_message.attachment
+        consumer = self._consumers.get(number)
+        if consumer is not None and (
+            consumer.no_ack or self._attachments.get(number) == attachment
+        ):
+            if consumer.no_ack:
+                self._record_no_ack_deliveries(leader_message.sequences)
+            message = Deliver(
+                self._uid,
+                consumer,
+                attachment,
+                leader_message.sequences,
+                leader_message.redelivered,
+                leader_message.records,
+                # Either the queue or the consumer can opt out of the wait for the disk.
+                consumer.durability if self.durability.waits_for_sync else self.durability,
+            )
+            buffer = self.read_ahead_buffers.get(number)
+            if buffer is None:
+                self._send_to_connection(message)
+            else:
+                buffer.add(message)
+                self.deliver_buffered(number)
+
+    def _record_no_ack_deliveries(self, sequences: Sequence[int]) -> None:
+        if self._log.is_durable and not self._log.is_leader:
+            self._actor_state.record_auto_acked(sequences)
+
+    def _send_to_connection(self, message: Deliver) -> None:
+        consumer = message.consumer
+        if self._context.is_draining and not consumer.no_ack:
+            return  # The messages are requeued as undelivered when the connection closes.
+        if not tell(consumer.connection, message):
+            # The connection crashed without detaching. Detach through the mailbox, because the
+            # leader may be in the middle of dispatching.
+            self._attachments.pop(consumer.number, None)
+            tell(self._ref, Detach(consumer))
+
+    def deliver_buffered(self, consumer_number: int, settled: Sequence[int] = ()) -> None:
+        """Deliver a read-ahead consumer's buffered messages, up to its prefetch limit."""
+        buffer = self.read_ahead_buffers.get(consumer_number)
+        if buffer is not None:
+            buffer.on_settled(settled)
+            for message in buffer.take_deliverable():
+                self._send_to_connection(message)
+
+    def return_buffered(self, consumer_number: int) -> None:
+        """Return the messages in a consumer's read-ahead buffer to the leader, as undelivered."""
+        buffer = self.read_ahead_buffers.get(consumer_number)
+        for message in () if buffer is None else buffer.take_all():
+            self._send_to_leader(protocol.Requeue(consumer_number, message.sequences, False))
+            size_bytes = sum(map(len, message.records))
+            count = len(message.sequences)
+            self._send_to_leader(
+                protocol.DeliveriesWritten(consumer_number, message.attachment, count, size_bytes)
+            )
+
+
+def _encode_request(request: LeaderRequest, request_id: int) -> Iterator[protocol.ToLeader]:
+    """Yield, in order, the protocol messages that send `request` to the leader."""
+    match request:
+        case Attach() if request.consumer.stream is not None:
+            consumer = request.consumer
+            wanted = request.consumer.stream.filter
+            if wanted is not None:
+                # A separate message, so that older nodes can ignore it. Their consumers then get
+                # unfiltered messages.
+                yield protocol.StreamFilterValues(consumer.number, *wanted)
+            yield protocol.AttachToStream(
+                request_id,
+                consumer.number,
+                consumer.is_subscribed,
+                consumer.prefetch,
+                request.start,
+                request.held,
+            )
+        case Attach():
+            consumer = request.consumer
+            fields = (
+                request_id,
+                consumer.number,
+                consumer.is_subscribed,
+                consumer.prefetch,
+                consumer.no_ack,
+                consumer.exclusive,
+                consumer.priority,
+                consumer.activation_stamp,
+                consumer.timeout_ms,
+                consumer.default_timeout_ms,
+            )
+            if consumer.selector is not None:
+                # Don't send `ClaimHeld` first. An older leader would ignore `AttachWithSelector`,
+                # and hold the claimed messages for this consumer forever.
+                yield protocol.AttachWithSelector(*fields, request.held, consumer.selector)
+                return
+            *first, last = split_for_peer_message(request.held)
+            for part in first:
+                yield protocol.ClaimHeld(consumer.number, part)
+            yield protocol.Attach(*fields, last)
+            if consumer.reads_ahead:
+                # Older nodes ignore this message, and send no more than the prefetch.
+                yield protocol.EnableReadAhead(consumer.number)
+        case Cancel():
+            yield protocol.Cancel(request_id, request.consumer.number)
+        case Get():
+            yield protocol.Get(request_id, request.consumer.number, request.consumer.no_ack)
+        case GetCounts() if request.matching is not None and request.matching.selector is not None:
+            yield protocol.CountMatches(request_id, request.matching.number)
+        case GetCounts():
+            yield protocol.GetCounts(request_id)
+        case Purge():
+            yield protocol.Purge(request_id)

@@ -1,0 +1,294 @@
+"""The logs of transient queues, which live in the memory of one node, their *home*.
+
+To the queue's actor they look like a shard. The same state machine applies each command, at once on
+the home node and via a peer link from other nodes. Nothing survives the loss of the home node.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+from leveret.broker.queues.interfaces import UNREACHABLE
+from leveret.broker.queues.protocol import ApplyCommand
+from leveret.broker.queues.replicated.machine import (
+    GONE,
+    OK,
+    Effect,
+    ShardMachine,
+    advance_watermark,
+)
+from leveret.broker.queues.replicated.state import QueueState
+from leveret.consensus import Durability
+
+SWEEP_SLACK_ENTRIES: Final = 256
+"""Entries without live messages are freed once the log has twice its live entries plus this
+many."""
+SWEEP_SLACK_BYTES: Final = 4 << 20
+"""Entries without live messages are also freed once dead bytes exceed live bytes by this much.
+
+Counting entries isn't enough, because one entry may be large."""
+EARLY_CONFIRMED_BYTES_MAX: Final = 64 << 20
+"""The maximum size of the messages that were confirmed early and still wait for their home node."""
+
+
+class LocalTransientLog:
+    """A transient queue's messages, in the memory of its home node."""
+
+    leader: int
+    is_durable = False
+    is_leader = True
+    leader_epoch = term = 0
+
+    def __init__(
+        self,
+        uid: int,
+        node: int,
+        *,
+        on_applied: Callable[[list[Effect]], None],
+        now_ms: Callable[[], int],
+    ) -> None:
+        self.leader = node
+        self.now_ms = now_ms
+        self._uid = uid
+        self._machine = ShardMachine()
+        self._entries: dict[int, bytes] = {}
+        self._index = 0
+        self.entry_bytes = 0
+        """The size of all entries, including dead messages that haven't been swept yet."""
+        self._sweep_at_entries = SWEEP_SLACK_ENTRIES
+        self._unfreeable_bytes = 0
+        """The bytes of removed messages that the last sweep couldn't free.
+
+        Their entries also hold live messages."""
+        self._settled_at_sweep = 0
+        self._on_applied = on_applied
+        self._last_commands: dict[int, tuple[int, int]] = {}
+
+    def record_command(self, node: int, boot: int, command_id: int) -> bool:
+        """Record a command from another node. Return False if it is a duplicate."""
+        last_boot, last_number = self._last_commands.get(node, (0, 0))
+        if boot == last_boot and command_id <= last_number:
+            return False
+        self._last_commands[node] = boot, command_id
+        return True
+
+    def submit(
+        self,
+        command: bytes,
+        done: Callable[[object], None],
+        durability: Durability = Durability.SYNCED,
+    ) -> None:
+        """Apply `command` now, because there is no disk to wait for."""
+        del durability
+        self._index += 1
+        self._entries[self._index] = command
+        self.entry_bytes += len(command)
+        reply = self._machine.apply(self._index, self.now_ms(), command, 0)
+        if len(self._entries) >= self._sweep_at_entries or self._is_sweep_worth_it():
+            self._sweep_dead_entries()
+        done(reply)
+        # If `done` submitted a command, that call has already taken the effects of both, in order.
+        effects = self._machine.take_effects()
+        if effects:
+            self._on_applied(effects)
+
+    def queue_state(self, uid: int) -> QueueState | None:
+        """Return the queue's state; None before its first message."""
+        return self._machine.queues.get(uid)
+
+    @property
+    def message_count(self) -> int:
+        """How many messages the queue holds."""
+        state = self._machine.queues.get(self._uid)
+        return 0 if state is None else state.live_count
+
+    def read(self, entry: int) -> memoryview:
+        """Return the command stored at index `entry`."""
+        return memoryview(self._entries[entry])
+
+    def _is_sweep_worth_it(self) -> bool:
+        """Return whether enough messages were removed to make a sweep worthwhile."""
+        state = self._machine.queues.get(self._uid)
+        live_bytes, live, settled = 0, 0, 0
+        if state is not None:
+            live_bytes, live, settled = state.size_bytes, state.live_count, _settled_count(state)
+        dead_bytes, worth_bytes = self.entry_bytes - live_bytes, live_bytes + SWEEP_SLACK_BYTES
+        return dead_bytes >= worth_bytes and (
+            dead_bytes - self._unfreeable_bytes >= worth_bytes
+            or settled - self._settled_at_sweep >= max(live, 1)
+        )
+
+    def _sweep_dead_entries(self) -> None:
+        live = self._machine.live_entries()
+        self._entries = {index: self._entries[index] for index in live}
+        self.entry_bytes = sum(map(len, self._entries.values()))
+        self._sweep_at_entries = 2 * len(live) + SWEEP_SLACK_ENTRIES
+        state = self._machine.queues.get(self._uid)
+        self._unfreeable_bytes = self.entry_bytes - (0 if state is None else state.size_bytes)
+        self._settled_at_sweep = 0 if state is None else _settled_count(state)
+
+
+def _settled_count(state: QueueState) -> int:
+    return state.next_sequence - 1 - state.live_count
+
+
+@dataclass(slots=True)
+class _PendingCommand:
+    """A command that waits for a reply from the node that stores the transient queue."""
+
+    command: bytes
+    done: Callable[[object], None]
+    is_urgent: bool
+    may_confirm_early: bool = False
+    is_confirmed_early: bool = False
+
+
+class RemoteTransientLog:
+    """Forwards a transient queue's commands to its home node.
+
+    While the link is down, the home node may come back or be removed along with its queues.
+    Commands wait until it returns or the queue is deleted.
+
+    A message that also goes to other queues must not delay its confirm for that long. So once the
+    home node has been silent for too long, such a message is confirmed early, while its command
+    keeps waiting.
+    """
+
+    is_durable = False
+    is_leader = False
+    leader_epoch = term = 0
+
+    def __init__(
+        self,
+        uid: int,
+        home: int,
+        send: Callable[[int, ApplyCommand], bool],
+        *,
+        is_up: bool,
+        is_overdue: Callable[[], bool],
+    ) -> None:
+        self.home = home
+        self._is_overdue = is_overdue
+        self._early_confirmed_bytes = 0
+        self._to_resend: dict[int, _PendingCommand] = {}
+        """The commands that were confirmed early and then sent on a link that broke.
+
+        They are sent again, and the home node skips any duplicates."""
+        self._send = send
+        self._sent: dict[int, _PendingCommand] = {}
+        self._unsent: list[_PendingCommand] = []
+        self._in_doubt_callbacks: list[Callable[[object], None]] = []
+        """The callbacks of commands that were sent on a link that broke, and may or may not have
+        arrived."""
+        self._probe_command = advance_watermark(uid, 0)
+        """A no-op command whose reply shows whether the queue still exists."""
+        self._last_command_id = 0
+        self.leader: int | None = home if is_up else None
+
+    def submit(
+        self,
+        command: bytes,
+        done: Callable[[object], None],
+        durability: Durability = Durability.SYNCED,
+    ) -> None:
+        """Send `command` to the home node. A command with deferred durability may be sent twice."""
+        self._submit(_PendingCommand(command, done, is_urgent=not durability.waits_for_batch))
+
+    def submit_fan_out(self, command: bytes, done: Callable[[object], None]) -> None:
+        """Submit messages that also go to other queues.
+
+        If the home node has been silent for too long, `done` is called without waiting for it.
+        """
+        pending = _PendingCommand(command, done, is_urgent=True, may_confirm_early=True)
+        self._submit(pending)
+        if self._is_overdue():
+            self._confirm_early(pending)
+
+    def confirm_waiting_publishes(self) -> None:
+        """Confirm waiting fan-out publishes early, because the home node is unresponsive."""
+        for pending in [*self._sent.values(), *self._unsent]:
+            if pending.may_confirm_early and not pending.is_confirmed_early:
+                self._confirm_early(pending)
+
+    def _confirm_early(self, pending: _PendingCommand) -> None:
+        if self._early_confirmed_bytes < EARLY_CONFIRMED_BYTES_MAX:
+            size = len(pending.command)
+            self._early_confirmed_bytes += size
+            done, pending.done, pending.is_confirmed_early = (
+                pending.done,
+                partial(self._on_early_confirmed_applied, size),
+                True,
+            )
+            done(OK)
+
+    def _on_early_confirmed_applied(self, size: int, _reply: object) -> None:
+        self._early_confirmed_bytes -= size
+
+    def _submit(self, pending: _PendingCommand) -> None:
+        self._last_command_id += 1
+        if not self._unsent and self._send(
+            self.home, ApplyCommand(self._last_command_id, pending.command)
+        ):
+            self._sent[self._last_command_id] = pending
+        else:
+            self._unsent.append(pending)
+
+    def on_reply(self, command_id: int, reply: object) -> None:
+        """Handle the home node's reply to a command."""
+        pending = self._sent.pop(command_id, None)
+        if pending is not None:
+            pending.done(reply)
+
+    def on_link_changed(self, *, is_up: bool) -> None:
+        """Handle the link to the home node going up or down."""
+        self.leader = self.home if is_up else None
+        self._to_resend |= {
+            n: pending for n, pending in self._sent.items() if pending.is_confirmed_early
+        }
+        sent, self._sent = [w for w in self._sent.values() if not w.is_confirmed_early], {}
+        self._in_doubt_callbacks += [pending.done for pending in sent if pending.is_urgent]
+        unsent = [pending for pending in sent if not pending.is_urgent] + self._unsent
+        self._unsent = [] if is_up else unsent
+        if not is_up:
+            return
+        self._sent, self._to_resend = self._to_resend, {}
+        for command_id, pending in self._sent.items():
+            self._send(self.home, ApplyCommand(command_id, pending.command))
+        if self._in_doubt_callbacks:
+            in_doubt, self._in_doubt_callbacks = self._in_doubt_callbacks, []
+            self.submit(self._probe_command, partial(_resolve_in_doubt, in_doubt))
+        for pending in unsent:
+            self._submit(pending)
+
+    def on_queue_deleted(self) -> None:
+        """Complete all pending commands with `GONE`, because the queue was deleted."""
+        pending = [
+            *self._in_doubt_callbacks,
+            *(w.done for w in [*self._sent.values(), *self._unsent]),
+        ]
+        self._in_doubt_callbacks, self._sent, self._unsent = [], {}, []
+        for done in pending:
+            done(GONE)
+
+    def queue_state(self, uid: int) -> QueueState | None:
+        """Return None, because only the home node has the queue's state."""
+        del uid
+        return None
+
+    def now_ms(self) -> int:
+        """Raise LookupError, because only the home node gives commands their timestamps."""
+        message = f"only node {self.home}, which stores this queue, has its clock"
+        raise LookupError(message)
+
+    def read(self, entry: int) -> memoryview:
+        """Raise LookupError, because only the home node reads messages."""
+        message = f"entry {entry} of this queue is stored only on node {self.home}"
+        raise LookupError(message)
+
+
+def _resolve_in_doubt(in_doubt: list[Callable[[object], None]], reply: object) -> None:
+    for done in in_doubt:
+        done(GONE if reply == GONE else UNREACHABLE)

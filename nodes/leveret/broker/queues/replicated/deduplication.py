@@ -1,0 +1,121 @@
+"""Deduplication: which sequence numbers of each publisher a queue has stored. No I/O.
+
+An idempotent publisher resends a message with its original number. Duplicates can arrive late,
+through another node, and mixed with newer messages, because a node may still be submitting what a
+lost connection sent.
+
+Remembering only the highest number isn't enough. A publisher may use several queues. A message with
+a lower number may have been lost on its way to another queue, and be routed to this queue when it
+is resent. Treating it as a duplicate would confirm a message that is stored nowhere. So the numbers
+are kept as ranges. A publisher that uses one queue needs one range.
+
+Spec: docs/decisions/0011-publishers-number-their-messages.md.
+"""
+
+from __future__ import annotations
+
+from array import array
+from bisect import bisect_left, bisect_right
+from collections import OrderedDict
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    Span = tuple[int, int]
+    """A half-open range (start, stop) of sequence numbers or positions."""
+
+PUBLISHERS_MAX: Final = 4_096
+"""The maximum number of publishers that a queue remembers for deduplication.
+
+The least recently seen publisher is forgotten first."""
+
+PUBLISHER_IDLE_MAX_MS: Final = 24 * 3_600_000
+"""A publisher that has sent nothing to the queue for this long is forgotten."""
+
+RANGES_PER_PUBLISHER_MAX: Final = 1_024
+"""The maximum number of sequence number ranges kept per publisher.
+
+Beyond it, the numbers in the lowest gap are treated as stored. Only a publisher that spreads its
+messages over several queues has more than a few ranges."""
+
+
+class StoredSequenceRanges:
+    """The deduplication sequence numbers of one publisher that a queue has stored, as ranges."""
+
+    __slots__ = ("bounds", "last_seen_ms")
+
+    def __init__(self, stamp_ms: int, bounds: Iterable[int] = ()) -> None:
+        self.last_seen_ms = stamp_ms
+        """When the publisher's last message arrived."""
+        self.bounds = array("Q", bounds)
+        """The strictly ascending bounds of half-open ranges: start, stop, start, stop, and so
+        on."""
+
+    def add(self, first: int, stop: int) -> list[Span]:
+        """Record the numbers from `first` up to `stop`, and return the spans that are new."""
+        bounds = self.bounds
+        if bounds and first == bounds[-1]:
+            bounds[-1] = stop
+            return [(first, stop)]
+        # A bound at an even index starts a range, so a number just before it is in no range.
+        begin, end = bisect_left(bounds, first), bisect_right(bounds, stop)
+        begins_new, ends_new = begin % 2 == 0, end % 2 == 0
+        within = bounds[begin:end].tolist()
+        cuts = [*([first] if begins_new else []), *within, *([stop] if ends_new else [])]
+        bounds[begin:end] = array(
+            "Q", [*([first] if begins_new else []), *([stop] if ends_new else [])]
+        )
+        if len(bounds) > 2 * RANGES_PER_PUBLISHER_MAX:
+            del bounds[1:3]
+        return [pair for pair in zip(cuts[::2], cuts[1::2], strict=True) if pair[0] < pair[1]]
+
+
+class DeduplicationTable:
+    """For each publisher, the sequence numbers that a queue has stored.
+
+    Least recently seen first.
+    """
+
+    __slots__ = ("_by_publisher",)
+
+    def __init__(self) -> None:
+        self._by_publisher: OrderedDict[str, StoredSequenceRanges] = OrderedDict()
+
+    def __len__(self) -> int:
+        return len(self._by_publisher)
+
+    def add(self, publisher: str, first: int, stop: int, stamp_ms: int) -> list[Span]:
+        """Record a publisher's sequence numbers, and return the ranges that aren't duplicates.
+
+        This also evicts publishers that haven't been seen for a long time.
+        """
+        numbers = self._by_publisher.get(publisher)
+        if numbers is None:
+            numbers = self._by_publisher[publisher] = StoredSequenceRanges(stamp_ms)
+        else:
+            numbers.last_seen_ms = stamp_ms
+            self._by_publisher.move_to_end(publisher)
+        new = numbers.add(first, stop)
+        while (
+            len(self._by_publisher) > PUBLISHERS_MAX
+            or next(iter(self._by_publisher.values())).last_seen_ms
+            < stamp_ms - PUBLISHER_IDLE_MAX_MS
+        ):
+            self._by_publisher.popitem(last=False)
+        return new
+
+    def to_wire(self) -> list[object]:
+        """Return the state as plain values for a snapshot; equal states give equal values."""
+        return [
+            [publisher, numbers.last_seen_ms, numbers.bounds.tolist()]
+            for publisher, numbers in self._by_publisher.items()
+        ]
+
+    @classmethod
+    def from_wire(cls, wire: Iterable[tuple[str, int, Iterable[int]]]) -> DeduplicationTable:
+        """Rebuild the state from the result of `to_wire`."""
+        publishers = cls()
+        for publisher, stamp_ms, bounds in wire:
+            publishers._by_publisher[publisher] = StoredSequenceRanges(stamp_ms, bounds)
+        return publishers

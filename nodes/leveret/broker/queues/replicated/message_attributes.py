@@ -1,0 +1,197 @@
+"""The attributes of a message that a queue acts on: TTL, delay, priority and size.
+
+`read_attributes` extracts them from incoming messages. The enqueue command carries the result, so
+that every replica sees the same values. Durations become absolute times by adding the log entry's
+timestamp, so they are based on the leader's clock rather than on that of the publisher's node.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from array import array
+from collections.abc import Callable, Iterable
+from decimal import Decimal
+from typing import Final, TypeVar
+
+from leveret.amqp.delivery import Record
+from leveret.amqp.editing import HeaderEditor
+from leveret.amqp.errors import AmqpError
+from leveret.amqp.properties import EXPIRATION, HEADERS, PRIORITY, Properties, flags
+from leveret.broker.policies.merge import stricter_limit
+from leveret.broker.queues.features import QueueFeatures
+
+from .state import AttributeColumns
+
+T = TypeVar("T")
+
+DELAY_HEADER: Final = "x-delay"
+DELAY_HEADER_ENCODED: Final = b"x-delay"
+"""The bytes to search for, as a quick test of whether a message may have a delay header."""
+DURATION_MAX_MS: Final = 10 * 365 * 86_400_000
+"""The longest TTL or delay that a message may have. As in RabbitMQ, it is ten years."""
+
+_INTEGER: Final = re.compile(r"([+-]?[0-9]+)(.*)", re.ASCII | re.DOTALL)
+_NUMBER: Final = re.compile(r"[+-]?[0-9]+(\.[0-9]*)?", re.ASCII)
+
+_NO_DURATION: Final = 0
+"""The stored value for "no duration". Real durations are stored plus one, because 0 ms is valid."""
+
+
+class MessageAttributes:
+    """The TTLs, delays, priorities and body sizes of some messages, as columns."""
+
+    __slots__ = ("body_sizes", "delays", "priorities", "ttls")
+
+    def __init__(self) -> None:
+        self.ttls: array[int] = array("Q")
+        self.delays: array[int] = array("Q")
+        self.priorities: array[int] = array("B")
+        self.body_sizes: array[int] = array("I")
+
+    def to_wire(self) -> list[bytes]:
+        """Encode the attributes for use in an enqueue or move command."""
+        return [
+            column.tobytes() if any(column) else b""
+            for column in (self.ttls, self.delays, self.priorities, self.body_sizes)
+        ]
+
+    @classmethod
+    def from_wire(cls, wire: Iterable[bytes]) -> MessageAttributes:
+        """Rebuild the attributes from the result of `to_wire`."""
+        attributes = cls()
+        columns = (attributes.ttls, attributes.delays, attributes.priorities, attributes.body_sizes)
+        for column, data in zip(columns, wire, strict=True):
+            column.frombytes(data)
+        return attributes
+
+    def clear_delays(self) -> None:
+        """Clear the delays, so that the messages are ready at once."""
+        self.delays = array("Q", bytes(8 * len(self.delays)))
+
+    def to_columns(self, timestamp_ms: int) -> AttributeColumns:
+        """Return the columns that a queue stores for messages that arrive at `timestamp_ms`.
+
+        A delayed message's TTL starts when it is due.
+        """
+        stored: AttributeColumns = {}
+        if self.delays:
+            stored["due"] = array(
+                "Q", [delay and timestamp_ms + delay - 1 for delay in self.delays]
+            )
+        if self.ttls:
+            starts = stored.get("due") or (0,) * len(self.ttls)
+            stored["deadline"] = array(
+                "Q",
+                [
+                    ttl and (due or timestamp_ms) + ttl - 1
+                    for ttl, due in zip(self.ttls, starts, strict=True)
+                ],
+            )
+        if self.priorities:
+            stored["priority"] = self.priorities
+        if self.body_sizes:
+            stored["body"] = self.body_sizes
+        return stored
+
+
+def read_attributes(records: Iterable[bytes], features: QueueFeatures) -> MessageAttributes:
+    """Extract the attributes of messages that arrive at a queue with `features`."""
+    attributes = MessageAttributes()
+    for data in records:
+        record = Record(data)
+        header = record.header
+        present = flags(header)
+        ttl, delay, priority = features.message_ttl_ms, None, 0
+        if present & (EXPIRATION | HEADERS | PRIORITY):
+            properties = Properties.decode(header)
+            if properties.expiration is not None:
+                ttl = stricter_limit(ttl, _none_if_invalid(parse_expiration, properties.expiration))
+            delay = read_delay_or_none(header)
+            if features.max_priority and properties.priority:
+                priority = min(properties.priority, features.max_priority)
+        attributes.ttls.append(_NO_DURATION if ttl is None else ttl + 1)
+        attributes.delays.append(_NO_DURATION if delay is None else delay + 1)
+        attributes.priorities.append(priority)
+        attributes.body_sizes.append(
+            record.body_size if features.max_length_bytes is not None else 0
+        )
+    return attributes
+
+
+def has_ttl_or_delay(header: bytes) -> bool:
+    """Return whether a content header has an expiration or may have a delay."""
+    present = flags(header)
+    return bool(present & EXPIRATION) or (
+        bool(present & HEADERS) and DELAY_HEADER_ENCODED in header
+    )
+
+
+def mark_delay_elapsed(data: bytes | memoryview) -> bytes:
+    """Return a stored message with its `x-delay` negated, so that it isn't delayed again."""
+    record = Record(data)
+    delay = read_delay_or_none(record.header)
+    if delay is None:
+        return bytes(data)
+    editor = HeaderEditor(record.header)
+    editor[DELAY_HEADER] = -delay
+    return record.with_other(editor.encode())
+
+
+def parse_expiration(text: str) -> int:
+    """Parse the `expiration` property into a TTL in milliseconds.
+
+    Raises:
+        ValueError: it is invalid. The text is the detail of RabbitMQ's 406 error.
+    """
+    match = _INTEGER.fullmatch(text)
+    if match is None:
+        raise ValueError("no_integer")
+    if match[2]:
+        raise ValueError(f'{{leftover_string,"{match[2]}"}}')
+    number = int(match[1])
+    if number < 0:
+        raise ValueError(f"{{value_negative,{number}}}")
+    if number > DURATION_MAX_MS:
+        raise ValueError(f"{{value_too_large,{number}}}")
+    return number
+
+
+def read_delay(header: bytes) -> int | None:
+    """Return a message's `x-delay` in milliseconds, or None if it has none.
+
+    Any numeric type or numeric string is accepted, because client libraries differ.
+
+    Raises:
+        ValueError: the value isn't a number, or is too large.
+    """
+    if not flags(header) & HEADERS or DELAY_HEADER_ENCODED not in header:
+        return None
+    try:
+        value = HeaderEditor(header).get(DELAY_HEADER)
+    except AmqpError:
+        return None  # a malformed table has no delay
+    if value is None:
+        return None
+    if isinstance(value, str) and _NUMBER.fullmatch(value):
+        value = Decimal(value)
+    if isinstance(value, bool) or not isinstance(value, int | float | Decimal):
+        raise ValueError("no_number")  # noqa: TRY004  # one error for what a client sends
+    if not value <= DURATION_MAX_MS:
+        raise ValueError(f"{{value_too_large,{value}}}")
+    return math.ceil(value) if value > 0 else None
+
+
+def read_delay_or_none(header: bytes) -> int | None:
+    """Return a message's `x-delay` in milliseconds, or None if it is missing or invalid.
+
+    Earlier versions stored messages with invalid delays.
+    """
+    return _none_if_invalid(read_delay, header)
+
+
+def _none_if_invalid(read: Callable[[T], int | None], value: T) -> int | None:
+    try:
+        return read(value)
+    except ValueError:
+        return None

@@ -1,0 +1,226 @@
+"""Fingerprints: the parts of a message that a trace keeps for later searches. No I/O.
+
+A fingerprint never contains the body or a task's arguments. It has one of three forms:
+
+- the content header, with a task's arguments overwritten;
+- `#` and an ID, for a task whose header was recorded when it was published;
+- `R`, a state and the header, for a task's result. A failure includes the exception's class.
+
+Every task gets a fingerprint, so for speed it is cut out of the stored message without decoding it.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from typing import Final, NamedTuple
+from zlib import crc32
+
+from leveret.amqp.delivery import record_offsets
+from leveret.amqp.editing import HeaderEditor
+from leveret.amqp.errors import AmqpError
+from leveret.amqp.fields import Value, decode_value, encode_shortstr, split_table
+from leveret.amqp.properties import (
+    CONTENT_ENCODING,
+    CONTENT_TYPE,
+    HEADER_BYTES_MIN,
+    HEADERS,
+    Properties,
+)
+
+ALWAYS_TRACED_MARKERS: Final = (b"taskS", b"\x05at_msl")
+"""Byte strings that identify the content header of a task, result or workflow message."""
+TASK_OUTCOMES_ROUTING_KEY: Final = "amq.rabbitmq.reply-to.trace"
+"""The routing key with which workers report failures of tasks whose results nobody stores."""
+HEADER_BYTES_MAX: Final = 4096
+"""The size above which a content header is traced without its long values."""
+VALUE_LENGTH_MAX: Final = 200
+"""The longest header value, in characters, that a shortened header keeps."""
+HEADERS_READ_MAX: Final = 100
+"""The maximum number of headers that are read from an oversized content header."""
+SAMPLE_RANGE: Final = 1 << 32
+"""The exclusive upper bound of the values that `sample_hash` returns."""
+
+_TASK_HEADER_BYTES: Final = b"\x04taskS"
+_RESULT_HEADER_BYTES: Final = b"\x09told-taskS"
+_FAILED_STEP_TYPES: Final = (b"\x06failed", b"\x05tried")
+"""The encoded message types with which a workflow's history records a failed task."""
+_ID_HEADER_BYTES: Final = b"\x02idS\0\0\0"
+_ARGSREPR_HEADER_BYTES: Final = b"argsreprS"  # This also matches the end of `kwargsrepr`.
+_STATE_PATTERN: Final = re.compile(rb"status[^A-Z]{1,12}([A-Z][A-Z_]{1,31})")
+_EXCEPTION_PATTERN: Final = re.compile(rb"exc_type[^A-Za-z]{1,12}(\w{1,80})")
+_DELIVERY_COUNT_PATTERN: Final = re.compile(rb"\x10x-delivery-countl.{8}", re.DOTALL)
+_PRIORITY_HEADERS: Final = ("task", "id", "parent_id", "root_id", "retries", "traceparent")
+
+RawBytes = bytes | memoryview
+
+
+def is_always_traced_message(
+    record: RawBytes, markers: Iterable[bytes] = ALWAYS_TRACED_MARKERS
+) -> bool:
+    """Return whether a stored message is a dead letter, or belongs to a task or a workflow."""
+    header_at, body_at = record_offsets(record)
+    return record[1] > 127 or any(map(bytes(record[header_at:body_at]).__contains__, markers))
+
+
+def full_fingerprint(record: RawBytes) -> bytes:
+    """Return the full fingerprint of a stored message."""
+    header_at, body_at = record_offsets(record)
+    header = bytes(record[header_at:body_at])
+    if len(header) > HEADER_BYTES_MAX:
+        header = _shorten_header(header)
+    at = header.find(_ARGSREPR_HEADER_BYTES)
+    while at >= 0:
+        start = at + len(_ARGSREPR_HEADER_BYTES) + 4
+        stop = min(start + int.from_bytes(header[start - 4 : start]), len(header))
+        header = header[:start] + bytes(max(stop - start, 0)) + header[stop:]
+        at = header.find(_ARGSREPR_HEADER_BYTES, stop)
+    if _RESULT_HEADER_BYTES not in header and not (
+        ALWAYS_TRACED_MARKERS[1] in header and header.endswith(_FAILED_STEP_TYPES)
+    ):
+        return header
+    found = _STATE_PATTERN.search(record, body_at, body_at + 400)
+    state = b"" if found is None else found[1]
+    if state != b"SUCCESS" and (found := _EXCEPTION_PATTERN.search(record, body_at, body_at + 600)):
+        state += b" " + found[1]
+    return b"R%b\n%b" % (state, header)
+
+
+def short_fingerprint(record: RawBytes) -> bytes | None:
+    """Return the fingerprint to record when a task or dead letter is delivered.
+
+    For a task, this is only its ID. Return None for any other message.
+    """
+    header_at, body_at = record_offsets(record)
+    header = bytes(record[header_at:body_at])
+    at = header.find(_TASK_HEADER_BYTES)
+    if at < 0:
+        return full_fingerprint(record) if record[1] > 127 else None
+    at = header.find(_ID_HEADER_BYTES, at) + len(_ID_HEADER_BYTES)
+    if not len(_ID_HEADER_BYTES) <= at < len(header):
+        return full_fingerprint(record)
+    return b"#" + header[at + 1 : at + 1 + header[at]]
+
+
+def sample_hash(record: RawBytes) -> int:
+    """Return the hash that decides whether a trace policy samples a message.
+
+    The hash is the same on every node and for every delivery of the message.
+    """
+    header_at, body_at = record_offsets(record)
+    at, has_table = _find_header_table(record, header_at)
+    if has_table:
+        at += 4  # Skip the table's length, which changes if a queue adds a delivery count.
+    # CRC-32 is linear, so without the multiplication, sequential IDs would be sampled in patterns.
+    return (
+        crc32(_DELIVERY_COUNT_PATTERN.sub(b"", record[at : body_at + 64]))
+        * 0x9E3779B1
+        % SAMPLE_RANGE
+    )
+
+
+def _find_header_table(data: RawBytes, header_at: int) -> tuple[int, bool]:
+    """Return the offset of the header table in a content header, and whether it exists."""
+    present = data[header_at + 12] << 8
+    at = header_at + HEADER_BYTES_MIN
+    if present & CONTENT_TYPE:
+        at += 1 + data[at]
+    if present & CONTENT_ENCODING:
+        at += 1 + data[at]
+    return at, bool(present & HEADERS)
+
+
+def _iter_scalar_headers(header: bytes) -> Iterator[tuple[str, Value]]:
+    """Yield a task's ID headers and the first few other headers, except arrays and tables.
+
+    The remaining headers aren't decoded, which bounds the cost.
+    """
+    at, has_table = _find_header_table(header, 0)
+    if not has_table:
+        return
+    table = header[at : at + 4 + int.from_bytes(header[at : at + 4])]
+    first = split_table(table, HEADERS_READ_MAX)
+    for name in (*_PRIORITY_HEADERS, *first):
+        data = first.get(name, b"")
+        if not data and len(first) == HEADERS_READ_MAX:
+            data = table.partition(encode_shortstr(name))[2]
+        if data[:1] not in {b"", b"A", b"F"}:  # arrays and tables take long to decode
+            with suppress(AmqpError):
+                yield name, decode_value(data)
+
+
+def _shorten_header(header: bytes) -> bytes:
+    """Shrink an oversized content header to the message's IDs and its short header values."""
+    try:
+        properties = Properties.decode(header)
+        kept = Properties(
+            message_id=properties.message_id,
+            correlation_id=properties.correlation_id,
+            reply_to=properties.reply_to,
+        )
+        values = list(_iter_scalar_headers(header))
+    except AmqpError:
+        return Properties().encode(0)
+    headers: dict[str, Value] = {}
+    room = HEADER_BYTES_MAX // 2
+    for name, value in values:
+        if isinstance(value, (str, int)) and len(str(value)) <= VALUE_LENGTH_MAX:
+            room -= len(name) + len(str(value))
+            if room < 0:
+                break
+            headers[name] = value
+    kept.headers = headers
+    return kept.encode(0)
+
+
+class ParsedFingerprint(NamedTuple):
+    """The fields of a message that were recovered from its fingerprint."""
+
+    task_id: str = ""
+    message_id: str = ""
+    correlation_id: str = ""
+    reply_to: str = ""
+    type: str = ""
+    headers: dict[str, Value] = {}  # noqa: RUF012 - nobody changes it
+    state: str | None = None
+    """A result's state, such as `SUCCESS` or `FAILURE KeyError`. None for other messages."""
+
+    def header_text(self, name: str) -> str:
+        """Return a header's value as JSON-safe text, or "" if it is missing or isn't a scalar."""
+        value = self.headers.get(name)
+        return _to_text(value) if isinstance(value, (str, bytes, int, float)) else ""
+
+
+def parse_fingerprint(fingerprint: bytes) -> ParsedFingerprint:
+    """Parse a fingerprint, leaving out any parts that the client encoded incorrectly."""
+    if fingerprint.startswith(b"#"):
+        return ParsedFingerprint(task_id=_to_text(fingerprint[1:]))
+    state = None
+    if fingerprint.startswith(b"R"):
+        words, _, fingerprint = fingerprint[1:].partition(b"\n")
+        state = _to_text(words)
+    try:
+        edited, properties = HeaderEditor(fingerprint), Properties.decode(fingerprint)
+        ids = properties.message_id, properties.correlation_id, properties.reply_to, properties.type
+    except AmqpError:
+        return ParsedFingerprint(state=state)
+    headers = {name: edited.get(name) for name in edited.names if not name.endswith("argsrepr")}
+    task_id = headers.get("id") if "task" in headers else None
+    if state is not None:
+        # A result's first filter value is its task's ID. The second identifies the calling process.
+        addressed = headers.get("x-stream-filter-value")
+        task_id = addressed[0] if isinstance(addressed, list) and addressed else ids[1]
+    task, message, correlation, reply_to, kind = (
+        _to_text(one) if isinstance(one, str) else "" for one in (task_id, *ids)
+    )
+    return ParsedFingerprint(task, message, correlation, reply_to, kind, headers, state)
+
+
+def _to_text(value: str | bytes | float) -> str:
+    if isinstance(value, str):
+        value = value.encode("utf-8", "surrogateescape")
+    if isinstance(value, int) and not isinstance(value, bool):
+        # Integer subclasses for AMQP types would otherwise print their class names.
+        return f"{value:d}"
+    return value.decode("utf-8", "replace") if isinstance(value, bytes) else str(value)

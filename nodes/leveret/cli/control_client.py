@@ -1,0 +1,133 @@
+"""A client for the control socket of a running node."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Final, Self, TypeVar
+
+import trio
+
+from leveret.cli.exits import (
+    CommandError,
+    DataUnusable,
+    InternalFailure,
+    NodeUnreachable,
+    OperationFailed,
+)
+from leveret.management.control_socket import short_socket_path
+from leveret.management.operations.table import (
+    ErrorKind,
+    OperationError,
+    decode_reply,
+    encode_request,
+)
+
+R = TypeVar("R")
+
+REPLY_TIMEOUT_S: Final = 15.0
+"""Timeout for the node's reply. It is longer than the node's own timeout for a request."""
+CHUNK_BYTES: Final = 256 * 1024
+REPLY_BYTES_MAX: Final = 64 * 1024 * 1024
+
+_ERROR_CLASS_BY_KIND: Final[dict[ErrorKind, type[CommandError]]] = {
+    "malformed": InternalFailure,
+    "not_found": OperationFailed,
+    "refused": OperationFailed,
+    "unavailable": OperationFailed,
+    "timeout": OperationFailed,
+    "internal": InternalFailure,
+}
+
+
+class ControlClient:
+    """An async context manager that connects to the control socket in a data folder.
+
+    Raises:
+        OSError: on entry, if no node is listening or the folder is unreadable.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._buffer = b""
+
+    async def __aenter__(self) -> Self:
+        self._socket = trio.socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+        try:
+            with short_socket_path(self._folder) as path:
+                await self._socket.connect(path)
+        except BaseException:
+            self._socket.close()
+            raise
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self._socket.close()
+
+    async def call(self, operation_name: str, reply_type: type[R], **arguments: object) -> R:
+        """Run an operation on the node, and return its reply.
+
+        Raises:
+            OperationError: the node replied with an error.
+            OSError: the connection was lost.
+        """
+        view = memoryview(encode_request(operation_name, arguments) + b"\n")
+        while view:
+            view = view[await self._socket.send(view) :]
+        buffer, searched = bytearray(self._buffer), 0
+        while (end := buffer.find(b"\n", searched)) < 0:
+            searched = len(buffer)
+            chunk = await self._socket.recv(CHUNK_BYTES)
+            if not chunk or len(buffer) > REPLY_BYTES_MAX:
+                raise ConnectionResetError("the node closed the connection")
+            buffer += chunk
+        line, self._buffer = bytes(buffer[:end]), bytes(buffer[end + 1 :])
+        return decode_reply(line, reply_type)
+
+
+@contextmanager
+def translate_node_errors(folder: Path) -> Iterator[None]:
+    """Convert errors from talking to a node into command errors that say what to do.
+
+    Raises:
+        CommandError: the node isn't running, or the operation failed.
+    """
+    try:
+        yield
+    except OperationError as error:
+        remedy = f"; {error.remedy}" if error.remedy else ""
+        raise _ERROR_CLASS_BY_KIND[error.kind](f"{error.text}{remedy}") from None
+    except PermissionError:
+        raise DataUnusable(
+            f"you have no permission to read {folder}; run this command as the user who runs the "
+            "node"
+        ) from None
+    except (FileNotFoundError, ConnectionRefusedError, NotADirectoryError):
+        raise NodeUnreachable(
+            f"no node is running with the data folder {folder}; to start it: leveret node "
+            f"--data-dir {folder}"
+        ) from None
+    except (OSError, trio.TooSlowError) as error:
+        raise NodeUnreachable(
+            f"the node with the data folder {folder} did not answer "
+            f"({str(error) or 'timed out'}); look at the node's log"
+        ) from None
+
+
+async def call_node(
+    folder: Path, operation_name: str, reply_type: type[R], **arguments: object
+) -> R:
+    """Run one operation on the node in `folder`, raising `CommandError` on failure."""
+    with translate_node_errors(folder), trio.fail_after(REPLY_TIMEOUT_S):
+        async with ControlClient(folder) as node:
+            return await node.call(operation_name, reply_type, **arguments)
+
+
+def call_node_blocking(
+    folder: Path, operation_name: str, reply_type: type[R], **arguments: object
+) -> R:
+    """Run one operation on the node in `folder`, from synchronous code."""
+    return trio.run(partial(call_node, folder, operation_name, reply_type, **arguments))

@@ -1,0 +1,178 @@
+"""The supervising parent process, which restarts a worker if a task crashes it.
+
+The parent runs none of the project's code, so that code can't crash it. It also receives all
+signals and forwards them through a pipe. The worker ignores direct signals, so that a signal sent
+to the whole process group (by systemd or Ctrl-C) counts only once.
+"""
+# ruff: noqa: TID251 - it waits for a process, without a loop
+
+from __future__ import annotations
+
+import atexit
+import os
+import signal
+import sys
+import threading
+import time
+from collections.abc import AsyncIterator, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from types import FrameType
+from typing import Final
+
+import trio
+
+from leveret.cli.exits import InternalFailure
+from leveret.client import ClientError
+from leveret.tasks.worker.crash_journal import CrashJournal, CrashReport
+from leveret.tasks.worker.poison_tasks import connect_and_publish_crash_report
+from leveret.tasks.worker.processes import describe_exit
+
+FORWARDED_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGQUIT, signal.SIGHUP)
+CRASH_REPORT_TIMEOUT_S: Final = 2.0
+"""Timeout for a restarted worker to report the previous process's crash to the other workers."""
+QUICK_CRASH_S: Final = 60.0
+IMMEDIATE_RESTARTS_MAX: Final = 3
+RESTART_DELAY_MAX_S: Final = 30.0
+"""The longest delay before a restart.
+
+After `IMMEDIATE_RESTARTS_MAX` consecutive crashes, each within `QUICK_CRASH_S` of starting,
+restarts are delayed by one second, doubling each time."""
+
+
+@dataclass
+class SupervisedProcess:
+    """What a worker process gets from its supervising parent: crash information and signals."""
+
+    crash_journal: CrashJournal
+    crash_report: CrashReport
+    _signal_pipe: int
+
+    @contextmanager
+    def open_signal_receiver(self) -> Iterator[AsyncIterator[int]]:
+        """Ignore direct signals, and yield an iterator of the signals from the parent."""
+        for number in FORWARDED_SIGNALS:
+            # Use a no-op handler, because programs started by tasks would inherit SIG_IGN.
+            signal.signal(number, lambda *_: None)
+        self.crash_journal.mark_handles_signals()
+        yield self._forwarded_signals()
+
+    async def _forwarded_signals(self) -> AsyncIterator[int]:
+        while True:
+            await trio.lowlevel.wait_readable(self._signal_pipe)
+            numbers = os.read(self._signal_pipe, 64)
+            for number in numbers or (signal.SIGTERM,):  # stop if the parent has died
+                yield number
+            if not numbers:
+                return
+
+
+def fork_supervised() -> SupervisedProcess | None:
+    """Fork, and return in the child. The parent restarts the child, and never returns.
+
+    Return None without forking if the program already has threads, because they wouldn't survive
+    the fork.
+    """
+    return None if threading.active_count() > 1 else _WorkerSupervisor().run()
+
+
+class _WorkerSupervisor:
+    def __init__(self) -> None:
+        self._crash_journal = CrashJournal()
+        self._worker_pid = self._signal_pipe = 0
+        self._is_stopping = self._is_restart_requested = False
+        self._has_terminal = os.isatty(0)
+
+    def run(self) -> SupervisedProcess:
+        """Fork a worker, and fork again after each crash, until a clean exit or a stop signal.
+
+        This returns only in the child process.
+        """
+        handlers = {one: signal.getsignal(one) for one in FORWARDED_SIGNALS}
+        crash_report, quick_crashes = CrashReport(), 0
+        while True:
+            signal.pthread_sigmask(signal.SIG_BLOCK, FORWARDED_SIGNALS)
+            read_fd, self._signal_pipe = os.pipe()
+            sys.stdout.flush()
+            sys.stderr.flush()
+            self._worker_pid = os.fork()
+            if not self._worker_pid:
+                os.close(self._signal_pipe)
+                for number, handler in handlers.items():
+                    signal.signal(number, handler)
+                signal.pthread_sigmask(signal.SIG_UNBLOCK, FORWARDED_SIGNALS)
+                return self._set_up_child(crash_report, read_fd, quick_crashes)
+            os.close(read_fd)
+            for number, handler in handlers.items():
+                # If SIGHUP is ignored, as under nohup, leave it ignored. A shell's `&` also ignores
+                # SIGINT, but like Celery we handle that anyway.
+                if number != signal.SIGHUP or handler != signal.SIG_IGN:
+                    signal.signal(number, self._forward_signal)
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, FORWARDED_SIGNALS)
+            started_at = time.monotonic()
+            code, exit_reason = self._wait_for_exit()
+            os.close(self._signal_pipe)
+            if self._is_stopping or (
+                self._crash_journal.stopped_cleanly and not self._is_restart_requested
+            ):
+                sys.exit(code if self._crash_journal.stopped_cleanly else 0)
+            if (
+                not self._crash_journal.is_ready
+                and not self._is_restart_requested
+                and not crash_report.exit_reason
+            ):
+                raise InternalFailure(
+                    f"the worker's process died while it was starting: {exit_reason}"
+                )
+            is_quick = (
+                time.monotonic() - started_at < QUICK_CRASH_S and not self._is_restart_requested
+            )
+            quick_crashes = quick_crashes + 1 if is_quick else 0
+            crash_report = self._crash_journal.collect_report(
+                "" if self._is_restart_requested else exit_reason
+            )
+            self._is_restart_requested = False
+
+    def _set_up_child(
+        self, crash_report: CrashReport, signal_pipe: int, quick_crashes: int
+    ) -> SupervisedProcess:
+        """Set up a new worker process.
+
+        After a crash, report the crash, and back off if crashes repeat.
+        """
+        pid = os.getpid()
+        # Processes that a task forks also run this handler, so check the PID.
+        atexit.register(lambda: self._crash_journal.mark_stopped() if os.getpid() == pid else None)
+        if (crash_report.suspects or crash_report.unstored_results) and self._crash_journal.urls:
+
+            async def report_crash() -> None:
+                with trio.move_on_after(CRASH_REPORT_TIMEOUT_S), suppress(ClientError):
+                    await connect_and_publish_crash_report(self._crash_journal.urls, crash_report)
+
+            trio.run(report_crash)
+        if quick_crashes > IMMEDIATE_RESTARTS_MAX:
+            time.sleep(min(2 ** (quick_crashes - IMMEDIATE_RESTARTS_MAX - 1), RESTART_DELAY_MAX_S))
+        return SupervisedProcess(self._crash_journal, crash_report, signal_pipe)
+
+    def _forward_signal(self, signal_number: int, _frame: FrameType | None) -> None:
+        """Forward a stop signal to the worker.
+
+        Without a terminal, SIGHUP also requests a restart.
+        """
+        if signal_number == signal.SIGHUP and not self._has_terminal and not self._is_stopping:
+            self._is_restart_requested = True
+        else:
+            self._is_stopping, self._is_restart_requested = True, False
+        signal_number = signal.SIGTERM if signal_number == signal.SIGHUP else signal_number
+        with suppress(OSError):  # the worker has just exited
+            os.write(self._signal_pipe, bytes([signal_number]))
+            if not self._crash_journal.handles_signals:
+                os.kill(self._worker_pid, signal.SIGTERM)
+
+    def _wait_for_exit(self) -> tuple[int, str]:
+        """Wait for the worker to exit; return its exit code and a description."""
+        pid = 0
+        while pid != self._worker_pid:  # as PID 1 in a container, this also reaps orphans
+            pid, status = os.waitpid(-1, 0)
+        code = os.waitstatus_to_exitcode(status)
+        return code if code >= 0 else 128 - code, describe_exit(code)

@@ -1,0 +1,121 @@
+"""The status properties and timeouts that the trio and blocking connections share."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from .address import Address
+from .core.connection import ConnectionCore, State
+from .errors import ConnectionLost
+from .reconnect import ReconnectPolicy
+from .results import Guarantee, connection_statistics
+
+CLOSE_TIMEOUT_S: Final = 3.0
+"""Timeout for the broker's reply when the client closes or cancels a consumer."""
+SILENT_HALF_INTERVALS_MAX: Final = 4
+"""The broker is considered dead once it has been silent for this many half heartbeat intervals."""
+OUTPUT_BYTES_MAX: Final = 4 * 1024 * 1024
+"""A publisher without confirms waits while the output buffer holds more than this many bytes."""
+PARTITION_GRACE_S: Final = 0.5
+"""Delay before the client leaves a node that reports being cut off from its cluster.
+
+The delay is short because the node has already waited for an election, and publishers should
+stall for less than 3 s in total."""
+REPEATED_PARTITION_GRACE_S: Final = 2.0
+"""Replaces `PARTITION_GRACE_S` if the client has only just left another cut-off node.
+
+In that case perhaps no node has a majority, so switching nodes quickly wouldn't help."""
+_RECENT_FAILOVER_S: Final = 5.0
+
+
+class BaseConnection:
+    """The base class of both `Connection` classes, with the methods that never block."""
+
+    def __init__(self, core: ConnectionCore, reconnect_policy: ReconnectPolicy) -> None:
+        self._core = core
+        self._reconnect_policy = reconnect_policy
+        self._address: Address | None = None
+        self._failed_over_at_s = float("-inf")
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether the client is connected to a broker right now."""
+        return self._core.state is State.READY
+
+    @property
+    def recoveries(self) -> int:
+        """The number of times that the client has reconnected."""
+        return self._core.recoveries
+
+    @property
+    def blocked(self) -> str | None:
+        """The broker's reason for blocking publishers, or None. `publish` waits while it is set."""
+        return self._core.blocked
+
+    @property
+    def guarantee(self) -> Guarantee:
+        """The delivery guarantee for confirmed messages: exactly once or at least once."""
+        return connection_statistics(self._core).guarantee
+
+    @property
+    def server_properties(self) -> dict[str, object]:
+        """The broker's product, version, capabilities and other properties."""
+        return dict(self._core.server_properties)
+
+    @property
+    def addresses(self) -> list[str]:
+        """The addresses that you passed, and those that the broker announced."""
+        return [str(address) for address in self._reconnect_policy.addresses]
+
+    @property
+    def address(self) -> str | None:
+        """The address of the current or the last connection."""
+        return None if self._address is None else str(self._address)
+
+    def mark_resent(self, header: str) -> None:
+        """Set a header to True in each message that is unconfirmed when the connection is lost.
+
+        The client sends these messages again. The header warns consumers that they may have seen
+        the message before.
+
+        Examples:
+            >>> from leveret.client import blocking
+            >>> with blocking.connect(url) as connection:
+            ...     connection.mark_resent("x-resent")
+        """
+        self._core.wire.resent_header = header
+
+    @property
+    def _should_fail_over(self) -> bool:
+        """Whether the node is cut off from its cluster, and the client has another node to try."""
+        core = self._core
+        return core.is_cut_off and core.wire.is_robust and len(self._reconnect_policy.addresses) > 1
+
+    def _session_deadline(self, deadline_s: float, now_s: Callable[[], float]) -> float:
+        """Return the time at which to give up on the current socket.
+
+        Until the connection is ready, this is the previous deadline, `deadline_s`. After that,
+        there is a deadline only while the node is cut off from its cluster.
+        """
+        if self._core.state is not State.READY:
+            return deadline_s
+        if self._should_fail_over:
+            now = now_s()
+            was_recent = now - self._failed_over_at_s < _RECENT_FAILOVER_S
+            return min(
+                deadline_s, now + (REPEATED_PARTITION_GRACE_S if was_recent else PARTITION_GRACE_S)
+            )
+        if deadline_s != float("inf"):
+            self._reconnect_policy.add_announced_addresses(
+                self._core.server_properties.get("cluster_addresses")
+            )
+        return float("inf")
+
+    def _fail_over(self, now_s: float) -> ConnectionLost:
+        """Record that the client is leaving a cut-off node, and return the error to report."""
+        self._failed_over_at_s = now_s
+        return ConnectionLost(
+            "the client disconnected from its node, because that node is cut off from the "
+            f"cluster: {self._core.blocked}"
+        )

@@ -1,0 +1,211 @@
+"""The retry logic, headers and counters that the trio and blocking consumers share.
+
+A failed message stays unacknowledged with its consumer during the retry delay. Then a copy with a
+higher attempt count is published to the end of the queue, and after the confirm, the original is
+acknowledged. So delays need no broker support, a crash loses nothing, and other messages aren't
+blocked. After the last attempt, the message goes to the consumer's dead-letter queue, or else is
+rejected.
+"""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import dataclass
+from random import Random
+from typing import TYPE_CHECKING, Final, Generic, TypeVar
+
+from .serializers import DEFAULT_SERIALIZERS, RAW
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from leveret.amqp import Properties
+    from leveret.amqp.fields import Table
+
+    from .core.message import BaseMessage
+    from .serializers import Serializer
+
+C = TypeVar("C")
+H = TypeVar("H")
+
+log = logging.getLogger("leveret.client")
+
+ATTEMPTS_HEADER: Final = "x-leveret-attempts"
+"""The header that counts the failed attempts to handle a message."""
+ERROR_HEADER: Final = "x-leveret-error"
+"""The header that holds the last error of a dead-lettered message."""
+ORIGIN_QUEUE_HEADER: Final = "x-leveret-queue"
+"""The header that names the queue that a dead-lettered message came from."""
+EXCHANGE_HEADER: Final = "x-leveret-exchange"
+ROUTING_KEY_HEADER: Final = "x-leveret-routing-key"
+"""The header with the original routing key of a republished message."""
+_ERROR_LENGTH_MAX: Final = 1_000
+
+
+@dataclass(frozen=True)
+class Retry:
+    """How often and when a failed message is handled again.
+
+    - `attempts`: the total number of attempts; 1 means no retry.
+    - `delay_s`: the delay before the second attempt.
+    - `factor`: each further delay is this many times longer, up to `delay_max_s`.
+    - `jitter`: the fraction of each delay that is random.
+
+    Examples:
+        >>> retry = Retry(attempts=5, delay_s=1, factor=3, delay_max_s=5, jitter=0)
+        >>> [retry.delay(failures, Random(1)) for failures in (1, 2, 3)]
+        [1.0, 3.0, 5.0]
+    """
+
+    attempts: int = 5
+    delay_s: float = 1.0
+    factor: float = 2.0
+    delay_max_s: float = 60.0
+    jitter: float = 0.2
+
+    def delay(self, failures: int, rng: Random) -> float:
+        """Return the delay in seconds before the next attempt, after `failures` failures.
+
+        Examples:
+            >>> 0.8 <= Retry(delay_s=1, jitter=0.2).delay(1, Random(1)) <= 1
+            True
+        """
+        delay_without_jitter = min(self.delay_s * self.factor ** (failures - 1), self.delay_max_s)
+        return delay_without_jitter * (1 - self.jitter * rng.random())
+
+
+@dataclass(frozen=True)
+class ConsumerStatistics:
+    """The counters of a `Consumer`.
+
+    Examples:
+        >>> ConsumerStatistics(3, 2, 1, 1, 0, 0, 0).succeeded
+        2
+    """
+
+    received: int
+    succeeded: int
+    failed: int
+    """The number of handler calls that raised an exception."""
+    retried: int
+    """The number of messages that were republished for another attempt."""
+    dead: int
+    """The number of messages that were dead-lettered or rejected after their last attempt."""
+    running: int
+    held: int
+    """The number of failed messages that are waiting for their next attempt."""
+
+
+class Undecodable(ValueError):
+    """A body doesn't match its content type, so retrying wouldn't help."""
+
+
+def decode_body(message: BaseMessage, serializers: Mapping[str, Serializer]) -> object:
+    """Decode a body according to its content type. Return the bytes if the type is unknown.
+
+    Raises:
+        Undecodable: the body is malformed.
+    """
+    content_type = message.properties.content_type or ""
+    try:
+        return serializers.get(content_type, RAW).decode(message.body)
+    except (TypeError, ValueError) as error:
+        raise Undecodable(
+            f"the body cannot be decoded with the content type {content_type}: {error}"
+        ) from error
+
+
+def log_failure(queue: str, failures: int, error: Exception) -> None:
+    """Log a handler's exception with its traceback, because it isn't raised anywhere else."""
+    fields = {"queue": queue, "failures": failures, "error": error}
+    text = "could not process a message from the queue %r (attempt %d): %s: %s"
+    stack = None if isinstance(error, Undecodable) else error
+    log.warning(text, queue, failures, type(error).__name__, error, extra=fields, exc_info=stack)
+
+
+def log_unsettled(queue: str, error: Exception) -> None:
+    """Log that a message couldn't be acknowledged or rejected, so it will be redelivered."""
+    fields = {"queue": queue, "error": str(error)}
+    log.warning(
+        "a message from the queue %(queue)r was not acknowledged, so it will be delivered again. "
+        "Reason: %(error)s",
+        fields,
+        extra=fields,
+    )
+
+
+def failure_count(message: BaseMessage) -> int:
+    """Return the number of earlier failed attempts to handle a message."""
+    failures = message.headers.get(ATTEMPTS_HEADER, 0)
+    return failures if isinstance(failures, int) else 0
+
+
+def retry_properties(message: BaseMessage, failures: int) -> Properties:
+    """Return the properties for republishing a message for another attempt."""
+    return _with_headers(message, {ATTEMPTS_HEADER: failures})
+
+
+def dead_letter_properties(
+    message: BaseMessage, failures: int, error: Exception, queue: str
+) -> Properties:
+    """Return the properties for dead-lettering a message from `queue` because of `error`."""
+    text = f"{type(error).__name__}: {error}"[:_ERROR_LENGTH_MAX]
+    return _with_headers(
+        message, {ATTEMPTS_HEADER: failures, ERROR_HEADER: text, ORIGIN_QUEUE_HEADER: queue}
+    )
+
+
+def _with_headers(message: BaseMessage, extra_headers: Table) -> Properties:
+    """Copy a message's properties, adding `extra_headers` and its original destination."""
+    properties = message.properties.copy()
+    origin: Table = {EXCHANGE_HEADER: message.exchange, ROUTING_KEY_HEADER: message.routing_key}
+    properties.headers = {**origin, **message.headers, **extra_headers}
+    return properties
+
+
+class BaseConsumer(Generic[C, H]):
+    """The base class of both `Consumer` classes, with their options and counters."""
+
+    def __init__(
+        self,
+        connection: C,
+        queue: str,
+        handler: H,
+        *,
+        concurrency: int = 10,
+        held_max: int = 100,
+        retry: Retry | None = None,
+        dead_letter: str = "",
+        serializers: Sequence[Serializer] = DEFAULT_SERIALIZERS,
+        drain_s: float = 30.0,
+        rng: Random | None = None,
+    ) -> None:
+        """Prepare a consumer of `queue`.
+
+        - `concurrency`: how many handlers run at a time.
+        - `held_max`: how many failed messages may wait for a retry at a time.
+        - `retry`: see `Retry`.
+        - `dead_letter`: the queue for messages whose last attempt failed; "" rejects them.
+        - `serializers`: chosen by each message's content type. With an unknown type, the handler
+          gets the bytes. A body that can't be decoded isn't retried.
+        - `drain_s`: how long to wait for running handlers when `run` ends.
+        - `rng`: for tests, the source of the delays' jitter.
+        """
+        if concurrency < 1:
+            raise ValueError(f"concurrency must be at least 1, not {concurrency}")
+        self._connection = connection
+        self._queue = queue
+        self._handler = handler
+        self._concurrency = concurrency
+        self._held_max = held_max
+        self._retry = retry or Retry()
+        self._dead_letter_queue = dead_letter
+        self._serializers = {one.content_type: one for one in serializers}
+        self._drain_timeout_s = drain_s
+        self._rng = rng or Random()  # noqa: S311 - for the jitter
+        self._received = self._succeeded = self._failed = self._retried = self._dead_lettered = 0
+        self._awaiting_retry_count = 0
+        self._set_up()
+
+    def _set_up(self) -> None:
+        """Initialize the state that is specific to the trio or the blocking subclass."""

@@ -1,0 +1,185 @@
+"""The part of a blocking connection that its channels use: the lock, writing and waiting."""
+
+from __future__ import annotations
+
+import threading
+from contextlib import AbstractContextManager
+from typing import Final, TypeVar
+
+from leveret.client.base_connection import OUTPUT_BYTES_MAX, BaseConnection
+from leveret.client.core.connection import ConnectionCore, State
+from leveret.client.core.outcome import Outcome
+from leveret.client.errors import Misuse, TimedOut
+from leveret.client.reconnect import ReconnectPolicy
+
+from .transport import SocketTransport
+
+FLUSH_DELAY_S: Final = 0.02
+"""Maximum time that output, such as acknowledgements, is buffered to form a batch."""
+
+T = TypeVar("T")
+
+
+class _WriteBatch:
+    """The context manager that `together` returns, which defers writes to the end of its block.
+
+    It is a class, not a generator, for speed: every publish uses it.
+    """
+
+    __slots__ = ("_connection", "_was_batching")
+
+    def __init__(self, connection: ConnectionIO) -> None:
+        self._connection = connection
+
+    def __enter__(self) -> None:
+        connection = self._connection
+        connection._lock.acquire()
+        self._was_batching, connection._is_batching = connection._is_batching, True
+
+    def __exit__(self, *_: object) -> None:
+        connection = self._connection
+        try:
+            connection._is_batching = self._was_batching
+            connection._flush()
+        finally:
+            connection._lock.release()
+
+
+class ConnectionIO(BaseConnection):
+    """The base class of `Connection` with the write and wait operations that channels use."""
+
+    def __init__(
+        self, core: ConnectionCore, reconnect_policy: ReconnectPolicy, timeout_s: float
+    ) -> None:
+        super().__init__(core, reconnect_policy)
+        self.timeout_s = timeout_s
+        """Timeout for each blocking call, in seconds."""
+        self._lock = threading.RLock()
+        core.wire.lock = self._lock
+        self._thread: threading.Thread | None = None
+        self._transport: SocketTransport | None = None
+        self._send_error: OSError | None = None
+        """The error of a failed write, if any."""
+        self._is_flush_scheduled = False
+        self._is_batching = False
+        """Whether flushing is deferred to the end of a `together` block."""
+        self._has_sent = False
+        self._interruptible_sleep = threading.Event()
+
+    def together(self) -> AbstractContextManager[None]:
+        """Buffer the messages published in a `with` block, and send them in one write.
+
+        This suits a few hundred short messages. The block holds the connection's lock, so use only
+        `Channel.publish_soon` in the block, and don't wait for anything.
+
+        Examples:
+            >>> with connect(url) as connection, connection.channel() as channel:
+            ...     queue = channel.declare_queue(exclusive=True)
+            ...     with connection.together():
+            ...         sent = [channel.publish_soon(b"hare", queue.name) for _ in range(3)]
+            ...     print([done.result(timeout=10) for done in sent])
+            [None, None, None]
+        """
+        return _WriteBatch(self)
+
+    def _holds_lock(self) -> bool:
+        """Return whether this thread holds the lock, and so must not wait for other threads."""
+        return self._lock._is_owned()  # type: ignore[attr-defined,no-any-return]  # as Condition
+
+    def _schedule_flush(self) -> None:
+        """Ask the background thread to flush the output soon."""
+        if not self._is_flush_scheduled and not self._is_batching:
+            self._is_flush_scheduled = True
+            if self._transport is not None:
+                self._transport.wake()
+
+    def _flush(self) -> None:
+        """Write as much pending output as the socket accepts. The caller must hold the lock."""
+        self._ensure_thread()
+        transport = self._transport
+        if transport is None or self._is_batching:
+            return
+        data = self._core.wire.take_output()
+        if data:
+            self._has_sent = True
+            try:
+                transport.send(data)
+            except OSError as error:
+                # Let the reading thread report the error, because the broker's `connection.close`
+                # may give a better reason.
+                self._send_error = error
+                transport.wake()
+
+    def _wait(self, outcome: Outcome[T], timeout_s: float | None = None) -> T:
+        """Wait for `outcome`, and return its value.
+
+        Raises:
+            ClientError: the outcome failed.
+            TimedOut: the outcome didn't complete in time.
+        """
+        if not outcome.is_done:
+            if threading.current_thread() is self._thread:
+                raise Misuse(
+                    "this method waits for the broker, so it would hang inside a callback. Call "
+                    "it from another thread"
+                )
+            woken = threading.Lock()
+            woken.acquire()
+            with self._lock:
+                if not outcome.is_done:
+                    previous_callback = outcome.notify
+
+                    def wake(done: Outcome[T]) -> None:
+                        woken.release()
+                        if previous_callback is not None:
+                            previous_callback(done)
+
+                    outcome.notify = wake
+            limit_s = self.timeout_s if timeout_s is None else timeout_s
+            if not outcome.is_done and not woken.acquire(
+                timeout=-1 if limit_s == float("inf") else max(limit_s, 0)
+            ):
+                raise TimedOut(f"the broker did not answer within {limit_s:g} s")
+        return outcome.result()
+
+    def _wait_ready(self) -> None:
+        """Wait until the connection is ready.
+
+        Raises:
+            ClientError: the connection is closed.
+        """
+        while self._core.state is not State.READY:
+            with self._lock:
+                self._core.check_open()
+                self._ensure_thread()
+                ready = self._core.ready
+            self._wait(ready)
+
+    def _wait_unblocked(self) -> None:
+        """Wait until the broker stops blocking publishers."""
+        while self._core.blocked is not None:
+            outcome: Outcome[None] = Outcome()
+            with self._lock:
+                if self._core.blocked is None:
+                    return
+                self._core.unblock_waiters.append(outcome)
+            self._wait(outcome)
+
+    def _wait_drained(self) -> None:
+        """Wait while more than `OUTPUT_BYTES_MAX` bytes are unsent."""
+        while (
+            transport := self._transport
+        ) is not None and transport.unsent_bytes > OUTPUT_BYTES_MAX:
+            self._interruptible_sleep.wait(FLUSH_DELAY_S)
+            self._core.check_open()
+
+    def _ensure_thread(self) -> None:
+        if self._thread is None and not self._core.is_closed:
+            self._thread = threading.Thread(
+                target=self._connect_loop, name="leveret.client", daemon=True
+            )
+            self._thread.start()
+
+    def _connect_loop(self) -> None:
+        """Run the background thread. `Connection` implements this."""
+        raise NotImplementedError

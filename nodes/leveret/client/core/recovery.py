@@ -1,0 +1,144 @@
+"""Redeclares a connection's topology after a reconnect, on the control channel.
+
+This happens before any other channel opens. A declaration that fails is logged and forgotten, so
+the program gets an error only when it uses that object.
+"""
+
+from __future__ import annotations
+
+import logging
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from leveret.amqp import spec
+from leveret.client.errors import ConnectionLost, NotFound, ResourceLocked
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from leveret.amqp import Method
+
+    from .channel import ChannelCore
+    from .consumer import ConsumerCore
+    from .pending_calls import MethodCall
+    from .wire import Wire
+
+log = logging.getLogger("leveret.client")
+
+_DECLARATION_REPLIES: Final = (
+    spec.ExchangeDeclareOk,
+    spec.QueueDeclareOk,
+    spec.QueueBindOk,
+    spec.ExchangeBindOk,
+)
+
+
+class TopologyRecovery:
+    """Redeclares the topology on the open `channel`, and then calls `on_recovered`."""
+
+    def __init__(self, wire: Wire, channel: ChannelCore, on_recovered: Callable[[], None]) -> None:
+        self.channel = channel
+        self._wire = wire
+        self._topology = channel.topology
+        self._on_recovered = on_recovered
+
+    def start(self) -> None:
+        """Redeclare all recorded exchanges, queues and bindings."""
+        # An object may disappear between its declaration and its binding, such as an auto-delete
+        # exchange whose last queue was on the lost node. So try a second time.
+        self._declare_all(lambda: self._declare_all(None))
+
+    def _declare_all(self, retry: Callable[[], None] | None) -> None:
+        def bind() -> None:
+            bindings = [("", method) for method in self._topology.bindings()]
+            self._send_declarations(bindings, self._on_recovered, retry)
+
+        self._send_declarations(list(self._topology.declarations()), bind)
+
+    def _send_declarations(
+        self,
+        declarations: list[tuple[str, Method]],
+        on_done: Callable[[], None],
+        on_not_found: Callable[[], None] | None = None,
+    ) -> None:
+        """Send all `declarations` at once, and call `on_done` when all have been answered.
+
+        on_not_found: called instead of `on_done` if a queue or exchange wasn't found. If this is
+            None, the failed declaration is forgotten.
+        """
+        if not declarations:
+            on_done()
+            return
+        remaining = len(declarations)
+
+        def on_reply(call: MethodCall, *, name: str) -> None:
+            nonlocal remaining, on_done
+            remaining -= 1
+            if isinstance(call.error, ResourceLocked):
+                # Our old connection keeps the exclusive queue until the broker notices the
+                # disconnect.
+                text = (
+                    f"{call.error}\nThe broker has not noticed yet that the old connection is lost."
+                )
+                self._wire.failure = ConnectionLost(text)
+            elif isinstance(call.error, NotFound) and on_not_found is not None:
+                on_done = on_not_found
+            elif call.error is not None:
+                fields = {"what": repr(call.method), "why": call.error}
+                log.warning(
+                    "the client has reconnected, but could not redeclare %(what)s: %(why)s",
+                    fields,
+                    extra=fields,
+                )
+                self._topology.forget(call.method)
+            elif name:
+                self._record_new_name(name, call)
+            if not remaining and self._wire.failure is None:
+                on_done()
+
+        for name, method in declarations:
+            call = self.channel.call(method, _DECLARATION_REPLIES)
+            call.on_done = partial(on_reply, name=name)
+
+    def _record_new_name(self, name: str, call: MethodCall) -> None:
+        """Record the new name of a server-named queue."""
+        answer = call.result()
+        if isinstance(answer, spec.QueueDeclareOk):
+            self._topology.record_rename(name, answer.queue)
+
+    def recover_consumer(self, channel: ChannelCore, consumer: ConsumerCore) -> None:
+        """Restart a consumer that the broker cancelled, if its queue exists or can be restored.
+
+        A queue on a single node is lost with that node, so it is redeclared if this connection
+        declared it. A missing replicated queue was deleted on purpose.
+        """
+        if self.channel.error is not None:
+            channel.consumers.fail_cancelled(consumer)
+            return
+        epoch = channel.settlements.epoch
+        check = spec.QueueDeclare(
+            queue=self._topology.current_queue_name(consumer.queue), passive=True
+        )
+
+        def on_checked(call: MethodCall) -> None:
+            if call.error is None:
+                channel.consumers.resume(consumer, epoch)
+                return
+            known = self._topology.queue_declaration(consumer.queue)
+            if known is None or (known.durable and not (known.exclusive or known.auto_delete)):
+                channel.consumers.fail_cancelled(consumer, f"\n{call.error}")
+                return
+            calls = [
+                self.channel.call(method, _DECLARATION_REPLIES)
+                for method in self._topology.queue_with_bindings(consumer.queue)
+            ]
+            calls[0].on_done = on_declared
+            calls[-1].notify = lambda _: channel.consumers.resume(consumer, epoch)
+
+        def on_declared(call: MethodCall) -> None:
+            if call.error is None:
+                self._record_new_name(consumer.queue, call)
+            else:
+                channel.consumers.fail_cancelled(consumer, f"\n{call.error}")
+
+        self.channel.call(check, spec.QueueDeclareOk).on_done = on_checked

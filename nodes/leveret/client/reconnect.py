@@ -1,0 +1,154 @@
+"""Decides which broker address to try next, how long to wait, and when to give up."""
+
+from __future__ import annotations
+
+import logging
+from random import Random
+from typing import Final
+
+from .address import Address, ConnectionTarget, announced_addresses, merge_addresses
+from .core.connection import is_permanent_refusal
+from .errors import ClientError, ConnectFailed
+
+log = logging.getLogger("leveret.client")
+
+BACKOFF_MIN_S: Final = 0.05
+BACKOFF_MAX_S: Final = 10.0
+"""Maximum delay before the client tries all broker addresses again."""
+SHORT_SESSION_S: Final = 1.0
+"""A connection that lasts less than this counts as short-lived.
+
+After two short-lived connections in a row, the client backs off before it reconnects."""
+_HIDDEN_HOST_TEXT: Final = (
+    "the URL's host (hidden, because the URL may have been misread: in a password, write @ as "
+    "%40 and / as %2F)"
+)
+
+
+def log_connection_lost(address: Address, error: ClientError) -> None:
+    """Log that the connection to a broker was lost, and why."""
+    fields = {"broker": str(address), "why": str(error)}
+    log.warning("connection to %s lost: %s", address, error, extra=fields)
+
+
+class Backoff:
+    """Delays that double from `first_s` to `last_s`, with up to 50% subtracted as jitter.
+
+    Examples:
+        >>> from random import Random
+        >>> backoff = Backoff(Random(1), first_s=1, last_s=8)
+        >>> delays = [backoff.next() for _ in range(5)]
+        >>> all(top / 2 <= delay <= top for delay, top in zip(delays, [1, 2, 4, 8, 8]))
+        True
+    """
+
+    def __init__(
+        self, rng: Random, *, first_s: float = BACKOFF_MIN_S, last_s: float = BACKOFF_MAX_S
+    ) -> None:
+        self._rng = rng
+        self._initial_delay_s = first_s
+        self._delay_max_s = last_s
+        self._next_delay_s = first_s
+
+    def next(self) -> float:
+        """Return the next delay, in seconds."""
+        ceiling_s, self._next_delay_s = (
+            self._next_delay_s,
+            min(self._next_delay_s * 2, self._delay_max_s),
+        )
+        return ceiling_s * (0.5 + self._rng.random() / 2)
+
+    def reset(self) -> None:
+        """Reset the delay to its initial value. Call this after a success."""
+        self._next_delay_s = self._initial_delay_s
+
+
+class ReconnectPolicy:
+    """Chooses the address and the delay for each connection attempt.
+
+    In one round, the client tries each address once, without delay. It backs off between rounds. If
+    the very first round fails, it gives up. After a lost connection, rounds continue for
+    `give_up_after_s` seconds. Backoff also applies if the broker keeps closing new connections at
+    once.
+
+    Examples:
+        >>> from random import Random
+        >>> from leveret.client.address import parse_url
+        >>> from leveret.client.errors import ConnectionLost
+        >>> attempts = ReconnectPolicy(parse_url("amqp://a,b"), Random(1), give_up_after_s=60)
+        >>> for name in ("a", "b"):
+        ...     address = attempts.next_address(now_s=0)
+        ...     end = attempts.on_attempt_failed(address, ConnectionLost("no answer"), now_s=0)
+        >>> type(end).__name__
+        'ConnectFailed'
+    """
+
+    def __init__(self, target: ConnectionTarget, rng: Random, *, give_up_after_s: float) -> None:
+        self.addresses = target.addresses
+        """The configured addresses, followed by those that the cluster announced."""
+        self._configured_addresses = target.addresses
+        self._is_secure = target.tls is not None
+        self._may_leak_password = target.may_leak_password
+        self._give_up_after_s = give_up_after_s
+        self._backoff = Backoff(rng)
+        self._next_index = 0
+        self._failures: list[tuple[str, str]] = []
+        self._attempt_started_at_s = 0.0
+        self._lost_at_s = 0.0
+        self._has_ever_connected = False
+        self._short_session_count = 0
+        """The number of consecutive connections that lasted less than `SHORT_SESSION_S`."""
+
+    def reset(self, now_s: float) -> None:
+        """Forget earlier attempts and successes, for example in a forked child."""
+        self._failures = []
+        self._lost_at_s = now_s
+        self._has_ever_connected = False
+
+    def next_address(self, now_s: float) -> Address:
+        """Return the address to try now."""
+        self._attempt_started_at_s = now_s
+        address = self.addresses[self._next_index % len(self.addresses)]
+        self._next_index += 1
+        return address
+
+    def add_announced_addresses(self, urls: object) -> None:
+        """Add the addresses that a cluster announces, in its property `cluster_addresses`."""
+        announced = announced_addresses(urls, is_secure=self._is_secure)
+        self.addresses = merge_addresses([self._configured_addresses, announced])
+
+    def on_session_ended(self, now_s: float) -> None:
+        """Record that a connection was established, and has now ended."""
+        self._failures = []
+        self._lost_at_s = now_s
+        self._has_ever_connected = True
+        if now_s - self._attempt_started_at_s < SHORT_SESSION_S:
+            self._short_session_count += 1
+        else:
+            self._short_session_count = 0
+        if self._short_session_count < 2:
+            self._backoff.reset()
+
+    def on_attempt_failed(
+        self, address: Address, error: ClientError, now_s: float
+    ) -> ClientError | None:
+        """Record a failed attempt. Return the final error if the client should give up."""
+        is_shown = self._has_ever_connected or not self._may_leak_password
+        self._failures.append((str(address) if is_shown else _HIDDEN_HOST_TEXT, str(error)))
+        if is_permanent_refusal(error):
+            return error
+        if self._is_round_over:
+            del self._failures[: -len(self.addresses)]
+            if not self._has_ever_connected or now_s - self._lost_at_s > self._give_up_after_s:
+                return ConnectFailed(self._failures)
+        return None
+
+    def next_delay_s(self) -> float:
+        """Return the delay before the next attempt: 0 until all addresses have been tried."""
+        if self._is_round_over or (not self._failures and self._short_session_count > 1):
+            return self._backoff.next()
+        return 0.0
+
+    @property
+    def _is_round_over(self) -> bool:
+        return bool(self._failures) and len(self._failures) % len(self.addresses) == 0

@@ -1,0 +1,139 @@
+"""The trio client's plain and TLS sockets.
+
+Plain sockets bypass trio's `SocketStream`, because its locks and checkpoints account for half of
+the time spent on a small message.
+"""
+
+from __future__ import annotations
+
+import socket
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final, Protocol
+
+import trio
+
+if TYPE_CHECKING:
+    import ssl
+    from collections.abc import Awaitable, Callable, Mapping
+
+    from .address import Address
+
+DISCONNECT_ERRORS: Final = (OSError, trio.BrokenResourceError, trio.ClosedResourceError)
+"""The errors that a stream raises when the peer has disconnected. `OSError` includes SSL errors."""
+
+
+class Stream(Protocol):
+    """The interface of a connected byte stream, with or without TLS."""
+
+    async def send_all(self, data: bytes) -> None:
+        """Send all of `data`, or raise one of `DISCONNECT_ERRORS`."""
+
+    async def receive(self, size_max: int) -> bytes:
+        """Return up to `size_max` bytes, or b"" at EOF. May raise one of `DISCONNECT_ERRORS`."""
+
+    def close(self) -> None:
+        """Close the stream at once."""
+
+
+Dial = "Callable[[Address, ssl.SSLContext | None, str | None], Awaitable[Stream]]"
+
+
+class TcpStream:
+    """A plain TCP stream that uses the raw socket directly, to avoid needless task switches."""
+
+    def __init__(self, connected_socket: trio.socket.SocketType) -> None:
+        connected_socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self._socket = connected_socket
+        self._raw_socket: socket.socket | None = getattr(connected_socket, "_sock", None)
+        """The underlying socket, or None for an in-memory socket."""
+
+    async def send_all(self, data: bytes) -> None:
+        """Send all of `data`. This is a trio checkpoint only if it has to wait."""
+        sent = self.send_now(data)
+        if sent < len(data):
+            rest = memoryview(data)[sent:]
+            while rest:
+                rest = rest[await self._socket.send(rest) :]
+
+    def send_now(self, data: bytes) -> int:
+        """Send as much as possible without blocking, and return the number of bytes sent."""
+        try:
+            return 0 if self._raw_socket is None else self._raw_socket.send(data)
+        except OSError:
+            return 0  # `send_all` will raise the error
+
+    async def receive(self, size_max: int) -> bytes:
+        """Return up to `size_max` bytes, or b"" at EOF."""
+        raw_socket = self._raw_socket
+        while raw_socket is not None:
+            await trio.lowlevel.wait_readable(raw_socket)
+            try:
+                return raw_socket.recv(size_max)
+            except BlockingIOError:
+                continue
+        return await self._socket.recv(size_max)
+
+    def close(self) -> None:
+        """Close the socket at once."""
+        self._socket.close()
+
+
+class TlsStream:
+    """A TLS stream."""
+
+    def __init__(self, stream: trio.SSLStream[trio.SocketStream]) -> None:
+        self._stream = stream
+
+    async def send_all(self, data: bytes) -> None:
+        """Send all of `data`."""
+        await self._stream.send_all(data)
+
+    async def receive(self, size_max: int) -> bytes:
+        """Return up to `size_max` bytes, or b"" at EOF."""
+        return bytes(await self._stream.receive_some(size_max))
+
+    def close(self) -> None:
+        """Close the socket without a TLS shutdown, because AMQP has its own close handshake."""
+        self._stream.transport_stream.socket.close()
+
+
+HOSTS_IN_MEMORY: Final[
+    trio.lowlevel.RunVar[Mapping[str, Callable[[Address], Awaitable[trio.socket.SocketType]]]]
+] = trio.lowlevel.RunVar("leveret hosts in memory", {})
+"""Maps the host name of each in-memory broker, such as a test broker, to its connect function."""
+
+
+async def dial(
+    address: Address, context: ssl.SSLContext | None, server_hostname: str | None
+) -> Stream:
+    """Connect to `address`, using TLS if `context` is given.
+
+    Raises:
+        OSError: the connection failed, or the certificate isn't trusted.
+    """
+    stream = await _open_tcp_stream(address)
+    if context is None:
+        return TcpStream(stream.socket)
+    tls_stream = trio.SSLStream(
+        stream,
+        context,
+        server_hostname=address.tls_server_name(server_hostname),
+        https_compatible=True,
+    )
+    try:
+        await tls_stream.do_handshake()
+    except BaseException as error:
+        if isinstance(error, trio.BrokenResourceError):
+            # Send OpenSSL's alert, so that the broker can log the reason. Trio doesn't send it.
+            with suppress(OSError):
+                await stream.socket.send(tls_stream._outgoing.read())
+        stream.socket.close()
+        raise
+    return TlsStream(tls_stream)
+
+
+async def _open_tcp_stream(address: Address) -> trio.SocketStream:
+    in_memory = HOSTS_IN_MEMORY.get().get(address.host)
+    if in_memory is not None:
+        return trio.SocketStream(await in_memory(address))
+    return await trio.open_tcp_stream(*address)

@@ -1,0 +1,186 @@
+"""Helpers that operations use to change the catalog and to read it consistently."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final, Literal, TypeVar
+
+import msgspec
+import trio
+
+from leveret.catalog import CatalogTimeout
+from leveret.catalog.catalog import ChangeRefused
+from leveret.catalog.commands import Command, CommandResult, Refusal
+from leveret.catalog.model import CatalogModel, Entity
+from leveret.node.definitions.merge import UNSUPPORTED_COMMAND, submit_all
+
+from .context import NodeContext
+from .table import OperationError
+
+CHANGE_TIMEOUT_S: Final = 5.0
+READ_BARRIER_TIMEOUT_S: Final = 5.0
+FORMAT_UPGRADE_TIMEOUT_S: Final = 2.0
+POLL_INTERVAL_S: Final = 0.05
+
+E = TypeVar("E", bound=Entity)
+
+
+class ChangeOutcome(msgspec.Struct, frozen=True, kw_only=True):
+    """The effect of a change; "exists" means that nothing had to change."""
+
+    outcome: Literal["created", "exists", "changed", "deleted"]
+
+
+class CreatedOutcome(ChangeOutcome, frozen=True, kw_only=True):
+    """A change that created an object, but is reported as "changed" for compatibility."""
+
+
+def upsert_outcome(result: CommandResult[Entity]) -> ChangeOutcome:
+    """Return the outcome of a create-or-update, which is always reported as "changed"."""
+    return (CreatedOutcome if result.outcome == "created" else ChangeOutcome)(outcome="changed")
+
+
+async def change_catalog(context: NodeContext, command: Command[E]) -> CommandResult[E]:
+    """Apply a command, and wait until all reachable nodes have applied it.
+
+    Raises:
+        OperationError: the command was refused, or wasn't committed in time.
+    """
+    await _wait_for_format(context, [command])
+    if command.required_format > context.catalog.model.format:
+        raise refusal_to_error(UNSUPPORTED_COMMAND)
+    try:
+        done = await context.catalog.change(command, CHANGE_TIMEOUT_S)
+    except ChangeRefused as error:
+        raise refusal_to_error(error.refusal) from None
+    except CatalogTimeout:
+        raise _no_majority_error() from None
+    await context.catalog.wait_applied_on_all()
+    return done
+
+
+async def change_catalog_batch(
+    context: NodeContext, commands: Sequence[Command[Entity]]
+) -> list[CommandResult[Entity] | OperationError]:
+    """Apply commands in order, and return the result or the refusal of each.
+
+    Raises:
+        OperationError: not all commands were committed in time.
+    """
+    await _wait_for_format(context, commands)
+    try:
+        replies = await submit_all(context.catalog, commands, CHANGE_TIMEOUT_S)
+    except CatalogTimeout:
+        raise _no_majority_error() from None
+    await context.catalog.wait_applied_on_all()
+    return [refusal_to_error(reply) if isinstance(reply, Refusal) else reply for reply in replies]
+
+
+async def _wait_for_format(context: NodeContext, commands: Sequence[Command[Entity]]) -> None:
+    """Wait briefly until the cluster uses the data format that the commands require.
+
+    A new cluster upgrades its format only shortly after it starts.
+    """
+    with trio.move_on_after(FORMAT_UPGRADE_TIMEOUT_S):
+        needed = max((command.required_format for command in commands), default=0)
+        while context.catalog.model.format < needed:  # noqa: ASYNC110 - there is no event to wait for
+            await trio.sleep(POLL_INTERVAL_S)
+
+
+async def read_catalog(context: NodeContext) -> CatalogModel:
+    """Return the local catalog, once it includes every change made before this call.
+
+    Raises:
+        OperationError: no majority is reachable.
+    """
+    try:
+        await context.catalog.barrier(READ_BARRIER_TIMEOUT_S)
+    except CatalogTimeout:
+        raise OperationError(
+            "unavailable",
+            f"this node could not reach a majority of the nodes within {READ_BARRIER_TIMEOUT_S:g} "
+            "s, so its data may be outdated",
+            remedy="look at `leveret ctl cluster status`",
+        ) from None
+    return context.catalog.model
+
+
+async def read_catalog_requiring(
+    context: NodeContext, *, user: str | None = None, vhost: str | None = None
+) -> CatalogModel:
+    """Like `read_catalog`, but also check that the given user and virtual host exist.
+
+    Raises:
+        OperationError: one of them doesn't exist, or no majority is reachable.
+    """
+    model = await read_catalog(context)
+    if user is not None and model.user(user) is None:
+        raise user_not_found(user)
+    if vhost is not None and model.vhost(vhost) is None:
+        raise vhost_not_found(vhost)
+    return model
+
+
+def user_not_found(name: str) -> OperationError:
+    """Return the error for a user that doesn't exist."""
+    return OperationError(
+        "not_found", f'user "{name}" does not exist', remedy="see `leveret ctl list_users`"
+    )
+
+
+def vhost_not_found(name: str) -> OperationError:
+    """Return the error for a virtual host that doesn't exist."""
+    return OperationError(
+        "not_found", f'virtual host "{name}" does not exist', remedy="see `leveret ctl list_vhosts`"
+    )
+
+
+def _no_majority_error() -> OperationError:
+    return OperationError(
+        "timeout",
+        f"no majority of the nodes answered within {CHANGE_TIMEOUT_S:g} s",
+        remedy=(
+            "the change may still take effect, so look at `leveret ctl cluster status` "
+            "before you repeat it"
+        ),
+    )
+
+
+def refusal_to_error(refusal: Refusal) -> OperationError:
+    """Convert the catalog's refusal to an error for the operator."""
+    match refusal.kind, refusal.subject:
+        case "not_found", "user":
+            return user_not_found(refusal.name)
+        case "not_found", "vhost":
+            return vhost_not_found(refusal.name)
+        case "not_found", _:
+            return OperationError(
+                "not_found",
+                f'no {refusal.subject} "{refusal.name}" in virtual host "{refusal.vhost}"',
+            )
+        case "not_allowed", "vhost":
+            return OperationError(
+                "refused",
+                f'virtual host "{refusal.name}" is protected from deletion',
+                remedy="see `leveret ctl disable_vhost_deletion_protection`",
+            )
+        case "limit", "queue":
+            return OperationError(
+                "refused",
+                f'virtual host "{refusal.vhost}" has reached its limit of {refusal.limit} queues',
+                remedy="delete queues, or raise the limit with `leveret ctl set_vhost_limits`",
+            )
+        case "version", _:
+            return OperationError(
+                "refused",
+                "this is not possible yet, because a node of the cluster has an older version",
+                remedy="upgrade that node; `leveret ctl cluster status` shows which one it is",
+            )
+        case "malformed", _:
+            return OperationError(
+                "refused", f"the value is too long, or is not valid text: {refusal.name}"
+            )
+    return OperationError(
+        "refused",
+        f"the cluster refused to change {refusal.subject} {refusal.name!r} ({refusal.kind})",
+    )

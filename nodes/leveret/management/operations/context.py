@@ -1,0 +1,89 @@
+"""The components of a running node that operations can use."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from leveret.node.definitions.global_parameters import cluster_display_name
+
+if TYPE_CHECKING:
+    from leveret.broker.access import AccessControl, ThreadRunner
+    from leveret.broker.clients.counters import NodeCounters
+    from leveret.broker.clients.services import BrokerServices
+    from leveret.broker.connections.listener import Listener
+    from leveret.broker.connections.protocol_handler import ProtocolHandler
+    from leveret.broker.directory import ActorDirectory
+    from leveret.catalog import Catalog
+    from leveret.consensus import Group, Replicas, StateMachine
+    from leveret.node.alarms import Alarms
+    from leveret.node.configuration.sections import NodeConfig
+    from leveret.node.endpoints import Endpoints
+    from leveret.node.machine.poison_commands import PoisonCommandStore
+    from leveret.node.members.placement import ReplicaPlacer
+    from leveret.node.tls import ClientCertificates
+    from leveret.processors.manager import ProcessorManager
+    from leveret.storage import Disk, Journal, Scrubber
+    from leveret.transport import Identity, Peers
+
+    from .cluster_rpc import ClusterRpc
+    from .queue_history import QueueStatsHistory
+    from .rates import NodeRateMeter, RateTracker
+    from .replies import NodePhase
+
+
+@dataclass(kw_only=True)
+class NodeContext:
+    """The components of a running node. The boot code keeps `phase` and `endpoints` current."""
+
+    config: NodeConfig
+    identity: Identity
+    started_s: float
+    """The node's start time, on trio's clock."""
+    disk: Disk
+    journal: Journal
+    scrubber: Scrubber
+    alarms: Alarms
+    poison_store: PoisonCommandStore
+    peers: Peers
+    rpc: ClusterRpc
+    """Runs operations on other nodes."""
+    replicas: Replicas
+    placer: ReplicaPlacer
+    machines: Sequence[StateMachine]
+    """The state machines of the Raft groups, indexed by group number."""
+    catalog: Catalog
+    services: BrokerServices
+    access: AccessControl
+    random_bytes: Callable[[int], bytes]
+    in_thread: ThreadRunner
+    directory: ActorDirectory
+    listener: Listener
+    mqtt: ProtocolHandler | None
+    """The handler for MQTT over WebSocket, or None if disabled. `stomp` is the same for STOMP."""
+    stomp: ProtocolHandler | None
+    certificates: ClientCertificates | None
+    """The certificates of the client TLS listeners, if there are any."""
+    processors: ProcessorManager
+    counters: NodeCounters
+    rates: NodeRateMeter
+    exchange_rates: RateTracker
+    client_rates: RateTracker
+    queue_history: QueueStatsHistory
+    endpoints: Endpoints
+    phase: NodePhase = "starting"
+
+    @property
+    def cluster_name(self) -> str:
+        """The cluster name shown to clients and operators.
+
+        Nodes recognize each other by `identity.cluster` instead.
+        """
+        return cluster_display_name(self.catalog.model, self.identity.cluster)
+
+    @property
+    def groups(self) -> list[Group]:
+        """The Raft groups that are in use; the node may be configured with more."""
+        model = self.catalog.model
+        return [group for group in self.replicas.groups if model.is_group_in_use(group.group_id)]

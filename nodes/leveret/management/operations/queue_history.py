@@ -1,0 +1,161 @@
+"""Keeps 15 minutes of statistics for each queue, for rates, averages and charts.
+
+Every five seconds, each node samples the queues that it leads and its deliveries to its own
+clients, and stores the samples that changed. Rates are thus available on the very first request.
+"""
+
+from __future__ import annotations
+
+from operator import attrgetter
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import trio
+
+from leveret.broker.clients.counters import DeliveryCounts
+from leveret.histories.records import is_history_queue
+
+from .rates import HISTORY_INTERVAL_MS, HISTORY_SLOTS_MAX
+from .rows import ROWS_PER_STEP
+
+if TYPE_CHECKING:
+    from collections.abc import Collection
+
+    from leveret.broker.clients.counters import NodeCounters
+    from leveret.broker.directory import ActorDirectory
+    from leveret.catalog.model import Queue
+
+TOTAL_SAMPLES_MAX: Final = 50_000
+"""The maximum number of samples for all queues together (about 15 MB). With many busy queues, each
+queue's history gets shorter."""
+SLOTS_PER_MINUTE: Final = 60_000 // HISTORY_INTERVAL_MS
+SAMPLES_PER_QUEUE_MIN: Final = 3
+"""The minimum number of samples to keep per queue, which is enough to compute rates."""
+_delivery_counts_of: Final = attrgetter(*DeliveryCounts.__slots__)
+
+
+class QueueSample(NamedTuple):
+    """One node's counts for a queue. All but `ready` and `unacknowledged` only increase.
+
+    `arrived` is -1 if another node leads the queue.
+    """
+
+    arrived: int
+    ready: int
+    unacknowledged: int
+    acknowledged: int = 0
+    delivered: int = 0
+    delivered_no_ack: int = 0
+    got: int = 0
+    got_empty: int = 0
+    got_no_ack: int = 0
+    redelivered: int = 0
+
+
+NOT_LEADER_COUNTS: Final = (-1, 0, 0)
+QueueHistory = list[tuple[int, QueueSample]]
+"""A list of (time slot, sample) pairs. A time slot counts intervals of `HISTORY_INTERVAL_MS` since
+1970. Each sample stays valid until the next one."""
+
+
+class QueueStatsHistory:
+    """The statistics history of the queues that this node leads or delivers from.
+
+    The `run` task takes the samples.
+    """
+
+    def __init__(self, directory: ActorDirectory, counters: NodeCounters) -> None:
+        self._directory = directory
+        self._counters = counters
+        self._histories: dict[int, QueueHistory] = {}
+
+    async def run(self) -> None:
+        """Take samples periodically, until cancelled."""
+        while True:
+            slot, passed_ms = divmod(self._directory.now_ms(), HISTORY_INTERVAL_MS)
+            await trio.sleep((HISTORY_INTERVAL_MS - passed_ms) / 1000)
+            # The sleep may end slightly early; don't file the sample under the previous slot.
+            await self._sample_all(max(slot + 1, self._directory.now_ms() // HISTORY_INTERVAL_MS))
+
+    async def _sample_all(self, slot: int) -> None:
+        directory, counters = self._directory, self._counters.queues
+        uids = {*directory.queue_actors, *counters, *self._histories}
+        samples_max = max(TOTAL_SAMPLES_MAX // (len(uids) or 1), SAMPLES_PER_QUEUE_MIN)
+        for index, uid in enumerate(uids):
+            if index % ROWS_PER_STEP == ROWS_PER_STEP - 1:
+                await trio.lowlevel.checkpoint()
+            queue = directory.catalog.model.queue_by_uid(uid)
+            if queue is None or (
+                uid not in directory.queue_actors and is_history_queue(queue.name)
+            ):
+                self._histories.pop(uid, None)
+                counters.pop(uid, None)
+                continue
+            sample, history = self.current_sample(queue), self._histories.setdefault(uid, [])
+            if not history or history[-1][1] != sample:
+                history.append((slot, sample))
+            while len(history) > 1 and (
+                history[1][0] <= slot - HISTORY_SLOTS_MAX or len(history) > samples_max
+            ):
+                del history[0]
+
+    def current_sample(self, queue: Queue) -> QueueSample:
+        """Return a queue's current counts."""
+        directory = self._directory
+        counts = self._counters.queues.get(queue.uid)
+        sent = () if counts is None else _delivery_counts_of(counts)
+        if not directory.logs.is_leader_of(queue):
+            return QueueSample(*NOT_LEADER_COUNTS, *sent)
+        state, unacknowledged = directory.queue_state(queue.uid), directory.unacked_count(queue.uid)
+        if state is None:
+            return QueueSample(0, 0, 0, *sent)
+        ready = max(state.live_count - unacknowledged, 0)
+        return QueueSample(state.next_sequence - 1, ready, unacknowledged, *sent)
+
+    def active_queues(self) -> Collection[int]:
+        """Return the uids of the queues that local clients have used, or that changed recently."""
+        changed = {uid for uid, history in self._histories.items() if len(history) > 1}
+        return changed | self._counters.queues.keys()
+
+    def idle_stats(self, queue: Queue) -> tuple[int, float]:
+        """Return when a queue last changed, and how idle it has been.
+
+        The second value is the fraction of the last minute in which the queue had no backlog.
+
+        The time is a slot number (`HISTORY_INTERVAL_MS` since 1970), or 0 if unknown.
+        """
+        until = slot = self._directory.now_ms() // HISTORY_INTERVAL_MS
+        history = self._histories.get(queue.uid)
+        if not history:
+            return 0, float(not self.current_sample(queue).ready)
+        # Messages from the last 100 ms may just be passing through, so they aren't a backlog.
+        came = history[-1][1].arrived - history[0][1].arrived
+        passing = 1 + came * 100 // HISTORY_INTERVAL_MS // max(slot - history[0][0], 1)
+        free = 0
+        for since, sample in reversed(history):
+            begin = max(since, slot - SLOTS_PER_MINUTE)
+            free += until - begin if sample.ready <= passing else 0
+            until = begin
+            if begin > since:
+                break
+        if until == slot:
+            return history[-1][0], float(history[-1][1].ready <= passing)
+        return history[-1][0], free / (slot - until)
+
+    def history_of(self, queue: Queue) -> QueueHistory:
+        """Return a queue's history, ending with its current counts."""
+        now = self._directory.now_ms() // HISTORY_INTERVAL_MS + 1
+        return [*self._histories.get(queue.uid, ()), (now, self.current_sample(queue))]
+
+    def rates(self, queue: Queue) -> tuple[QueueSample, tuple[float, ...]]:
+        """Return a queue's current counts, and the recent growth of each count per second."""
+        now_ms, now = self._directory.now_ms(), self.current_sample(queue)
+        slot = now_ms // HISTORY_INTERVAL_MS - 1
+        history = self._histories.get(queue.uid)
+        if not history:
+            return now, (0.0,) * len(now)
+        since, before = next((one for one in reversed(history) if one[0] <= slot), history[0])
+        span_s = max(now_ms / 1000 - max(since, slot) * HISTORY_INTERVAL_MS / 1000, 1.0)
+        if now.arrived < 0 or before.arrived < 0:  # this node wasn't the leader throughout
+            before = QueueSample(*now[:3], *before[3:])
+        pairs = zip(now, before, strict=True)
+        return now, tuple((after - first) / span_s for after, first in pairs)

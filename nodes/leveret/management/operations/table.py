@@ -1,0 +1,282 @@
+"""The table of operations by name, and the encoding of requests and replies.
+
+This module also enforces access checks and timeouts. It knows nothing about sockets or about what
+the operations do.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable, Mapping
+from contextvars import ContextVar
+from typing import Any, Final, Literal, NamedTuple, TypeVar
+
+import msgspec
+import trio
+
+from leveret.amqp.escaping import escape_invalid_utf8
+from leveret.catalog.model import Queue
+from leveret.storage import SyncBarrier
+
+log = logging.getLogger(__name__)
+
+REQUEST_TIMEOUT_S: Final = 10.0
+"""A request fails after this time, although changes that it started may still take effect."""
+
+ErrorKind = Literal[
+    "malformed", "not_found", "refused", "forbidden", "unavailable", "timeout", "internal"
+]
+"""The category of an `OperationError`.
+
+malformed: the request is invalid.
+not_found: the named object doesn't exist.
+refused: the action isn't allowed.
+forbidden: this user lacks permission.
+unavailable: the action isn't possible right now.
+timeout: the action didn't finish in time.
+internal: a bug in Leveret."""
+
+
+class OperationError(Exception):
+    """A failed request, with an explanation and a remedy for the operator."""
+
+    def __init__(self, kind: ErrorKind, text: str, *, remedy: str = "") -> None:
+        super().__init__(text)
+        self.kind = kind
+        self.text = text
+        self.remedy = remedy
+
+
+class Arguments(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The base class for a request's arguments.
+
+    The arguments are all fields of the request except `do`, which names the operation.
+    """
+
+
+class NoArguments(Arguments, frozen=True):
+    """The arguments type for an operation that takes no arguments."""
+
+
+A = TypeVar("A", bound=msgspec.Struct)
+R = TypeVar("R")
+
+
+class Principal(NamedTuple):
+    """The user who makes a request, with the tags that the user had at login."""
+
+    user: str
+    tags: frozenset[str]
+    owns_queue: Callable[[Queue], bool] | None = None
+    """A function that returns whether the user's connection owns a given exclusive queue. It is
+    None if the request doesn't come from an AMQP connection."""
+
+
+SUPERUSER: Final = Principal("", frozenset())
+"""The principal for requests from the control socket or from another node. It may do everything."""
+
+current_principal: Final[ContextVar[Principal]] = ContextVar("current_principal", default=SUPERUSER)
+"""The current request's user, for handlers that must check permissions as they work."""
+
+
+class _TableEntry(NamedTuple):
+    arguments_type: type[msgspec.Struct]
+    handler: Callable[..., Awaitable[object]]
+    check_access: Callable[[Principal, Any], None] | None
+    filter_reply: Callable[[Principal, object], object]
+
+
+class OperationTable:
+    """Dispatches requests from the control socket, other nodes and HTTP to their handlers."""
+
+    def __init__(
+        self,
+        *,
+        timeout_s: float = REQUEST_TIMEOUT_S,
+        unknown_operation_error: Callable[[], OperationError] | None = None,
+        sync_barrier: SyncBarrier | None = None,
+    ) -> None:
+        """Create an empty table.
+
+        timeout_s: the time limit for each request.
+        unknown_operation_error: returns the error for names that aren't in the table.
+        sync_barrier: delays replies until the data that they depend on is on disk.
+        """
+        self._sync_barrier = SyncBarrier() if sync_barrier is None else sync_barrier
+        self._timeout_s = timeout_s
+        self._unknown_operation_error = unknown_operation_error
+        self._table: dict[str, _TableEntry] = {}
+
+    def add(
+        self,
+        name: str,
+        arguments_type: type[A],
+        handler: Callable[..., Awaitable[object]],
+        *,
+        check_access: Callable[[Principal, A], None] | None = None,
+        filter_reply: Callable[[Principal, object], object] = lambda _, reply: reply,
+    ) -> None:
+        """Register `handler` for the operation `name`. Its reply must be encodable by msgspec.
+
+        arguments_type: the struct that the request's arguments are converted to.
+        check_access: raises `OperationError` if a user may not run the operation. If it is None,
+            only the superuser may run the operation.
+        filter_reply: returns the part of a reply that a user may see.
+
+        The handler raises `OperationError` for errors that the operator should read.
+        """
+        assert name not in self._table, f"{name!r} is there"
+        self._table[name] = _TableEntry(arguments_type, handler, check_access, filter_reply)
+
+    async def handle_line(self, request: bytes) -> bytes:
+        """Run a JSON request as the superuser, and return the JSON reply, without a newline.
+
+        This never raises, whatever the input.
+        """
+        try:
+            fields = msgspec.json.decode(request)
+        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+            return encode_error(
+                OperationError("malformed", f"the request is not valid JSON: {error}")
+            )
+        if not isinstance(fields, dict) or not isinstance(name := fields.pop("do", None), str):
+            text = 'the request must be an object such as {"do": "status"}'
+            return encode_error(OperationError("malformed", text))
+        try:
+            return await self._run_with_timeout(name, self._run_and_encode(name, fields))
+        except OperationError as error:
+            return encode_error(error)
+
+    async def _run_and_encode(self, name: str, arguments: Mapping[str, object]) -> bytes:
+        return encode_json({"ok": await self._dispatch(SUPERUSER, name, arguments)})
+
+    async def invoke(
+        self, principal: Principal, name: str, arguments: Mapping[str, object]
+    ) -> object:
+        """Run an operation for a user, and return the part of the reply that the user may see.
+
+        Raises:
+            OperationError: the operation failed, for any reason.
+        """
+        return await self._run_with_timeout(name, self._dispatch(principal, name, arguments))
+
+    async def _run_with_timeout(self, name: str, work: Awaitable[R]) -> R:
+        """Await `work` within the timeout, converting every failure to an `OperationError`."""
+        try:
+            with trio.fail_after(self._timeout_s):
+                reply = await work
+                await self._sync_barrier.wait_durable()
+                return reply
+        except OperationError:
+            raise
+        except trio.TooSlowError:
+            raise OperationError(
+                "timeout",
+                f"the operation took longer than {self._timeout_s:g} s",
+                remedy="look at `leveret ctl cluster status`, then try again",
+            ) from None
+        except Exception:
+            # A failed request must not stop the node. Don't log the arguments, which may be secret.
+            log.exception(
+                "an error in Leveret interrupted an operator's request; please report the "
+                "stack trace",
+                extra={"request": name},
+            )
+            raise OperationError(
+                "internal",
+                "an error in Leveret interrupted the request",
+                remedy="the node's log has the stack trace; please report it",
+            ) from None
+
+    async def _dispatch(
+        self, principal: Principal, name: str, fields: Mapping[str, object]
+    ) -> object:
+        entry = self._table.get(name)
+        if entry is None:
+            if self._unknown_operation_error is not None:
+                raise self._unknown_operation_error()
+            known = ", ".join(sorted(self._table))
+            raise OperationError(
+                "malformed",
+                f"this node does not know the request type {name[:100]!r}",
+                remedy=f"this node supports {known}; newer versions may support more",
+            )
+        try:
+            arguments = msgspec.convert(fields, entry.arguments_type)
+        except (msgspec.ValidationError, RecursionError) as error:
+            raise OperationError(
+                "malformed", f"the request {name} has invalid arguments: {error}"
+            ) from None
+        given = msgspec.structs.asdict(arguments)
+        if principal is SUPERUSER:
+            return await entry.handler(**given)
+        if entry.check_access is None:
+            raise OperationError(
+                "forbidden", f"only the owner of the node's data folder can use the command {name}"
+            )
+        entry.check_access(principal, arguments)
+        before = current_principal.set(principal)
+        try:
+            return entry.filter_reply(principal, await entry.handler(**given))
+        finally:
+            current_principal.reset(before)
+
+
+class _ErrorReply(msgspec.Struct):
+    kind: ErrorKind
+    text: str
+    remedy: str = ""
+
+
+class _Reply(msgspec.Struct):
+    ok: msgspec.Raw = msgspec.Raw(b"null")
+    error: _ErrorReply | None = None
+
+
+def encode_request(operation_name: str, arguments: Mapping[str, object]) -> bytes:
+    """Encode a request for `OperationTable.handle_line`."""
+    return msgspec.json.encode({"do": operation_name, **arguments})
+
+
+def decode_reply(reply: bytes, reply_type: type[R]) -> R:
+    """Decode a reply and return its value.
+
+    Raises:
+        OperationError: the reply is an error, or this version can't decode it.
+    """
+    try:
+        decoded = msgspec.json.decode(reply, type=_Reply)
+        if decoded.error is None:
+            return msgspec.json.decode(decoded.ok, type=reply_type)
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+        remedy = "use the same version of `leveret` as the node"
+        raise OperationError(
+            "internal", f"the node's answer cannot be read: {error}", remedy=remedy
+        ) from None
+    error_reply = decoded.error
+    raise OperationError(error_reply.kind, error_reply.text, remedy=error_reply.remedy)
+
+
+def encode_error(error: OperationError) -> bytes:
+    """Encode an error reply."""
+    fields = {"kind": error.kind, "text": error.text, "remedy": error.remedy}
+    return encode_json({"error": fields})
+
+
+def encode_json(reply: object) -> bytes:
+    """Encode a reply as JSON, escaping any client-supplied bytes that aren't valid UTF-8."""
+    try:
+        return msgspec.json.encode(reply)
+    except UnicodeEncodeError:
+        return msgspec.json.encode(_escape_strings(msgspec.to_builtins(reply)))
+
+
+def _escape_strings(value: object) -> object:
+    match value:
+        case str():
+            return escape_invalid_utf8(value)
+        case list() | tuple():
+            return [_escape_strings(item) for item in value]
+        case dict():
+            return {_escape_strings(key): _escape_strings(item) for key, item in value.items()}
+    return value

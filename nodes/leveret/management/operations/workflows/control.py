@@ -1,0 +1,328 @@
+"""Operations that send signals, queries, cancellations and retries to a workflow run.
+
+The node publishes the same records as a client program would. The worker writes its reply into the
+run's history, where the node reads it.
+"""
+
+from __future__ import annotations
+
+import json
+from typing import Annotated, Any, Final
+
+import msgspec
+import trio
+
+from leveret.actors import Actor, supervise, tell
+from leveret.amqp.delivery import encode_record, encode_route
+from leveret.broker.publishing.batch import PublishBatch
+from leveret.catalog.model import Queue
+from leveret.histories import records
+from leveret.histories.records import Record
+from leveret.histories.timeline import failure_reason
+from leveret.management.operations.access_rules import WorkflowRunAccess
+from leveret.management.operations.context import NodeContext
+from leveret.management.operations.operation import (
+    JsonText,
+    Option,
+    OptionalArgument,
+    VhostArgument,
+    operation,
+)
+from leveret.management.operations.table import OperationError
+
+from .history import PREVIEW_BYTES, find_run, load_history, read_history_messages
+from .runs import listed_run_state
+
+SUBJECT: Final = "Workflows"
+RUN_ENDPOINT: Final = "POST /api/workflow-runs/{vhost}/{workflow}/{run}"
+WRITE_ACCESS: Final = WorkflowRunAccess(run="write")
+NAME_LENGTH_MAX: Final = 255
+REPLY_TIMEOUT_S: Final = 8.0
+POLL_INTERVAL_S: Final = 0.05
+
+
+class SendResult(msgspec.Struct, frozen=True):
+    """The reply that confirms that a message for a workflow run has been stored.
+
+    A worker acts on the message later.
+    """
+
+    workflow: str
+    run: str
+
+
+class RetryResult(SendResult, frozen=True):
+    """Confirms a retry, and names the step from which the run continues."""
+
+    step: str
+
+
+class RunReply(msgspec.Struct, frozen=True):
+    """A run's reply to a query or an update."""
+
+    answer: Any
+
+
+def _format_reply(reply: RunReply, _: object) -> str:
+    return json.dumps(reply.answer, ensure_ascii=False)
+
+
+@operation(
+    access=WRITE_ACCESS,
+    http=f"{RUN_ENDPOINT}/signal",
+    success_message="sent signal {name} to run {run}",
+)
+async def signal_run(
+    context: NodeContext,
+    vhost: VhostArgument,
+    workflow: str,
+    run: str,
+    name: str,
+    payload: JsonText = None,
+) -> SendResult:
+    """Send a signal to a run. The payload is a JSON value, by default `true`.
+
+    Examples:
+      leveret ctl signal_run shop.order order-7 approved
+      leveret ctl signal_run shop.order order-7 approved '{"by": "ada"}'
+    """
+    queue = await _find_open_run(context, vhost, workflow, run)
+    await _publish_record(
+        context, queue, _make_request_record(records.SIGNAL, name, payload or "true")
+    )
+    return SendResult(workflow, run)
+
+
+@operation(
+    access=WorkflowRunAccess(run="write", answer="read"),
+    http=f"{RUN_ENDPOINT}/update",
+    success_message=_format_reply,
+)
+async def update_run(
+    context: NodeContext,
+    vhost: VhostArgument,
+    workflow: str,
+    run: str,
+    name: str,
+    payload: JsonText = None,
+) -> RunReply:
+    """Send an update to a run, and wait for the answer. The payload is a JSON value.
+
+    Examples:
+      leveret ctl update_run shop.cart cart-7 add '"hay"'
+    """
+    queue = await _find_open_run(context, vhost, workflow, run)
+    return await _publish_and_wait(
+        context, queue, _make_request_record(records.SIGNAL, name, payload or "true")
+    )
+
+
+@operation(
+    access=WorkflowRunAccess(run="read"),
+    http=f"{RUN_ENDPOINT}/query",
+    success_message=_format_reply,
+)
+async def query_run(
+    context: NodeContext,
+    vhost: VhostArgument,
+    workflow: str,
+    run: str,
+    name: str,
+    args: JsonText = None,
+) -> RunReply:
+    """Send a query to a run, and show the result. The arguments are a JSON list.
+
+    Examples:
+      leveret ctl query_run shop.cart cart-7 contents
+    """
+    query = _make_request_record(records.QUERY, name, args or "[]")
+    if not query.body.startswith(b"["):
+        raise OperationError("refused", "the arguments of a query must be a JSON list, such as [7]")
+    return await _publish_and_wait(context, await find_run(context, vhost, workflow, run), query)
+
+
+@operation(
+    access=WRITE_ACCESS,
+    http=f"{RUN_ENDPOINT}/cancel",
+    success_message="asked run {run} to cancel itself",
+)
+async def cancel_run(
+    context: NodeContext,
+    vhost: VhostArgument,
+    workflow: str,
+    run: str,
+    *,
+    force: Annotated[bool, Option("Don't wait for the calls that are under way.")] = False,
+) -> SendResult:
+    """Cancel a run. The workflow's code gets the exception Cancelled, and can undo its steps."""
+    queue = await _find_open_run(context, vhost, workflow, run)
+    await _publish_record(
+        context, queue, Record(records.CANCEL, name=records.FORCED_CANCEL if force else "")
+    )
+    return SendResult(workflow, run)
+
+
+@operation(
+    access=WRITE_ACCESS,
+    http=f"{RUN_ENDPOINT}/retry",
+    success_message="run {run} continues from step {step}",
+)
+async def retry_run(
+    context: NodeContext,
+    vhost: VhostArgument,
+    workflow: str,
+    run: str,
+    step: Annotated[str | None, OptionalArgument()] = None,
+) -> RetryResult:
+    """Retry a failed or paused run, starting at the step that you choose.
+
+    The default is the last step that failed. The run does this step and all later ones again,
+    with new idempotency keys.
+
+    Examples:
+      leveret ctl retry_run shop.order order-7
+      leveret ctl retry_run shop.order order-7 2.1.1
+    """
+    queue = await find_run(context, vhost, workflow, run)
+    history = await load_history(context, queue)
+    if history.state not in {records.FAILURE, records.STATE_PAUSED}:
+        raise OperationError(
+            "refused",
+            f'the workflow run "{run}" cannot be retried, because it is neither failed nor paused',
+        )
+    failed = [
+        step_id for step_id, one in history.outcomes.items() if one.kind == records.STEP_FAILED
+    ]
+    step_id = (step or "").strip() or (failed[-1] if failed else "")
+    if step_id not in history.steps:
+        problem = (
+            f'it has no step "{step_id}"'
+            if step_id
+            else "it has no failed step; name the step that you want to retry"
+        )
+        remedy = "see `leveret ctl show_run`"
+        raise OperationError(
+            "refused",
+            f'the workflow run "{run}" cannot be retried, because {problem}',
+            remedy=remedy,
+        )
+    await _publish_record(context, queue, Record(records.RETRY, place=step_id, epoch=history.epoch))
+    return RetryResult(workflow, run, step_id)
+
+
+@operation(
+    access=WRITE_ACCESS,
+    http=f"{RUN_ENDPOINT}/resume",
+    success_message="a worker will try run {run} again",
+)
+async def resume_run(
+    context: NodeContext, vhost: VhostArgument, workflow: str, run: str
+) -> SendResult:
+    """Ask a worker to resume a paused run now."""
+    queue = await _find_open_run(context, vhost, workflow, run)
+    await _publish_record(context, queue, Record(records.RESUME))
+    return SendResult(workflow, run)
+
+
+async def _find_open_run(context: NodeContext, vhost: str, workflow: str, run: str) -> Queue:
+    queue = await find_run(context, vhost, workflow, run)
+    # A failed run may have been retried since, which only its history shows.
+    is_listed = listed_run_state(context.catalog.model, queue) in {records.SUCCESS, records.FAILURE}
+    if is_listed and (await load_history(context, queue)).end_record is not None:
+        raise OperationError("refused", f'the workflow run "{run}" has already ended')
+    return queue
+
+
+def _make_request_record(kind: str, name: str, value: str) -> Record:
+    if not 0 < len(name) <= NAME_LENGTH_MAX:
+        raise OperationError(
+            "refused",
+            f"the name of a signal, update or query must have 1 to {NAME_LENGTH_MAX} characters",
+        )
+    try:
+        body = value.removeprefix("\ufeff").strip().encode()
+        msgspec.json.decode(body)
+    except (ValueError, RecursionError) as error:
+        remedy = "a JSON string needs double quotes, for example '\"yes\"'"
+        raise OperationError(
+            "refused", f"the given value is not valid JSON: {error}", remedy=remedy
+        ) from None
+    return Record(kind, name=name, content_type="application/json", body=body)
+
+
+async def _publish_and_wait(context: NodeContext, queue: Queue, request: Record) -> RunReply:
+    """Publish a request, and wait until its reply appears in the history."""
+    latest = await read_history_messages(context, queue, -1)
+    first = latest[-1].sequence + 1 if latest else 1
+    request.reply_to = queue.name
+    with trio.move_on_after(REPLY_TIMEOUT_S):
+        await _publish_record(context, queue, request)
+        while True:
+            for stored in await read_history_messages(context, queue, first):
+                record, first = stored.to_record(), stored.sequence + 1
+                if record.request == request.id and not record.place:
+                    return _decode_reply(record)
+            await trio.sleep(POLL_INTERVAL_S)
+    raise OperationError(
+        "timeout",
+        f"the workflow did not answer within {REPLY_TIMEOUT_S:g} s. It may still handle your "
+        "request later",
+        remedy="use `leveret ctl list_workflows` to check that a worker is running",
+    )
+
+
+def _decode_reply(record: Record) -> RunReply:
+    if record.kind == records.STEP_FAILED:
+        raise OperationError("refused", failure_reason(record))
+    try:
+        return RunReply(msgspec.json.decode(record.body)["result"])
+    except (ValueError, RecursionError, LookupError, TypeError):
+        problem = f"the answer is not JSON, or has more than {PREVIEW_BYTES} bytes"
+        raise OperationError(
+            "refused", problem, remedy="send the request from a Python program instead"
+        ) from None
+
+
+class _ConfirmReceiver(Actor[object]):
+    """A stand-in for a publisher connection that waits for the publish to complete."""
+
+    def __init__(self, completed: trio.Event) -> None:
+        self._completed = completed
+
+    def receive(self, message: object) -> None:
+        """Signal that the batch has completed."""
+        self._completed.set()
+
+
+async def _publish_record(context: NodeContext, queue: Queue, record: Record) -> None:
+    """Append a record to a workflow run's history, and wake the run."""
+    if context.alarms.reason is not None:
+        raise OperationError(
+            "unavailable",
+            "the request cannot be sent, because an alarm is blocking all publishers: "
+            f"{context.alarms.reason}",
+        )
+    record.id = context.random_bytes(16).hex()
+    wakeups = records.wakeup_queue_name(records.split_history_queue_name(queue.name)[0])
+    header = record.properties(context.directory.now_ms(), run=queue.name).encode(len(record.body))
+    completed, exchange = trio.Event(), context.directory.exchange(queue.vhost, "")
+    async with supervise() as supervisor:
+        batch = PublishBatch(
+            connection=supervisor.spawn(lambda: _ConfirmReceiver(completed), "a message for a run"),
+            channel=0,
+            epoch=0,
+            exchange="",
+            routing_key=queue.name,
+            mandatory=False,
+            first_confirm=1,
+        )
+        batch.records.append(encode_record(encode_route("", queue.name), header, record.body))
+        batch.size_bytes, batch.cc_keys, batch.is_sent = len(batch.records[0]), (wakeups,), True
+        if exchange is None or not tell(exchange, batch):
+            batch.reject()
+        await completed.wait()
+    if batch.is_refused or batch.is_dropped:
+        raise OperationError(
+            "unavailable",
+            "the broker could not store your request for this workflow run; try again",
+        )

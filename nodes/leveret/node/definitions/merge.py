@@ -1,0 +1,110 @@
+"""Applies definitions to the catalog in batches, skipping those that already exist."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from leveret.catalog import CatalogTimeout
+from leveret.catalog.commands import (
+    AddVirtualHost,
+    AnyCommand,
+    Bind,
+    CommandResult,
+    DeclareExchange,
+    DeclareQueue,
+    Refusal,
+)
+from leveret.catalog.model import Binding, Entity
+
+from .json_tables import arguments_as_json
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from leveret.catalog import Catalog
+    from leveret.catalog.commands import Command
+    from leveret.catalog.model import CatalogModel
+
+
+UNSUPPORTED_COMMAND: Final = Refusal("version", "command", "")
+"""The reply to a command that at least one cluster member is too old to support."""
+
+
+def is_supported_by_all(model: CatalogModel, command: Command[Entity]) -> bool:
+    """Return whether all cluster members support a command."""
+    return command.required_format <= model.format
+
+
+async def submit_all(
+    catalog: Catalog, commands: Sequence[Command[Entity]], timeout_s: float
+) -> list[CommandResult[Entity] | Refusal]:
+    """Submit commands in order, and return the reply to each.
+
+    A command that some member doesn't support is refused here, because that member would stop when
+    it tried to apply the command.
+
+    Raises:
+        CatalogTimeout: not all commands were committed in time.
+    """
+    replies: list[CommandResult[Entity] | Refusal] = []
+    all_replied = trio.Event()
+    unsupported_indexes = [
+        index for index, one in enumerate(commands) if not is_supported_by_all(catalog.model, one)
+    ]
+    supported = [one for index, one in enumerate(commands) if index not in unsupported_indexes]
+
+    def on_reply(reply: CommandResult[Entity] | Refusal) -> None:
+        replies.append(reply)
+        if len(replies) == len(supported):
+            all_replied.set()
+
+    for command in supported:
+        catalog.submit(command, on_reply)
+    if supported:
+        with trio.move_on_after(timeout_s):
+            await all_replied.wait()
+    for index in unsupported_indexes:
+        replies.insert(index, UNSUPPORTED_COMMAND)
+    if len(replies) < len(commands):
+        raise CatalogTimeout(f"the cluster did not answer within {timeout_s} s")
+    return replies
+
+
+def already_exists(model: CatalogModel, command: AnyCommand) -> bool:
+    """Return whether the virtual host, exchange, queue or binding of `command` exists."""
+    match command:
+        case AddVirtualHost():
+            return model.vhost(command.name) is not None
+        case DeclareExchange():
+            return model.exchange(command.vhost, command.name) is not None
+        case DeclareQueue():
+            return model.queue(command.vhost, command.name) is not None
+        case Bind():
+            return _is_bound(model, command)
+    return False
+
+
+def _is_bound(model: CatalogModel, command: Bind) -> bool:
+    """Return whether the binding exists.
+
+    Arguments are compared as JSON values, because a definitions file doesn't keep AMQP field types.
+    """
+    binding = Binding(
+        command.vhost,
+        command.source,
+        command.kind,
+        command.destination,
+        command.routing_key,
+        command.arguments,
+    )
+    if model.has_binding(binding):
+        return True
+    arguments = arguments_as_json(command.arguments)
+    # A binding without arguments would have matched above.
+    return bool(arguments) and any(
+        (other.source, other.routing_key) == (command.source, command.routing_key)
+        and arguments_as_json(other.arguments) == arguments
+        for other in model.bindings_to(command.vhost, command.kind, command.destination)
+    )

@@ -1,0 +1,69 @@
+"""Frees disk space by deleting journal segments that are no longer needed.
+
+A group's log is trimmed only after a snapshot, and snapshots are normally triggered by new entries.
+During a disk alarm, publishers are blocked and no snapshot would come, so all groups are then
+forced to save one.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from leveret.storage import reclaim
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from leveret.consensus import Replicas
+    from leveret.storage import Journal
+
+log = logging.getLogger(__name__)
+
+RECLAIM_INTERVAL_S: Final = 5.0
+"""How often to look for journal segments that can be deleted."""
+IDLE_INTERVALS_PER_CHECK: Final = 24
+"""While the journal is idle, look for deletable segments only once per this many intervals, because
+each check visits all queues."""
+LOW_DISK_INTERVAL_S: Final = 1.0
+"""How often to look for deletable segments while disk space is low."""
+FORCED_SNAPSHOT_INTERVAL_S: Final = 5.0
+"""The minimum time between two rounds of snapshots forced by low disk space."""
+
+
+async def reclaim_disk_space(
+    journal: Journal,
+    replicas: Replicas,
+    *,
+    is_disk_low: Callable[[], bool],
+) -> None:
+    """Free disk space periodically, until cancelled.
+
+    is_disk_low: returns whether this node is low on disk space.
+
+    Raises:
+        SyncFailed: the disk failed.
+    """
+    next_snapshots_s, appended, idle_rounds, damaged_files = 0.0, -1, 0, 0
+    while True:
+        await trio.sleep(LOW_DISK_INTERVAL_S if is_disk_low() else RECLAIM_INTERVAL_S)
+        if is_disk_low() and trio.current_time() >= next_snapshots_s:
+            next_snapshots_s = trio.current_time() + FORCED_SNAPSHOT_INTERVAL_S
+            await replicas.save_snapshots(free_space=True)
+        idle_rounds = (
+            idle_rounds + 1 if journal.appended_count == appended and not is_disk_low() else 0
+        )
+        appended = journal.appended_count
+        if journal.damaged_file_count > damaged_files:
+            damaged_files, idle_rounds = journal.damaged_file_count, 0
+        if journal.sealed_segment_sizes and (
+            idle_rounds < 3 or not idle_rounds % IDLE_INTERVALS_PER_CHECK
+        ):
+            reclaimed = await reclaim(journal)
+            if reclaimed.dropped_segments:
+                log.info(
+                    "deleted old journal files to free disk space",
+                    extra={"segments": len(reclaimed.dropped_segments)},
+                )

@@ -1,0 +1,72 @@
+"""Detects whether this node can reach a majority of the cluster.
+
+A leader that can't reach a majority steps down by itself. A follower isn't notified when its leader
+goes silent, so this module also checks the links. Without a link to the leader, or with too few
+links for a majority, this node can't get anything committed.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Protocol
+
+import trio
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection
+
+    from leveret.transport import Peers
+
+
+class CatalogGroup(Protocol):
+    """The part of the catalog's Raft group that `QuorumMonitor` needs."""
+
+    @property
+    def leader(self) -> int | None:
+        """The leader's node ID, if known."""
+
+
+class QuorumMonitor:
+    """Tracks how long the catalog's leader or its quorum has been unreachable."""
+
+    def __init__(
+        self,
+        *,
+        node: int,
+        links: Peers,
+        group: CatalogGroup,
+        voters: Callable[[], Collection[int]],
+        timeout_s: float,
+    ) -> None:
+        """Create a monitor for `node`.
+
+        voters: returns the group's current voters.
+        timeout_s: how long the quorum may be unreachable before it counts as lost; must allow for a
+            leader change.
+        """
+        self._node = node
+        self._links = links
+        self._group = group
+        self._voters = voters
+        self._timeout_s = timeout_s
+        self._last_reachable_s: float | None = None
+        """The time at which the quorum was last reachable. It is None until the quorum is first
+        reached, which happens before any client is served."""
+
+    def is_lost(self) -> bool:
+        """Return whether the quorum was once reachable, but hasn't been for too long.
+
+        Call this several times per timeout period.
+        """
+        now_s = trio.current_time()
+        if self._is_reachable():
+            self._last_reachable_s = now_s
+        return (
+            self._last_reachable_s is not None and now_s - self._last_reachable_s > self._timeout_s
+        )
+
+    def _is_reachable(self) -> bool:
+        in_reach = {self._node, *self._links.up_nodes}
+        voters = self._voters()
+        return self._group.leader in in_reach and 2 * sum(v in in_reach for v in voters) > len(
+            voters
+        )

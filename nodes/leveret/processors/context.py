@@ -1,0 +1,117 @@
+"""A processor's context: its queues, its counters and the node's services."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple
+
+import xxhash
+
+from leveret.amqp.fields import encode_table
+from leveret.catalog.commands import DeclareQueue
+
+from .definition import encode_output_settings, failed_queue_name, plan_queue_name
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+
+    from leveret.actors import Ref, Supervisor, TimerWheel
+    from leveret.amqp.fields import Value
+    from leveret.broker.access import ThreadRunner
+    from leveret.broker.directory import ActorDirectory
+    from leveret.broker.publishing.batch import PublishBatch
+    from leveret.catalog.model import Parameter
+    from leveret.storage import SyncBarrier
+
+    from .allowed_hosts import AllowedHost
+    from .definition import ProcessorDefinition
+
+
+class NodeServices(NamedTuple):
+    """The node's services that processors use."""
+
+    directory: ActorDirectory
+    supervisor: Supervisor
+    timers: TimerWheel
+    in_thread: ThreadRunner
+    is_blocked: Callable[[], bool]
+    """Returns whether an alarm is blocking publishers."""
+    leads_catalog: Callable[[], bool]
+    """Returns whether this node leads the catalog, and so declares the processors' queues."""
+    web_hosts: Sequence[AllowedHost]
+    """The hosts that processors may call."""
+    sync_barrier: SyncBarrier
+    """Used to delay a web call until the message that caused the call is on disk."""
+
+
+class ProcessorStats:
+    """A processor's counters on this node, which operators can list."""
+
+    def __init__(self) -> None:
+        self.processed = 0
+        self.published = 0
+        self.failed = 0
+        self.last_error = ""
+        self.waits_for: str | None = None
+        """A description of what the processor is waiting for, or None if it isn't blocked."""
+
+
+class ProcessorContext:
+    """A running processor's name and queues, and its access to the node."""
+
+    def __init__(
+        self,
+        parameter: Parameter,
+        definition: ProcessorDefinition,
+        source_uid: int,
+        services: NodeServices,
+    ) -> None:
+        self.vhost = parameter.vhost
+        self.name = parameter.name
+        self.source_uid = source_uid
+        self.directory = services.directory
+        self.timers = services.timers
+        self.is_blocked = services.is_blocked
+        self.failed_queue = failed_queue_name(parameter.name, definition)
+        self.plan_queue = plan_queue_name(parameter.name)
+        settings = encode_output_settings(parameter.value)
+        self.definition_hash = xxhash.xxh3_64_hexdigest(parameter.name.encode() + b"\0" + settings)
+        """A hash of the processor's name and of the settings that affect its output.
+
+        It is part of the publisher ID. So after a change of these settings, destination queues
+        don't drop the new output as duplicates."""
+        self.log_fields = {"processor": self.name, "vhost": self.vhost}
+        """The fields that identify this processor in log records."""
+
+    def exchange_actor(self, name: str) -> Ref[PublishBatch] | None:
+        """Return an exchange's actor, or None if the exchange is missing or internal."""
+        known = self.directory.catalog.model.exchange(self.vhost, name)
+        if known is None or known.internal:
+            return None
+        return self.directory.exchange(self.vhost, name)
+
+    def routes_per_message(self, exchange: str) -> bool:
+        """Return whether an exchange may route messages with the same key to different queues."""
+        return self.directory.routes_per_message(self.vhost, exchange)
+
+    def declare_if_failed_queue(self, queue: str) -> None:
+        """Declare a missing queue, but only if it is this processor's queue for failed messages."""
+        if queue == self.failed_queue:
+            command = declare_queue_command(self.directory, self.vhost, queue, {})
+            self.directory.catalog.submit(command, lambda _: None)
+
+
+def declare_queue_command(
+    directory: ActorDirectory, vhost: str, name: str, arguments: Mapping[str, Value]
+) -> DeclareQueue:
+    """Return the catalog command that declares a durable queue."""
+    return DeclareQueue(
+        vhost,
+        name,
+        True,
+        False,
+        False,
+        encode_table(arguments),
+        directory.node,
+        directory.boot,
+        0,
+    )

@@ -1,0 +1,78 @@
+"""Tracks the MQTT clients of this node. A new connection takes over an older one."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from leveret.actors import tell
+from leveret.transport import NodeId, Peers
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from leveret.actors import Ref
+
+    from .wills import WillRegistry
+
+CHANNEL: Final = "mqtt"
+"""The channel on the links between nodes that is used to announce newly connected clients."""
+
+
+class TakenOver:
+    """An actor message that closes a connection because its client has connected again."""
+
+
+class _LocalConnection(NamedTuple):
+    ref: Ref[object]
+    abort_send: Callable[[], None]
+
+
+class ClientRegistry:
+    """Ensures that each MQTT client ID has only one connection in the cluster."""
+
+    def __init__(self, links: Peers, wills: WillRegistry) -> None:
+        self._links = links
+        self._wills = wills
+        self._local_connections: dict[tuple[str, str], _LocalConnection] = {}
+        links.on_message(CHANNEL, self._on_peer_message)
+
+    def register(
+        self, vhost: str, client_id: str, ref: Ref[object], abort_send: Callable[[], None]
+    ) -> None:
+        """Register a client's new connection, and close its other connections.
+
+        abort_send: cancels a send that is waiting for the client to read.
+        """
+        self._take_over(vhost, client_id)
+        self._local_connections[vhost, client_id] = _LocalConnection(ref, abort_send)
+        self.announce(vhost, client_id)
+
+    def announce(self, vhost: str, client_id: str) -> None:
+        """Ask the other nodes to close their connections of this client."""
+        for node in self._links.up_nodes:
+            self._links.send(NodeId(node), CHANNEL, ("came", vhost, client_id))
+
+    def unregister(self, vhost: str, client_id: str, ref: Ref[object]) -> bool:
+        """Forget a connection. Return False if a newer one has already taken over."""
+        connection = self._local_connections.get((vhost, client_id))
+        if connection is None or connection.ref is not ref:
+            return False
+        del self._local_connections[vhost, client_id]
+        return True
+
+    def _take_over(self, vhost: str, client_id: str) -> None:
+        connection = self._local_connections.pop((vhost, client_id), None)
+        if connection is not None:
+            self._wills.on_taken_over((vhost, client_id))
+            # The connection's actor handles no messages while a send is blocked.
+            connection.abort_send()
+            tell(connection.ref, TakenOver())
+        else:
+            self._wills.on_connected((vhost, client_id))
+
+    def _on_peer_message(self, _: NodeId, payload: object) -> None:
+        match payload:
+            case ("came", str(vhost), str(client_id)):
+                self._take_over(vhost, client_id)
+            case _:
+                pass

@@ -1,0 +1,50 @@
+"""Builds the protocol handler for a node's MQTT listeners."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING
+
+from leveret.broker.connections.protocol_handler import ProtocolHandler
+
+from .client_registry import ClientRegistry
+from .codec import CONNECT_BYTES_MAX
+from .connection import MqttConnection
+from .login import MqttCodec, MqttLogin
+from .retained import RetainedTopics
+from .wills import WillRegistry
+
+if TYPE_CHECKING:
+    import trio
+
+    from leveret.broker.directory import ActorDirectory
+    from leveret.transport import Peers
+
+
+def make_mqtt_handler(
+    directory: ActorDirectory,
+    links: Peers,
+    *,
+    session_expiry_max_s: int,
+    lost_after_s: float,
+    nursery: trio.Nursery,
+) -> ProtocolHandler:
+    """Return the protocol handler for MQTT. Call this once per node.
+
+    lost_after_s: how long another node may be unreachable before it counts as lost.
+    nursery: runs the tasks that outlive connections.
+    """
+    wills = WillRegistry(directory, links, lost_after_s=lost_after_s, start=nursery.start_soon)
+    return ProtocolHandler(
+        "{'MQTT',\"5.0\"}",
+        MqttCodec,
+        MqttLogin,
+        partial(
+            MqttConnection,
+            clients=ClientRegistry(links, wills),
+            wills=wills,
+            retained=RetainedTopics(directory),
+            expiry_max_s=session_expiry_max_s,
+        ),
+        login_bytes_max=CONNECT_BYTES_MAX,
+    )

@@ -1,0 +1,479 @@
+"""The scheduler of periodic tasks, with leader election among any number of instances.
+
+A tick is one scheduled run of a periodic task. Each tick is sent once.
+
+The active scheduler is the exclusive consumer of a lock queue. When it stops, another takes over.
+The broker stores when each task was last sent, so the next scheduler sends the latest missed tick,
+even days later. Each tick has a sequence number, by which a Leveret broker drops duplicates. So
+nothing is lost or doubled if a scheduler dies between sending a tick and recording it. Changes made
+through `app.timetable` reach the active scheduler at once.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from contextlib import suppress
+from copy import deepcopy
+from dataclasses import dataclass, field
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+from uuid import NAMESPACE_OID, uuid5
+
+import trio
+
+from leveret.client import AccessRefused, ClientError, ConnectionClosed, Properties
+from leveret.tasks import states
+from leveret.tasks.calls import unique
+from leveret.tasks.calls.dynamic_schedule import (
+    decode_schedule_message,
+    encode_schedule_message,
+    schedule_queue,
+)
+from leveret.tasks.calls.message_builder import after_publish_notifier, sent_events
+from leveret.tasks.calls.planner import capturing_batch
+from leveret.tasks.config import clock
+from leveret.tasks.endpoint import unique_keys
+from leveret.tasks.endpoint.async_bridge import run_in_thread
+from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
+from leveret.tasks.endpoint.result_cache import TaskMeta, state_message
+from leveret.tasks.endpoint.result_queue import RESULT_STREAM
+from leveret.tasks.endpoint.trio_transport import is_closed
+from leveret.tasks.exceptions import ImproperlyConfigured
+from leveret.tasks.protocol.ids import new_id
+from leveret.tasks.routing import Queue
+from leveret.tasks.schedules import BaseSchedule, as_schedule, crontab, from_wire
+from leveret.tasks.signature import Signature
+
+from .scheduler import ScheduleEntry, Scheduler, Service, evaluate_lazy_arguments
+
+if TYPE_CHECKING:
+    from leveret.client import Message
+    from leveret.tasks.app import App
+    from leveret.tasks.endpoint.trio_transport import TrioTransport
+
+log = logging.getLogger("leveret.tasks.beat")
+
+DEFAULT_SCHEDULER_NAMES: Final = (
+    None,
+    "",
+    "celery.beat:PersistentScheduler",
+    "celery.beat.PersistentScheduler",
+)
+"""The values of `beat_scheduler` that select the built-in scheduler."""
+LONG_AGO: Final = datetime.min.replace(tzinfo=UTC)
+NEVER: Final = datetime.max.replace(tzinfo=UTC)
+RESEND_WINDOW: Final = timedelta(minutes=1)
+"""How far back a new active scheduler resends ticks. The broker drops the duplicates.
+
+Because of this, a task's last run needs to be stored only once per window."""
+STANDBY_POLL_INTERVAL_S: Final = 2.0
+"""How often a standby scheduler checks whether the active one has stopped."""
+SLEEP_MAX_S: Final = 60.0
+"""The longest time that the scheduler sleeps. The limit lets it notice changes of the system
+clock."""
+SERVICE_STOP_TIMEOUT_S: Final = 5.0
+"""The timeout for stopping a custom scheduler."""
+_ORIGINAL_APPLY_ENTRY: Final = Scheduler.apply_entry
+
+
+@dataclass(frozen=True)
+class PeriodicEntry:
+    """One periodic task, as an entry of `beat_schedule`."""
+
+    name: str
+    task: str
+    schedule: BaseSchedule
+    args: tuple[Any, ...] = ()
+    kwargs: Mapping[str, Any] = field(default_factory=dict)
+    options: Mapping[str, Any] = field(default_factory=dict)
+    defined_at: datetime = LONG_AGO
+    """When the entry was added or changed. Missed ticks from before this time aren't sent."""
+
+
+def configured_entries(app: App) -> list[PeriodicEntry]:
+    """Return an app's periodic tasks from `beat_schedule` and `add_periodic_task`.
+
+    Raises:
+        ImproperlyConfigured: an entry has no task, or no schedule.
+    """
+    entries = []
+    schedule = app.conf.beat_schedule
+    if not isinstance(schedule, Mapping) or not all(
+        isinstance(one, Mapping) for one in schedule.values()
+    ):
+        raise ImproperlyConfigured(
+            "beat_schedule must be a dictionary of dictionaries, such as {'feed': {'task': "
+            "'farm.feed', 'schedule': 30.0}}"
+        )
+    for name, definition in {**schedule, **app.periodic}.items():
+        missing = [key for key in ("task", "schedule") if not definition.get(key)]
+        if missing:
+            raise ImproperlyConfigured(
+                f"the entry {name!r} of beat_schedule needs the key {missing[0]!r}"
+            )
+        entries.append(
+            PeriodicEntry(
+                name,
+                definition["task"],
+                as_schedule(definition["schedule"], app.timezone),
+                tuple(definition.get("args") or ()),
+                dict(definition.get("kwargs") or {}),
+                dict(definition.get("options") or {}),
+            )
+        )
+    return entries
+
+
+class Beat:
+    """Sends the periodic tasks of an app when they are due."""
+
+    def __init__(self, app: App) -> None:
+        self.app = app
+        self._configured_entries = {entry.name: entry for entry in configured_entries(app)}
+        self._entries = dict(self._configured_entries)
+        self._entry_messages: dict[str, Message] = {}
+        """For each entry that was changed at run time, the message that stores the change. The
+        message stays unacknowledged, and so stays in the queue, until a newer change replaces
+        it."""
+        self._next_ticks: dict[str, tuple[PeriodicEntry, datetime]] = {}
+        self._last_sent: dict[str, datetime] = {}
+        """The stored time of each task's last tick. It may lag by up to `RESEND_WINDOW`."""
+        self._last_sent_messages: dict[str, Message] = {}
+        """For each entry, the message that stores its last send time. The message stays
+        unacknowledged, and so stays in the queue, until a newer one replaces it."""
+        self._entries_changed = trio.Event()
+        scheduler_class = app.conf.beat_scheduler
+        self.service = (
+            None
+            if scheduler_class in DEFAULT_SCHEDULER_NAMES
+            else Service(app, scheduler_cls=scheduler_class)
+        )
+        """The service that runs a custom scheduler, if one is configured."""
+
+    @property
+    def entries(self) -> list[PeriodicEntry]:
+        """The periodic tasks that this scheduler currently knows."""
+        return list(self._entries.values())
+
+    async def run(self, transport: TrioTransport) -> None:
+        """Wait to become the active scheduler, then send due tasks until cancelled."""
+        lock = Queue(f"celery.beat.{self.app.main or 'default'}")
+        await transport.declare(lock)
+        while True:
+            try:
+                with suppress(AccessRefused):  # another scheduler is active
+                    await self._run_while_holding_lock(transport, lock.name)
+            except* ConnectionClosed as errors:
+                if is_closed(transport.connection):
+                    raise
+                log.warning(
+                    "the scheduler (beat) is waiting for the broker: %s", errors.exceptions[0]
+                )
+            await trio.sleep(STANDBY_POLL_INTERVAL_S)
+
+    async def _run_while_holding_lock(self, transport: TrioTransport, lock_queue: str) -> None:
+        """Take the lock by consuming its queue exclusively, and schedule tasks until it is lost."""
+        async with (
+            transport.connection.channel() as channel,
+            channel.consume(lock_queue, exclusive=True) as deliveries,
+            trio.open_nursery() as nursery,
+        ):
+            nursery.start_soon(self._serve_as_leader, transport)
+            with suppress(ClientError):  # another scheduler got the lock after a reconnect
+                async for message in deliveries:  # the queue is always empty
+                    await message.ack()
+            nursery.cancel_scope.cancel()
+
+    async def _serve_as_leader(self, transport: TrioTransport) -> None:
+        """Load the dynamic entries, then send due tasks and apply further changes."""
+        if self.service is not None:
+            await self._run_custom_scheduler(self.service)
+            return
+        queue, marker = schedule_queue(self.app), new_id()
+        self._entries, self._next_ticks = dict(self._configured_entries), {}
+        self._last_sent, self._last_sent_messages = {}, {}
+        await transport.declare(queue)
+        async with (
+            transport.connection.channel() as channel,
+            channel.consume(queue.name, prefetch=0) as deliveries,
+            trio.open_nursery() as nursery,
+        ):
+            # Publish a marker, and start sending ticks only when it is delivered back. By then, all
+            # earlier schedule changes have been applied.
+            encoded_marker = encode_schedule_message(self.app, {"mark": marker})
+            await channel.publish(
+                encoded_marker.body, queue.name, properties=encoded_marker.to_properties({})
+            )
+            async for message in deliveries:
+                try:
+                    payload = decode_schedule_message(self.app, message)
+                    if payload.get("mark") == marker:
+                        nursery.start_soon(self._run_schedule, transport)
+                    if "ask" in payload:
+                        await self._answer_query(transport, payload)
+                    if "name" in payload:
+                        await self._apply_change(payload, message)
+                        continue
+                    if "sent" in payload:
+                        await self._load_last_sent(str(payload["sent"]), payload["at"], message)
+                        continue
+                except Exception as error:  # noqa: BLE001 - anybody may write to the queue
+                    log.warning(
+                        "ignored a request to change the periodic tasks, because it is invalid: %r",
+                        error,
+                    )
+                await message.ack()
+
+    async def _run_custom_scheduler(self, service: Service) -> None:
+        """Run a custom scheduler in a thread, until cancelled."""
+        try:
+            await trio.to_thread.run_sync(service.run, abandon_on_cancel=True)
+        finally:
+            # Give the custom scheduler time to store when each task last ran.
+            with trio.move_on_after(SERVICE_STOP_TIMEOUT_S, shield=True):
+                await trio.to_thread.run_sync(service.stop, True, abandon_on_cancel=True)
+
+    async def _load_last_sent(self, name: str, sent_at: float, message: Message) -> None:
+        """Record when a task was last sent, and hold the message that stores this time."""
+        previous_message = self._last_sent_messages.pop(name, None)
+        if previous_message is not None and not previous_message.is_settled:
+            await previous_message.ack()
+        self._last_sent_messages[name] = message
+        timestamp = datetime.fromtimestamp(sent_at, UTC)
+        self._last_sent[name] = max(self._last_sent.get(name, timestamp), timestamp)
+
+    async def _store_last_sent(
+        self, transport: TrioTransport, name: str, sent_at: datetime
+    ) -> None:
+        """Store a task's last send time in the broker, at most once per `RESEND_WINDOW`."""
+        if sent_at - self._last_sent.get(name, LONG_AGO) < RESEND_WINDOW:
+            return
+        queue = schedule_queue(self.app)
+        content_type, encoding, body = encode_schedule_message(
+            self.app, {"sent": name, "at": sent_at.timestamp()}
+        )
+        properties = Properties(
+            content_type=content_type, content_encoding=encoding, delivery_mode=2
+        )
+        batch = OutgoingBatch()
+        batch.messages.append(OutgoingMessage("", queue.name, properties, body, queue))
+        with suppress(ClientError):  # at worst, the tick is resent and deduplicated
+            await transport.send(batch)
+            self._last_sent[name] = sent_at
+
+    async def _apply_change(self, payload: Mapping[str, Any], message: Message) -> None:
+        """Add, replace or remove an entry, and hold the message that stores the change."""
+        name, definition = str(payload["name"]), payload["entry"]
+        if definition is None:
+            self._entries.pop(name, None)
+        else:
+            self._entries[name] = PeriodicEntry(
+                name,
+                str(definition["task"]),
+                as_schedule(from_wire(definition["schedule"]), self.app.timezone),
+                tuple(definition["args"]),
+                dict(definition["kwargs"]),
+                dict(definition["options"]),
+                datetime.fromtimestamp(payload["at"], UTC),
+            )
+        previous_message = self._entry_messages.pop(name, None)
+        if previous_message is not None and not previous_message.is_settled:
+            await previous_message.ack()
+        if definition is None and name not in self._configured_entries:
+            await message.ack()
+        else:
+            self._entry_messages[name] = message
+        self._entries_changed.set()
+
+    async def _answer_query(self, transport: TrioTransport, payload: Mapping[str, Any]) -> None:
+        """Reply to a query with all entries and their next due times."""
+        entries = [
+            {
+                "name": entry.name,
+                "task": entry.task,
+                "schedule": repr(entry.schedule),
+                "next": self._next_due(entry, clock.now()).isoformat(),
+            }
+            for entry in self.entries
+        ]
+        batch = OutgoingBatch()
+        meta = TaskMeta(str(payload["ask"]), states.SUCCESS, entries)
+        batch.messages.append(
+            state_message(
+                meta, str(payload["reply_to"]), meta.task_id, self.app.conf.result_serializer
+            )
+        )
+        await transport.send(batch)
+
+    def _next_due(self, entry: PeriodicEntry, now: datetime) -> datetime:
+        """Return an entry's next due time, computing it from `now` if it isn't cached."""
+        registered_task, due = self._next_ticks.get(entry.name, (None, now))
+        return due if registered_task is entry else _next_due_after(entry, now)
+
+    async def _run_schedule(self, transport: TrioTransport) -> None:
+        log.info("beat has started", extra={"entries": len(self.entries)})
+        await self._forget_removed_entries()
+        deduplicates = transport.connection.guarantee == "exactly once"
+        while True:
+            self._entries_changed = trio.Event()
+            now = clock.now()
+            due = {}
+            for entry in self.entries:
+                at = self._next_due(entry, now)
+                if entry.name not in self._next_ticks and at != NEVER:
+                    # An overridden send method may take a lock that the task releases. If the
+                    # broker dropped the tick as a duplicate, the lock would never be released.
+                    may_repeat = deduplicates and not self._has_send_override(entry)
+                    at = self._missed_tick(entry, now, deduplicates=may_repeat) or at
+                    # The entry is new, so store a start time from which missed ticks can be
+                    # detected.
+                    if entry.name not in self._last_sent:
+                        await self._store_last_sent(transport, entry.name, now - RESEND_WINDOW)
+                due[entry.name] = entry, at
+            self._next_ticks = due
+            for entry, _ in list(due.values()):
+                await self._send_due_ticks(transport, entry)
+            soonest = min((at for _, at in due.values()), default=NEVER)
+            left_s = (soonest - clock.now()).total_seconds()
+            with trio.move_on_after(min(max(left_s, 0), SLEEP_MAX_S)):
+                await self._entries_changed.wait()
+
+    async def _forget_removed_entries(self) -> None:
+        """Delete the stored send times of tasks that are no longer in the schedule."""
+        for name in self._last_sent_messages.keys() - self._entries.keys():
+            await self._last_sent_messages.pop(name).ack()
+            del self._last_sent[name]
+
+    def _missed_tick(
+        self, entry: PeriodicEntry, now: datetime, *, deduplicates: bool
+    ) -> datetime | None:
+        """Return the latest tick that may not have been sent, or None."""
+        sent = self._last_sent.get(entry.name)
+        since = now - RESEND_WINDOW if sent is None else sent
+        starting_deadline = self.app.conf.beat_cron_starting_deadline
+        if starting_deadline is not None and isinstance(entry.schedule, crontab):
+            since = max(since, now - timedelta(seconds=starting_deadline))
+        latest = entry.schedule.latest(max(since, entry.defined_at), now)
+        if latest is None:
+            return None
+        is_missed = sent is not None and latest >= sent + RESEND_WINDOW
+        return latest if is_missed or (deduplicates and latest > now - RESEND_WINDOW) else None
+
+    async def _send_due_ticks(self, transport: TrioTransport, entry: PeriodicEntry) -> None:
+        """Send all ticks of an entry that are due.
+
+        Stop early if the entry is changed or removed.
+        """
+        while (at := self._next_ticks[entry.name][1]) <= clock.now():
+            if self._entries.get(entry.name) is not entry:
+                return
+            try:
+                await self._send_tick(transport, entry, at)
+            except ClientError as error:
+                log.warning(
+                    "periodic task %s could not be sent yet; trying again. Reason: %s",
+                    entry.name,
+                    error,
+                )
+                await trio.sleep(STANDBY_POLL_INTERVAL_S)
+                continue  # it is due until it is sent
+            except Exception:
+                log.exception(
+                    "periodic task %s cannot be sent, because its entry in the schedule is invalid",
+                    entry.name,
+                )
+            else:
+                await self._store_last_sent(transport, entry.name, at)
+            self._next_ticks[entry.name] = entry, _next_due_after(entry, at)
+
+    def _has_send_override(self, entry: PeriodicEntry) -> bool:
+        """Return whether the task's `apply_async` or `Scheduler.apply_entry` is overridden."""
+        registered_task = self.app.tasks.find(entry.task)
+        return Scheduler.apply_entry is not _ORIGINAL_APPLY_ENTRY or bool(
+            registered_task and registered_task.calls_itself
+        )
+
+    def _collect_messages(
+        self, batch: OutgoingBatch, entry: PeriodicEntry, call: Signature
+    ) -> None:
+        """Send a call through Celery's scheduler, but capture its messages in `batch`."""
+        due = ScheduleEntry(
+            name=entry.name,
+            task=entry.task,
+            schedule=entry.schedule,
+            args=call.args,
+            kwargs=call.kwargs,
+            options=deepcopy(call.options),
+            app=self.app,
+        )
+        token = capturing_batch.set(batch)
+        try:
+            Scheduler(self.app, lazy=True).apply_entry(due)
+        finally:
+            capturing_batch.reset(token)
+
+    async def _send_tick(
+        self, transport: TrioTransport, entry: PeriodicEntry, due: datetime
+    ) -> None:
+        """Send one tick, with a sequence number that is the same on all schedulers."""
+        sequence = int(due.timestamp() * 1000)
+        # Derive the task ID from the tick, so that every scheduler computes the same ID.
+        id_ = str(uuid5(NAMESPACE_OID, f"{self.app.main}/{entry.name}/{sequence}"))
+        call = Signature(
+            entry.task,
+            evaluate_lazy_arguments(entry.args),
+            evaluate_lazy_arguments(entry.kwargs),
+            {**entry.options, "task_id": id_},
+        )
+        if registered_task := self.app.tasks.find(entry.task):
+            call.options.setdefault("ignore_result", registered_task.ignores_result(self.app.conf))
+        if self.app.has_results and self.app.reply_to() == RESULT_STREAM:
+            # Workers look up the stored result to detect a redelivered task.
+            call.options.setdefault("reply_to", RESULT_STREAM)
+        batch = OutgoingBatch()
+        if self._has_send_override(entry):
+            await run_in_thread(partial(self._collect_messages, batch, entry, call))
+            if not batch.messages:  # the wrapper chose not to send it
+                return
+        else:
+            batch.messages.append(self.app.outgoing(call, chain=()))
+        key = (
+            unique.attach_key(self.app, batch, call)
+            if unique.may_have_key(self.app, call)
+            else None
+        )
+        if key is not None and (
+            holder := await transport.run_operation(unique_keys.acquire_key(key.name, id_))
+        ):
+            log.info(
+                "skipped the periodic task %s, because task %s has the same unique key and has "
+                "not finished yet",
+                entry.name,
+                holder,
+            )
+            return
+        publisher = uuid5(NAMESPACE_OID, f"beat/{self.app.main}/{entry.name}").hex
+        notify_published, events = after_publish_notifier(batch), OutgoingBatch()
+        events.messages = sent_events(self.app, batch.messages)
+        async with transport.connection.channel(publisher=(publisher, sequence)) as channel:
+            await transport.send(batch, channel)
+            if key is not None:  # same channel, so it is deduplicated together with the tick
+                await transport.send(key.sent_marker_batch(), channel)
+        await transport.send(events)
+        notify_published()
+        log.info("sent the periodic task %s (%s)", entry.name, entry.task)
+
+
+def _next_due_after(entry: PeriodicEntry, timestamp: datetime) -> datetime:
+    """Return the entry's next due time after `timestamp`, or `NEVER` if its schedule raises."""
+    try:
+        return entry.schedule.next_after(timestamp)
+    except Exception as error:  # noqa: BLE001 - one broken custom schedule must not stop the others
+        log.error(  # noqa: TRY400
+            "periodic task %s will no longer be sent, because its schedule has an error: %s",
+            entry.name,
+            error,
+        )
+        return NEVER

@@ -1,0 +1,118 @@
+"""Periodic tasks that can be added and removed at run time.
+
+Each entry is a message in a queue. The active scheduler holds all these messages unacknowledged,
+and receives changes at once. If it stops, the broker delivers them to the next scheduler. So
+entries are as durable as any message, and need no separate store.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from typing import Any, Final
+
+from leveret.client import Message, Properties
+from leveret.tasks.config import clock
+from leveret.tasks.control import accepted
+from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
+from leveret.tasks.exceptions import ImproperlyConfigured
+from leveret.tasks.protocol.ids import new_id
+from leveret.tasks.protocol.serialization import EncodedBody, decode, encode
+from leveret.tasks.result import AsyncResult
+from leveret.tasks.routing import Queue
+from leveret.tasks.schedules import as_schedule, to_wire
+from leveret.tasks.signature import Signature, SignatureApp
+
+from .message_builder import build_message
+
+QUERY_TTL_MS: Final = 10_000
+"""The message TTL of a schedule query, which expires if no scheduler reads it in time."""
+
+
+def schedule_queue(app: SignatureApp) -> Queue:
+    """Return the queue that stores an app's dynamic schedule entries."""
+    return Queue(f"celery.periodic.{app.main or 'default'}")
+
+
+def encode_schedule_message(app: SignatureApp, payload: Mapping[str, Any]) -> EncodedBody:
+    """Encode a message for the schedulers as JSON, signed if the app signs its tasks."""
+    return encode(payload, "auth" if app.conf.task_serializer == "auth" else "json")
+
+
+def decode_schedule_message(app: SignatureApp, message: Message) -> Any:
+    """Decode a message from the schedulers' queue.
+
+    Raises:
+        ContentDisallowed, InvalidTaskError: the message isn't allowed, or is malformed.
+    """
+    return decode(message.properties.content_type, message.body, accepted(app.conf))
+
+
+class DynamicSchedule:
+    """The periodic tasks of an app, as `app.timetable`.
+
+    An entry overrides the `beat_schedule` entry of the same name. A change takes effect once the
+    broker has confirmed it. The methods block, so under trio or asyncio, call them in a thread.
+
+    Examples:
+        >>> def feed_more(app: App) -> None:
+        ...     app.timetable.set("feed", 30.0, app.signature("farm.feed", ("hares",)))
+        ...     for entry in app.timetable.ask().get(timeout=5):
+        ...         print(entry["name"], entry["next"])
+        ...     app.timetable.remove("feed")
+    """
+
+    def __init__(self, app: SignatureApp) -> None:
+        self._app = app
+
+    def set(self, name: str, schedule: Any, sig: Signature) -> None:
+        """Add a periodic task, or replace the entry with the same name.
+
+        Raises:
+            ImproperlyConfigured: the schedule is invalid, never due, or a custom class.
+            TypeError, ValueError: the task's arguments or options are invalid.
+            OperationalError: the broker didn't confirm the change.
+        """
+        parsed_schedule = as_schedule(schedule, clock.app_timezone(self._app.conf))
+        parsed_schedule.next_after(clock.now())
+        build_message(self._app, sig.clone(task_id=new_id()), ())
+        entry = {
+            "task": sig.task,
+            "schedule": to_wire(parsed_schedule),
+            "args": sig.args,
+            "kwargs": sig.kwargs,
+            "options": sig.options,
+        }
+        self._publish({"name": name, "entry": entry, "at": clock.now().timestamp()})
+
+    def remove(self, name: str) -> None:
+        """Remove a periodic task, even if it is defined in `beat_schedule`."""
+        self._publish({"name": name, "entry": None, "at": clock.now().timestamp()})
+
+    def ask(self) -> AsyncResult[list[dict[str, Any]]]:
+        """Ask the active scheduler for its entries: name, task, schedule and next due time.
+
+        `get(timeout=…)` raises TimeoutError if no scheduler is running.
+        """
+        id_ = new_id()
+        self._publish({"ask": id_, "reply_to": self._app.reply_to()}, expiration=str(QUERY_TTL_MS))
+        return self._app.AsyncResult(id_)
+
+    def _publish(self, payload: Mapping[str, Any], *, expiration: str | None = None) -> None:
+        try:
+            plain = json.loads(json.dumps(payload))
+        except TypeError as error:
+            raise ImproperlyConfigured(
+                f"the schedule entry cannot be written as JSON: {error}"
+            ) from None
+        content_type, encoding, body = encode_schedule_message(self._app, plain)
+        queue = schedule_queue(self._app)
+        properties = Properties(
+            content_type=content_type,
+            content_encoding=encoding,
+            delivery_mode=2,
+            expiration=expiration,
+        )
+        batch = OutgoingBatch()
+        batch.messages.append(OutgoingMessage("", queue.name, properties, body, queue))
+        self._app._send(batch)

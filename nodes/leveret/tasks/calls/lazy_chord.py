@@ -1,0 +1,86 @@
+"""Sends a chord whose header is a generator, without waiting for the generator to end.
+
+The broker counts a chord's parts, but their total isn't known when the first ones are sent. So the
+header is sent in chunks. Each chunk is a chord of its own, with one extra part that carries the
+values of all later chunks.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Final
+
+from leveret.tasks.canvas import LAST_STEP_OPTIONS, add_options, chord, flatten_group, split_options
+from leveret.tasks.endpoint.batch import OutgoingBatch
+from leveret.tasks.protocol.ids import new_id
+from leveret.tasks.result import AnyResult, GroupResult
+from leveret.tasks.signature import Signature, SignatureApp, maybe_signature
+
+from .planner import (
+    ACCUMULATE_TASK,
+    MULTI_PART_HEADER,
+    freeze,
+    plan_chord,
+    require_result,
+    root_result,
+    run_to_end,
+)
+
+FIRST_CHUNK_S: Final = 0.05
+"""How long to collect tasks for the first chunk. The time doubles for each further chunk."""
+
+
+def timed_chunks(tasks: Iterator[Any]) -> Iterator[tuple[list[Signature], bool]]:
+    """Group generated tasks into chunks by time, and yield (chunk, whether more follow)."""
+    wait_s, chunk, started_at = FIRST_CHUNK_S, list[Signature](), time.monotonic()
+    for task in tasks:
+        if chunk and time.monotonic() - started_at > wait_s:
+            yield chunk, True
+            wait_s, chunk, started_at = 2 * wait_s, [], time.monotonic()
+        chunk += flatten_group([maybe_signature(task, clone=True)])
+    yield chunk, False
+
+
+def send_lazy_chord(
+    app: SignatureApp,
+    tasks: Iterator[Any],
+    body: Signature,
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any] | None,
+    options: Mapping[str, Any],
+    reply_to: str | None,
+) -> AnyResult:
+    """Send a chord while its header is being generated, and return its result."""
+    for_body, others = split_options(options, LAST_STEP_OPTIONS | {"task_id"})
+    add_options(body, for_body)
+    result = require_result(freeze(body, app, reply_to))
+    id_ = new_id()
+    header: GroupResult[Any] = GroupResult(id_, app=app)
+    root_result(result).parent = header
+    for chunk, has_more in timed_chunks(tasks):
+        header.results += [require_result(freeze(one, app, reply_to)) for one in chunk]
+        part, batch = (
+            chord(chunk, body, kwargs={"kwargs": {"group_id": id_}}, app=app),
+            OutgoingBatch(),
+        )
+        run_to_end(
+            plan_chord(batch, part, app, args, kwargs, others, (), extra_parts=int(has_more))
+        )
+        app._send(batch)
+        chord_options = {
+            "chord": body,
+            "group_id": id_,
+            "group_index": len(chunk),
+            "task_id": new_id(),
+        }
+        body = Signature(
+            ACCUMULATE_TASK,
+            (),
+            {"index": 0},
+            chord_options,
+            headers={MULTI_PART_HEADER: True},
+            app=app,
+        )
+        id_ = new_id()
+    return result

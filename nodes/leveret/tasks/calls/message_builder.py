@@ -1,0 +1,262 @@
+"""Builds the message for a task call, and sends the signals and events around publishing."""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from datetime import datetime
+from functools import cache, partial
+from operator import attrgetter
+from typing import Any, Final
+
+from leveret.client import Properties
+from leveret.tasks.config import clock
+from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
+from leveret.tasks.protocol import message, serialization
+from leveret.tasks.protocol.message import Request
+from leveret.tasks.routing import Exchange, Queue
+from leveret.tasks.signals import after_task_publish, before_task_publish
+from leveret.tasks.signature import Signature, SignatureApp, as_list
+from leveret.tasks.utils.time import utcoffset
+
+from .options import PROPERTY_OPTIONS, TASK_ATTRIBUTE_OPTIONS, parse_delivery_mode, validate_options
+
+_COMMON_OPTIONS: Final = frozenset(
+    {"task_id", "reply_to", "ignore_result", "priority", "queue", "serializer"}
+)
+_COPIED_OPTIONS: Final = frozenset(
+    {
+        "shadow",
+        "group_index",
+        "retries",
+        "root_id",
+        "parent_id",
+        "argsrepr",
+        "kwargsrepr",
+        "replaced_task_nesting",
+        "stamped_headers",
+        "chord",
+    }
+)
+"""The options that are copied to the request attribute of the same name."""
+_get_task_options: Final = attrgetter(*TASK_ATTRIBUTE_OPTIONS)
+_EVENT_HEADERS: Final = ("root_id", "parent_id", "retries", "eta", "expires")
+"""The headers that are copied from a task's message into its `task-sent` event."""
+_EDITABLE_PROPERTIES: Final = (
+    "correlation_id",
+    "reply_to",
+    "priority",
+    "delivery_mode",
+    *PROPERTY_OPTIONS,
+)
+"""The properties that handlers of `before_task_publish` see, and may change."""
+
+
+def prepare_message(
+    app: SignatureApp, task: Signature, chain: Sequence[Mapping[str, Any]]
+) -> OutgoingMessage:
+    """Build a task's message, and let `before_task_publish` handlers change it.
+
+    chain: the steps that follow the task, in reverse order.
+
+    Raises:
+        TypeError, ValueError: an argument can't be serialized, or an option is invalid.
+    """
+    return apply_before_publish(*build_message(app, task, chain))
+
+
+def build_message(
+    app: SignatureApp, task: Signature, chain: Sequence[Mapping[str, Any]]
+) -> tuple[Request, OutgoingMessage]:
+    """Return the request and the message for one task call.
+
+    Raises:
+        TypeError, ValueError: an argument can't be serialized, or an option is invalid.
+    """
+    conf, registered_task = app.conf, app.tasks.find(task.task)
+    args, kwargs = task.args, task.kwargs
+    options = app.routes.options(task.task, args, kwargs, task.options, task=registered_task)
+    if registered_task is not None:
+        for name, value in zip(
+            TASK_ATTRIBUTE_OPTIONS, _get_task_options(registered_task), strict=True
+        ):
+            if value is not None and options.get(name) is None:
+                options[name] = value
+        if options.get("shadow") is None:
+            options["shadow"] = registered_task.shadow_name(args, kwargs, options)
+    options = validate_options(options)
+    mode = options.get("delivery_mode") or parse_delivery_mode(conf.task_default_delivery_mode)
+    now = clock.now()
+    request = Request(task.task, options["task_id"], args, kwargs)
+    request.origin = _origin_name(os.getpid())
+    request.ignore_result = bool(options.get("ignore_result"))
+    request.reply_to = options.get("reply_to")
+    request.priority = options.get("priority", int(conf.task_default_priority or 0))
+    request.chain = [dict(one) for one in chain] if chain else None
+    extra_properties: dict[str, Any] | None = None
+    if not _COMMON_OPTIONS.issuperset(options):
+        _apply_uncommon_options(request, options, now)
+        extra_properties = {name: options[name] for name in PROPERTY_OPTIONS if name in options}
+    route = app.routes.route(options)
+    properties, body = message.encode(
+        request,
+        serializer=options.get("serializer") or conf.task_serializer,
+        compression=options.get("compression") or conf.task_compression,
+        delivery_mode=mode,
+        now=now,
+        extra_properties=extra_properties,
+    )
+    return request, OutgoingMessage(
+        route.exchange, route.routing_key, properties, body, route.queue
+    )
+
+
+def _apply_uncommon_options(request: Request, options: Mapping[str, Any], now: datetime) -> None:
+    """Copy the less common options, such as time limits, ETA and callbacks, into `request`."""
+    hard, soft = request.timelimit = options.get("time_limit"), options.get("soft_time_limit")
+    if hard is not None and soft is not None and soft > hard:
+        raise ValueError("soft_time_limit must be less than or equal to time_limit")
+    countdown = options.get("countdown")
+    due = ("eta", options.get("eta")) if countdown is None else ("countdown", countdown)
+    request.eta = message.parse_time_option(*due, now)
+    request.expires = message.parse_time_option("expires", options.get("expires"), now)
+    request.group = options.get("group_id")
+    request.callbacks = as_list(options.get("link")) or None
+    request.errbacks = as_list(options.get("link_error")) or None
+    request.headers = dict(options.get("headers") or {})
+    request.stamps = {name: options.get(name) for name in options.get("stamped_headers") or ()}
+    for name in _COPIED_OPTIONS & options.keys():
+        setattr(request, name, options[name])
+
+
+@cache
+def _origin_name(pid: int) -> str:
+    return f"gen{pid}@{socket.gethostname()}"
+
+
+class _SignalProperties(dict[str, Any]):
+    """A message's properties for signal handlers, accessible both as items and as attributes."""
+
+    def __getattr__(self, name: str) -> Any:
+        if name not in Properties.__slots__:
+            raise AttributeError(name)
+        return self.get(name)
+
+    __setattr__ = dict.__setitem__
+
+
+def apply_before_publish(request: Request, outgoing: OutgoingMessage) -> OutgoingMessage:
+    """Send the `before_task_publish` signal, and return the message as its handlers changed it."""
+    if not before_task_publish.receivers:
+        return outgoing
+    message_properties = outgoing.properties
+    headers = message_properties.headers = {
+        **message.omitted_header_defaults(),
+        **(message_properties.headers or {}),
+    }
+    before = {
+        name: value
+        for name in _EDITABLE_PROPERTIES
+        if (value := getattr(message_properties, name)) is not None
+    }
+    properties, body = _SignalProperties(before), message.body_of(request)
+    before_task_publish.send(
+        request.task,
+        body=tuple(body),
+        exchange=outgoing.exchange,
+        routing_key=outgoing.routing_key,
+        headers=headers,
+        properties=properties,
+        declare=[outgoing.queue] if outgoing.queue is not None else [],
+        retry_policy=None,
+    )
+    for name, value in validate_options(properties).items():
+        if name in _EDITABLE_PROPERTIES:
+            setattr(message_properties, name, value)
+    encoded = serialization.encode(body, message_properties.content_type or "json").body
+    if "compression" in headers:
+        encoded = serialization.compress(encoded, str(headers["compression"]))[1]
+    return OutgoingMessage(
+        outgoing.exchange, outgoing.routing_key, message_properties, encoded, outgoing.queue
+    )
+
+
+def add_sent_events(app: SignatureApp, batch: OutgoingBatch) -> None:
+    """Add `task-sent` events for the batch's tasks, if `task_send_sent_event` is on."""
+    batch.messages += sent_events(app, batch.messages)
+
+
+def sent_events(app: SignatureApp, messages: Iterable[OutgoingMessage]) -> list[OutgoingMessage]:
+    """Return a list with one message that has a `task-sent` event for each task in `messages`.
+
+    The list is empty if there are no tasks, or if `task_send_sent_event` is off.
+    """
+    if not app.conf.task_send_sent_event:
+        return []
+    common_fields = {
+        "type": "task-sent",
+        "hostname": _origin_name(os.getpid()),
+        "timestamp": time.time(),
+        "utcoffset": utcoffset(),
+        "pid": os.getpid(),
+        "clock": 0,
+    }
+    events = []
+    for outgoing in messages:
+        headers = outgoing.properties.headers or {}
+        if "task" in headers:  # skip result messages
+            task_fields = {name: headers.get(name) for name in _EVENT_HEADERS}
+            events.append(
+                {
+                    **common_fields,
+                    **task_fields,
+                    "uuid": headers["id"],
+                    "name": headers.get("shadow") or headers["task"],
+                    "args": headers["argsrepr"],
+                    "kwargs": headers["kwargsrepr"],
+                    "queue": outgoing.queue.name if outgoing.queue else outgoing.routing_key,
+                    "exchange": outgoing.exchange,
+                    "routing_key": outgoing.routing_key,
+                }
+            )
+    if not events:
+        return []
+    name = app.conf.event_exchange
+    # Setting `alias` makes the transport declare only the exchange. Monitors declare their own
+    # queues.
+    destination = Queue(name, Exchange(name, "topic"), alias=name)
+    properties = Properties(content_type="application/json", delivery_mode=1)
+    body = json.dumps(events, default=repr).encode()
+    return [OutgoingMessage(name, "task.multi", properties, body, destination)]
+
+
+def after_publish_notifier(batch: OutgoingBatch) -> Callable[[], None]:
+    """Return a function that sends `after_task_publish` for the batch's messages."""
+    # Copy the messages, because the transport removes them from the batch.
+    return (
+        partial(_send_after_publish, tuple(batch.messages))
+        if after_task_publish.receivers
+        else _do_nothing
+    )
+
+
+def _do_nothing() -> None:
+    """Nobody listens."""
+
+
+def _send_after_publish(messages: Iterable[OutgoingMessage]) -> None:
+    for outgoing in messages:
+        properties = outgoing.properties
+        if "task" in (properties.headers or {}):  # skip result messages
+            accept = frozenset({properties.content_type or ""})
+            request = message.decode(properties, outgoing.body, accept)
+            after_task_publish.send(
+                request.task,
+                body=tuple(message.body_of(request)),
+                exchange=outgoing.exchange,
+                routing_key=outgoing.routing_key,
+                headers=properties.headers,
+            )

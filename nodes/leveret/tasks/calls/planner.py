@@ -1,0 +1,321 @@
+"""Assigns IDs and results to a signature's tasks, and plans the messages that start it.
+
+A chain travels in its first task's message, and each worker sends the next step. A group's tasks
+are all sent at once. For a chord, the broker counts the results: each worker publishes its part to
+the chord's queue, which has room for all parts but one. The worker whose part is refused is the
+last, so it sends the body. Nothing polls, and if a worker dies, its task is redelivered (see
+`worker/chords.py`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Iterable, Mapping, Sequence
+from contextvars import ContextVar
+from typing import Any, Final, TypeAlias, TypeVar
+
+from leveret.tasks.canvas import (
+    EVERY_STEP_OPTIONS,
+    LAST_STEP_OPTIONS,
+    add_options,
+    chain,
+    chord,
+    chunks,
+    distribute_options,
+    flatten_group,
+    group,
+    merged_args,
+    split_options,
+    upgrade_to_chord,
+)
+from leveret.tasks.endpoint.batch import OutgoingBatch
+from leveret.tasks.endpoint.result_cache import pending_state_message
+from leveret.tasks.exceptions import ImproperlyConfigured
+from leveret.tasks.protocol.ids import new_id
+from leveret.tasks.result import AnyResult, GroupResult
+from leveret.tasks.routing import Queue
+from leveret.tasks.signature import Signature, SignatureApp, as_list, to_signatures
+
+T = TypeVar("T")
+Resumable: TypeAlias = Generator[None, None, T]
+"""A computation written as a generator. It yields between steps, so that processing a huge
+signature doesn't block the event loop."""
+
+ACCUMULATE_TASK: Final = "celery.accumulate"
+capturing_batch: Final[ContextVar[OutgoingBatch | None]] = ContextVar("gathering", default=None)
+"""While set, calls are added to this batch instead of being sent.
+
+This captures the messages of a task that overrides `apply_async`."""
+MULTI_PART_HEADER: Final = "x-several"
+"""The marker for a group in a chord's header whose values each count as a separate result.
+
+It is set as an option of the group, and as a header of the task that submits the group's values."""
+CHORD_QUEUE_PREFIX: Final = "celery.chord."
+"""The name of a chord's queue is this prefix plus the group's ID."""
+
+
+def run_to_end(work: Resumable[T]) -> T:
+    """Run a resumable generator to its end, and return its value."""
+    while True:
+        try:
+            next(work)
+        except StopIteration as end:
+            value: T = end.value
+            return value
+
+
+def freeze(task: Signature, app: SignatureApp, reply_to: str | None) -> AnyResult | None:
+    """Assign an ID and a reply address to each task of a signature, and return its result.
+
+    Return None if the signature has no tasks.
+    """
+    return run_to_end(freeze_incrementally(task, app, reply_to))
+
+
+def freeze_incrementally(
+    task: Signature, app: SignatureApp, reply_to: str | None
+) -> Resumable[AnyResult | None]:
+    """Assign IDs and reply addresses as `freeze` does, yielding once per task."""
+    if reply_to is not None:
+        task.options.setdefault("reply_to", reply_to)
+    if isinstance(task, chunks):
+        raise ImproperlyConfigured(
+            "freeze() does not work on a chunks() signature. Call its group() method first, and "
+            "freeze the group"
+        )
+    if isinstance(task, chain):
+        steps = task.steps()
+        if not steps:
+            return None
+        distribute_options(steps, task.options)
+        previous_result: AnyResult | None = None
+        for step in steps:
+            result = yield from freeze_incrementally(step, app, reply_to)
+            root_result(result).parent = previous_result
+            previous_result = result
+        task.tasks = steps
+        kept, _ = split_options(task.options, frozenset({"link_error"}))
+        task.options = {**kept, "task_id": require_result(previous_result).id}
+        return previous_result
+    if isinstance(task, group):
+        task.tasks = list(flatten_group(task.tasks))
+        given = task.options.pop("task_id", None)
+        id_ = task.options.setdefault("group_id", given or new_id())
+        return GroupResult(id_, (yield from _freeze_members(task.tasks, app, reply_to)), app=app)
+    if isinstance(task, chord):
+        task.tasks = list(flatten_group(task.tasks))
+        id_ = task.kwargs["kwargs"].setdefault("group_id", new_id())
+        parts: GroupResult[Any] = GroupResult(
+            id_, (yield from _freeze_members(task.tasks, app, reply_to)), app=app
+        )
+        if "task_id" in task.options:
+            task.body.options.setdefault("task_id", task.options.pop("task_id"))
+        result = require_result((yield from freeze_incrementally(task.body, app, reply_to)))
+        root_result(result).parent = parts
+        return result
+    yield
+    return freeze_single_task(task, app)
+
+
+def freeze_single_task(task: Signature, app: SignatureApp) -> AnyResult:
+    """Assign an ID to the signature of a single task, and return its result object."""
+    options, registered_task = task.options, app.tasks.find(task.task)
+    if "task_id" not in options:
+        options["task_id"] = new_id()
+    result = app.AsyncResult(options["task_id"])
+    is_ignored = registered_task is not None and registered_task.ignores_result(app.conf)
+    result.ignored = options.setdefault("ignore_result", is_ignored)
+    return result
+
+
+def _freeze_members(
+    members: Iterable[Signature], app: SignatureApp, reply_to: str | None
+) -> Resumable[list[AnyResult]]:
+    results = []
+    for one in members:
+        results.append(require_result((yield from freeze_incrementally(one, app, reply_to))))  # noqa: PERF401 - yields
+    return results
+
+
+def require_result(result: AnyResult | None) -> AnyResult:
+    """Return `result`, which must not be None.
+
+    Raises:
+        ImproperlyConfigured: the signature had no tasks.
+    """
+    if result is None:
+        raise ImproperlyConfigured(
+            "a group or chord cannot contain an empty chain, because such a chain has no result"
+        )
+    return result
+
+
+def root_result(result: AnyResult | None) -> AnyResult:
+    """Follow `parent` links to the first result of a chain."""
+    result = require_result(result)
+    while result.parent is not None:
+        result = result.parent
+    return result
+
+
+def plan_messages(
+    batch: OutgoingBatch,
+    task: Signature,
+    app: SignatureApp,
+    args: Sequence[Any] = (),
+    kwargs: Mapping[str, Any] | None = None,
+    options: Mapping[str, Any] | None = None,
+    next_steps: Sequence[Mapping[str, Any]] = (),
+) -> None:
+    """Add the messages that start a frozen signature to `batch`.
+
+    next_steps: the chain steps that follow it, in reverse order.
+    """
+    run_to_end(plan_messages_incrementally(batch, task, app, args, kwargs, options, next_steps))
+
+
+def plan_messages_incrementally(
+    batch: OutgoingBatch,
+    task: Signature,
+    app: SignatureApp,
+    args: Sequence[Any] = (),
+    kwargs: Mapping[str, Any] | None = None,
+    options: Mapping[str, Any] | None = None,
+    next_steps: Sequence[Mapping[str, Any]] = (),
+) -> Resumable[None]:
+    """Add the messages that start a frozen signature to `batch`, yielding once per task."""
+    options = options or {}
+    if isinstance(task, chain | group | chord):
+        args = merged_args(task, args)
+    if isinstance(task, chain):
+        first, *rest = task.steps()
+        # Don't pass `task_id` on to the steps, because it belongs only to the chain's last step.
+        _, options = split_options({**task.options, **options}, frozenset({"task_id"}))
+        distribute_options([first, *rest], options)
+        yield from plan_messages_incrementally(
+            batch, first, app, args, kwargs, {}, [*next_steps, *reversed(rest)]
+        )
+    elif isinstance(task, group):
+        if next_steps:
+            following = upgrade_to_chord(task, _remaining_chain(next_steps))
+            following.args = ()  # they are among `args` already
+            yield from plan_messages_incrementally(batch, following, app, args, kwargs, options)
+            return
+        for_last, others = split_options({**task.options, **options}, LAST_STEP_OPTIONS)
+        if for_last.get("chord") is not None:
+            # A group in a chord's header contributes its list of values as one part.
+            yield from _plan_nested_group(batch, task, app, args, kwargs, {**for_last, **others})
+            return
+        for index, member in enumerate(flatten_group(task.tasks)):
+            position = {"group_id": for_last.get("group_id"), "group_index": index}
+            links = {"link": for_last["link"]} if for_last.get("link") else {}
+            yield from plan_messages_incrementally(
+                batch, member, app, args, kwargs, {**others, **position, **links}
+            )
+    elif isinstance(task, chord):
+        yield from plan_chord(
+            batch, task, app, args, kwargs, {**task.options, **options}, next_steps
+        )
+    else:
+        yield
+        task.take(args, kwargs)
+        plan_single_task(batch, add_options(task, options), app, next_steps)
+
+
+def plan_single_task(
+    batch: OutgoingBatch,
+    call: Signature,
+    app: SignatureApp,
+    next_steps: Sequence[Mapping[str, Any]] = (),
+) -> None:
+    """Add the message for a single task to `batch`. Its arguments and options must be complete."""
+    options, registered_task = call.options, app.tasks.find(call.task)
+    next_steps = [*next_steps, *as_list(options.pop("chain", None))]
+    if not call.is_through and registered_task is not None and registered_task.calls_itself:
+        token = capturing_batch.set(batch)
+        try:
+            registered_task.apply_async(call.args, call.kwargs, chain=next_steps or None, **options)
+        finally:
+            capturing_batch.reset(token)
+        return
+    is_tracked = options.get("track_called")
+    if is_tracked is None and registered_task is not None:
+        is_tracked = registered_task.track_called
+    if options.get("reply_to") and (
+        app.conf.task_track_called if is_tracked is None else is_tracked
+    ):
+        batch.messages.append(pending_state_message(call, app.conf.result_serializer))
+    batch.messages.append(app.outgoing(call, chain=next_steps))
+
+
+def _remaining_chain(next_steps: Sequence[Mapping[str, Any]]) -> Signature:
+    """Convert remaining chain steps, which are in reverse order, to a signature."""
+    return chain.of(to_signatures(reversed(next_steps)))
+
+
+def _plan_nested_group(
+    batch: OutgoingBatch,
+    task: group,
+    app: SignatureApp,
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any] | None,
+    options: Mapping[str, Any],
+) -> Resumable[None]:
+    """Plan a group whose list of values forms one part of an outer chord."""
+    body = Signature(ACCUMULATE_TASK, (), {"index": 0}, task_id=new_id(), app=app)
+    if MULTI_PART_HEADER in task.options:
+        body.options["headers"] = {MULTI_PART_HEADER: True}
+        _, options = split_options(options, frozenset({MULTI_PART_HEADER}))
+    inner_chord = chord(
+        list(flatten_group(task.tasks)), body, kwargs={"kwargs": {"group_id": new_id()}}
+    )
+    yield from plan_chord(batch, inner_chord, app, args, kwargs, options, ())
+
+
+def plan_chord(
+    batch: OutgoingBatch,
+    task: chord,
+    app: SignatureApp,
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any] | None,
+    options: Mapping[str, Any],
+    next_steps: Sequence[Mapping[str, Any]],
+    *,
+    extra_parts: int = 0,
+) -> Resumable[None]:
+    """Add the messages that start a chord. `extra_parts` counts parts that are sent later."""
+    members, body = list(flatten_group(task.tasks)), task.body
+    for_last, others = split_options(options, LAST_STEP_OPTIONS)
+    for_all, for_first = split_options(others, EVERY_STEP_OPTIONS)
+    if next_steps:
+        body = body | _remaining_chain(next_steps)
+    add_options(body, {**for_last, **for_all})
+    if not members:
+        yield from plan_messages_incrementally(batch, body, app, ([],))
+        return
+    group_id = task.kwargs.get("kwargs", {}).get("group_id") or new_id()
+    batch.queues.append(
+        chord_parts_queue(group_id, len(members) + extra_parts, app.conf.result_expires)
+    )
+    body["chord_size"] = len(members) + extra_parts
+    _, for_header = split_options({**for_first, **for_all}, frozenset({"link_error"}))
+    for index, member in enumerate(members):
+        position = {"chord": body, "group_id": group_id, "group_index": index}
+        yield from plan_messages_incrementally(
+            batch, member, app, args, kwargs, {**for_header, **position}
+        )
+
+
+def chord_parts_queue(group_id: str, size: int, expires_s: float) -> Queue:
+    """Return the queue that collects the results of a chord's header tasks.
+
+    The queue has room for all results but one, so the worker whose result is refused knows that it
+    is the last.
+    """
+    return Queue(
+        f"{CHORD_QUEUE_PREFIX}{group_id}",
+        queue_arguments={
+            "x-max-length": size - 1,
+            "x-overflow": "reject-publish",
+            "x-expires": max(int(expires_s * 1000), 1),
+        },
+    )

@@ -1,0 +1,376 @@
+"""All app settings: their names, types and defaults, and their names before Celery 4.
+
+Every Celery setting is recognized, so existing configuration modules load unchanged.
+`Setting.is_used` marks the settings that have an effect in Leveret.
+"""
+
+from __future__ import annotations
+
+import difflib
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Final
+
+from leveret.tasks.exceptions import ImproperlyConfigured
+
+
+def parse_bool(value: object) -> bool:
+    """Convert a value such as `yes`, `off` or 1 to a bool.
+
+    Raises:
+        ValueError: the string isn't recognized.
+    """
+    if isinstance(value, str):
+        word = value.strip().lower()
+        if word in {"true", "yes", "on", "1"}:
+            return True
+        if word in {"false", "no", "off", "0", ""}:
+            return False
+        raise ValueError("the value must be True or False")
+    return bool(value)
+
+
+def _parse_tls(value: object) -> object:
+    return dict(value) if isinstance(value, Mapping) else parse_bool(value)
+
+
+def _parse_seconds(value: object) -> float:
+    if isinstance(value, timedelta):
+        return value.total_seconds()
+    return float(value)  # type: ignore[arg-type]  # the caller reports a ValueError or TypeError
+
+
+def _parse_list(value: object) -> Sequence[object]:
+    if isinstance(value, list):
+        return value  # programs compare it with a list, and append to it
+    if isinstance(value, str):
+        return tuple(part.strip() for part in value.split(",") if part.strip())
+    return tuple(value)  # type: ignore[arg-type]  # likewise
+
+
+def _parse_int(value: object) -> int:
+    return int(value)  # type: ignore[call-overload, no-any-return]  # likewise
+
+
+@dataclass(frozen=True)
+class Setting:
+    """The definition of a setting.
+
+    parser: converts the user's value. If it is None, the value is used unchanged.
+    is_used: whether the setting has an effect in Leveret.
+    """
+
+    default: object = None
+    parser: Callable[[object], object] | None = None
+    is_used: bool = True
+
+
+SETTINGS: Final[dict[str, Setting]] = {
+    "accept_content": Setting(("json",), _parse_list),
+    "beat_cron_starting_deadline": Setting(None, _parse_seconds),
+    "beat_max_loop_interval": Setting(0.0, _parse_seconds),
+    "beat_schedule": Setting({}),
+    "beat_schedule_filename": Setting("celerybeat-schedule"),
+    "beat_scheduler": Setting(),
+    "beat_sync_every": Setting(0, _parse_int),
+    "broker_connection_retry_on_startup": Setting(default=True, parser=parse_bool),
+    "broker_connection_timeout": Setting(4.0, _parse_seconds),
+    "broker_heartbeat": Setting(60, _parse_int),
+    "broker_read_url": Setting(is_used=False),
+    "broker_url": Setting(),
+    "broker_use_ssl": Setting(default=False, parser=_parse_tls),
+    "broker_write_url": Setting(),
+    "control_exchange": Setting("celery"),
+    "enable_utc": Setting(default=True, parser=parse_bool),
+    "event_exchange": Setting("celeryev"),
+    "imports": Setting((), _parse_list),
+    "include": Setting((), _parse_list),
+    "result_accept_content": Setting(None, _parse_list),
+    "result_backend": Setting(),
+    "result_expires": Setting(86_400.0, _parse_seconds),
+    "result_extended": Setting(default=False, parser=parse_bool),
+    "result_serializer": Setting("json"),
+    "security_cert_store": Setting(),
+    "security_certificate": Setting(),
+    "security_digest": Setting("sha256"),
+    "security_key": Setting(),
+    "security_key_password": Setting(),
+    "task_acks_late": Setting(default=True, parser=parse_bool),
+    "task_acks_on_failure": Setting(None, parse_bool),
+    "task_acks_on_failure_or_timeout": Setting(default=True, parser=parse_bool),
+    "task_acks_on_timeout": Setting(None, parse_bool),
+    "task_allow_error_cb_on_chord_header": Setting(default=False, parser=parse_bool),
+    "task_always_eager": Setting(default=False, parser=parse_bool),
+    "task_annotations": Setting(),
+    "task_compression": Setting(),
+    "task_create_missing_queues": Setting(default=True, parser=parse_bool),
+    "task_default_delivery_mode": Setting(2),
+    "task_default_exchange": Setting(),
+    "task_default_exchange_type": Setting("direct"),
+    "task_default_priority": Setting(None, _parse_int),
+    "task_default_queue": Setting("celery"),
+    "task_default_rate_limit": Setting(),
+    "task_default_routing_key": Setting(),
+    "task_eager_propagates": Setting(default=False, parser=parse_bool),
+    "task_ignore_result": Setting(default=False, parser=parse_bool),
+    "task_inherit_parent_priority": Setting(default=False, parser=parse_bool),
+    "task_publish_timeout": Setting(30.0, _parse_seconds),
+    "task_queue_max_priority": Setting(None, _parse_int),
+    "task_queues": Setting(),
+    "task_reject_on_worker_lost": Setting(default=False, parser=parse_bool),
+    "task_routes": Setting(),
+    "task_send_sent_event": Setting(default=False, parser=parse_bool),
+    "task_serializer": Setting("json"),
+    "task_soft_time_limit": Setting(None, _parse_seconds),
+    "task_store_eager_result": Setting(default=False, parser=parse_bool),
+    "task_store_errors_even_if_ignored": Setting(default=False, parser=parse_bool),
+    "task_time_limit": Setting(None, _parse_seconds),
+    "task_track_called": Setting(default=False, parser=parse_bool),
+    "task_track_started": Setting(default=False, parser=parse_bool),
+    "timezone": Setting(),
+    "worker_concurrency": Setting(None, _parse_int),
+    "worker_direct": Setting(default=False, parser=parse_bool),
+    "worker_log_format": Setting(),
+    "worker_max_memory_per_child": Setting(None, _parse_int),
+    "worker_max_tasks_per_child": Setting(None, _parse_int),
+    "worker_pool": Setting(),
+    "worker_prefetch_multiplier": Setting(1, _parse_int),
+    "worker_send_task_events": Setting(default=False, parser=parse_bool),
+    "worker_task_log_format": Setting(),
+}
+"""The settings that Leveret uses, with their defaults.
+
+Two don't exist in Celery: `task_publish_timeout` limits the wait for the broker's confirm, and
+`task_track_called` records waiting tasks. The defaults also differ from Celery's:
+acknowledgements are late, and the prefetch is small."""
+
+_IGNORED_SETTINGS: Final = [
+    "arangodb_backend_settings",
+    "azureblockblob_base_path",
+    "azureblockblob_connection_timeout",
+    "azureblockblob_container_name",
+    "azureblockblob_read_timeout",
+    "azureblockblob_retry_increment_base",
+    "azureblockblob_retry_initial_backoff_sec",
+    "azureblockblob_retry_max_attempts",
+    "beat_enable_remote_control",
+    "beat_remote_control_max_tick_age",
+    "broker_channel_error_retry",
+    "broker_connection_max_retries",
+    "broker_connection_retry",
+    "broker_failover_strategy",
+    "broker_heartbeat_checkrate",
+    "broker_host",
+    "broker_login_method",
+    "broker_native_delayed_delivery_queue_type",
+    "broker_password",
+    "broker_pool_acquire_timeout",
+    "broker_pool_limit",
+    "broker_port",
+    "broker_transport",
+    "broker_transport_options",
+    "broker_user",
+    "broker_vhost",
+    "cache_backend",
+    "cache_backend_options",
+    "cassandra_auth_kwargs",
+    "cassandra_auth_provider",
+    "cassandra_bundle_path",
+    "cassandra_entry_ttl",
+    "cassandra_keyspace",
+    "cassandra_options",
+    "cassandra_port",
+    "cassandra_read_consistency",
+    "cassandra_servers",
+    "cassandra_table",
+    "cassandra_write_consistency",
+    "control_queue_durable",
+    "control_queue_exclusive",
+    "control_queue_expires",
+    "control_queue_ttl",
+    "cosmosdbsql_collection_name",
+    "cosmosdbsql_consistency_level",
+    "cosmosdbsql_database_name",
+    "cosmosdbsql_max_retry_attempts",
+    "cosmosdbsql_max_retry_wait_time",
+    "couchbase_backend_settings",
+    "database_create_tables_at_setup",
+    "database_engine_callback",
+    "database_engine_options",
+    "database_short_lived_sessions",
+    "database_table_names",
+    "database_table_schemas",
+    "database_url",
+    "elasticsearch_max_retries",
+    "elasticsearch_retry_on_timeout",
+    "elasticsearch_save_meta_as_text",
+    "elasticsearch_timeout",
+    "event_queue_durable",
+    "event_queue_exclusive",
+    "event_queue_expires",
+    "event_queue_prefix",
+    "event_queue_ttl",
+    "event_serializer",
+    "gcs_base_path",
+    "gcs_bucket",
+    "gcs_project",
+    "gcs_ttl",
+    "mongodb_backend_settings",
+    "redis_backend_use_ssl",
+    "redis_db",
+    "redis_host",
+    "redis_max_connections",
+    "redis_password",
+    "redis_port",
+    "redis_retry_on_timeout",
+    "redis_socket_connect_timeout",
+    "redis_socket_keepalive",
+    "redis_socket_timeout",
+    "redis_username",
+    "result_backend_always_retry",
+    "result_backend_base_sleep_between_retries_ms",
+    "result_backend_max_retries",
+    "result_backend_max_sleep_between_retries_ms",
+    "result_backend_transport_options",
+    "result_cache_max",
+    "result_chord_expires",
+    "result_chord_join_timeout",
+    "result_chord_retry_interval",
+    "result_compression",
+    "result_exchange",
+    "result_exchange_type",
+    "result_failure_expires",
+    "result_persistent",
+    "s3_access_key_id",
+    "s3_base_path",
+    "s3_bucket",
+    "s3_endpoint_url",
+    "s3_region",
+    "s3_secret_access_key",
+    "task_create_missing_queue_exchange_type",
+    "task_create_missing_queue_type",
+    "task_default_queue_type",
+    "task_protocol",
+    "task_publish_retry",
+    "task_publish_retry_policy",
+    "task_remote_tracebacks",
+    "task_retry_on_worker_lost",
+    "task_repr_maxlevels",
+    "worker_agent",
+    "worker_autoscaler",
+    "worker_cancel_long_running_tasks_on_connection_loss",
+    "worker_consumer",
+    "worker_deduplicate_successful_tasks",
+    "worker_detect_quorum_queues",
+    "worker_disable_prefetch",
+    "worker_disable_rate_limits",
+    "worker_enable_prefetch_count_reduction",
+    "worker_enable_remote_control",
+    "worker_enable_soft_shutdown_on_idle",
+    "worker_eta_task_limit",
+    "worker_hijack_root_logger",
+    "worker_log_color",
+    "worker_log_datefmt",
+    "worker_lost_wait",
+    "worker_pool_putlocks",
+    "worker_pool_start_method",
+    "worker_pool_restarts",
+    "worker_proc_alive_timeout",
+    "worker_redirect_stdouts",
+    "worker_redirect_stdouts_level",
+    "worker_soft_shutdown_timeout",
+    "worker_state_db",
+    "worker_task_log_datefmt",
+    "worker_timer",
+    "worker_timer_precision",
+]
+# Settings that end in `_options` default to a dictionary, because programs add items to them.
+SETTINGS.update(
+    (name, Setting({} if name.endswith("_options") else None, is_used=False))
+    for name in _IGNORED_SETTINGS
+)
+
+_IRREGULAR_OLD_NAMES: Final = {
+    "celery_always_eager": "task_always_eager",
+    "celery_eager_propagates_exceptions": "task_eager_propagates",
+    "celery_max_cached_results": "result_cache_max",
+    "celery_message_compression": "task_compression",
+    "celery_routes": "task_routes",
+    "celery_queues": "task_queues",
+    "celery_result_db_short_lived_sessions": "database_short_lived_sessions",
+    "celery_result_db_tablenames": "database_table_names",
+    "celery_result_dburi": "database_url",
+    "celery_result_engine_options": "database_engine_options",
+    "celery_send_events": "worker_send_task_events",
+    "celery_send_task_sent_event": "task_send_sent_event",
+    "celery_task_result_expires": "result_expires",
+    "celeryd_task_soft_time_limit": "task_soft_time_limit",
+    "celeryd_task_time_limit": "task_time_limit",
+    "celeryd_worker_lost_wait": "worker_lost_wait",
+}
+
+
+def _old_names() -> Iterator[tuple[str, str]]:
+    for name in SETTINGS:
+        family, _, rest = name.partition("_")
+        yield name, name
+        yield f"celery_{name}", name
+        if family == "task":
+            yield f"celery_{rest}", name
+        elif family == "worker":
+            yield f"celeryd_{rest}", name
+            yield f"celery_{rest}", name
+        elif family == "beat":
+            yield f"celerybeat_{rest}", name
+    yield from _IRREGULAR_OLD_NAMES.items()
+
+
+_SETTING_BY_OLD_NAME: Final = {old: name for old, name in _old_names() if old not in SETTINGS}
+_TYPO_SIMILARITY_MIN: Final = 0.85
+_SETTING_PREFIXES: Final = ("accept_", "beat_", "broker_", "celery", "result_", "task_", "worker_")
+"""Prefixes that identify a name as a Celery setting in a module that also has unrelated
+settings."""
+_AMBIGUOUS_PREFIXES: Final = ("cache_", "database_url", "elasticsearch_", "mongodb_", "redis_")
+"""Upper-case names with these prefixes belong to the program. Celery ignores them too."""
+
+
+def canonical_name(key: str) -> str | None:
+    """Return the current name of the setting `key`, or None if it isn't a Celery setting."""
+    name = key.lower()
+    if name in SETTINGS and (
+        key == name or (key.isupper() and not name.startswith(_AMBIGUOUS_PREFIXES))
+    ):
+        return name
+    return _SETTING_BY_OLD_NAME.get(name) if key.isupper() else None
+
+
+def suggest_setting(key: str) -> str | None:
+    """Return the setting that an unknown name probably misspells, or None.
+
+    Examples:
+        >>> suggest_setting("task_serialiser"), suggest_setting("TIME_ZONE")
+        ('task_serializer', None)
+    """
+    name = key.lower()
+    if key not in {name, key.upper()} or (key != name and not name.startswith(_SETTING_PREFIXES)):
+        return None
+    near = difflib.get_close_matches(
+        name, [*SETTINGS, *_SETTING_BY_OLD_NAME], 1, _TYPO_SIMILARITY_MIN
+    )
+    return _SETTING_BY_OLD_NAME.get(near[0], near[0]) if near else None
+
+
+def convert_setting(name: str, value: object) -> object:
+    """Convert a user's value to the setting's type.
+
+    Raises:
+        ImproperlyConfigured: the value can't be converted.
+    """
+    setting = SETTINGS.get(name)
+    if setting is None or setting.parser is None or value is None:
+        return value
+    try:
+        return setting.parser(value)
+    except (TypeError, ValueError) as error:
+        raise ImproperlyConfigured(f"the setting {name!r} cannot be {value!r}: {error}") from None

@@ -1,0 +1,375 @@
+"""A process's connection to the broker, which sends tasks and receives results.
+
+It runs its own threads and returns futures, so any thread can use it, and so can trio and asyncio
+code. It connects on the first call, and again in a forked child.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import threading
+import time
+from collections.abc import Callable, Generator, Sequence
+from concurrent.futures import Future
+from contextlib import nullcontext, suppress
+from functools import partial
+from typing import Final, TypeVar
+
+from leveret.client import (
+    ClientError,
+    ConnectionClosed,
+    ConnectionLost,
+    TimedOut,
+)
+from leveret.client import Queue as DeclaredQueue
+from leveret.client.blocking import Channel, Connection, Message, connect
+from leveret.client.core.message import BaseMessage
+from leveret.tasks.exceptions import OperationalError
+from leveret.tasks.protocol.message import RESENT_HEADER
+from leveret.tasks.routing import Exchange, Queue
+
+from .async_bridge import await_future_with_timeout, run_in_thread
+from .batch import OutgoingBatch, OutgoingMessage
+from .direct_reply import DirectReplyReceiver, result_store_wait_s
+from .operations import KeyOperation, Operation, run_steps
+from .publish_planner import (
+    PublishPlanner,
+    declare_exchange_steps,
+    declare_queue_steps,
+    declare_result_queue_steps,
+    is_mandatory,
+    publish_error,
+)
+from .result_queue import (
+    DIRECT_REPLY_QUEUE,
+    RESULT_PREFETCH,
+    RESULT_STREAM,
+    ResultAckPolicy,
+    ResultQueue,
+    StreamReadMarkers,
+    probe_properties,
+)
+
+log = logging.getLogger("leveret.tasks.link")
+
+T = TypeVar("T")
+RETRY_DELAY_S: Final = 0.5
+"""The delay before a request is retried."""
+WRITE_MESSAGES_MAX: Final = 100
+"""The maximum number of messages in one socket write. Larger writes would hold up other threads'
+calls."""
+
+
+def declare_bound_queue(channel: Channel, queue: Queue) -> DeclaredQueue:
+    """Declare a queue with its exchanges and bindings, as Celery does."""
+    return run_steps(declare_queue_steps(queue), channel)
+
+
+def declare_exchange(channel: Channel, exchange: Exchange) -> None:
+    """Declare an exchange."""
+    run_steps(declare_exchange_steps(exchange), channel)
+
+
+class BlockingTransport:
+    """An app's thread-based connection to the broker, opened on first use.
+
+    timeout_s: how long a call waits for the broker's confirm.
+    """
+
+    def __init__(self, urls: Sequence[str], *, name: str, timeout_s: float) -> None:
+        self._urls = list(urls)
+        self._name = name
+        self._timeout_s = timeout_s
+        self._reset()
+
+    def _reset(self) -> None:
+        self._lock = threading.RLock()
+        self._pid = os.getpid()
+        self._connection: Connection | None = None
+        self._channel: Channel | None = None
+        self._planner = PublishPlanner()
+        self._timed_out_outage: int | None = None
+        """Identifies the outage during which a call last timed out: the connection's number of
+        reconnects at that time."""
+        self._direct_replies: tuple[DirectReplyReceiver, Channel] | None = None
+        """The receiver of direct replies and its channel. None unless results come from the result
+        stream."""
+
+    def _check_connection(self) -> None:
+        """Drop a closed connection, so that the next use opens a new one.
+
+        Raises:
+            OperationalError: a call has already timed out during the current outage.
+        """
+        connection = self._connection
+        if connection is None or connection.is_connected or self._pid != os.getpid():
+            return
+        statistics = connection.statistics()
+        if statistics.state == "CLOSED":
+            with self._lock:
+                if self._connection is connection:
+                    self._connection = self._channel = self._direct_replies = None
+                    self._planner = PublishPlanner()
+        elif statistics.recoveries == self._timed_out_outage:
+            # Fail fast, so that repeated calls neither block each time nor fill the memory.
+            raise OperationalError(
+                "could not send the task, because the broker cannot be reached; the app is still "
+                "trying to reconnect"
+            )
+
+    def _ensure_channel(self) -> Channel:
+        """Return the channel for publishing tasks, connecting first if necessary."""
+        if self._pid != os.getpid():
+            # A forked child can't share its parent's socket, and doesn't have its threads.
+            self._reset()
+        with self._lock:
+            if self._channel is None:
+                self._connection = connect(self._urls, name=self._name, timeout_s=self._timeout_s)
+                self._connection.mark_resent(RESENT_HEADER)
+                self._channel = self._connection.channel()
+            return self._channel
+
+    def channel(self) -> Channel:
+        """Open a new channel, separate from the one that sends tasks. The caller must close it.
+
+        Raises:
+            OperationalError: the broker is unreachable.
+        """
+        self._check_connection()
+        try:
+            self._ensure_channel()
+            assert self._connection is not None
+            return self._connection.channel()
+        except ClientError as error:
+            raise self._to_operational_error(error) from error
+
+    def run_operation(self, steps: KeyOperation) -> str | None:
+        """Run a multi-step operation on a new channel, and return its result.
+
+        Raises:
+            OperationalError: the operation failed.
+        """
+        with self.channel() as channel:
+            try:
+                return run_steps(steps, channel)
+            except ClientError as error:
+                raise self._to_operational_error(error) from error
+
+    def close(self) -> None:
+        """Close the connection. The next use opens a new one."""
+        with self._lock:
+            connection = self._connection
+            self._connection = self._channel = self._direct_replies = None
+            self._planner = PublishPlanner()
+        if connection is not None:
+            connection.close()
+
+    def _retry_until_quorum(self, request: Callable[[], T]) -> T:
+        """Call `request`, and retry it while the cluster has no quorum.
+
+        Raises:
+            ClientError: the request failed for another reason, or the timeout has passed.
+        """
+        deadline = time.monotonic() + self._timeout_s
+        while True:
+            try:
+                return request()
+            except ConnectionClosed:
+                connection = self._connection
+                is_closed = connection is None or connection.statistics().state == "CLOSED"
+                if is_closed or time.monotonic() > deadline:
+                    raise
+            time.sleep(RETRY_DELAY_S)
+
+    # Calls
+
+    def _can_publish_at_once(self, batch: OutgoingBatch) -> bool:
+        """Return whether a batch can be published without connecting or declaring anything."""
+        is_open = self._channel is not None and self._pid == os.getpid()
+        return is_open and self._planner.is_declared(batch)
+
+    def _declare_for_batch(self, batch: OutgoingBatch) -> None:
+        channel = self._ensure_channel()
+        with self._lock:
+            for steps in self._planner.declarations(batch):
+                self._declare(channel, steps)
+
+    def _declare(self, channel: Channel, steps: Callable[[], Operation[object]]) -> None:
+        self._retry_until_quorum(lambda: run_steps(steps(), channel))
+
+    def _publish(self, batch: OutgoingBatch) -> list[tuple[OutgoingMessage, Future[None]]]:
+        """Publish a batch's messages, and return each with the future of its confirm."""
+        channel = self._ensure_channel()
+        connection = self._connection
+        if connection is None:
+            raise ConnectionClosed(
+                "the app was closed while it was sending the task. Send the task again"
+            )
+        if self._direct_replies is not None:
+            receiver, results = self._direct_replies
+            if receiver.attach_address(batch, connection.recoveries):
+                results.publish_soon(b"", RESULT_STREAM, properties=probe_properties())
+        sent: list[tuple[OutgoingMessage, Future[None]]] = []
+        for start in range(0, len(batch.messages), WRITE_MESSAGES_MAX):
+            # Combine several messages into one write. A single message skips this, so that it is
+            # written without delay.
+            with connection.together() if len(batch.messages) > 1 else nullcontext():
+                for outgoing in batch.messages[start : start + WRITE_MESSAGES_MAX]:
+                    confirm = channel.publish_soon(
+                        outgoing.body,
+                        outgoing.routing_key,
+                        exchange=outgoing.exchange,
+                        properties=outgoing.properties,
+                        mandatory=is_mandatory(outgoing),
+                        declare=outgoing.declare,
+                    )
+                    sent.append((outgoing, confirm))
+        if self._direct_replies is not None and len(sent) == 1:
+            self._direct_replies[0].track_confirm(*sent[0])
+        return sent
+
+    def send(self, batch: OutgoingBatch) -> None:
+        """Publish messages, and wait until the broker has all of them.
+
+        Raises:
+            OperationalError: the broker didn't confirm them in time.
+        """
+        for _ in batch.step_through_chunks():
+            self._check_connection()
+            sent: list[tuple[OutgoingMessage, Future[None]]] = []
+            try:
+                for attempt in self._planner.attempts(batch):
+                    if not self._can_publish_at_once(batch):
+                        self._declare_for_batch(batch)
+                    sent = self._publish(batch)
+                    attempt.errors = [confirm.exception(self._timeout_s) for _, confirm in sent]
+            except (ClientError, TimeoutError) as error:
+                raise self._to_operational_error(error) from error
+            finally:
+                _cancel_unconfirmed(sent)
+
+    async def send_async(self, batch: OutgoingBatch) -> None:
+        """Publish messages from trio or asyncio code, and wait for the broker's confirms."""
+        for _ in batch.step_through_chunks():
+            self._check_connection()
+            sent: list[tuple[OutgoingMessage, Future[None]]] = []
+            try:
+                for attempt in self._planner.attempts(batch):
+                    if not self._can_publish_at_once(batch):
+                        await run_in_thread(partial(self._declare_for_batch, batch))
+                    sent = self._publish(batch)
+                    for _, confirm in sent:
+                        with suppress(ClientError):
+                            await await_future_with_timeout(confirm, self._timeout_s)
+                        attempt.errors.append(confirm.exception(0))
+            except (ClientError, TimeoutError) as error:
+                raise self._to_operational_error(error) from error
+            finally:
+                _cancel_unconfirmed(sent)
+
+    def _to_operational_error(self, error: ClientError | TimeoutError) -> OperationalError:
+        connection = self._connection
+        if (
+            isinstance(error, TimeoutError | TimedOut)
+            and connection is not None
+            and not connection.is_connected
+        ):
+            self._timed_out_outage = connection.statistics().recoveries
+        return publish_error(error, self._timeout_s)
+
+    # Results
+
+    @property
+    def supports_result_stream(self) -> bool:
+        """Whether the broker can store results in a shared stream. Connects if necessary.
+
+        Raises:
+            OperationalError: the broker is unreachable.
+        """
+        with self.channel():
+            assert self._connection is not None
+            return self._connection.guarantee == "exactly once"
+
+    def consume_results(
+        self,
+        result_queue: ResultQueue,
+        on_result: Callable[[BaseMessage], None],
+        on_closed: Callable[[Exception], None],
+    ) -> None:
+        """Pass this process's results to `on_result`, until `close` is called.
+
+        `on_closed` is called with the reason when the consumer ends. Both callbacks run in the
+        connection's thread, so they must not block.
+        """
+        channel, receiver = self.channel(), DirectReplyReceiver(on_result)
+        try:
+            self._declare(channel, partial(declare_result_queue_steps, result_queue))
+            name, options = result_queue.queue.name, result_queue.consume_options
+            deliveries = self._retry_until_quorum(
+                lambda: channel.consume(name, prefetch=RESULT_PREFETCH, **options)
+            )
+            if result_queue.is_stream:
+                # A separate channel lets direct replies overtake results that wait for the disk.
+                direct = self.channel()
+                direct.consume(DIRECT_REPLY_QUEUE, no_ack=True).hand_to(
+                    receiver.on_direct_reply, lambda: None
+                )
+                direct.publish(b"", RESULT_STREAM, properties=probe_properties())
+                self._direct_replies = receiver, direct
+        except ClientError as error:
+            raise self._to_operational_error(error) from error
+
+        ack_policy = ResultAckPolicy(result_queue)
+
+        def on_message(message: Message) -> None:
+            receiver.on_message(message)
+            if ack_policy.should_ack():
+                message.ack(multiple=True)
+
+        def on_consumer_end() -> None:
+            error = deliveries.error
+            if isinstance(error, ConnectionLost) or not isinstance(error, ConnectionClosed):
+                log.warning(
+                    "this app can no longer receive task results", extra={"why": str(error)}
+                )
+            on_closed(OperationalError(f"this app can no longer receive task results: {error}"))
+
+        deliveries.hand_to(on_message, on_consumer_end)
+
+    def read_states(self, task_id: str, timeout_s: float | None = None) -> Generator[BaseMessage]:
+        """Yield a task's state messages from the result stream.
+
+        timeout_s: how long to wait for the next state. None reads only what is stored now.
+        """
+        sentinels = StreamReadMarkers(task_id)
+        wait_s = self._timeout_s if timeout_s is None else timeout_s
+        with self.channel() as channel:
+            channel.publish(b"", RESULT_STREAM, properties=sentinels.start_properties)
+            for options in sentinels.read_attempts():
+                with channel.consume(
+                    RESULT_STREAM, prefetch=100, timeout_s=wait_s, **options
+                ) as deliveries:
+                    channel.publish(b"", RESULT_STREAM, properties=sentinels.end_properties)
+                    has_waited = False
+                    for message in deliveries:
+                        message.ack()
+                        if sentinels.is_end(message):
+                            if not sentinels.saw_start or has_waited:
+                                break
+                            if timeout_s is None:
+                                if not (delay_s := result_store_wait_s(task_id)):
+                                    break
+                                has_waited = True
+                                time.sleep(delay_s)
+                                channel.publish(
+                                    b"", RESULT_STREAM, properties=sentinels.end_properties
+                                )
+                        elif message.properties.correlation_id == task_id:
+                            yield message
+
+
+def _cancel_unconfirmed(sent: Sequence[tuple[OutgoingMessage, Future[None]]]) -> None:
+    """Cancel the unconfirmed publishes, so they aren't resent after the call has failed."""
+    for _, confirm in sent:
+        confirm.cancel()

@@ -1,0 +1,208 @@
+"""Decides what to declare before publishing a batch, and retries if a queue was deleted.
+
+There is no I/O here, so the transports for threads and for trio follow the same rules.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from leveret.client import ClientError, PreconditionFailed, PublishRefused, TimedOut, Unroutable
+from leveret.tasks.exceptions import OperationalError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from leveret.client import Queue as DeclaredQueue
+    from leveret.tasks.routing import Exchange, Queue
+
+    from .batch import OutgoingBatch, OutgoingMessage
+    from .operations import Operation
+    from .result_queue import ResultQueue
+
+PUBLISH_ATTEMPTS_MAX: Final = 2
+"""The maximum number of attempts to publish a message. The second attempt follows redeclaring a
+deleted queue."""
+
+
+class QueueDisappears(PublishRefused):
+    """The queue was missing again right after it had been declared."""
+
+
+@dataclass(slots=True)
+class PublishAttempt:
+    """One attempt to publish messages.
+
+    The transport fills `errors` with an error or None for each message.
+    """
+
+    messages: list[OutgoingMessage]
+    errors: list[BaseException | None] = field(default_factory=list)
+
+
+class PublishPlanner:
+    """Plans the declarations and publish attempts for one connection.
+
+    It remembers which queues and exchanges the connection has already declared.
+    """
+
+    def __init__(self) -> None:
+        self._declared: set[tuple[str, str]] = set()
+
+    def forget_declaration(self, queue: Queue) -> None:
+        """Forget that a queue was declared, so that its next use declares it again."""
+        self._declared.discard(("queue", queue.name))
+
+    def is_declared(self, batch: OutgoingBatch) -> bool:
+        """Return whether all queues and exchanges that a batch needs are already declared."""
+        if batch.queues:
+            return False
+        for outgoing in batch.messages:
+            if (
+                outgoing.queue is not None
+                and _declaration_key(outgoing.queue) not in self._declared
+            ):
+                return False
+        return True
+
+    def declarations(self, batch: OutgoingBatch) -> Iterator[Callable[[], Operation[object]]]:
+        """Yield the operations that declare the queues and exchanges that a batch needs.
+
+        The caller must run each operation before it advances the iterator, because advancing
+        records the declaration as done.
+        """
+        for queue in batch.queues:
+            yield partial(_declare_without_recovery, queue)
+        batch.queues.clear()
+        for outgoing in batch.messages:
+            destination = outgoing.queue
+            if destination is None or (target := _declaration_key(destination)) in self._declared:
+                continue
+            if target[0] == "queue":
+                yield from self.queue_declarations(destination)
+            else:
+                assert destination.exchange is not None
+                yield partial(declare_exchange_steps, destination.exchange)
+                self._declared.add(target)
+
+    def queue_declarations(self, queue: Queue) -> Iterator[Callable[[], Operation[object]]]:
+        """Yield the declaration of one queue, unless this connection has already made it."""
+        if ("queue", queue.name) not in self._declared:
+            yield partial(declare_queue_steps, queue)
+            self._declared.add(("queue", queue.name))
+
+    def attempts(self, batch: OutgoingBatch) -> Iterator[PublishAttempt]:
+        """Yield publish attempts until the broker has confirmed all messages.
+
+        The caller must run the batch's `declarations` before each attempt.
+
+        Raises:
+            PublishRefused: the broker doesn't take the messages that remain in the batch, for now.
+            ClientError: it doesn't take them at all.
+        """
+        refused: list[OutgoingMessage] = []
+        refusal: PublishRefused | None = None
+        for _ in range(PUBLISH_ATTEMPTS_MAX):
+            attempt = PublishAttempt(batch.messages)
+            yield attempt
+            returned: list[OutgoingMessage] = []
+            for outgoing, error in zip(attempt.messages, attempt.errors, strict=True):
+                if error is None:
+                    continue
+                if isinstance(error, Unroutable) and outgoing.queue is not None:
+                    self.forget_declaration(outgoing.queue)
+                    returned.append(outgoing)
+                elif isinstance(error, PublishRefused):
+                    refusal = refusal or error
+                    refused.append(outgoing)
+                else:
+                    raise error
+            batch.messages = returned
+            if not returned:
+                break
+        else:
+            refusal = QueueDisappears(
+                f"the queue {batch.messages[0].routing_key!r} keeps disappearing. Check whether "
+                "another program deletes it, or whether it expires too soon"
+            )
+        if refusal is not None:
+            batch.messages = refused + batch.messages
+            raise refusal
+
+
+def is_mandatory(outgoing: OutgoingMessage) -> bool:
+    """Whether the broker must return the message if its queue is missing."""
+    return outgoing.queue is not None and not outgoing.exchange
+
+
+def publish_error(error: ClientError | TimeoutError, timeout_s: float) -> OperationalError:
+    """Return the error for a caller whose task the broker did not accept."""
+    if isinstance(error, QueueDisappears):
+        return OperationalError(f"could not send the task, because {error}")
+    reason = str(error)
+    if isinstance(error, TimeoutError | TimedOut):
+        reason = f"no answer within {timeout_s:g} s (task_publish_timeout)"
+    return OperationalError(f"the broker did not accept the task: {reason}")
+
+
+def declare_queue_steps(queue: Queue) -> Operation[DeclaredQueue]:
+    """Declare a queue with its exchanges and bindings, as Celery does."""
+    options = {
+        "name": queue.name,
+        "durable": queue.durable,
+        "exclusive": queue.exclusive,
+        "auto_delete": queue.auto_delete,
+        "arguments": queue.arguments,
+    }
+    declared: DeclaredQueue = yield "declare_queue", options
+    for one in queue.all_bindings:
+        if not one.exchange.no_declare:
+            yield from declare_exchange_steps(one.exchange)
+        binding = {
+            "queue": queue.name,
+            "exchange": one.exchange.name,
+            "routing_key": one.routing_key,
+            "arguments": one.arguments,
+        }
+        yield "bind_queue", binding
+    return declared
+
+
+def declare_exchange_steps(exchange: Exchange) -> Operation[None]:
+    """Declare an exchange."""
+    options = {
+        "name": exchange.name,
+        "type": exchange.type,
+        "durable": exchange.durable,
+        "auto_delete": exchange.auto_delete,
+        "arguments": exchange.arguments,
+    }
+    yield "declare_exchange", options
+
+
+def declare_result_queue_steps(result_queue: ResultQueue) -> Operation[None]:
+    """Declare the queue from which a process reads its results."""
+    try:
+        yield from declare_queue_steps(result_queue.queue)
+    except PreconditionFailed:
+        if not result_queue.is_stream:
+            raise
+        # Another app has declared the stream with a different `result_expires`.
+        yield "declare_queue", {"name": result_queue.queue.name, "passive": True}
+
+
+def _declare_without_recovery(queue: Queue) -> Operation[None]:
+    """Declare a queue that the client must not redeclare after a reconnect.
+
+    Another process may have deleted the queue on purpose by then.
+    """
+    (yield from declare_queue_steps(queue)).forget()
+
+
+def _declaration_key(queue: Queue) -> tuple[str, str]:
+    """Return ("queue", name) for a queue, or ("exchange", name) for a broadcast queue."""
+    if queue.alias and queue.exchange is not None:
+        return "exchange", queue.exchange.name
+    return "queue", queue.name

@@ -1,0 +1,168 @@
+"""Where results are sent: a shared stream, or the caller's own queue.
+
+A Leveret broker keeps every state of every task in one replicated stream, until `result_expires`.
+The caller gets the states as they arrive, and any process can read them later. With other brokers,
+results go to a queue of the calling process, and can be read only once.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from datetime import UTC, datetime, timedelta
+from typing import Any, Final
+from uuid import uuid4
+
+from leveret.client import Properties
+from leveret.client.core.message import BaseMessage
+from leveret.tasks.config.configuration import Configuration
+from leveret.tasks.protocol.ids import new_id, process_tag, timestamp_of
+from leveret.tasks.routing import Queue
+
+RESULT_STREAM: Final = "celery.results"
+DIRECT_REPLY_QUEUE: Final = "amq.rabbitmq.reply-to"
+"""The pseudo-queue of direct replies."""
+REPLY_QUEUE_EXPIRY_MS: Final = 600_000
+"""How long a process's result queue survives without a consumer, which gives the process time to
+reconnect."""
+FILTER_ARGUMENT: Final = "x-stream-filter"
+MATCH_UNFILTERED_ARGUMENT: Final = "x-stream-match-unfiltered"
+RESULT_PREFETCH: Final = 1000
+"""The prefetch count of the result consumer."""
+FINISHED_ATTEMPT_HEADER: Final = "x-ended-try"
+"""The result header that holds the number of the task's finished attempt. That attempt must not run
+again."""
+FILTER_VALUE_HEADER: Final = "x-stream-filter-value"
+CLOCK_SKEW_MARGIN_S: Final = 60.0
+"""How long before a task's call time a read of the result stream starts, to allow for clock skew.
+With more skew, the read is repeated from the start of the stream."""
+_END_MARKER_ID: Final = "last"
+
+
+@dataclass(frozen=True)
+class ResultQueue:
+    """The queue that a process reads results from, with the options of its consumer."""
+
+    queue: Queue
+    consume_options: dict[str, Any] = field(default_factory=dict)
+
+    @property
+    def is_stream(self) -> bool:
+        """Whether this is the shared stream, which holds the results of all processes."""
+        return self.queue.name == RESULT_STREAM
+
+
+class ResultAckPolicy:
+    """Decides when to acknowledge results.
+
+    In a stream, an acknowledgement only grants credit, so an occasional one is enough. A queue
+    redelivers unacknowledged results, so each is acknowledged.
+    """
+
+    def __init__(self, result_queue: ResultQueue) -> None:
+        self._ack_interval = RESULT_PREFETCH // 4 if result_queue.is_stream else 1
+        self._until_next_ack = self._ack_interval
+
+    def should_ack(self) -> bool:
+        """Count a result, and return whether to acknowledge it and all earlier ones."""
+        self._until_next_ack -= 1
+        if self._until_next_ack:
+            return False
+        self._until_next_ack = self._ack_interval
+        return True
+
+
+def choose_result_queue(conf: Configuration, *, supports_result_stream: bool) -> ResultQueue:
+    """Return the queue from which this process reads its results."""
+    if not supports_result_stream:
+        name = f"celery.replies.{uuid4()}"
+        return ResultQueue(Queue(name, queue_arguments={"x-expires": REPLY_QUEUE_EXPIRY_MS}))
+    age = f"{max(int(conf.result_expires), 1)}s"
+    queue = Queue(RESULT_STREAM, queue_arguments={"x-queue-type": "stream", "x-max-age": age})
+    # Unfiltered messages match too, because Celery's workers set no filter value.
+    return ResultQueue(queue, {"offset": "next", "arguments": _filter_arguments(process_tag())})
+
+
+def probe_properties() -> Properties:
+    """Return the properties of a probe: an empty stream message from this process to itself.
+
+    After an outage, a consumer resumes after its last message. Without any message, it would start
+    at the end again and miss the results sent in between. The node also writes the direct-reply
+    address into the probe, so the publishing channel must consume `DIRECT_REPLY_QUEUE`.
+    """
+    return Properties(headers={FILTER_VALUE_HEADER: process_tag()}, reply_to=DIRECT_REPLY_QUEUE)
+
+
+def _filter_arguments(*values: str) -> dict[str, Any]:
+    return {FILTER_ARGUMENT: list(values), MATCH_UNFILTERED_ARGUMENT: True}
+
+
+def result_headers(task_id: str, finished_attempt: int | None) -> dict[str, Any]:
+    """Return a result's filter headers: the task's ID, and the tag of the calling process.
+
+    finished_attempt: the number of the attempt that this result ends, if any.
+    """
+    headers: dict[str, Any] = {FILTER_VALUE_HEADER: [task_id, task_id[-12:]]}
+    if finished_attempt is not None:
+        headers[FINISHED_ATTEMPT_HEADER] = finished_attempt
+    return headers
+
+
+class StreamReadMarkers:
+    """A start and an end marker that delimit one read of the result stream.
+
+    The reader publishes the start marker before it subscribes, and the end marker afterwards.
+
+    If a read sees only the end marker, it started too late, because the caller's or the reader's
+    clock is ahead of the broker's. The next attempt then reads from the stream's first message.
+    """
+
+    def __init__(self, *ids: str) -> None:
+        self._ids = ids
+        self._filter_value = new_id()
+        self._saw_start = False
+        self.start_properties = Properties(headers={FILTER_VALUE_HEADER: self._filter_value})
+        self.end_properties = Properties(
+            headers={FILTER_VALUE_HEADER: self._filter_value}, correlation_id=_END_MARKER_ID
+        )
+
+    def read_attempts(self) -> Iterator[dict[str, Any]]:
+        """Yield the consume options for each attempt to read the stream.
+
+        The first attempt starts near the tasks' call time. If it misses the start marker, a second
+        attempt starts at the beginning of the stream.
+        """
+        yield _consume_options_since(*self._ids, self._filter_value)
+        if not self._saw_start:
+            yield {
+                "offset": "first",
+                "arguments": _filter_arguments(*self._ids, self._filter_value),
+            }
+
+    def is_end(self, message: BaseMessage) -> bool:
+        """Return whether `message` is the end marker.
+
+        If it is the start marker, set `saw_start`.
+        """
+        if message.headers.get(FILTER_VALUE_HEADER) != self._filter_value:
+            return False
+        is_last = message.properties.correlation_id == _END_MARKER_ID
+        self._saw_start |= not is_last
+        return is_last
+
+    @property
+    def saw_start(self) -> bool:
+        """Whether the read saw the start marker, and therefore missed nothing."""
+        return self._saw_start
+
+
+def _consume_options_since(*ids: str) -> dict[str, Any]:
+    """Return the consume options to read the given tasks' states since they were called."""
+    times = [timestamp_of(id_) for id_ in ids]
+    offset: object = "first"
+    known_times = [at for at in times if at is not None]
+    if len(known_times) == len(ids):
+        offset = datetime.fromtimestamp(min(known_times), UTC) - timedelta(
+            seconds=CLOCK_SKEW_MARGIN_S
+        )
+    return {"offset": offset, "arguments": _filter_arguments(*ids)}

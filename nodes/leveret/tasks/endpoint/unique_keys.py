@@ -1,0 +1,187 @@
+"""Locks in the broker, which let only one task with a given key wait or run at a time.
+
+A key is a queue whose arguments name the task that holds it. The first declaration succeeds, and
+the broker refuses later ones with other arguments. A marker message in the queue names the holder
+and shows that its task was sent; the marker expires with the key. A key without a marker belongs to
+a caller that is still sending or has died, so others take it over after a short wait.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Generator, Mapping, Sequence
+from contextlib import suppress
+from hashlib import sha256
+from typing import Any, Final
+
+from leveret.client import NotFound, PreconditionFailed, Properties, Queue
+from leveret.tasks.exceptions import ImproperlyConfigured
+from leveret.tasks.protocol.serialization import json_default
+from leveret.tasks.support.introspection import signature_of
+
+from .batch import OutgoingBatch, OutgoingMessage
+from .operations import SLEEP_STEP, KeyOperation, OperationStep
+
+_OWNER_ARGUMENT: Final = "x-dead-letter-routing-key"
+"""The argument of a key's queue that identifies the task holding the key."""
+KEY_HEADER: Final = "x-unique"
+"""The task message header that holds the name of the unique key's queue."""
+KEY_TTL_HEADER: Final = "x-unique-for"
+"""The task header with the key's time to live, in milliseconds."""
+KEY_QUEUE_PREFIX: Final = "celery.unique."
+KEY_TTL_MAX_S: Final = 7 * 86_400.0
+KEY_IDLE_EXPIRY_MS: Final = 45 * 86_400_000
+"""An unused key's queue expires after this time. RabbitMQ allows at most 49 days."""
+MARKER_TIMEOUT_S: Final = 5.0
+"""How long other callers wait for a key's marker message before they take the key over.
+
+If the key's holder takes longer to send its task, it may lose the key. Then both tasks run, one
+after the other."""
+MARKER_POLL_INTERVAL_S: Final = 0.05
+"""How often a competing caller checks for the marker."""
+
+
+def acquire_key(key: str, id_: str, idle_ms: int = KEY_IDLE_EXPIRY_MS) -> KeyOperation:
+    """Acquire a key for the task `id_`. Return None, or the ID of the task that holds it.
+
+    idle_ms: how long the broker keeps a key that nobody uses.
+    """
+    waited_s, stale_holder = 0.0, None
+    while True:
+        if (yield from declare_key_queue(key, id_, idle_ms)):
+            return None
+        try:
+            marker = yield "get", {"queue": key}
+        except NotFound:
+            continue
+        if marker is None:  # not sent yet, or another caller has fetched it
+            if waited_s >= MARKER_TIMEOUT_S:
+                waited_s = 0.0
+                with suppress(PreconditionFailed):  # the marker has just arrived
+                    yield "delete_queue", {"queue": key, "if_empty": True}
+                continue
+            yield SLEEP_STEP, {"seconds": MARKER_POLL_INTERVAL_S}
+            waited_s += MARKER_POLL_INTERVAL_S
+            continue
+        holder = str(marker.properties.correlation_id)
+        if holder == stale_holder:
+            # The marker is stale: before it arrived, its task finished and another task took the
+            # key.
+            yield marker.ack, {}
+            continue
+        yield marker.nack, {}
+        with suppress(NotFound):
+            if (yield from declare_key_queue(key, holder, idle_ms, check_only=True)):
+                return holder
+            stale_holder = holder  # unless the key has changed hands just now
+
+
+def release_key(key: str, id_: str, idle_ms: int = KEY_IDLE_EXPIRY_MS) -> KeyOperation:
+    """Release a key, unless another task holds it."""
+    if (yield from declare_key_queue(key, id_, idle_ms)):
+        yield "delete_queue", {"queue": key}
+    return None
+
+
+def declare_key_queue(
+    key: str, id_: str, idle_ms: int, *, check_only: bool = False
+) -> Generator[OperationStep, Any, Queue | None]:
+    """Declare a key's queue for the task `id_`, which acquires the key if it is free.
+
+    Return the queue, or None if another task holds the key.
+
+    check_only: raise NotFound if the key is free. Brokers without `x-compare` always return the
+        queue.
+    """
+    # The owner is stored as the dead-letter routing key, because brokers accept any text there and
+    # compare it on each declaration. The dead-letter exchange doesn't exist, so expired markers are
+    # dropped.
+    arguments = {
+        "x-queue-type": "classic",
+        "x-expires": idle_ms,
+        "x-dead-letter-exchange": KEY_QUEUE_PREFIX,
+        _OWNER_ARGUMENT: _short_hash(id_),
+        **({"x-compare": True} if check_only else {}),
+    }
+    options = {"name": key, "passive": check_only, "arguments": arguments}
+    try:
+        queue: Queue = yield "declare_queue", options
+    except PreconditionFailed as error:
+        if error.differs and error.differs[0] != _OWNER_ARGUMENT:
+            raise
+        return None
+    queue.forget()
+    return queue
+
+
+def _short_hash(id_: str) -> str:
+    """Hash an ID, so that it fits into the broker's error text of at most 255 bytes."""
+    return sha256(id_.encode()).hexdigest()[:12]
+
+
+def marker_batch(key: str, id_: str, ttl_ms: int) -> OutgoingBatch:
+    """Return the marker message, which records that a key's task has been sent."""
+    batch = OutgoingBatch()
+    properties = Properties(delivery_mode=2, expiration=str(ttl_ms), correlation_id=id_)
+    batch.messages.append(OutgoingMessage("", key, properties, b""))
+    return batch
+
+
+# Computing the key
+
+
+def check_key_option(
+    option: str, key_option: object, function: Callable[..., Any], name: str
+) -> None:
+    """Raise ImproperlyConfigured if `key_option` can't be used to compute the task's key."""
+    if key_option is None or isinstance(key_option, bool) or callable(key_option):
+        return
+    parameter_names = list(signature_of(function).parameters)
+    fields = [key_option] if isinstance(key_option, str) else key_option
+    if not isinstance(fields, list | tuple) or not set(fields) <= set(parameter_names):
+        raise ImproperlyConfigured(
+            f"the task {name} cannot use {option}={key_option!r}. Use True, a function, or a list "
+            f"of the task's arguments ({', '.join(parameter_names)})"
+        )
+
+
+def key_value(
+    key_option: Any, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> object:
+    """Return the value from which a call's key is computed.
+
+    key_option: True for all arguments, the names of some arguments, or a function.
+    """
+    if not key_option:
+        return None
+    if callable(key_option):
+        return key_option(*args, **kwargs)
+    bound = signature_of(function).bind(*args, **kwargs)
+    bound.apply_defaults()
+    if key_option is True:
+        return dict(bound.arguments)
+    if isinstance(key_option, str):
+        return bound.arguments[key_option]
+    return [bound.arguments[field] for field in key_option]
+
+
+def key_queue_name(prefix: str, task: str, value: object) -> str:
+    """Return the name of a key's queue. It includes the task's name, to help operators."""
+    try:
+        text = json.dumps([task, value], sort_keys=True, default=_stable_json_default)
+    except (TypeError, ValueError) as error:
+        raise ImproperlyConfigured(
+            f"cannot build a key from the arguments of the task {task} ({error}). With `unique` "
+            "or `limit_by`, use only arguments that have plain values, such as strings and "
+            "numbers"
+        ) from None
+    return f"{prefix}{task[:150]}.{sha256(text.encode()).hexdigest()[:32]}"
+
+
+def _stable_json_default(value: object) -> object:
+    """Encode a non-JSON value for a key, in the same way in every process."""
+    if isinstance(value, set | frozenset):
+        return sorted(
+            json.dumps(one, sort_keys=True, default=_stable_json_default) for one in value
+        )
+    return json_default(value)

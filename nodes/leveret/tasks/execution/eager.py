@@ -1,0 +1,290 @@
+"""Eager execution in the calling process, for `task_always_eager` and `apply`.
+
+The tasks run one after the other, with the same results as on a worker.
+"""
+
+from __future__ import annotations
+
+import logging
+import socket
+import threading
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import Any, cast
+
+import trio
+from outcome import Error, Outcome, capture
+
+from leveret.tasks import states
+from leveret.tasks.canvas import (
+    GROUP_ONLY_OPTIONS,
+    add_options,
+    chain,
+    chord,
+    chunks,
+    distribute_options,
+    flatten_group,
+    group,
+    merged_args,
+    split_options,
+)
+from leveret.tasks.config.configuration import import_by_name
+from leveret.tasks.endpoint.result_cache import TaskMeta
+from leveret.tasks.endpoint.urls import DJANGO_DB, external_backend
+from leveret.tasks.exceptions import ChordError
+from leveret.tasks.protocol import serialization
+from leveret.tasks.protocol.ids import new_id
+from leveret.tasks.protocol.message import Request
+from leveret.tasks.result import AnyResult, EagerResult, GroupResult
+from leveret.tasks.runtime.runnable import RunnableTask, current_call
+from leveret.tasks.signature import Signature, SignatureApp, as_list, maybe_signature
+
+from .runner import REPLACED, TaskOutcome, exception_to_dict, run_async_task, run_task
+
+log = logging.getLogger("leveret.tasks.eager")
+
+
+def apply(
+    task: Signature, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
+) -> AnyResult | None:
+    """Run a single or composite signature. Return None if it contains no tasks."""
+    if isinstance(task, chunks):
+        task = task.group()
+    if isinstance(task, chain | group | chord):
+        args = merged_args(task, args)
+    if isinstance(task, chain):
+        return _apply_chain(task, args, kwargs)
+    if isinstance(task, group):
+        group_result = _apply_group(
+            task.tasks, task.options, args, kwargs, task.options.get("task_id")
+        )
+        return (
+            group_result[0]
+            if len(group_result) == 1 and isinstance(group_result[0], GroupResult)
+            else group_result
+        )
+    if isinstance(task, chord):
+        return _apply_chord(task, args, kwargs)
+    cloned = task.clone(args, kwargs)
+    call = cloned.args, cloned.kwargs
+    if cloned.app.conf.task_always_eager:  # tests should see the arguments as a worker would
+        with suppress(TypeError, ValueError):
+            call = round_trip_arguments(cloned.app, cloned.type, *call, cloned.options)
+    return cast("AnyResult", cloned.type.apply(*call, **cloned.options))
+
+
+def _apply_group(
+    tasks: Sequence[Signature],
+    options: Mapping[str, Any],
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any] | None,
+    id_: str | None = None,
+) -> GroupResult[Any]:
+    _, member_options = split_options(options, GROUP_ONLY_OPTIONS)
+    results = [
+        apply(add_options(one, member_options), args, kwargs) for one in flatten_group(tasks)
+    ]
+    return GroupResult(id_ or new_id(), [one for one in results if one is not None])
+
+
+def _apply_chain(
+    task: chain, args: Sequence[Any], kwargs: Mapping[str, Any] | None
+) -> AnyResult | None:
+    steps, previous = task.steps(), cast("AnyResult | None", None)
+    if steps:
+        distribute_options(steps, task.options)
+    for step in steps:
+        if previous is None:
+            result = apply(step, args, kwargs)
+        elif previous.failed():
+            result = _propagate_failure(previous)
+        else:
+            result = apply(step, (previous.get(),))
+        assert result is not None, "steps are no chains"
+        _root_result(result).parent, previous = previous, result
+    return previous
+
+
+def _root_result(result: AnyResult) -> AnyResult:
+    while result.parent is not None:
+        result = result.parent
+    return result
+
+
+def _propagate_failure(previous: AnyResult) -> EagerResult[Any]:
+    """Return the result for a step that is skipped because the previous step failed."""
+    assert isinstance(previous, EagerResult), "a group that fails is part of a chord"
+    return EagerResult(new_id(), previous.result, previous.state, previous.traceback)
+
+
+def _apply_chord(
+    task: chord, args: Sequence[Any], kwargs: Mapping[str, Any] | None
+) -> AnyResult | None:
+    parts = _apply_group(task.tasks, {}, args, kwargs)
+    body = add_options(task.body, task.options)
+    failed = _first_failure(parts)
+    if failed is None:
+        result = apply(body, (parts.get(),))
+    else:
+        reason = ChordError(f"Dependency {failed.id} raised {failed.result!r}")
+        request = Request(task=body.task, id=body.id or new_id(), is_eager=True)
+        _call_errbacks(body.app, body.options.get("link_error"), request, reason, None)
+        result = EagerResult(request.id, reason, states.FAILURE)
+    if result is not None:
+        _root_result(result).parent = parts
+    return result
+
+
+def _first_failure(parts: GroupResult[Any]) -> EagerResult[Any] | None:
+    """Return the first failed result, searching nested groups too."""
+    for part in parts:
+        found = _first_failure(part) if isinstance(part, GroupResult) else part
+        if found is not None and found.failed():
+            return cast("EagerResult[Any]", found)
+    return None
+
+
+# Running a single task
+
+
+def run_eagerly(
+    app: SignatureApp,
+    task: RunnableTask[..., Any, Any],
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any],
+    options: Mapping[str, Any],
+    *,
+    throw: bool,
+) -> EagerResult[Any]:
+    """Run a task in this process as a worker would, including retries and callbacks."""
+    names = options.get("stamped_headers")
+    request = Request(
+        task=task.name,
+        id=options.get("task_id") or new_id(),
+        args=args,
+        kwargs=kwargs,
+        retries=options.get("retries") or 0,
+        stamped_headers=names,
+        stamps={name: options.get(name) for name in names or ()},
+        priority=options.get("priority") or 0,
+        headers=dict(options.get("headers") or {}),
+        hostname=socket.gethostname(),
+        is_eager=True,
+        delivery_info={
+            "is_eager": True,
+            "exchange": options.get("exchange"),
+            "routing_key": options.get("routing_key"),
+            "priority": options.get("priority"),
+        },
+    )
+    parent = current_call.get()
+    request.parent_id = options.get("parent_id") or (parent and parent[1].id) or None
+    request.root_id = options.get("root_id") or (parent and parent[1].root_id) or request.id
+    is_stored = _prepare_result_storage(app, task)
+    while True:
+        outcome = _run_sync_or_async(task, request)
+        if outcome.state == states.RETRY and throw:
+            raise outcome.value
+        # Stop unless a retry is scheduled. A `Retry` without `sig` was raised directly by the task.
+        if outcome.state != states.RETRY or outcome.value.sig is None:
+            break
+        request = outcome.value.sig
+        request.pending_retry = None
+    if outcome.state == REPLACED:
+        replacement = cast(
+            "EagerResult[Any]", apply(add_options(outcome.value.sig, {"task_id": request.id}))
+        )
+        # For a failed chord, `get` raises the error of the failed header task.
+        get_outcome = capture(replacement.get)
+        value = get_outcome.error if isinstance(get_outcome, Error) else replacement.result
+        outcome = TaskOutcome(replacement.state, value, replacement.traceback)
+    if is_stored:
+        value = (
+            exception_to_dict(outcome.value)
+            if isinstance(outcome.value, BaseException)
+            else outcome.value
+        )
+        app.replies.record(TaskMeta(request.id, outcome.state, value, outcome.traceback))
+    if throw and outcome.is_failure:
+        raise outcome.value
+    result: EagerResult[Any] = EagerResult(
+        request.id, outcome.value, outcome.state, outcome.traceback, task.name
+    )
+    if outcome.is_failure:
+        _call_errbacks(app, options.get("link_error"), request, outcome.value, outcome.traceback)
+    elif outcome.state == states.SUCCESS:
+        for callback in as_list(options.get("link")):
+            apply(maybe_signature(callback, app), (outcome.value,))
+    return result
+
+
+def round_trip_arguments(
+    app: SignatureApp,
+    task: RunnableTask[..., Any, Any],
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any],
+    options: Mapping[str, Any],
+) -> Any:
+    """Serialize and deserialize a call's arguments, so that they look as they would in a worker.
+
+    Raises:
+        TypeError, ValueError: they cannot be serialized.
+    """
+    serializer = options.get("serializer") or task.serializer or app.conf.task_serializer
+    content_type, _, body = serialization.encode([list(args), dict(kwargs)], serializer)
+    return serialization.decode(content_type, body, frozenset({content_type}))
+
+
+def _prepare_result_storage(app: SignatureApp, task: RunnableTask[..., Any, Any]) -> bool:
+    """Set up the storage of eager results. Return whether this task's results are stored."""
+    if not task.stores_eager_result(app.conf):
+        return False
+    if external_backend(app.conf.result_backend) == DJANGO_DB:
+        import_by_name("leveret.tasks.django.worker:enable_result_tables")(app)
+    return True
+
+
+def _run_sync_or_async(task: Any, request: Request) -> TaskOutcome:
+    if not task.is_async:
+        return run_task(task, request)
+    outcomes: list[Outcome[TaskOutcome]] = []
+
+    def run_in_new_loop() -> None:
+        outcomes.append(capture(trio.run, run_async_task, task, request))
+
+    # Use a new thread, because this thread may already be running an event loop.
+    thread = threading.Thread(target=run_in_new_loop)
+    thread.start()
+    thread.join()
+    return outcomes[0].unwrap()
+
+
+def _call_errbacks(
+    app: SignatureApp, errbacks: Any, request: Request, error: BaseException, traceback: str | None
+) -> None:
+    """Call the error callbacks. Their exceptions are logged, so they don't hide `error`."""
+
+    def takes_failure(task: Signature) -> bool:
+        registered_task = app.tasks.find(task.task)
+        return registered_task is not None and registered_task.takes_failure(task)
+
+    tasks = [maybe_signature(errback, app) for errback in as_list(errbacks)]
+    for task in sorted(tasks, key=takes_failure, reverse=True):  # same order as on a worker
+        registered_task = app.tasks.find(task.task)
+        try:
+            if registered_task is not None and takes_failure(task):
+                errback_args = (request, error, traceback, *task.args)
+                call = Request(
+                    task=registered_task.name, args=errback_args, kwargs=task.kwargs, is_eager=True
+                )
+                outcome = _run_sync_or_async(registered_task, call)
+                if outcome.is_failure:
+                    log.error(
+                        "errback %s raised an exception",
+                        registered_task.name,
+                        exc_info=outcome.value,
+                    )
+            else:
+                apply(task, (request.id,))
+        except Exception:
+            log.exception("errback %s of task %s raised an exception", task.task, request.id)

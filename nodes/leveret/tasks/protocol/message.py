@@ -1,0 +1,560 @@
+"""Encodes and decodes Celery's task messages: protocol 2, and protocol 1 on input.
+
+The headers name the task and its options. The body is `[args, kwargs, embed]`, where `embed` holds
+the work that follows the task: callbacks, the rest of a chain, and a chord. The decoded `Request`
+is what a running task sees as `self.request`.
+"""
+
+from __future__ import annotations
+
+import reprlib
+from collections.abc import Callable, Mapping, Sequence
+from contextvars import Context, copy_context
+from dataclasses import dataclass, field, fields
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from typing import Any, ClassVar, Final, Self, TypeVar, cast
+
+from leveret.client import Properties
+from leveret.tasks.exceptions import InvalidTaskError
+
+from . import serialization
+
+T = TypeVar("T")
+
+REPR_LENGTH_MAX: Final = 1024
+"""The maximum length of the `argsrepr` and `kwargsrepr` headers, used by logs and monitors."""
+
+RESENT_HEADER: Final = "x-again"
+"""The header that marks a task message as possibly sent before. A worker then checks whether the
+task has already run."""
+DIRECT_REPLY_HEADER: Final = "x-answer-to"
+"""The header with the caller's direct-reply address. It is set only when a call sends a single
+message."""
+POSTPONED_HEADER: Final = "x-postponed"
+"""Header that counts how often workers have returned the message to wait for its ETA."""
+
+_PROTOCOL_HEADERS: Final = frozenset(
+    {
+        "lang",
+        "task",
+        "id",
+        "shadow",
+        "eta",
+        "expires",
+        "group",
+        "group_index",
+        "retries",
+        "timelimit",
+        "root_id",
+        "parent_id",
+        "argsrepr",
+        "kwargsrepr",
+        "origin",
+        "ignore_result",
+        "replaced_task_nesting",
+        "stamped_headers",
+        "stamps",
+        "compression",
+        "x-delay",
+        RESENT_HEADER,
+        DIRECT_REPLY_HEADER,
+        POSTPONED_HEADER,
+    }
+)
+"""The headers that the protocol defines. All others are custom headers."""
+_OPTIONAL_HEADERS: Final = (
+    "shadow",
+    "group",
+    "parent_id",
+    "replaced_task_nesting",
+    "stamped_headers",
+    "stamps",
+)
+
+
+_PROPERTY_NAMES: Final = tuple(name for name in Properties.__slots__ if not name.startswith("_"))
+_ATTRIBUTE_ALIASES: Final = {
+    "task_id": "id",
+    "task_name": "task",
+    "name": "task",
+    "taskset": "group",
+    "reply_id": "correlation_id",
+}
+"""Other names of request attributes, used by Celery's signals, old versions and libraries."""
+
+
+class DatetimeString(str):
+    """An ISO time string, as in Celery's requests, that also behaves like a datetime.
+
+    Examples:
+        >>> DatetimeString("2030-01-01T12:00:00+00:00") - datetime(2030, 1, 1, tzinfo=UTC)
+        datetime.timedelta(seconds=43200)
+    """
+
+    __slots__ = ()
+
+    @property
+    def _time(self) -> datetime:
+        return datetime.fromisoformat(str(self))
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("__"):  # `copy` and `pickle` look up special methods
+            raise AttributeError(name)
+        return getattr(self._time, name)
+
+    def __add__(self, other: Any) -> Any:
+        return str(self) + other if isinstance(other, str) else self._time + other
+
+    def __sub__(self, other: Any) -> Any:
+        return self._time - (other._time if isinstance(other, DatetimeString) else other)
+
+    def __rsub__(self, other: datetime) -> timedelta:
+        return other - self._time
+
+    def __eq__(self, other: object) -> bool:
+        return bool((self._time if isinstance(other, datetime) else str(self)) == other)
+
+    def __hash__(self) -> int:
+        return hash(str(self))
+
+    def __lt__(self, other: Any) -> bool:
+        return bool((self._time if isinstance(other, datetime) else str(self)) < other)
+
+    def __le__(self, other: Any) -> bool:
+        return self < other or bool(self == other)
+
+    def __gt__(self, other: Any) -> bool:
+        return not self <= other
+
+    def __ge__(self, other: Any) -> bool:
+        return not self < other
+
+
+@dataclass(frozen=True)
+class CustomEvent:
+    """A custom monitoring event, which a task sends through `Request.report_state`."""
+
+    type: str
+    fields: dict[str, Any]
+
+
+@dataclass
+class Request:
+    """One call of a task: the content of its message, and its execution context.
+
+    timelimit: the hard and the soft limit, in seconds.
+    chain: the remaining tasks of the chain, in reverse order.
+    callbacks, errbacks, chain, chord: signatures in their wire format.
+    """
+
+    task: str = ""
+    id: str = ""
+    args: Sequence[Any] = ()
+    kwargs: Mapping[str, Any] = field(default_factory=dict)
+    shadow: str | None = None
+    eta: datetime | None = None
+    expires: datetime | None = None
+    group: str | None = None
+    group_index: int | None = None
+    retries: int = 0
+    timelimit: tuple[float | None, float | None] = (None, None)
+    root_id: str | None = None
+    parent_id: str | None = None
+    argsrepr: str = ""
+    kwargsrepr: str = ""
+    origin: str | None = None
+    ignore_result: bool | None = False
+    """None means that the task's own setting applies."""
+    replaced_task_nesting: int = 0
+    stamped_headers: list[str] | None = None
+    stamps: dict[str, Any] = field(default_factory=dict)
+    callbacks: list[dict[str, Any]] | None = None
+    errbacks: list[dict[str, Any]] | None = None
+    chain: list[dict[str, Any]] | None = None
+    chord: dict[str, Any] | None = None
+    headers: dict[str, Any] = field(default_factory=dict)
+    """Custom headers, which aren't part of the protocol."""
+    reply_to: str | None = None
+    correlation_id: str | None = None
+    priority: int = 0
+
+    hostname: str | None = None
+    """The name of the worker that runs the task."""
+    delivery_info: dict[str, Any] = field(default_factory=dict)
+    is_eager: bool = False
+    """Whether the task runs in the calling process."""
+    called_directly: bool = False
+    """Whether the task was called as a plain function, without a message."""
+    children: list[Any] = field(default_factory=list, repr=False)
+    """The results of the tasks that this task has called, in `as_tuple` form."""
+    report_state: Callable[[str, Any], None] | None = field(default=None, repr=False)
+    """Reports a state and its metadata to the caller."""
+    pending_retry: BaseException | None = field(default=None, repr=False)
+    """The `Retry` exception that `retry(throw=False)` created without raising it."""
+    failure: tuple[str, Any] | None = field(default=None, repr=False)
+    """The final state and value that the task set with `update_state`. They are stored if the task
+    then raises `Ignore`."""
+    added_to_chord: list[Any] = field(default_factory=list, repr=False)
+    """Signatures that the task has added to its chord's header."""
+    direct_reply_to: str | None = field(default=None, repr=False)
+    """The address to which the result is sent directly, before it is stored."""
+    message_properties: Properties | None = field(default=None, repr=False)
+    """The properties of the message."""
+    is_called_by_worker: bool = False
+    """Whether the worker has invoked the task's `__call__`, which will in turn call `run`."""
+
+    # This isn't a dataclass field, because copies of a request may be sent to other processes.
+    _saved_context = cast("Context | None", None)
+
+    lang: ClassVar[str] = "py"
+    utc: ClassVar[bool] = True
+    """Times are in UTC."""
+    logfile: ClassVar[None] = None
+    loglevel: ClassVar[None] = None
+
+    @property
+    def properties(self) -> dict[str, Any]:
+        """The message's AMQP properties, named as in Python's AMQP clients."""
+        if self.message_properties is None:
+            return {}
+        found = {name: getattr(self.message_properties, name) for name in _PROPERTY_NAMES}
+        found["application_headers"] = found.pop("headers")
+        return {name: value for name, value in found.items() if value is not None}
+
+    def __getattr__(self, name: str) -> Any:
+        """Resolve an attribute alias or a custom header."""
+        headers = self.__dict__.get("headers") or {}
+        if name in _ATTRIBUTE_ALIASES:
+            return getattr(self, _ATTRIBUTE_ALIASES[name])
+        if name.startswith("__") or name not in headers:
+            raise AttributeError(f"the task's request has no attribute or header named {name!r}")
+        return headers[name]
+
+    def save_context(self) -> None:
+        """Remember the task's context variables for `run_in_saved_context`."""
+        self._saved_context = copy_context()
+
+    def run_in_saved_context(self, function: Callable[..., T], *args: Any) -> T:
+        """Call a function with the context variables that the task had at its end.
+
+        Tracers and handlers of `before_task_publish` read them when the next tasks are sent.
+        """
+        return (
+            function(*args)
+            if self._saved_context is None
+            else self._saved_context.run(function, *args)
+        )
+
+    def get(self, name: str, default: object = None) -> Any:
+        """Return an attribute or a custom header."""
+        return getattr(self, name, default)
+
+    def update(self, *values: Any, **more: Any) -> None:
+        """Set attributes, like `dict.update`."""
+        vars(self).update(*values, **more)
+
+    def clear(self) -> None:
+        """Reset all attributes."""
+        vars(self).clear()
+        self.update(vars(Request()))
+
+    def as_execution_options(self) -> dict[str, Any]:
+        """Return the `apply_async` options that would repeat this call."""
+        hard, soft = self.timelimit
+        return {
+            "task_id": self.id,
+            "root_id": self.root_id,
+            "parent_id": self.parent_id,
+            "group_id": self.group,
+            "group_index": self.group_index,
+            "shadow": self.shadow,
+            "chord": self.chord,
+            "chain": self.chain,
+            "link": self.callbacks,
+            "link_error": self.errbacks,
+            "expires": self.expires,
+            "soft_time_limit": soft,
+            "time_limit": hard,
+            "headers": self.headers,
+            "retries": self.retries,
+            "reply_to": self.reply_to,
+            "replaced_task_nesting": self.replaced_task_nesting,
+            "stamped_headers": self.stamped_headers,
+            **self.stamps,
+        }
+
+    def copy(self, **changes: object) -> Self:
+        """Return a copy of the request with `changes` applied."""
+        values = {one.name: getattr(self, one.name) for one in fields(self)}
+        return type(self)(**{**values, **changes})
+
+
+def encode(
+    request: Request,
+    *,
+    serializer: str = "json",
+    compression: str | None = None,
+    delivery_mode: int = 2,
+    now: datetime,
+    extra_properties: Mapping[str, Any] | None = None,
+) -> tuple[Properties, bytes]:
+    """Return the properties and body of a task message, in protocol 2.
+
+    now: the time from which the broker's delay for an `eta` is computed. The broker isn't given
+        `expires`, because it would drop the message silently and leave the caller waiting.
+    extra_properties: further message properties, such as `app_id`.
+
+    Raises:
+        TypeError, ValueError, ImproperlyConfigured: an argument can't be serialized.
+    """
+    content_type, encoding, body = serialization.encode(body_of(request), serializer)
+    headers: dict[str, Any] = {
+        **request.headers,
+        "lang": "py",
+        "task": request.task,
+        "id": request.id,
+        "retries": request.retries,
+        "root_id": request.root_id or request.id,
+        "argsrepr": request.argsrepr or truncated_repr(tuple(request.args)),
+        "kwargsrepr": request.kwargsrepr or truncated_repr(dict(request.kwargs)),
+        "origin": request.origin,
+        "ignore_result": request.ignore_result,
+    }
+    # Omit empty headers: each header costs more to encode and decode than most function calls.
+    for name in _OPTIONAL_HEADERS:
+        value = getattr(request, name)
+        if value:
+            headers[name] = value
+    if request.group_index is not None:
+        headers["group_index"] = request.group_index
+    if request.eta is not None:
+        headers["eta"] = _format_time(request.eta)
+    if request.expires is not None:
+        headers["expires"] = _format_time(request.expires)
+    if request.timelimit != (None, None):
+        headers["timelimit"] = list(request.timelimit)
+    if compression:
+        headers["compression"], body = serialization.compress(body, compression)
+    if request.eta is not None and request.eta > now:
+        headers["x-delay"] = _ceil_ms(request.eta - now)
+    properties = Properties(
+        content_type=content_type,
+        content_encoding=encoding,
+        headers=headers,
+        delivery_mode=delivery_mode,
+        priority=request.priority,
+        correlation_id=request.correlation_id or request.id,
+        reply_to=request.reply_to or "",
+        **(extra_properties or {}),
+    )
+    return properties, body
+
+
+def body_of(request: Request) -> list[Any]:
+    """Return the body of a task's message, before it is serialized."""
+    embed = {
+        "callbacks": request.callbacks,
+        "errbacks": request.errbacks,
+        "chain": request.chain,
+        "chord": request.chord,
+    }
+    return [request.args, request.kwargs, embed]
+
+
+def omitted_header_defaults() -> dict[str, Any]:
+    """Return the defaults of the headers that `encode` omits, for code that expects them."""
+    return {
+        **dict.fromkeys(("shadow", "eta", "expires", "group", "group_index", "parent_id")),
+        "timelimit": [None, None],
+        "replaced_task_nesting": 0,
+        "stamped_headers": None,
+        "stamps": {},
+    }
+
+
+def decode(properties: Properties, body: bytes, accept: frozenset[str]) -> Request:
+    """Decode a task message of either protocol.
+
+    accept: the allowed content types.
+
+    Raises:
+        ContentDisallowed: the content type isn't allowed.
+        InvalidTaskError: the message isn't a valid task.
+    """
+    headers: dict[str, Any] = properties.headers or {}
+    if "compression" in headers:
+        body = serialization.decompress(body, str(headers["compression"]))
+    decoded = serialization.decode(properties.content_type, body, accept)
+    if "task" not in headers:
+        return _decode_protocol_1(properties, decoded)
+    if not isinstance(decoded, (list, tuple)) or len(decoded) not in {2, 3}:
+        raise InvalidTaskError("the body of a task must be [args, kwargs, embed]")
+    args, kwargs = decoded[0], decoded[1]
+    embed = (decoded[2] if len(decoded) == 3 else None) or {}
+    if not isinstance(args, (list, tuple)) or not isinstance(kwargs, dict):
+        raise InvalidTaskError("a task's args must be a list, and its kwargs must be a dictionary")
+    if not isinstance(embed, dict):
+        raise InvalidTaskError(
+            "the body of a task message must be [args, kwargs, embed], and its third item must "
+            "be a dictionary"
+        )
+    id_ = str(headers.get("id") or properties.correlation_id or "")
+    request = Request(str(headers["task"]), id_, list(args), kwargs)
+    request.ignore_result = None
+    for name, value in headers.items():
+        if name not in _PROTOCOL_HEADERS:
+            request.headers[name] = value
+        elif value is not None and (parser := _HEADER_PARSERS.get(name)) is not None:
+            setattr(request, parser[0], value if parser[1] is None else parser[1](value))
+    request.callbacks, request.errbacks = embed.get("callbacks"), embed.get("errbacks")
+    request.chain, request.chord = embed.get("chain"), embed.get("chord")
+    return _apply_properties(request, properties)
+
+
+def _decode_protocol_1(properties: Properties, decoded: object) -> Request:
+    """Decode a message from Celery 3 or earlier, which has all fields in the body."""
+    if not isinstance(decoded, dict) or "task" not in decoded or "id" not in decoded:
+        raise InvalidTaskError("the message does not contain the name of a task")
+    args, kwargs = decoded.get("args") or [], decoded.get("kwargs") or {}
+    if not isinstance(args, list | tuple) or not isinstance(kwargs, dict):
+        raise InvalidTaskError("a task's args must be a list, and its kwargs must be a dictionary")
+    request = Request(
+        task=str(decoded["task"]),
+        id=str(decoded["id"]),
+        args=list(args),
+        kwargs=kwargs,
+        eta=_parse_time_header(decoded.get("eta"), "eta"),
+        expires=_parse_time_header(decoded.get("expires"), "expires"),
+        group=decoded.get("taskset") or decoded.get("group"),
+        retries=int(decoded.get("retries") or 0),
+        timelimit=_parse_time_limits(decoded.get("timelimit")),
+        callbacks=decoded.get("callbacks"),
+        errbacks=decoded.get("errbacks"),
+        chord=decoded.get("chord"),
+    )
+    return _apply_properties(request, properties)
+
+
+def _apply_properties(request: Request, properties: Properties) -> Request:
+    if not request.id:
+        raise InvalidTaskError("the task has no id")
+    request.root_id = request.root_id or request.id
+    request.reply_to = properties.reply_to or None
+    request.correlation_id = properties.correlation_id or request.id
+    request.priority = properties.priority or 0
+    request.message_properties = properties
+    for name, value in request.headers.items():  # as in Celery, `vars(request)` has them, too
+        if not hasattr(Request, name) and name not in _ATTRIBUTE_ALIASES:
+            vars(request).setdefault(name, value)
+    return request
+
+
+_SCALAR_TYPES: Final = frozenset({int, float, bool, type(None)})
+_bounded_repr = reprlib.Repr()
+_bounded_repr.maxlevel = 4
+_bounded_repr.maxtuple = _bounded_repr.maxlist = _bounded_repr.maxdict = _bounded_repr.maxset = 64
+_bounded_repr.maxstring = _bounded_repr.maxlong = _bounded_repr.maxother = REPR_LENGTH_MAX
+
+
+def truncated_repr(value: object, max_length: int = REPR_LENGTH_MAX) -> str:
+    """Return the `repr` of a value, truncated to `max_length` characters.
+
+    This avoids building the full `repr`, because an argument may be megabytes long.
+    """
+    text = repr(value) if _is_cheap_to_repr(value) else _bounded_repr.repr(value)
+    return text if len(text) <= max_length else text[: max_length - 3] + "..."
+
+
+def _is_cheap_to_repr(value: Any) -> bool:
+    """Return whether a value is a short tuple or dictionary of small scalars and short strings."""
+    kind = type(value)
+    if (kind is not tuple and kind is not dict) or len(value) > _bounded_repr.maxtuple:
+        return False
+    for one in value if kind is tuple else (*value, *value.values()):
+        if type(one) is str:
+            if len(one) > 200:
+                return False
+        elif type(one) not in _SCALAR_TYPES or (type(one) is int and one.bit_length() > 128):
+            return False
+    return True
+
+
+def to_utc(when: datetime) -> datetime:
+    """Convert a datetime to UTC. A naive datetime is assumed to be in UTC, as on the wire."""
+    return when.replace(tzinfo=UTC) if when.tzinfo is None else when.astimezone(UTC)
+
+
+def parse_time_option(name: str, value: Any, now: datetime) -> datetime | None:
+    """Convert a delay in seconds, or a time, to a UTC datetime. Naive times are UTC.
+
+    Raises:
+        ValueError: the value is neither a delay nor a time.
+    """
+    if value is None:
+        return None
+    if isinstance(value, timedelta):
+        return now + value
+    try:
+        if not isinstance(value, datetime | str):
+            return now + timedelta(seconds=float(value))
+        return to_utc(value if isinstance(value, datetime) else _parse_delay_or_time(value, now))
+    except (TypeError, ValueError, OverflowError):
+        raise ValueError(
+            f"{name} must be either a delay in seconds or a time such as 2030-01-01T12:00, not "
+            f"{value!r}"
+        ) from None
+
+
+def _parse_delay_or_time(text: str, now: datetime) -> datetime:
+    try:
+        return now + timedelta(seconds=float(text))
+    except ValueError:
+        return datetime.fromisoformat(text.strip())
+
+
+def _format_time(when: datetime) -> str:
+    return to_utc(when).isoformat()
+
+
+def _parse_time_header(decoded: object, name: str) -> datetime | None:
+    if decoded is None:
+        return None
+    try:
+        found = decoded if isinstance(decoded, datetime) else datetime.fromisoformat(str(decoded))
+    except ValueError:
+        raise InvalidTaskError(
+            f"the task's field {name} is not a valid date and time: {decoded!r}"
+        ) from None
+    return cast("datetime", DatetimeString(_format_time(found)))
+
+
+def _parse_time_limits(decoded: object) -> tuple[float | None, float | None]:
+    if isinstance(decoded, list | tuple) and len(decoded) == 2:
+        return decoded[0], decoded[1]
+    return None, None
+
+
+def _ceil_ms(span: timedelta) -> int:
+    # Round up, so that a task never runs before its ETA.
+    return -(-span // timedelta(milliseconds=1))
+
+
+_HEADER_PARSERS: Final[dict[str, tuple[str, Callable[[Any], Any] | None]]] = {
+    **{
+        name: (name, None)
+        for name in ("shadow", "group", "group_index", "root_id", "parent_id", "origin")
+    },
+    **{
+        name: (name, None)
+        for name in ("argsrepr", "kwargsrepr", "ignore_result", "stamped_headers", "stamps")
+    },
+    **{
+        name: (name, lambda decoded: int(decoded or 0))
+        for name in ("retries", "replaced_task_nesting")
+    },
+    **{name: (name, partial(_parse_time_header, name=name)) for name in ("eta", "expires")},
+    "timelimit": ("timelimit", _parse_time_limits),
+    DIRECT_REPLY_HEADER: ("direct_reply_to", None),
+}
+"""Maps each header to its request attribute and an optional function that converts its value."""

@@ -1,0 +1,355 @@
+"""Serialization and compression of message bodies.
+
+The formats are Celery's: JSON, MessagePack, YAML and pickle, each identified by its content type.
+In JSON, unsupported types are encoded as `{"__type__": …, "__value__": …}`. A body whose content
+type isn't accepted is never decoded, because unpickling can run code.
+"""
+
+from __future__ import annotations
+
+import base64
+import bz2
+import json
+import lzma
+import zlib
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from datetime import date, datetime, time
+from decimal import Decimal
+from typing import Any, Final, NamedTuple
+from uuid import UUID
+
+import msgpack
+
+from leveret.client import Properties
+from leveret.tasks.exceptions import ContentDisallowed, ImproperlyConfigured, InvalidTaskError
+
+
+class EncodedBody(NamedTuple):
+    """A serialized body with its content type and encoding."""
+
+    content_type: str
+    content_encoding: str
+    body: bytes
+
+    def to_properties(self, headers: dict[str, Any]) -> Properties:
+        """Return the properties of a message with this body."""
+        return Properties(
+            content_type=self.content_type,
+            content_encoding=self.content_encoding,
+            headers=headers,
+        )
+
+
+@dataclass(frozen=True)
+class Serializer:
+    """A serialization format, with its encode and decode functions."""
+
+    name: str
+    content_type: str
+    content_encoding: str
+    encode: Callable[[Any], bytes]
+    decode: Callable[[bytes], Any]
+
+
+_CUSTOM_ENCODERS: Final[dict[type, tuple[str | None, Callable[[Any], object]]]] = {}
+
+
+def register_type(
+    kind: type,
+    marker: str | None,
+    encoder: Callable[[Any], object],
+    decoder: Callable[[Any], object] = lambda encoded: encoded,
+) -> None:
+    """Register a custom class for JSON serialization.
+
+    marker: identifies the class in the JSON, so that `decoder` gets the output of `encoder`. With
+        None, the receiver gets the output of `encoder` as it is.
+    """
+    _CUSTOM_ENCODERS[kind] = marker, encoder
+    if marker is not None:
+        _TYPE_DECODERS[marker] = decoder
+
+
+def json_default(value: object) -> object:
+    """Return the JSON representation of a value that JSON doesn't support natively."""
+    type_name: str
+    encoded: object
+    if isinstance(value, datetime | date | time):
+        type_name = type(value).__name__ if type(value) in {datetime, date, time} else "datetime"
+        encoded = value.isoformat()
+    elif isinstance(value, Decimal):
+        type_name, encoded = "decimal", str(value)
+    elif isinstance(value, UUID):
+        type_name, encoded = "uuid", {"hex": value.hex}
+    elif isinstance(value, bytes | bytearray | memoryview):
+        data = bytes(value)
+        try:
+            type_name, encoded = "bytes", data.decode()
+        except UnicodeDecodeError:
+            type_name, encoded = "base64", base64.b64encode(data).decode()
+    elif isinstance(value, set | frozenset | range):
+        return list(value)
+    elif hasattr(value, "__json__"):
+        return value.__json__()
+    elif (
+        custom_type := next((one for one in _CUSTOM_ENCODERS if isinstance(value, one)), None)
+    ) is not None:
+        marker, encoder = _CUSTOM_ENCODERS[custom_type]
+        if marker is None:
+            return encoder(value)
+        type_name, encoded = marker, encoder(value)
+    else:
+        raise TypeError(
+            f"{type(value).__name__} cannot be written as JSON. Pass only numbers, strings, "
+            "lists, dictionaries and times, or choose another serializer"
+        )
+    return {"__type__": type_name, "__value__": encoded}
+
+
+_TYPE_DECODERS: Final[dict[str, Callable[[Any], object]]] = {
+    "datetime": datetime.fromisoformat,
+    "date": lambda text: datetime.fromisoformat(text).date(),
+    "time": time.fromisoformat,
+    "decimal": Decimal,
+    "uuid": lambda encoded: UUID(**encoded),
+    "bytes": lambda text: text.encode(),
+    "base64": lambda text: base64.b64decode(text.encode()),
+}
+
+
+def _json_object_hook(json_object: dict[str, Any]) -> object:
+    """Decode a `__type__` object. Return other JSON objects unchanged."""
+    if "__type__" in json_object and "__value__" in json_object:
+        decoder = _TYPE_DECODERS.get(json_object["__type__"])
+        if decoder is not None:
+            return decoder(json_object["__value__"])
+    return json_object
+
+
+_to_json: Final = json.JSONEncoder(
+    default=json_default, separators=(",", ":"), ensure_ascii=False
+).encode
+_from_json: Final = json.JSONDecoder().raw_decode
+
+
+def _json_encode(value: object) -> bytes:
+    return _to_json(value).encode()
+
+
+def from_json(body: bytes) -> object:
+    """Decode a JSON body."""
+    if b'"__type__"' in body:
+        return json.loads(body, object_hook=_json_object_hook)
+    try:
+        text = body.decode()
+        value, end = _from_json(text)
+        if end == len(text):
+            return value
+    except ValueError:
+        pass  # `loads` also reads other encodings and outer spaces, and explains errors
+    return json.loads(body)
+
+
+def _msgpack_encode(value: object) -> bytes:
+    return bytes(msgpack.packb(value, use_bin_type=True, default=json_default))
+
+
+def _msgpack_decode(body: bytes) -> object:
+    return msgpack.unpackb(body, raw=False, strict_map_key=False)
+
+
+def _import_yaml() -> Any:
+    try:
+        import yaml  # type: ignore[import-untyped,unused-ignore]  # noqa: PLC0415 - optional
+    except ImportError:
+        raise ImproperlyConfigured(
+            "the serializer 'yaml' needs PyYAML: pip install pyyaml"
+        ) from None
+    return yaml
+
+
+def _import_pickle() -> Any:
+    import pickle  # noqa: PLC0415 - import only if used
+
+    return pickle
+
+
+def _text_encode(value: object) -> bytes:
+    if isinstance(value, str):
+        return value.encode()
+    raise TypeError(f"the serializer 'text' accepts only text, not {type(value).__name__}")
+
+
+def _raw_encode(value: object) -> bytes:
+    if isinstance(value, bytes | bytearray | memoryview):
+        return bytes(value)
+    raise TypeError(f"the serializer 'raw' accepts only bytes, not {type(value).__name__}")
+
+
+_SERIALIZERS: Final[dict[str, Serializer]] = {}
+_SERIALIZERS_BY_CONTENT_TYPE: Final[dict[str, Serializer]] = {}
+
+
+def register(serializer: Serializer) -> None:
+    """Register a serializer under its name and its content type.
+
+    Examples:
+        >>> register(Serializer("loud", "text/loud", "utf-8",
+        ...                     lambda value: str(value).upper().encode(), bytes.decode))
+        >>> encode("hare", "loud").body
+        b'HARE'
+    """
+    _SERIALIZERS[serializer.name] = serializer
+    _SERIALIZERS_BY_CONTENT_TYPE[serializer.content_type] = serializer
+
+
+for _known in (
+    Serializer("json", "application/json", "utf-8", _json_encode, from_json),
+    Serializer("msgpack", "application/x-msgpack", "binary", _msgpack_encode, _msgpack_decode),
+    Serializer(
+        "yaml",
+        "application/x-yaml",
+        "utf-8",
+        lambda value: _import_yaml().safe_dump(value, allow_unicode=True).encode(),
+        lambda body: _import_yaml().safe_load(body),
+    ),
+    Serializer(
+        "pickle",
+        "application/x-python-serialize",
+        "binary",
+        lambda value: _import_pickle().dumps(value, protocol=4),
+        lambda body: _import_pickle().loads(body),
+    ),
+    Serializer("text", "text/plain", "utf-8", _text_encode, lambda body: body.decode()),
+    Serializer("raw", "application/data", "binary", _raw_encode, bytes),
+):
+    register(_known)
+
+
+def get_serializer(name: str) -> Serializer:
+    """Return the serializer of that name.
+
+    Raises:
+        ImproperlyConfigured: there is none.
+    """
+    serializer = _SERIALIZERS.get(name) or _SERIALIZERS_BY_CONTENT_TYPE.get(name)
+    if serializer is None and isinstance(name, str):
+        plain = name.strip().lower()
+        serializer = _SERIALIZERS.get(plain) or _SERIALIZERS_BY_CONTENT_TYPE.get(plain)
+    if serializer is None and name == "auth":
+        raise ImproperlyConfigured("call app.setup_security() before you use the serializer 'auth'")
+    if serializer is None:
+        raise ImproperlyConfigured(
+            f"there is no serializer {name!r}: choose one of {', '.join(sorted(_SERIALIZERS))}"
+        )
+    return serializer
+
+
+def encode(value: object, name: str) -> EncodedBody:
+    """Serialize `value` with the named serializer.
+
+    Raises:
+        TypeError, ValueError: the value can't be serialized. ImproperlyConfigured: there is no such
+            serializer.
+    """
+    chosen = get_serializer(name)
+    return EncodedBody(chosen.content_type, chosen.content_encoding, chosen.encode(value))
+
+
+def content_types(names: Iterable[str]) -> frozenset[str]:
+    """Return the content types for a list of serializer names or content types."""
+    return frozenset(get_serializer(name).content_type for name in names)
+
+
+def decode(content_type: str | None, body: bytes, accept: frozenset[str]) -> Any:
+    """Deserialize a body, if its content type is in `accept`.
+
+    Raises:
+        ContentDisallowed: the type isn't accepted. InvalidTaskError: the body is malformed.
+    """
+    effective_type = content_type or "application/json"
+    serializer = _SERIALIZERS_BY_CONTENT_TYPE.get(effective_type)
+    if serializer is None or effective_type not in accept:
+        names = ", ".join(
+            sorted(
+                _SERIALIZERS_BY_CONTENT_TYPE[one].name
+                for one in accept
+                if one in _SERIALIZERS_BY_CONTENT_TYPE
+            )
+        )
+        what = serializer.name if serializer is not None else effective_type
+        raise ContentDisallowed(
+            f"the content type {what!r} is not allowed. The setting accept_content allows only "
+            f"these types: {names}"
+        )
+    try:
+        return serializer.decode(body)
+    except ImproperlyConfigured:
+        raise
+    except Exception as error:  # a serializer may raise anything on malformed input
+        raise InvalidTaskError(
+            f"the body cannot be decoded with the serializer {serializer.name}: {error}"
+        ) from error
+
+
+DECOMPRESSED_BYTES_MAX: Final = 512 * 1024 * 1024
+"""The size limit of a decompressed body. Without it, a tiny message could fill the memory."""
+
+_COMPRESSIONS: Final[dict[str, tuple[str, Callable[[bytes], bytes], Callable[[], Any]]]] = {
+    # Celery's "gzip" is really a zlib stream, not the gzip file format.
+    "gzip": ("application/x-gzip", zlib.compress, zlib.decompressobj),
+    "bzip2": ("application/x-bz2", bz2.compress, bz2.BZ2Decompressor),
+    "lzma": ("application/x-lzma", lzma.compress, lzma.LZMADecompressor),
+}
+_COMPRESSION_ALIASES: Final = {
+    "zlib": "gzip",
+    "bzip": "bzip2",
+    "bz2": "bzip2",
+    "xz": "lzma",
+    **{header: name for name, (header, _, _) in _COMPRESSIONS.items()},
+}
+
+
+def compress(body: bytes, name: str) -> tuple[str, bytes]:
+    """Compress `body`. Return the value of the `compression` header and the new body.
+
+    Raises:
+        ImproperlyConfigured: the method is unknown.
+    """
+    plain = str(name).strip().lower()
+    found = _COMPRESSIONS.get(_COMPRESSION_ALIASES.get(plain, plain))
+    if found is None:
+        raise ImproperlyConfigured(
+            f"there is no compression method {name!r}: choose one of "
+            f"{', '.join(sorted(_COMPRESSIONS))}"
+        )
+    return found[0], found[1](body)
+
+
+def decompress(body: bytes, header: str) -> bytes:
+    """Decompress `body` with the method that the `compression` header names.
+
+    Raises:
+        InvalidTaskError: the method is unknown, or the data is invalid or too large.
+    """
+    for kind, _, make_decompressor in _COMPRESSIONS.values():
+        if kind == header:
+            decompressor = make_decompressor()
+            try:
+                data: bytes = decompressor.decompress(body, DECOMPRESSED_BYTES_MAX + 1)
+            except Exception as error:  # each library has errors of its own
+                raise InvalidTaskError(
+                    f"the body cannot be decompressed (its compression is {header}): {error}"
+                ) from error
+            if len(data) > DECOMPRESSED_BYTES_MAX:
+                raise InvalidTaskError(
+                    f"the decompressed body has more than {DECOMPRESSED_BYTES_MAX} bytes"
+                )
+            if not decompressor.eof:
+                raise InvalidTaskError(
+                    "the body cannot be decompressed, because it ends too early (its compression "
+                    f"is {header})"
+                )
+            return data
+    raise InvalidTaskError(f"the compression {header!r} is not supported")

@@ -1,0 +1,97 @@
+"""The base class shared by the results of tasks and of groups."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any, TypeAlias, cast
+
+from leveret.tasks.exceptions import TimeoutError  # noqa: A004 - Celery's name
+from leveret.tasks.utils.graph import DependencyGraph
+
+if TYPE_CHECKING:
+    from leveret.tasks import App, AsyncResult, GroupResult
+
+    AnyResult: TypeAlias = AsyncResult[Any] | GroupResult[Any]
+
+
+class ResultBase:
+    """Base class for the results of tasks and groups."""
+
+    _await_is_optional = True  # so a consumer's handler may return it
+
+    parent: AnyResult | None = None
+    """The result of the previous task in a chain."""
+    app: App
+    supports_native_join = True
+    TimeoutError = TimeoutError
+
+    def as_tuple(self) -> tuple[Any, Any]:
+        """Return the result as plain values that can be serialized."""
+        raise NotImplementedError
+
+    def __json__(self) -> object:
+        """Return the JSON representation, so that a task can return a result object."""
+        return self.as_tuple()
+
+    @property
+    def backend(self) -> Any:
+        """The app's result store."""
+        return cast("Any", self.app).backend
+
+    def _task_ids(self) -> str | list[str]:
+        raise NotImplementedError
+
+    def revoke(
+        self,
+        connection: object = None,
+        terminate: bool = False,  # noqa: FBT001, FBT002 - as in Celery
+        signal: str | None = None,
+        wait: bool = False,  # noqa: FBT001, FBT002
+        timeout: float | None = None,
+        **options: Any,
+    ) -> None:
+        """Prevent the tasks from running. With `terminate`, also stop those that are running.
+
+        With `wait`, the call waits for the workers' replies.
+        """
+        control = control_options(connection, signal, timeout, wait=wait)
+        self.app.control.revoke(self._task_ids(), terminate=terminate, **{**control, **options})
+
+    def iterdeps(self, *_: object, **__: object) -> Iterator[tuple[AnyResult | None, AnyResult]]:
+        """Yield this result and its descendants, each with its parent."""
+        raise NotImplementedError
+
+    def build_graph(self, *_: object, **__: object) -> DependencyGraph:
+        """Return the graph of this result and its descendants."""
+        graph = DependencyGraph()
+        for parent, node in self.iterdeps():
+            graph.add_arc(node)
+            if parent is not None:
+                graph.add_edge(parent, node)
+        return graph
+
+    @property
+    def graph(self) -> DependencyGraph:
+        """The graph of this result and its descendants."""
+        return self.build_graph()
+
+    def get_leaf(self) -> Any:
+        """Return the value of the last descendant."""
+        value = None
+        for _, node in self.iterdeps():
+            value = node.get()
+        return value
+
+    def collect(self, *_: object, **options: Any) -> Iterator[tuple[AnyResult, Any]]:
+        """Yield this result and each descendant with its value, waiting for each."""
+        for _parent, node in self.iterdeps():
+            yield node, node.get(**options)
+
+
+def control_options(
+    connection: object, signal: str | None, timeout: float | None, *, wait: bool
+) -> dict[str, Any]:
+    """Convert the arguments of Celery's `revoke` to options for `Control.broadcast`."""
+    del connection  # the app's own connection is used
+    control = {"signal": signal, "timeout": timeout, "reply": wait or None}
+    return {name: value for name, value in control.items() if value is not None}

@@ -1,0 +1,458 @@
+"""The worker's side of a task: its function, options, hooks and current request.
+
+The subclass `Task` adds the methods that callers use.
+"""
+
+from __future__ import annotations
+
+import inspect
+import json
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextvars import ContextVar
+from datetime import datetime, timedelta
+from functools import cached_property, lru_cache, partial
+from random import Random
+from typing import Any, ClassVar, Final, Generic, ParamSpec, Protocol, TypeVar, cast
+
+from leveret.tasks import signals, states
+from leveret.tasks.config import clock
+from leveret.tasks.exceptions import (
+    MaxRetriesExceededError,
+    OperationalError,
+    Retry,
+    TaskPredicate,
+    TimeLimitExceeded,
+    WorkerLostError,
+)
+from leveret.tasks.protocol import message
+from leveret.tasks.protocol.message import CustomEvent, parse_time_option, to_utc
+from leveret.tasks.support.introspection import signature_of
+
+P = ParamSpec("P")
+R = TypeVar("R")
+T = TypeVar("T")
+
+_rng = Random()  # noqa: S311 - for the jitter of retries
+
+
+class RunnableTask(Generic[P, R, T]):
+    """The base class of `Task`, with everything that a worker needs to run it.
+
+    `R` is the return type of a direct call, and `T` is the type of the result's value. Each process
+    has one instance, so the state of a call is in `request`.
+    """
+
+    name: str = ""
+    abstract: ClassVar[bool] = True
+    typing: bool = True
+    """Whether a call checks its arguments before it is sent."""
+
+    max_retries: int | None = 3
+    default_retry_delay: float = 180.0
+    autoretry_for: tuple[type[BaseException], ...] = ()
+    dont_autoretry_for: tuple[type[BaseException], ...] = ()
+    retry_kwargs: Mapping[str, Any] = {}
+    retry_backoff: bool | float = False
+    retry_backoff_max: float = 600.0
+    retry_jitter: bool = True
+    throws: tuple[type[BaseException], ...] = ()
+    """Expected exceptions, which are logged without a traceback."""
+
+    acks_late: bool | None = None
+    """Whether to acknowledge the message after the task has run, instead of before. None means that
+    the setting `task_acks_late` applies."""
+    acks_on_failure: bool | None = None
+    """If False, the message of a failed task is rejected, and may be dead-lettered.
+
+    None means `task_acks_on_failure`, or else `acks_on_failure_or_timeout`.
+    """
+    acks_on_timeout: bool | None = None
+    """Whether to acknowledge a task that reaches its time limit. If False, the task runs again.
+    None means that the setting `task_acks_on_timeout` applies."""
+    acks_on_failure_or_timeout: bool | None = None
+    """The default for `acks_on_failure` and `acks_on_timeout`. None means that the setting
+    `task_acks_on_failure_or_timeout` applies."""
+    reject_on_worker_lost: bool | None = None
+    """Whether to run the task again if its process dies. None means that the setting
+    `task_reject_on_worker_lost` applies."""
+    send_events: bool = True
+    """Whether a worker that sends events also sends them for this task."""
+    track_called: bool | None = None
+    """Whether to store a PENDING state as soon as the task is called. None means that the setting
+    `task_track_called` applies."""
+    track_started: bool | None = None
+    ignore_result: bool | None = None
+    store_errors_even_if_ignored: bool | None = None
+    store_eager_result: bool | None = None
+    """Whether eager calls store their results. None means that the setting
+    `task_store_eager_result` applies."""
+    trail: bool = True
+    """Whether the tasks that this task calls are recorded in its result's `children`."""
+    resultrepr_maxsize: int = 1024
+    """The maximum number of characters of the result to show in the log."""
+    Request: Any = None
+    """A subclass of `worker.request.Request`, or its name. The worker calls its hooks."""
+    rate_limit: str | float | None = None
+    time_limit: float | None = None
+    soft_time_limit: float | None = None
+    serializer: str | None = None
+    compression: str | None = None
+    priority: int | None = None
+    expires: float | datetime | None = None
+    delivery_mode: int | None = None
+    queue: Any = None
+    exchange: Any = None
+    routing_key: str | None = None
+    pool: str | None = None
+    """Where the task runs: "threads" or "processes". None means the worker's pool."""
+
+    pydantic: bool = False
+    """Validate arguments that are annotated with a model, and serialize a returned model.
+
+    See also `pydantic_strict`, `pydantic_context` and `pydantic_dump_kwargs`.
+    """
+
+    unique: Any = False
+    """Allow only one waiting or running call for each key. A duplicate call gets the result of the
+    first call.
+
+    With True, the key consists of all arguments. With one or more names, it consists of these
+    arguments. A function gets the arguments and returns the key, or None for a call without a
+    key."""
+    unique_for: float = 86_400.0
+    """Seconds after which a key is released, even if its task hasn't finished."""
+    raise_on_duplicate: bool = False
+    """Whether a duplicate call raises `DuplicateTaskError`."""
+    at_most: int | None = None
+    """The maximum number of calls that may run at once, across all workers."""
+    cluster_rate_limit: str | float | None = None
+    """The maximum rate at which the task may start across all workers, such as `100/m`."""
+    limit_by: Any = None
+    """The key by which calls are limited separately under `at_most` and `cluster_rate_limit`. It is
+    True for all arguments, the names of some arguments, or a function."""
+
+    MaxRetriesExceededError: ClassVar[type[MaxRetriesExceededError]] = MaxRetriesExceededError
+    OperationalError: ClassVar[type[OperationalError]] = OperationalError
+
+    __name__: str
+    __qualname__: str
+    __wrapped__: Callable[..., Any]
+
+    _run_signature: inspect.Signature | None = None
+    _last_valid_call_shape: tuple[object, ...] = ()
+    """The argument count and keyword names of the last call that passed `check`."""
+
+    run: Any
+    """The task's function. In a task class, define it as a method."""
+
+    def __init__(self) -> None:
+        if not self.name:
+            self.name = f"{type(self).__module__}.{type(self).__name__}"
+
+    def shadow_name(self, args: Any, kwargs: Any, options: Any) -> str | None:
+        """Return the name that logs and monitors show for a call, or None for the task's name."""
+
+    @property
+    def is_async(self) -> bool:
+        """Whether the task's function is an `async def`."""
+        function = self.run.func if isinstance(self.run, partial) else self.run
+        return _is_async(getattr(function, "__func__", function))
+
+    @property
+    def calls_itself(self) -> bool:
+        """Whether the task overrides `apply_async`, so that every call must go through it."""
+        return False
+
+    def ignores_result(self, conf: Any) -> bool:
+        """Return whether the task's results are discarded by default."""
+        return bool(conf.task_ignore_result if self.ignore_result is None else self.ignore_result)
+
+    def is_ignored(self, conf: Any, request: message.Request, state: str) -> bool:
+        """Return whether `state` should not be stored for this request."""
+        requested = request.ignore_result
+        ignores = self.ignores_result(conf) if requested is None else requested
+        if not ignores or state not in states.PROPAGATE_STATES:
+            return ignores
+        stores = self.store_errors_even_if_ignored
+        return not (conf.task_store_errors_even_if_ignored if stores is None else stores)
+
+    def stores_eager_result(self, conf: Any) -> bool:
+        """Return whether the results of eager calls are stored."""
+        stores = self.store_eager_result
+        wanted = conf.task_store_eager_result if stores is None else stores
+        return bool(wanted) and not self.ignores_result(conf)
+
+    def apply_async(self, args: Any, kwargs: Any, **options: Any) -> Any:
+        """Send the task to a worker. `Task` implements this."""
+        raise NotImplementedError
+
+    @property
+    def entry(self) -> Any:
+        """The callable that a worker invokes: `run`, or the task if it overrides `__call__`."""
+        return self.run if type(self).__call__ is _DEFAULT_CALL else self
+
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Call the task's function directly, in this process."""
+        call = current_call.get()
+        if call is not None and call[0] is self and call[1].is_called_by_worker:
+            call[1].is_called_by_worker = False  # reached from an overridden `__call__`
+            return cast("R", self.run(*args, **kwargs))
+        # Copy the current request, to keep attributes that a test has set and the ID in a recursive
+        # call.
+        request = self.request.copy(args=args, kwargs=kwargs, called_directly=True)
+        token = current_call.set((self, request))
+        try:
+            return cast("R", self.run(*args, **kwargs))
+        except Exception as error:
+            replacement = self.autoretry(
+                error
+            )  # the same error, unless a test has replaced `retry`
+            if replacement is error:
+                raise
+            raise replacement from error
+        finally:
+            current_call.reset(token)
+
+    def check(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+        """Raise TypeError if the task does not take these arguments."""
+        if not self.typing:
+            return
+        if self._run_signature is None:
+            self._run_signature = signature_of(self.run)
+        shape = len(args), *kwargs
+        if shape == self._last_valid_call_shape:
+            return
+        try:
+            self._run_signature.bind(*args, **kwargs)
+            self._last_valid_call_shape = shape
+        except TypeError as error:
+            raise TypeError(f"{self.name}(): {error}") from None
+
+    def takes_failure(self, errback: Mapping[str, Any]) -> bool:
+        """Return whether this task, as an errback, takes the request, error and traceback.
+
+        Otherwise it takes the ID of the failed task, as bound tasks do in Celery.
+
+        errback: the errback's signature, with its other arguments.
+        """
+        if errback["immutable"]:
+            return False
+        signature = signature_of(self.run)
+        if isinstance(self.run, partial) or not hasattr(self, "__wrapped__"):
+            try:
+                signature.bind(None, *errback["args"], **errback["kwargs"])
+            except TypeError:
+                return True
+            return False
+        kinds = [one.kind for one in signature.parameters.values()]
+        positional = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
+        return (
+            inspect.Parameter.VAR_POSITIONAL in kinds or sum(one in positional for one in kinds) > 1
+        )
+
+    # Methods for use inside a running task
+
+    @property
+    def request(self) -> message.Request:
+        """The context of the running call, such as its ID and its number of retries."""
+        call = current_call.get()
+        if call is not None and call[0] is self:
+            return call[1]
+        return self._idle_request
+
+    @cached_property
+    def _idle_request(self) -> message.Request:
+        """The request that `request` returns outside any call.
+
+        It has no ID, and tests may set its attributes.
+        """
+        return message.Request(task=self.name, id=cast("str", None), called_directly=True)
+
+    def retry(
+        self,
+        args: Sequence[Any] | None = None,
+        kwargs: Mapping[str, Any] | None = None,
+        exc: BaseException | None = None,
+        throw: bool = True,  # noqa: FBT001, FBT002 - as in Celery
+        eta: datetime | None = None,
+        countdown: float | None = None,
+        max_retries: int | None = None,
+        **options: Any,
+    ) -> Retry:
+        """Run this call again later: `raise self.retry(exc=error, countdown=10)`.
+
+        The retry has the same ID, and waits in the broker. The worker sends it after this attempt
+        has ended, so that two attempts never overlap.
+
+        Raises:
+            Retry: always, unless the retries are used up. It tells the worker to retry.
+            MaxRetriesExceededError: the retries are used up. If you pass `exc`, that is raised.
+        """
+        request = self.request
+        limit = self.max_retries if max_retries is None else max_retries
+        if request.called_directly:
+            # A direct call has no message to send again.
+            raise exc or Retry(
+                "the task cannot be retried, because it was called as a function and not by a "
+                "worker",
+                exc,
+            )
+        if limit is not None and request.retries >= limit:
+            if exc is not None:
+                raise exc
+            raise self.MaxRetriesExceededError(
+                f"Can't retry {self.name}[{request.id}] args:{request.args} "
+                f"kwargs:{request.kwargs}: the limit of {limit} retries is reached",
+                task_args=request.args,
+                task_kwargs=request.kwargs,
+            )
+        now = clock.now()
+        when: float | datetime
+        if eta is not None:
+            when, due = eta, to_utc(eta)
+        else:
+            when = self.default_retry_delay if countdown is None else countdown
+            due = now + timedelta(seconds=when)
+        changed = _REQUEST_ATTRIBUTE_BY_OPTION.keys() & options.keys()
+        retry_request = request.copy(
+            **{_REQUEST_ATTRIBUTE_BY_OPTION[name]: options[name] for name in changed},
+            args=request.args if args is None else tuple(args),
+            kwargs=request.kwargs if kwargs is None else dict(kwargs),
+            argsrepr="",
+            kwargsrepr="",
+            retries=request.retries + 1,
+            eta=due,
+            report_state=None,  # the callback can't be sent to another process
+        )
+        hard, soft = retry_request.timelimit
+        retry_request.timelimit = (
+            options.get("time_limit", hard),
+            options.get("soft_time_limit", soft),
+        )
+        if options.get("expires") is not None:
+            retry_request.expires = parse_time_option("expires", options["expires"], now)
+        retry_error = Retry(exc=exc, when=when, is_eager=request.is_eager, sig=retry_request)
+        retry_error.options = options
+        if throw:
+            raise retry_error
+        request.pending_retry = retry_error
+        return retry_error
+
+    def autoretry(self, error: BaseException) -> BaseException:
+        """Retry the running call if `error` matches `autoretry_for`.
+
+        Return the `Retry` exception, or the error if the call isn't retried.
+        """
+        if (
+            isinstance(error, TaskPredicate | TimeLimitExceeded | WorkerLostError)
+            or not isinstance(error, tuple(self.autoretry_for))
+            or isinstance(error, tuple(self.dont_autoretry_for))
+        ):
+            return error
+        options = dict(self.retry_kwargs)
+        if hasattr(self, "override_max_retries"):
+            options["max_retries"] = self.override_max_retries
+        if self.retry_backoff:
+            options["countdown"] = self.backoff(self.request.retries)
+        try:
+            self.retry(exc=error, **options)
+        except BaseException as raised:  # noqa: BLE001 - a Retry, or the error after the last try
+            return raised
+        return error
+
+    def backoff(self, retries: int) -> float:
+        """Return the delay in seconds before the next automatic retry."""
+        if not self.retry_backoff:
+            return self.default_retry_delay
+        factor = 1.0 if self.retry_backoff is True else float(self.retry_backoff)
+        limit = min(factor * 2.0**retries, self.retry_backoff_max)
+        return float(_rng.randrange(int(limit) + 1)) if self.retry_jitter else limit
+
+    def update_state(
+        self,
+        task_id: str | None = None,
+        state: str | None = None,
+        meta: Any = None,
+        **_: object,
+    ) -> None:
+        """Report the task's state to the caller: `update_state(state="PROGRESS", meta={…})`."""
+        request = self.request
+        if request.called_directly or task_id not in {None, request.id}:
+            return
+        signals.state_updated.send(self, state=state or "PROGRESS", meta=meta)
+        if request.report_state is not None:
+            request.report_state(state or "PROGRESS", meta)
+
+    def progress(self, done: float, of: float | None = None, **more: Any) -> None:
+        """Report to the caller and to `leveret events` how much of the work is done."""
+        self.update_state(state="PROGRESS", meta={"current": done, "total": of, **more})
+
+    def send_event(
+        self, type_: str, /, *, retry: object = None, retry_policy: object = None, **fields: Any
+    ) -> None:
+        """Send a custom event from a running task: `send_event("task-fed", hares=3)`.
+
+        Raises:
+            TypeError: a field can't be encoded as JSON. This may also be a `ValueError`.
+        """
+        del retry, retry_policy  # Celery's options; the event always waits for a connection
+        request = self.request
+        if request.report_state is not None:
+            plain = json.loads(json.dumps(fields, default=repr))
+            request.report_state("", CustomEvent(type_, plain))
+
+    # Hooks
+
+    def before_start(self, task_id: str, args: Any, kwargs: Any) -> None:
+        """Called in the worker before the task runs."""
+
+    def on_success(self, retval: T, task_id: str, args: Any, kwargs: Any) -> None:
+        """Called when the task has returned a value."""
+
+    def on_failure(
+        self, exc: BaseException, task_id: str, args: Any, kwargs: Any, einfo: Any
+    ) -> None:
+        """Called when the task has failed."""
+
+    def on_retry(
+        self, exc: BaseException | None, task_id: str, args: Any, kwargs: Any, einfo: Any
+    ) -> None:
+        """Called when the task will be retried."""
+
+    def after_return(
+        self, status: str, retval: Any, task_id: str, args: Any, kwargs: Any, einfo: Any
+    ) -> None:
+        """Called when the task has ended, whatever its outcome."""
+
+
+_REQUEST_ATTRIBUTE_BY_OPTION: Final = {
+    "headers": "headers",
+    "link": "callbacks",
+    "link_error": "errbacks",
+    "priority": "priority",
+    "shadow": "shadow",
+}
+"""Maps each option of `retry` that changes the request to the request's attribute."""
+_DEFAULT_CALL: Final = RunnableTask.__call__
+
+
+_is_async = lru_cache(maxsize=1024)(inspect.iscoroutinefunction)
+"""A cached `inspect.iscoroutinefunction`, because it is called several times per run of a task."""
+
+
+class TaskLookup(Protocol):
+    """An app's tasks by name, including the built-in tasks."""
+
+    def __getitem__(self, name: str, /) -> RunnableTask[..., Any, Any]: ...
+
+    def find(self, name: str) -> RunnableTask[..., Any, Any] | None:
+        """Return the task of that name, or None."""
+
+    def values(self) -> Iterable[RunnableTask[..., Any, Any]]:
+        """Return the app's own tasks, without the built-in ones."""
+
+
+current_call: Final[ContextVar[tuple[RunnableTask[..., Any, Any], message.Request] | None]] = (
+    ContextVar("running", default=None)
+)
+"""The task that is running in this context, and its request."""

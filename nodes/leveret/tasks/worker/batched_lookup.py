@@ -1,0 +1,78 @@
+"""Combines concurrent lookups into one request to the broker.
+
+After an outage, a new leader redelivers many messages at once, and a worker must make the same
+check for each.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable
+from typing import Final, Generic, TypeVar
+
+import trio
+
+from leveret.client import ClientError, NotFound
+
+log = logging.getLogger("leveret.tasks.worker")
+
+T = TypeVar("T")
+BATCH_DELAY_S: Final = 0.01
+"""How long a lookup waits to be batched with others."""
+LOOKUP_TIMEOUT_S: Final = 30.0
+"""How long a failing lookup is retried, for example while a queue has no leader."""
+RETRY_DELAY_S: Final = 0.5
+
+
+class _LookupBatch(Generic[T]):
+    def __init__(self) -> None:
+        self.ids: set[str] = set()
+        self.results: dict[str, T] | None = None
+        self.is_started = False
+        self.done = trio.Event()
+
+
+class BatchedLookup(Generic[T]):
+    """Combines concurrent lookups by ID into batches.
+
+    `fetch` gets the set of IDs in a batch, and is retried after a `ClientError`.
+    """
+
+    def __init__(self, fetch: Callable[[set[str]], Awaitable[dict[str, T]]]) -> None:
+        self._fetch = fetch
+        self._next_batch = _LookupBatch[T]()
+
+    async def get(self, id_: str) -> T | None:
+        """Return the value for `id_`, or None if there is none or the lookup failed."""
+        while True:
+            batch = self._next_batch
+            batch.ids.add(id_)
+            if batch.is_started:
+                await batch.done.wait()
+            else:
+                batch.is_started = True
+                try:
+                    await trio.sleep(BATCH_DELAY_S)
+                    self._next_batch = _LookupBatch()
+                    batch.results = await self._fetch_with_retry(batch.ids)
+                finally:
+                    if self._next_batch is batch:
+                        self._next_batch = _LookupBatch()
+                    batch.done.set()
+            if batch.results is not None:  # otherwise the fetching task was cancelled
+                return batch.results.get(id_)
+
+    async def _fetch_with_retry(self, ids: set[str]) -> dict[str, T]:
+        deadline = trio.current_time() + LOOKUP_TIMEOUT_S
+        while True:
+            try:
+                return await self._fetch(ids)
+            except ClientError as error:
+                if isinstance(error, NotFound) or trio.current_time() > deadline:
+                    log.warning(
+                        "the worker could not ask the broker which tasks have already run, so "
+                        "some tasks may run twice. Reason: %s",
+                        error,
+                    )
+                    return {}
+            await trio.sleep(RETRY_DELAY_S)

@@ -1,0 +1,107 @@
+"""Runs a program's bootsteps: they start in dependency order, and stop in reverse."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from leveret.client import AlreadySettled, ChannelClosed
+from leveret.tasks.bootsteps import Blueprint, ConsumerStep, Delivery
+from leveret.tasks.endpoint.trio_transport import declare_bound_queue
+from leveret.tasks.exceptions import ContentDisallowed, InvalidTaskError
+from leveret.tasks.protocol import serialization
+
+from . import thread_pool
+
+if TYPE_CHECKING:
+    from leveret.client import Channel, Message
+    from leveret.tasks.app import App
+    from leveret.tasks.bootsteps import Consumer
+    from leveret.tasks.routing import Queue
+
+log = logging.getLogger("leveret.tasks.worker")
+
+REDECLARE_DELAY_S: Final = 30.0
+"""The delay before retrying a queue that couldn't be declared."""
+
+
+class BootstepRunner:
+    """The bootsteps of one worker. Each step gets the worker as its `parent`."""
+
+    def __init__(self, app: App, worker: object, options: Mapping[str, object]) -> None:
+        self._blueprint = Blueprint({*app.steps["worker"], *app.steps["consumer"]})
+        self._worker = worker
+        self._options = options
+
+    def start(self) -> list[Consumer]:
+        """Start all steps, and return the consumers of the `ConsumerStep`s."""
+        self._blueprint.apply(self._worker, **self._options).start(self._worker)
+        consumers: list[Consumer] = []
+        for step in self._blueprint.order:
+            if isinstance(step, ConsumerStep):
+                consumers += step.get_consumers(None)
+        return consumers
+
+    def stop(self) -> None:
+        """Stop the steps that were started."""
+        self._blueprint.stop(self._worker)
+
+
+async def run_consumer(app: App, consumer: Consumer, channel: Channel) -> None:
+    """Pass the messages from a consumer's queues to its callbacks, until cancelled."""
+    async with trio.open_nursery() as nursery:
+        for queue in consumer.queues:
+            nursery.start_soon(_consume_queue, app, consumer, queue, channel)
+
+
+def _decode_payload(content_type: str | None, body: bytes, accept: frozenset[str]) -> object:
+    """Decode a message body.
+
+    As in kombu, a body that has no content type and isn't JSON is returned as bytes.
+    """
+    try:
+        return serialization.decode(content_type, body, accept)
+    except (ContentDisallowed, InvalidTaskError):
+        if content_type:
+            raise
+        return body
+
+
+async def _consume_queue(app: App, consumer: Consumer, queue: Queue, channel: Channel) -> None:
+    names = app.conf.accept_content if consumer.accept is None else consumer.accept
+    accept = serialization.content_types(names)
+    try:
+        await declare_bound_queue(channel, queue)
+    except ChannelClosed as error:
+        log.error("cannot consume from queue %s: %s", queue.name, error)  # noqa: TRY400 - no bug
+        await trio.sleep(REDECLARE_DELAY_S)
+        raise
+    async for message in channel.consume(queue.name, prefetch=consumer.prefetch_count):
+        try:
+            payload = _decode_payload(message.properties.content_type, message.body, accept)
+        except (ContentDisallowed, InvalidTaskError) as error:
+            log.warning(
+                "rejected a message, because its content cannot be read: %s",
+                error,
+                extra={"queue": queue.name},
+            )
+            await message.reject()
+            continue
+        await _call_callbacks(consumer, message, payload)
+
+
+async def _call_callbacks(consumer: Consumer, message: Message, payload: object) -> None:
+    delivery = Delivery(message, payload)
+    try:
+        for callback in consumer.callbacks:
+            await thread_pool.run_sync_in_thread(partial(callback, payload, delivery))
+    except (Exception, SystemExit):
+        # As with tasks, requeue the message once, and reject it if it fails again.
+        log.exception("a message callback in one of your ConsumerStep classes raised an exception")
+        with suppress(AlreadySettled):
+            await message.reject(requeue=not message.redelivered)

@@ -1,0 +1,78 @@
+"""Returns task messages to the broker with a delay, so that they don't wait in the worker.
+
+This is needed for ETAs from Celery's callers, which set no broker delay, and when too many tasks
+wait for cluster-wide limits.
+"""
+
+from __future__ import annotations
+
+import logging
+from copy import copy
+from typing import Final
+
+from leveret.client import ClientError, Message
+from leveret.tasks.endpoint.trio_transport import TrioTransport
+from leveret.tasks.protocol import message
+from leveret.tasks.protocol.ids import new_id
+from leveret.tasks.protocol.message import Request
+
+from .duplicates import attempt_number, is_generated_id
+
+log = logging.getLogger("leveret.tasks.worker")
+
+OVERFLOW_DELAY_S: Final = 5.0
+OVERFLOW_DELAY_MAX_S: Final = 600.0
+"""The maximum delay for a task that is returned to the broker because too many tasks wait in this
+worker."""
+
+
+def overflow_delay_s(delivery: Message) -> float:
+    """Return the delay for a task that is returned to the broker because too many tasks wait.
+
+    The delay doubles each time the task is postponed.
+    """
+    return min(
+        OVERFLOW_DELAY_S * 2.0 ** min(_next_postpone_count(delivery), 10), OVERFLOW_DELAY_MAX_S
+    )
+
+
+async def postpone(
+    transport: TrioTransport, request: Request, delivery: Message, queue: str, delay_s: float
+) -> bool:
+    """Republish a message with a broker delay of `delay_s`, and acknowledge the original.
+
+    Return whether that succeeded.
+    """
+    if transport.connection.guarantee != "exactly once":
+        return False
+    count = _next_postpone_count(delivery)
+    properties = copy(delivery.properties)
+    properties.headers = {
+        **(properties.headers or {}),
+        "x-delay": int(delay_s * 1000),
+        message.POSTPONED_HEADER: count,
+    }
+    if request.delivery_info["redelivered"]:
+        properties.headers[message.RESENT_HEADER] = True
+    # Use a sequence number, so the broker drops the duplicate if we die before the ack.
+    name = request.id if is_generated_id(request.id) else new_id()
+    publisher = f"eta/{name}/{attempt_number(request)}", count
+    try:
+        async with transport.connection.channel(publisher=publisher) as channel:
+            await channel.publish(delivery.body, queue, properties=properties, mandatory=True)
+    except ClientError as error:
+        log.info(
+            "could not postpone task %s through the broker, so this worker keeps the task until "
+            "it is due. Reason: %s",
+            request.id,
+            error,
+        )
+        return False
+    await delivery.ack()
+    return True
+
+
+def _next_postpone_count(delivery: Message) -> int:
+    """Return how often the message has been postponed, including this time."""
+    previous_count = delivery.headers.get(message.POSTPONED_HEADER)
+    return previous_count + 1 if isinstance(previous_count, int) else 1

@@ -1,0 +1,213 @@
+"""Sends results directly to waiting callers, and delays storing them to form batches.
+
+`endpoint.direct_reply` has the caller's side.
+"""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from leveret.client import ClientError, Properties
+from leveret.tasks.endpoint.direct_reply import STORE_DELAY_S, was_called_recently
+from leveret.tasks.endpoint.result_cache import (
+    RUNTIME_HEADER,
+    TASK_NAME_HEADER,
+    TIMESTAMP_HEADER,
+    WORKER_HEADER,
+    TaskMeta,
+    state_message,
+)
+from leveret.tasks.endpoint.result_queue import DIRECT_REPLY_QUEUE
+from leveret.tasks.execution.runner import TaskOutcome, exception_to_dict
+
+if TYPE_CHECKING:
+    from leveret.client import Channel
+    from leveret.tasks.endpoint.batch import OutgoingMessage
+    from leveret.tasks.endpoint.trio_transport import TrioTransport
+    from leveret.tasks.protocol.message import Request
+
+    from .crash_journal import CrashJournal
+    from .prefetch import AdaptivePrefetch
+    from .request_tracker import RequestTracker
+
+_ADDRESS_PATTERN: Final = re.compile(re.escape(DIRECT_REPLY_QUEUE) + r"\.[\w.-]{1,200}")
+TRACE_ADDRESS: Final = f"{DIRECT_REPLY_QUEUE}.trace"
+"""A direct-reply address that has no receiver. Messages sent to it appear only in the broker's
+traces."""
+DIRECT_REPLY_BYTES_MAX: Final = 64 * 1024
+"""The maximum size of a result that is sent as a direct reply. Larger results are only stored, to
+avoid sending them twice."""
+
+
+class DirectReplySender:
+    """Sends results to callers as direct replies.
+
+    nursery: runs the timer for delayed storing.
+    journal: keeps the results for the next worker process, in case this one dies before storing.
+    """
+
+    def __init__(
+        self,
+        transport: TrioTransport,
+        registry: RequestTracker,
+        prefetch: AdaptivePrefetch,
+        nursery: trio.Nursery,
+        journal: CrashJournal | None = None,
+    ) -> None:
+        self._transport = transport
+        self._journal = journal
+        self._channel: Channel | None = None
+        self._registry = registry
+        self._prefetch = prefetch
+        self._nursery = nursery
+        self._sent_by_threads: dict[str, OutgoingMessage] = {}
+        """The results that pool threads have sent directly, by task ID, until they are stored."""
+        self._waiting_count = 0
+        self._store_now = trio.Event()
+
+    async def run(self, channel: Channel) -> None:
+        """Use `channel` for direct replies until cancelled.
+
+        The channel must not use publisher confirms.
+        """
+        self._channel = channel
+        try:
+            await trio.sleep_forever()
+        finally:
+            self._channel = None
+
+    def _reply_route(self, request: Request, result: OutgoingMessage) -> tuple[Channel, str] | None:
+        """Return the channel and address for a direct reply, or None if none should be sent.
+
+        While other tasks are waiting, results are only stored: storing in batches is cheaper than
+        sending each result twice.
+        """
+        address, channel = request.direct_reply_to, self._channel
+        if (
+            channel is None
+            or not isinstance(address, str)
+            or not _ADDRESS_PATTERN.fullmatch(address)  # headers are untrusted
+            or self._registry.reserved
+            or len(result.body) > DIRECT_REPLY_BYTES_MAX
+            or not self._transport.connection.is_connected
+            or not was_called_recently(request.id)
+        ):
+            return None
+        return channel, address
+
+    def send_from_thread(self, request: Request, result: OutgoingMessage) -> None:
+        """Try to send a direct reply from the task's own thread.
+
+        If that fails, the event loop sends the result later.
+        """
+        route = self._reply_route(request, result)
+        if route is None:
+            return
+        channel, address = route
+        self._sent_by_threads[request.id] = result
+        # Record the result before checking for revocation. Terminating a task does these steps in
+        # the opposite order, so at least one side sees the other.
+        if not self._registry.is_revoked(request):
+            self.journal_result(request, result)
+            if channel.publish_now(
+                result.body, address, properties=_reply_properties(result.properties)
+            ):
+                return
+        self._sent_by_threads.pop(request.id, None)
+
+    def journal_result(self, request: Request, result: OutgoingMessage) -> None:
+        """Write a result to the crash journal, so that the task doesn't run again after a crash."""
+        if self._journal is not None:
+            self._journal.task_replied(request, result)
+
+    async def trace_outcome(self, request: Request, task_outcome: TaskOutcome) -> None:
+        """Record a failed task's outcome in a Leveret broker's traces, when no result is stored."""
+        channel, connection = self._channel, self._transport.connection
+        if channel is None or connection.guarantee != "exactly once" or connection.blocked:
+            return
+        is_error = isinstance(task_outcome.value, BaseException)
+        error = (
+            {"exc_type": exception_to_dict(task_outcome.value)["exc_type"]} if is_error else None
+        )
+        run_headers = {
+            TASK_NAME_HEADER: request.task,
+            WORKER_HEADER: request.hostname,
+            RUNTIME_HEADER: task_outcome.runtime_s,
+        }
+        outcome = state_message(
+            TaskMeta(request.id, task_outcome.state, error),
+            TRACE_ADDRESS,
+            None,
+            "json",
+            run_headers=run_headers,
+        )
+        with suppress(ClientError), trio.move_on_after(STORE_DELAY_S):
+            await channel.publish(outcome.body, TRACE_ADDRESS, properties=outcome.properties)
+
+    def was_sent(self, request: Request) -> bool:
+        """Return whether a thread has sent the task's result, which makes that outcome final."""
+        return request.id in self._sent_by_threads
+
+    def may_defer_wakeup(self, request: Request) -> bool:
+        """Return whether the task's thread may delay waking the event loop, to batch completions.
+
+        This is allowed if the caller already has the result, and few results are waiting to be
+        stored.
+        """
+        return (
+            request.id in self._sent_by_threads
+            and len(self._sent_by_threads) <= self._prefetch.extra_count // 2
+        )
+
+    def pop_sent(self, request: Request) -> OutgoingMessage | None:
+        """Remove and return the result that a thread has sent, if any."""
+        return self._sent_by_threads.pop(request.id, None)
+
+    async def reply_and_await_store_time(
+        self, request: Request, result: OutgoingMessage, *, is_sent: bool
+    ) -> None:
+        """Send a direct reply if no thread has, then wait until it is time to store the result."""
+        if is_sent:
+            return  # it was already delayed; see `may_defer_wakeup`
+        route = self._reply_route(request, result)
+        if route is None:
+            return
+        channel, address = route
+        self.journal_result(request, result)
+        with suppress(ClientError):
+            await channel.publish(
+                result.body, address, properties=_reply_properties(result.properties)
+            )
+        # Waiting results are unacknowledged, so don't let them use up the prefetch.
+        if self._waiting_count >= self._prefetch.extra_count // 2:
+            self._release_waiting()
+            return
+        self._waiting_count += 1
+        if self._waiting_count == 1:
+            self._nursery.start_soon(self._release_after_delay, self._store_now)
+        await self._store_now.wait()
+
+    async def _release_after_delay(self, store_now: trio.Event) -> None:
+        await trio.sleep(STORE_DELAY_S)
+        if store_now is self._store_now:
+            self._release_waiting()
+
+    def _release_waiting(self) -> None:
+        """Let all waiting results be stored now."""
+        self._waiting_count = 0
+        self._store_now.set()
+        self._store_now = trio.Event()
+
+
+def _reply_properties(stored: Properties) -> Properties:
+    """Return only those properties of a result that the caller needs."""
+    return Properties(
+        content_type=stored.content_type,
+        content_encoding=stored.content_encoding,
+        correlation_id=stored.correlation_id,
+        headers={TIMESTAMP_HEADER: (stored.headers or {})[TIMESTAMP_HEADER]},
+    )

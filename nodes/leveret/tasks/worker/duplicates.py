@@ -1,0 +1,120 @@
+"""Detects redelivered tasks that have already finished, so that they don't run twice.
+
+A worker may die between reporting a result and acknowledging the message, and a queue's new leader
+may have missed the latest acknowledgements. For a redelivered message, the worker checks its own
+memory, and then the result stream.
+
+This applies only to random or time-based UUIDs, which Celery and Leveret generate. A program may
+reuse an ID that it chose itself, so such a task runs on every delivery.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from typing import Final
+from uuid import UUID
+
+import trio
+
+from leveret.tasks.endpoint.result_queue import (
+    FINISHED_ATTEMPT_HEADER,
+    RESULT_PREFETCH,
+    RESULT_STREAM,
+    StreamReadMarkers,
+)
+from leveret.tasks.endpoint.trio_transport import TrioTransport
+from leveret.tasks.protocol.message import Request
+
+from .batched_lookup import BatchedLookup
+
+REMEMBERED_TASKS_MAX: Final = 10_000
+"""How many finished tasks the worker remembers. Beyond this, the oldest are dropped."""
+_ATTEMPTS_PER_REPLACEMENT: Final = 1 << 20
+"""The range of attempt numbers reserved for each task replacement. It exceeds any retry count,
+because a replacement reuses the task's ID and counts its retries from 0 again."""
+
+
+def attempt_number(request: Request) -> int:
+    """Return a number that increases with each retry or replacement under the same task ID."""
+    return request.replaced_task_nesting * _ATTEMPTS_PER_REPLACEMENT + request.retries
+
+
+def attempt_key(request: Request) -> str:
+    """Return a string that identifies one attempt of a task."""
+    return f"{request.id}.{attempt_number(request)}"
+
+
+def is_generated_id(id_: str) -> bool:
+    """Return whether an ID is a random or time-based UUID, which no other call can have."""
+    try:
+        return UUID(id_).version in {4, 7}
+    except ValueError:
+        return False
+
+
+class DuplicateFilter:
+    """Tracks which task attempts have finished."""
+
+    def __init__(self, transport: TrioTransport) -> None:
+        self._transport = transport
+        self._finished_attempts: OrderedDict[str, int] = OrderedDict()
+        self._running: dict[str, list[trio.Event]] = {}
+        """For each task ID, one event per running attempt. There can be several, because a retry
+        can arrive before the previous attempt is acknowledged."""
+        self._stored_attempts = BatchedLookup(self._read_finished_attempts)
+
+    def on_start(self, request: Request) -> None:
+        """Record that a task has started on this worker."""
+        self._running.setdefault(request.id, []).append(trio.Event())
+
+    def on_stop(self, request: Request, *, has_finished: bool) -> None:
+        """Record that this worker has stopped handling a task.
+
+        has_finished: whether the broker has stored the task's outcome.
+        """
+        if has_finished:
+            self._finished_attempts[request.id] = attempt_number(request)
+            self._finished_attempts.move_to_end(request.id)
+            if len(self._finished_attempts) > REMEMBERED_TASKS_MAX:
+                self._finished_attempts.popitem(last=False)
+        running = self._running[request.id]
+        running.pop().set()
+        if not running:
+            del self._running[request.id]
+
+    async def is_duplicate(self, request: Request) -> bool:
+        """Return whether a redelivered attempt has finished. Wait if it is still running here."""
+        if not is_generated_id(request.id):
+            return False
+        while request.id in self._running:
+            await self._running[request.id][0].wait()
+        attempt = attempt_number(request)
+        if self._finished_attempts.get(request.id, -1) >= attempt:
+            return True
+        if request.reply_to != RESULT_STREAM:
+            return False
+        last_attempt = await self._stored_attempts.get(request.id)
+        return last_attempt is not None and last_attempt >= attempt
+
+    async def _read_finished_attempts(self, ids: set[str]) -> dict[str, int]:
+        """Return the last finished attempt of each task, according to the result stream.
+
+        The stream is read from the earliest of these calls up to our own end marker.
+        """
+        markers, finished = StreamReadMarkers(*ids), dict[str, int]()
+        async with self._transport.connection.channel() as channel:
+            await channel.publish(b"", RESULT_STREAM, properties=markers.start_properties)
+            for options in markers.read_attempts():
+                async with channel.consume(
+                    RESULT_STREAM, prefetch=RESULT_PREFETCH, **options
+                ) as deliveries:
+                    await channel.publish(b"", RESULT_STREAM, properties=markers.end_properties)
+                    async for message in deliveries:
+                        await message.ack()
+                        if markers.is_end(message):
+                            break
+                        last_attempt = message.headers.get(FINISHED_ATTEMPT_HEADER)
+                        id_ = message.properties.correlation_id or ""
+                        if isinstance(last_attempt, int) and id_ in ids:
+                            finished[id_] = max(last_attempt, finished.get(id_, -1))
+        return finished

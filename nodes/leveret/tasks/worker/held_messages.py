@@ -1,0 +1,66 @@
+"""Messages that wait in a worker, for example for their ETA or for room in a full queue.
+
+They don't block other messages, because the prefetch count grows by one for each. A worker that
+stops requeues them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+import trio
+
+from .prefetch import AdaptivePrefetch
+
+
+class RequeueMessage(Exception):
+    """Raised to return a message to the broker, on shutdown or after a lost connection."""
+
+
+class HeldMessages:
+    """Tracks the messages that wait in a worker, and raises the prefetch count for each.
+
+    `on_change` is called when the prefetch count must change.
+    """
+
+    def __init__(self, prefetch: AdaptivePrefetch, on_change: Callable[[], None]) -> None:
+        self._prefetch = prefetch
+        self._on_change = on_change
+        self._is_closed = False
+        self._wait_scopes: set[trio.CancelScope] = set()
+
+    async def hold_for(self, seconds: float) -> None:
+        """Keep a message waiting in the worker for the given number of seconds.
+
+        Raises:
+            RequeueMessage: the worker is shutting down.
+        """
+        await self.hold_until(partial(trio.sleep, seconds))
+
+    async def hold_until(self, ready: Callable[[], Awaitable[None]]) -> None:
+        """Hold a message until `ready` returns.
+
+        Raises:
+            RequeueMessage: the worker is shutting down.
+        """
+        self._prefetch.held_count += 1
+        self._on_change()
+        scope = trio.CancelScope()
+        self._wait_scopes.add(scope)
+        try:
+            with scope:
+                if not self._is_closed:
+                    await ready()
+                    return
+        finally:
+            self._wait_scopes.remove(scope)
+            self._prefetch.held_count -= 1
+            self._on_change()
+        raise RequeueMessage
+
+    def requeue_all(self) -> None:
+        """Make all current and future waits raise `RequeueMessage`."""
+        self._is_closed = True
+        for scope in self._wait_scopes:
+            scope.cancel()

@@ -1,0 +1,190 @@
+"""Leases on long tasks, so that they don't start elsewhere while their worker reconnects.
+
+When a worker's connection is lost, the broker redelivers its tasks, although they are still
+running. So a worker leases each task that has run for some seconds, and all running tasks when it
+reconnects. A lease is a binding by task ID from the exchange `celery.running` to the worker's own
+queue. A worker that gets a redelivered task finds this binding, and waits for the task to finish.
+If the first worker stays away for `LEASE_EXPIRY_S`, the broker deletes its queue, and the task runs
+again.
+"""
+
+from __future__ import annotations
+
+import logging
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from leveret.client import ClientError, Properties, Unroutable
+from leveret.tasks.protocol.ids import new_id
+
+from .batched_lookup import BatchedLookup
+from .duplicates import attempt_key, is_generated_id
+
+if TYPE_CHECKING:
+    from leveret.client import Channel
+    from leveret.tasks.endpoint.trio_transport import TrioTransport
+    from leveret.tasks.protocol.message import Request
+
+    from .held_messages import HeldMessages
+    from .request_tracker import RequestTracker
+
+log = logging.getLogger("leveret.tasks.worker")
+
+LEASE_EXCHANGE: Final = "celery.running"
+POLL_INTERVAL_S: Final = 5.0
+"""The interval between checks for long-running tasks. A task that is running at two consecutive
+checks gets a lease."""
+LEASE_EXPIRY_S: Final = 10.0
+"""How long leases outlive a lost worker. This is much longer than a reconnect takes."""
+FINISHED_RETENTION_S: Final = 600.0
+"""How long a worker announces that a leased task has finished. Other workers need this, because the
+task may store no result."""
+CLEANUP_TIMEOUT_S: Final = 1.0
+_FINISHED_PREFIX: Final = "ended."
+"""The routing key prefix that marks a task as finished."""
+
+
+class Leases:
+    """Maintains this worker's leases, and checks those of other workers."""
+
+    def __init__(self, transport: TrioTransport, registry: RequestTracker) -> None:
+        self._transport = transport
+        self._registry = registry
+        self._lease_queue = ""
+        """The name of this worker's lease queue, or "" before the first lease."""
+        self._leased_keys: set[str] = set()
+        self._finished_until: dict[str, float] = {}
+        """For each finished attempt, the time until which other workers can see that it has
+        finished."""
+        self._remote_leases = BatchedLookup(self._query_leases)
+        self._sleep_scope = trio.CancelScope()
+        """Cancel this scope to start the next check at once."""
+
+    # This worker's leases
+
+    async def run(self, channel: Channel) -> None:
+        """Lease long-running tasks, until cancelled."""
+        self._lease_queue = ""
+        try:
+            await self._maintain_leases(channel)
+        finally:
+            if self._lease_queue and not self._finished_until:
+                # Let interrupted tasks start elsewhere at once.
+                with trio.move_on_after(CLEANUP_TIMEOUT_S, shield=True), suppress(ClientError):
+                    await channel.delete_queue(self._lease_queue)
+
+    async def _maintain_leases(self, channel: Channel) -> None:
+        previously_running: set[str] = set()
+        bound: set[str] = set()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._lease_all_on_interruption)
+            while True:
+                self._sleep_scope = trio.CancelScope()
+                running = self._running_keys()
+                self._leased_keys |= running & previously_running
+                previously_running = running
+                now = trio.current_time()
+                self._finished_until = {
+                    key: until for key, until in self._finished_until.items() if until > now
+                }
+                wanted = self._leased_keys | {
+                    _FINISHED_PREFIX + key for key in self._finished_until
+                }
+                if wanted and not self._lease_queue:
+                    self._lease_queue = await nursery.start(_hold_lease_queue, channel)
+                for key in wanted - bound:
+                    await channel.bind_queue(self._lease_queue, LEASE_EXCHANGE, key)
+                for key in bound - wanted:
+                    await channel.unbind_queue(self._lease_queue, LEASE_EXCHANGE, key)
+                bound = wanted
+                with self._sleep_scope:
+                    await trio.sleep(POLL_INTERVAL_S)
+
+    def _running_keys(self) -> set[str]:
+        return {attempt_key(request) for request, _ in list(self._registry.active.values())}
+
+    async def _lease_all_on_interruption(self) -> None:
+        """Lease all running tasks when the broker is about to redeliver them to other workers."""
+        while True:
+            await self._transport.connection.wait_interrupted()
+            self._leased_keys |= self._running_keys()
+            self._sleep_scope.cancel()
+
+    async def announce_finished(self, request: Request) -> None:
+        """Announce that a leased task has finished, since another worker may hold its message."""
+        key = attempt_key(request)
+        if key not in self._leased_keys:
+            return
+        self._finished_until[key] = trio.current_time() + FINISHED_RETENTION_S
+        if not self._lease_queue:
+            self._sleep_scope.cancel()
+            return  # the next check creates this binding too
+        try:
+            async with self._transport.connection.channel() as channel:
+                await channel.bind_queue(self._lease_queue, LEASE_EXCHANGE, _FINISHED_PREFIX + key)
+        except ClientError as error:
+            log.warning(
+                "could not report that task %s has ended, so the task may run again. Reason: %s",
+                request.id,
+                error,
+            )
+
+    def release(self, request: Request) -> None:
+        """Drop the lease of a task that no longer runs here."""
+        self._leased_keys.discard(attempt_key(request))
+
+    # Other workers' leases
+
+    async def has_finished_elsewhere(self, request: Request, held_messages: HeldMessages) -> bool:
+        """Return whether another worker has finished a task. Wait while one is running it.
+
+        Raises:
+            RequeueMessage: this worker began to shut down during the wait.
+        """
+        if not is_generated_id(request.id):
+            return False
+        key = attempt_key(request)
+        while (
+            lease_prefix := await self._remote_leases.get(key)
+        ) == "" and key not in self._leased_keys:
+            log.info(
+                "task %s was delivered again, but another worker is still running it; waiting for "
+                "that worker to finish",
+                request.id,
+            )
+            await held_messages.hold_for(POLL_INTERVAL_S)
+        return lease_prefix == _FINISHED_PREFIX
+
+    async def _query_leases(self, keys: set[str]) -> dict[str, str]:
+        """Return the attempt keys that some worker has leased, each with its routing key prefix.
+
+        The prefix is empty for a running task, and `_FINISHED_PREFIX` for a finished one.
+        """
+        routing_keys = [(prefix, key) for prefix in ("", _FINISHED_PREFIX) for key in keys]
+        async with self._transport.connection.channel() as channel:
+            await channel.declare_exchange(LEASE_EXCHANGE)
+            errors = await channel.publish_all(
+                (LEASE_EXCHANGE, prefix + key, Properties(), b"", True)
+                for prefix, key in routing_keys
+            )
+        for error in errors:
+            if error is not None and not isinstance(error, Unroutable):
+                raise error
+        found = zip(routing_keys, errors, strict=True)
+        return {key: prefix for (prefix, key), error in found if error is None}
+
+
+async def _hold_lease_queue(channel: Channel, task_status: trio.TaskStatus[str]) -> None:
+    """Declare this worker's lease queue, and consume it so that it doesn't expire.
+
+    Other workers' probe messages are discarded. A probe only tests whether it can be routed.
+    """
+    name = f"celery.worker.{new_id()}"
+    await channel.declare_exchange(LEASE_EXCHANGE)
+    await channel.declare_queue(name, arguments={"x-expires": int(LEASE_EXPIRY_S * 1000)})
+    async with channel.consume(name, no_ack=True) as probes:
+        task_status.started(name)
+        async for _ in probes:
+            pass

@@ -1,0 +1,155 @@
+"""The worker's handling of unique tasks.
+
+The worker verifies a task's unique key before the task runs, and releases the key afterwards.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from typing import Any, Final
+
+import trio
+
+from leveret.client import ClientError, ConnectionClosed
+from leveret.tasks import states
+from leveret.tasks.config import clock
+from leveret.tasks.endpoint.trio_transport import TrioTransport
+from leveret.tasks.endpoint.unique_keys import (
+    KEY_HEADER,
+    KEY_TTL_HEADER,
+    KEY_TTL_MAX_S,
+    acquire_key,
+    marker_batch,
+    release_key,
+)
+from leveret.tasks.exceptions import Retry
+from leveret.tasks.execution.runner import REPLACED, TaskOutcome
+from leveret.tasks.protocol.message import Request
+
+from .held_messages import HeldMessages, RequeueMessage
+
+log = logging.getLogger("leveret.tasks.worker")
+
+RENEWED_KEY_TTL_MS: Final = 60_000
+"""The time to live of an early-acknowledged task's key, which the worker keeps renewing. If the
+worker dies, the key expires after this time."""
+RETRY_DELAY_S: Final = 0.5
+RETRY_DELAY_MAX_S: Final = 30.0
+"""The maximum delay between checks of whether a key is free."""
+
+
+class UniqueKeyManager:
+    """Verifies, renews and releases the keys of the unique tasks in one worker."""
+
+    def __init__(
+        self, transport: TrioTransport, held_messages: HeldMessages, nursery: trio.Nursery
+    ) -> None:
+        self._transport = transport
+        self._held_messages = held_messages
+        self._nursery = nursery
+        self._renewal_scopes: dict[str, trio.CancelScope] = {}
+
+    async def acquire(self, request: Request, *, acks_early: bool) -> None:
+        """Make sure that a task holds its key before it runs.
+
+        If its caller died or the key expired, another task may hold the key. Then this waits for
+        that task to finish.
+
+        acks_early: the task isn't redelivered if this worker dies, so its key gets a short time to
+            live, which the worker keeps renewing.
+
+        Raises:
+            RequeueMessage: the message must go back to the broker.
+        """
+        key, wait_s = str(request.headers[KEY_HEADER]), RETRY_DELAY_S
+        try:
+            while (
+                holder := await self._transport.run_operation(acquire_key(key, request.id))
+            ) is not None:
+                log.info(
+                    "task %s is waiting for task %s, which has the same unique key",
+                    request.id,
+                    holder,
+                )
+                await self._held_messages.hold_for(wait_s)
+                wait_s = min(2 * wait_s, RETRY_DELAY_MAX_S)
+            if acks_early:
+                await self._transport.channel.purge_queue(key)
+                await self._transport.send(marker_batch(key, request.id, RENEWED_KEY_TTL_MS))
+                scope = self._renewal_scopes[request.id] = trio.CancelScope()
+                self._nursery.start_soon(self._renew_periodically, key, request.id, scope)
+            else:
+                await self._transport.send(marker_batch(key, request.id, _key_ttl_ms(request)))
+        except ClientError as error:
+            log.warning(
+                "could not check whether task %s is a duplicate, so the task goes back to its "
+                "queue. Reason: %s",
+                request.id,
+                error,
+            )
+            if not isinstance(error, ConnectionClosed):
+                await self._held_messages.hold_for(RETRY_DELAY_MAX_S)
+            raise RequeueMessage from error
+
+    async def _renew_periodically(self, key: str, id_: str, scope: trio.CancelScope) -> None:
+        with scope:
+            while True:
+                await trio.sleep(RENEWED_KEY_TTL_MS / 3000)
+                try:
+                    await self._transport.send(marker_batch(key, id_, RENEWED_KEY_TTL_MS))
+                except ClientError as error:
+                    log.info(
+                        "could not renew the lock of the unique task %s; trying again. Reason: %s",
+                        id_,
+                        error,
+                    )
+
+    def stop_renewing(self, id_: str) -> None:
+        """Stop renewing the key of a task that is no longer running."""
+        if id_ in self._renewal_scopes:
+            self._renewal_scopes.pop(id_).cancel()
+
+    async def on_outcome(self, request: Request, outcome: TaskOutcome) -> None:
+        """Release a task's key, or keep it for a retry, a requeue or a replacement."""
+        if outcome.state == REPLACED and outcome.value.sig.subtask_type is None:
+            # The replacement has the same ID, so it inherits the key.
+            headers = outcome.value.sig.options.setdefault("headers", {})
+            headers.update(
+                {name: request.headers.get(name) for name in (KEY_HEADER, KEY_TTL_HEADER)}
+            )
+        elif isinstance(outcome.value, Retry):
+            retry_request: Any = outcome.value.sig
+            delay_s = (retry_request.eta - clock.now()).total_seconds()
+            ttl_ms = _key_ttl_ms(request) + max(int(delay_s * 1000), 0)
+            try:
+                await self._transport.send(
+                    marker_batch(str(request.headers[KEY_HEADER]), request.id, ttl_ms)
+                )
+            except ClientError as error:
+                log.info(
+                    "a duplicate of task %s might run, because the worker could not renew the "
+                    "task's lock. Reason: %s",
+                    request.id,
+                    error,
+                )
+        elif not (outcome.state == states.REJECTED and outcome.value.requeue):
+            await self.release(request.headers, request.id)
+
+    async def release(self, headers: Mapping[str, object], id_: object) -> None:
+        """Release the key that a task's headers name, if any."""
+        if KEY_HEADER in headers:
+            try:
+                await self._transport.run_operation(release_key(str(headers[KEY_HEADER]), str(id_)))
+            except ClientError as error:
+                log.warning(
+                    "could not release the lock of the unique task %s, so duplicates are skipped "
+                    "until the lock expires. Reason: %s",
+                    id_,
+                    error,
+                )
+
+
+def _key_ttl_ms(request: Request) -> int:
+    value = request.headers.get(KEY_TTL_HEADER)
+    return value if isinstance(value, int) else int(KEY_TTL_MAX_S * 1000)

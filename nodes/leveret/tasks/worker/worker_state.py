@@ -1,0 +1,145 @@
+"""The state of a worker that remote-control commands read and change."""
+
+from __future__ import annotations
+
+import os
+import time
+from typing import TYPE_CHECKING, Any
+
+import trio
+
+from leveret.tasks.exceptions import ImproperlyConfigured
+
+from .autoscale import Autoscaler, parse_bounds
+from .events import EventSender
+from .prefetch import AdaptivePrefetch
+from .rate_limiter import RateLimiter
+from .request_tracker import RequestTracker
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from leveret.tasks.app import App
+    from leveret.tasks.routing import Queue
+    from leveret.tasks.task import Task
+
+    from .pools import ExecutionPools
+    from .processes import ProcessPool
+
+
+class WorkerState:
+    """A worker's queues, concurrency and statistics.
+
+    concurrency: the number of tasks that run at once. `scaling` adjusts it to the load.
+    events: whether to send task events.
+    pid: the process to send signals to.
+    """
+
+    def __init__(
+        self,
+        app: App,
+        *,
+        hostname: str,
+        queues: list[Queue],
+        concurrency: int,
+        scaling: Autoscaler | None,
+        events: bool,
+        pools: ExecutionPools,
+        processes: ProcessPool | None,
+        pid: int,
+    ) -> None:
+        self.app = app
+        self.hostname = hostname
+        self.queues = queues
+        self.concurrency = concurrency
+        self.registry = RequestTracker()
+        self.pid = pid
+        self.events = EventSender(
+            hostname,
+            self.registry,
+            exchange=app.conf.event_exchange,
+            pid=pid,
+            task_events_enabled=events,
+        )
+        self.started_at = time.monotonic()
+        self.prefetch_count = 0
+        self.revocations_loaded = trio.Event()
+        """Set once the revocations from before the worker's start have been read."""
+        self._autoscaler = scaling
+        self._pools = pools
+        self._processes = processes
+        self._rate_limiters: dict[str, RateLimiter] = {}
+        self._consumer_scopes: dict[str, trio.CancelScope] = {}
+        self._start_consuming: Callable[[Queue], Awaitable[None]] | None = None
+        """A function that starts consuming a queue. It is None while the worker is starting or
+        stopping."""
+        self._stop_requested = trio.Event()
+        self._resized = trio.Event()
+        multiplier = None
+        if app.conf.is_set("worker_prefetch_multiplier"):
+            multiplier = app.conf.worker_prefetch_multiplier or None
+        self._prefetch = AdaptivePrefetch(concurrency, multiplier=multiplier)
+
+    @property
+    def task_pids(self) -> list[int]:
+        """The IDs of the processes that run tasks.
+
+        Child processes that a thread pool uses only for tasks with time limits are left out.
+        """
+        own = [os.getpid()] if self._pools.runs_in_worker_process else []
+        if self._processes is None or not self._pools.defaults_to_processes:
+            return own
+        return own + self._processes.pids
+
+    def stop(self) -> None:
+        """Stop consuming. `run` returns when the running tasks have finished."""
+        self._stop_requested.set()
+
+    async def add_queue(self, queue: Queue) -> bool:
+        """Start consuming a queue. Return False if the worker already consumes it.
+
+        Raises:
+            ClientError: the broker refuses it, such as when it exists with other arguments.
+            ImproperlyConfigured: the worker is starting or stopping.
+        """
+        if queue.name in self._consumer_scopes:
+            return False
+        if self._start_consuming is None:
+            raise ImproperlyConfigured(
+                "the worker cannot add a queue while it is starting or stopping"
+            )
+        await self._start_consuming(queue)
+        self.queues.append(queue)
+        return True
+
+    def drop_queue(self, name: str) -> None:
+        """Stop consuming a queue."""
+        name = next((one.name for one in self.queues if one.alias and one.alias == name), name)
+        if name in self._consumer_scopes:
+            self._consumer_scopes[name].cancel()
+        self.queues = [queue for queue in self.queues if queue.name != name]
+
+    def resize(self, delta: int) -> None:
+        """Change the concurrency by `delta`."""
+        self.concurrency = self._pools.resize(delta)
+        self._prefetch.concurrency = self.concurrency
+        if self._processes is not None:
+            self._processes.shrink_to(self.concurrency)
+        self._resized.set()
+
+    def set_autoscale(self, maximum: object, minimum: object) -> None:
+        """Turn on autoscaling between `minimum` and `maximum` slots.
+
+        Raises:
+            ImproperlyConfigured: the bounds are invalid.
+        """
+        self._autoscaler = Autoscaler(parse_bounds(maximum, minimum))
+
+    def set_rate_limit(self, task: Task[..., Any, Any], rate: str | float | None) -> None:
+        """Change a task's rate limit.
+
+        Raises:
+            ImproperlyConfigured: the rate is invalid.
+        """
+        self._rate_limiters.setdefault(task.name, RateLimiter(None)).set_rate(rate)
+        task.rate_limit = rate

@@ -1,0 +1,210 @@
+"""The logs of queues that live on one node."""
+
+from __future__ import annotations
+
+from typing import cast
+
+import pytest
+
+from leveret.broker.queues.interfaces import UNREACHABLE
+from leveret.broker.queues.logs.transient import (
+    SWEEP_SLACK_BYTES,
+    SWEEP_SLACK_ENTRIES,
+    LocalTransientLog,
+    RemoteTransientLog,
+)
+from leveret.broker.queues.protocol import ApplyCommand
+from leveret.broker.queues.replicated import machine
+from leveret.broker.queues.replicated.machine import Effect, Enqueued, Settled
+from leveret.consensus import Durability
+
+
+def test_the_home_applies_at_once_and_tells_reply_then_effects() -> None:
+    told: list[object] = []
+    log = LocalTransientLog(
+        7, 1, on_applied=lambda effects: told.extend(type(e) for e in effects), now_ms=int
+    )
+
+    log.submit(machine.enqueue(7, [b"a", b"bc"]), told.append)
+
+    assert told == ["ok", Enqueued]
+    state = log.queue_state(7)
+    assert state is not None
+    location = state.locate(2)
+    assert location is not None
+    entry = bytes(log.read(location.entry))
+    assert entry[location.offset : location.offset + location.size] == b"bc"
+
+
+def test_entries_without_live_messages_are_swept() -> None:
+    log = LocalTransientLog(7, 1, on_applied=lambda effects: None, now_ms=int)
+    log.submit(machine.enqueue(7, [b"kept"]), lambda _: None)
+    for number in range(2, 2 * SWEEP_SLACK_ENTRIES):
+        log.submit(machine.enqueue(7, [b"x"]), lambda _: None)
+        log.submit(machine.settle(7, [(number, number)]), lambda _: None)
+
+    assert len(log._entries) <= SWEEP_SLACK_ENTRIES + 2
+    state = log.queue_state(7)
+    assert state is not None
+    location = state.locate(1)
+    assert location is not None
+    assert bytes(log.read(location.entry)).endswith(b"kept")
+
+
+def test_what_is_dead_is_swept_before_it_is_more_than_what_lives() -> None:
+    log = LocalTransientLog(7, 1, on_applied=lambda effects: None, now_ms=int)
+    body = bytes(1 << 20)
+    live = 6
+    for number in range(1, 101):
+        log.submit(machine.enqueue(7, [body]), lambda _: None)
+        if number > live:
+            log.submit(machine.settle(7, [(number - live, number - live)]), lambda _: None)
+        live_bytes = (live + 1) * len(body)
+        assert log.entry_bytes <= 2 * live_bytes + SWEEP_SLACK_BYTES + len(body) + 10_000
+
+    assert log.message_count == live
+    assert log.entry_bytes == sum(map(len, log._entries.values()))
+
+
+def test_what_is_consumed_is_swept_though_nothing_comes_any_more() -> None:
+    log = LocalTransientLog(7, 1, on_applied=lambda effects: None, now_ms=int)
+    count, body = 60, bytes(1 << 20)
+    for _ in range(count):
+        log.submit(machine.enqueue(7, [body]), lambda _: None)
+    for number in range(1, count + 1):
+        log.submit(machine.settle(7, [(number, number)]), lambda _: None)
+
+    assert log.entry_bytes <= SWEEP_SLACK_BYTES + 10_000
+
+
+def test_large_entries_are_swept_when_the_last_small_message_in_them_is_gone() -> None:
+    log = LocalTransientLog(7, 1, on_applied=lambda effects: None, now_ms=int)
+    for _ in range(20):
+        log.submit(machine.enqueue(7, [bytes(1 << 20), b"small"]), lambda _: None)
+    for number in range(1, 41, 2):
+        log.submit(machine.settle(7, [(number, number)]), lambda _: None)
+    assert log.entry_bytes > 20 << 20
+
+    for number in range(2, 41, 2):
+        log.submit(machine.settle(7, [(number, number)]), lambda _: None)
+
+    assert log.entry_bytes <= SWEEP_SLACK_BYTES + 10_000
+
+
+def test_a_submission_from_within_done_is_applied_in_order() -> None:
+    seen: list[Effect] = []
+    log = LocalTransientLog(7, 1, on_applied=seen.extend, now_ms=int)
+
+    log.submit(
+        machine.enqueue(7, [b"a"]),
+        lambda _: log.submit(machine.settle(7, [(1, 1)]), lambda _: None),
+    )
+
+    state = log.queue_state(7)
+    assert state is not None
+    assert state.live_count == 0
+    assert {Enqueued, Settled} == {type(effect) for effect in seen}
+
+
+class Home:
+    """The link to node 2, where queue 7 lives."""
+
+    def __init__(self, *, is_up: bool = True) -> None:
+        self.is_up = is_up
+        self.sent: list[ApplyCommand] = []
+        self.is_overdue = False
+        self.log = RemoteTransientLog(
+            7, 2, self.send, is_up=is_up, is_overdue=lambda: self.is_overdue
+        )
+
+    def send(self, node: int, message: ApplyCommand) -> bool:
+        assert node == 2
+        if self.is_up:
+            self.sent.append(message)
+        return self.is_up
+
+    def link(self, *, is_up: bool) -> None:
+        self.is_up = is_up
+        self.log.on_link_changed(is_up=is_up)
+
+
+def test_away_commands_are_answered_by_the_home() -> None:
+    home, replies = Home(), list[object]()
+    home.log.submit(b"one", replies.append)
+    home.log.submit(b"two", replies.append)
+
+    home.log.on_reply(2, "ok")
+    home.log.on_reply(2, "again")
+
+    assert home.sent == [ApplyCommand(1, b"one"), ApplyCommand(2, b"two")]
+    assert replies == ["ok"]
+
+
+def test_what_is_submitted_while_the_home_has_no_link_waits_for_it() -> None:
+    home, replies = Home(is_up=False), list[object]()
+    assert home.log.leader is None
+    home.log.submit(b"one", replies.append)
+    home.log.submit(b"two", replies.append, Durability.SYNCED_DEFERRED)
+    assert (home.sent, replies) == ([], [])
+
+    home.link(is_up=True)
+
+    assert home.log.leader == 2
+    assert [sent.command for sent in home.sent] == [b"one", b"two"]
+    home.log.on_reply(home.sent[0].command_id, "ok")
+    assert replies == ["ok"]
+
+
+@pytest.mark.parametrize(("reply", "heard"), [("ok", UNREACHABLE), (machine.GONE, machine.GONE)])
+def test_what_went_over_a_link_that_broke_is_in_doubt_until_it_is_known_whether_the_queue_lives(
+    reply: str, heard: str
+) -> None:
+    home, replies = Home(), list[object]()
+    home.log.submit(b"publish", replies.append)
+    home.log.submit(b"settle", lambda _: None, Durability.SYNCED_DEFERRED)
+    for _ in range(2):  # the question may be lost likewise
+        home.link(is_up=False)
+        home.sent.clear()
+        home.link(is_up=True)
+    assert replies == []
+
+    question, again = home.sent
+    home.log.on_reply(question.command_id, reply)
+
+    assert again.command == b"settle"
+    assert replies == [heard]
+    asked = LocalTransientLog(7, 2, on_applied=lambda _: None, now_ms=int)
+    asked.submit(cast("bytes", question.command), replies.append)
+    assert replies[1:] == ["ok"]  # also of a queue that had no message yet
+    assert asked.message_count == 0
+
+
+def test_the_end_of_the_queue_answers_all_that_waits_for_its_home() -> None:
+    home, replies = Home(), list[object]()
+    home.log.submit(b"in doubt", replies.append)
+    home.link(is_up=False)
+    home.log.submit(b"held", replies.append)
+
+    home.log.on_queue_deleted()
+
+    assert replies == [machine.GONE] * 2
+
+
+def test_an_overdue_home_holds_up_only_messages_that_go_nowhere_else(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("leveret.broker.queues.logs.transient.EARLY_CONFIRMED_BYTES_MAX", 6)
+    home, only, shared = Home(), list[object](), list[object]()
+    home.log.submit(b"one", only.append)
+    home.log.submit_fan_out(b"two", shared.append)
+    assert [] == shared
+
+    home.is_overdue = True
+    home.log.confirm_waiting_publishes()
+    home.log.submit_fan_out(b"six", shared.append)
+    home.log.submit_fan_out(b"too much", shared.append)
+    assert ([], ["ok", "ok"]) == (only, shared)
+
+    for number in (1, 2, 3, 4):
+        home.log.on_reply(number, "ok")
+    assert (["ok"], ["ok"] * 3) == (only, shared)

@@ -1,0 +1,99 @@
+"""What workers tell each other of tasks that may have killed one of them."""
+
+import time
+
+import pytest
+import trio
+
+from leveret.client import Properties, connect
+from leveret.tasks import states
+from leveret.tasks.exceptions import WorkerLostError
+from leveret.tasks.protocol.message import Request
+from leveret.tasks.worker.crash_journal import CrashJournal, CrashReport
+from leveret.tasks.worker.poison_tasks import UNFINISHED_RUNS_MAX, CrashCounts, publish_crash_report
+from leveret.testing.tasks import worker
+
+
+async def test_a_task_that_never_ends_fails_in_the_end(app, leveret_broker, autojump_clock):
+    @app.task
+    def dies():
+        pytest.fail("it has run often enough")
+
+    app.conf.broker_url = leveret_broker.url
+    async with connect(leveret_broker.url) as connection, connection.channel() as channel:
+        async with worker(app, leveret_broker.url) as first:
+            first.stop()  # it has made the queues
+        async with app.open():
+            result = await dies.send()
+            message = await channel.get("celery")
+            await message.nack()
+            for _ in range(UNFINISHED_RUNS_MAX - 1):
+                await publish_crash_report(
+                    channel, CrashReport(suspects=[(f"{result.id}.0", dies.name)])
+                )
+            async with worker(app, leveret_broker.url, app_name="farm"):
+                with pytest.raises(WorkerLostError, match="in each of 4 runs"):
+                    await result
+
+
+@pytest.mark.parametrize(
+    ("body", "headers"),
+    [
+        (b"\xff", {}),
+        (b"", {"stamps": "{x"}),
+        (b"", {"stamps": "5"}),
+        (b"", {"stamps": '[["a", 1]]'}),
+        (b"", {"stamps": {"a": 1}}),
+        (b"", {"stamps": '{"a": {"b": [null]}}'}),
+        (b"", {"suspects": "[]"}),
+        (b"", {"suspects": '{"runs": 5, "names": null, "until": "soon"}'}),
+        (b"", {"suspects": "[" * 100_000}),
+    ],
+)
+async def test_what_cannot_be_read_among_revoked_tasks_is_skipped(
+    app, leveret_broker, autojump_clock, body, headers
+):
+    @app.task
+    async def add(left, right):
+        return left + right
+
+    async with worker(app, leveret_broker.url) as first:
+        async with connect(leveret_broker.url) as connection, connection.channel() as channel:
+            await channel.publish(body, "celery.revoked", properties=Properties(headers=headers))
+            result = await app.call_async(add.s(1, 1), countdown=5)
+            await channel.publish(result.id.encode(), "celery.revoked")
+            await trio.sleep(10)
+        assert states.REVOKED == result.state
+        first.stop()
+    async with worker(app, leveret_broker.url):
+        assert 3 == await (await add.send(1, 2))
+
+
+def test_a_record_outlives_its_process():
+    record = CrashJournal()
+    late, early = Request("late", "1"), Request("early", "2", args=("hare",))
+    record.task_started(late, in_worker_process=True, is_acknowledged=False)
+    record.task_started(early, in_worker_process=False, is_acknowledged=True)
+    record.task_started(
+        Request("long", "3", args=("h" * 10**6,)), in_worker_process=True, is_acknowledged=True
+    )
+    record.urls = ["amqp://there//"]
+    parent = CrashJournal()  # which has forked the process with the other one
+    parent._memory = record._memory
+
+    lost = parent.collect_report("signal 9")
+
+    assert {("1.0", "late"), ("3.0", "long")} == set(lost.suspects)
+    assert 2 == len(lost.acknowledged_tasks)
+    assert ["amqp://there//"] == record.urls
+    assert [] == parent.collect_report("signal 9").suspects
+
+
+def test_runs_are_counted_for_some_hours():
+    suspects, now = CrashCounts(), time.time()
+
+    def begins(at):
+        suspects.apply_report({"runs": ["1.0"], "names": [], "until": at})
+        return suspects.unfinished_runs("1.0")
+
+    assert [0, 1, 2, 1] == [begins(now - ago * 3600) for ago in (24, 5, 4, -5)]

@@ -1,0 +1,511 @@
+"""Runs of workflows on a broker in memory, with a clock that jumps."""
+
+from itertools import chain, repeat
+from unittest.mock import patch
+
+import pytest
+import trio
+
+from leveret.client.errors import channel_error
+from leveret.tasks.workflows import Cancelled, UnknownRun
+from leveret.tasks.workflows.activation import Activation
+from leveret.tasks.workflows.reader import DeliveredRecord
+from leveret.tasks.workflows.wakeup_consumer import WakeupConsumer
+from leveret.testing.tasks import worker
+from tests.tasks.workflows.lives import Life, Payments
+
+DAY = 86_400
+
+
+async def jump(passes, seconds):
+    """Have time pass at once, as for a machine that was suspended."""
+    await trio.sleep(1)
+    passes.jump(seconds)
+    await trio.sleep(60)
+
+
+class NotApproved(Exception):
+    pass
+
+
+@pytest.fixture
+def order(app, done):
+    """The example of the guide."""
+
+    @app.task(name="charge")
+    async def charge(order_id):
+        done.append("charge")
+        return {"order": order_id}
+
+    @app.task(name="ship")
+    async def ship(order_id):
+        done.append("ship")
+
+    async def reserve(order_id):
+        done.append("reserve")
+
+    async def notify(order_id):
+        done.append("notify")
+
+    def refund(payment):
+        done.append(f"refund {payment['order']}")
+
+    @app.workflow
+    async def order(flow, order_id):
+        payment = await flow.call(charge, order_id)
+        try:
+            async with flow.open_nursery() as nursery:
+                nursery.start_soon(flow.call, reserve, order_id)
+                nursery.start_soon(flow.call, notify, order_id)
+            if not await flow.wait_for("approved", timeout=3 * DAY):
+                raise NotApproved  # noqa: TRY301 - as in the guide
+            await flow.call(ship, order_id)
+        except Exception:
+            await flow.call(refund, payment)
+            raise
+        return "shipped"
+
+    return order
+
+
+async def test_an_order_that_is_approved_is_shipped(
+    app, order, done, leveret_worker, autojump_clock
+):
+    async with leveret_worker(app):
+        run = await order.send(7)
+        await jump(autojump_clock, 2 * DAY)
+        assert ["charge", "notify", "reserve"] == sorted(done)
+        await run.signal_async("approved")
+        assert "shipped" == await run
+        assert "shipped" == await order.run(run.id)
+        await jump(autojump_clock, DAY)
+        with pytest.raises(UnknownRun):
+            await run.signal_async("approved")
+
+    assert "ship" == done[-1]
+
+
+async def test_an_order_that_nobody_approves_is_refunded(
+    app, order, done, leveret_worker, autojump_clock
+):
+    async with leveret_worker(app, skip_time=True):
+        run = await order.send(7)
+        with pytest.raises(NotApproved):
+            await run
+
+    assert "refund 7" == done[-1]
+
+
+async def test_cancelling_a_run_raises_an_exception_so_that_it_is_refunded(
+    app, order, done, leveret_worker, autojump_clock
+):
+    async with leveret_worker(app):
+        run = await order.send(7)
+        await trio.sleep(1)
+        await run.cancel_async()
+        with pytest.raises(Cancelled):
+            await run
+
+    assert "refund 7" == done[-1]
+
+
+@pytest.mark.usefixtures("_virtual_time")
+async def test_a_run_that_waits_is_in_no_workers_memory_and_survives_a_restart(
+    app, order, done, leveret_broker, autojump_clock
+):
+    app.conf.broker_url = leveret_broker.url
+    async with app.open():
+        async with worker(app, leveret_broker.url):
+            run = await order.send(7)
+            await trio.sleep(1)
+        await leveret_broker.restart()
+        await run.signal_async("approved")
+        async with worker(app, leveret_broker.url):
+            await trio.sleep(10)
+
+    assert "ship" == done[-1]
+    assert 1 == done.count("charge")
+
+
+async def test_a_second_start_with_the_same_id_gives_the_first_run(
+    app, done, leveret_worker, autojump_clock
+):
+    async def note(value):
+        done.append(value)
+
+    @app.workflow
+    async def once(flow, value):
+        await flow.call(note, value)
+        await flow.sleep(60)
+        return value
+
+    async with leveret_worker(app):
+        runs = [await once.start_async("hook-7", value) for value in ("first", "second")]
+        await trio.sleep(100)
+        runs.append(await once.start_async("hook-7", "third"))
+
+        assert ["first"] * 3 == [await run for run in runs]
+        assert ["first"] == done
+        await jump(autojump_clock, DAY)
+        assert "next day" == await (await once.start_async("hook-7", "next day"))
+
+    assert ["first", "next day"] == done
+
+
+@pytest.fixture
+def shop(app):
+    """A workflow with steps of each kind, and its payment service."""
+    payments = Payments()
+
+    @app.task(name="pay", bind=True)
+    async def pay(self, amount):
+        return payments.charge(self.request.id, amount)
+
+    async def pay_here(key, amount):
+        return payments.charge(key, amount)
+
+    async def branch(flow, amount):
+        await flow.sleep(1)
+        return await flow.call(pay_here, flow.key, amount)
+
+    @app.workflow
+    async def shop(flow):
+        first = await flow.call(pay_here, flow.key, 1)
+        second = await flow.call(pay, 2)
+        async with flow.open_nursery() as nursery:
+            nursery.start_soon(branch, flow, 3)
+            nursery.start_soon(flow.call, pay, 4)
+            await flow.call(pay_here, flow.key, 5)
+        await flow.sleep(30)
+        ids = [str(flow.uuid()), flow.random(), str(flow.now())]
+        await flow.call(pay_here, flow.key, 6)
+        return [first, second, ids, [str(flow.uuid()), flow.random()]]
+
+    shop.payments = payments
+    return shop
+
+
+@pytest.mark.parametrize(("kill", "calls"), [(None, 6), ("after_step", 6), ("during_step", 10)])
+async def test_a_run_that_loses_its_worker_at_every_step_charges_once(
+    shop, app, leveret_worker, autojump_clock, kill, calls
+):
+    async with leveret_worker(app, kill=kill):
+        await (await shop.send())
+
+    assert [1, 2, 3, 4, 5, 6] == sorted(shop.payments.charged.values())
+    assert calls == len(shop.payments.calls)
+
+
+async def test_code_that_does_not_do_the_same_each_time_is_found_by_replays(
+    app, leveret_worker, autojump_clock
+):
+    steps = chain([str], repeat(int))
+
+    @app.workflow
+    async def odd(flow):
+        await flow.call(next(steps))
+        await flow.wait_for("end")
+
+    async with leveret_worker(app, kill="after_step"):
+        run = await odd.send()
+        await trio.sleep(5)
+        assert "PAUSED" == await run.status_async()
+
+
+@pytest.mark.usefixtures("_virtual_time")
+async def test_a_run_that_kills_its_workers_is_paused_and_its_neighbour_continues(
+    app, done, leveret_broker, autojump_clock
+):
+    async def step(is_deadly):
+        await trio.sleep(0.5 if is_deadly else 1)
+        if is_deadly and not is_fixed:
+            done.append("deadly")
+            lives[-1].kill()
+            await trio.sleep_forever()
+
+    @app.workflow
+    async def main(flow, is_deadly):
+        await flow.call(step, is_deadly)
+
+    lives, is_fixed = [], False
+    app.conf.broker_url = leveret_broker.url
+
+    async def live():
+        while True:
+            lives.append(Life(app))
+            await lives[-1].run()
+            await trio.sleep(1)
+
+    async with app.open(), trio.open_nursery() as nursery:
+        nursery.start_soon(live)
+        poison = await main.start_async("poison", is_deadly=True)
+        neighbour = await main.start_async("neighbour", is_deadly=False)
+        await trio.sleep(40)
+        assert ("PAUSED", 10) == (await poison.status_async(), len(done))
+        await trio.sleep(130)
+        await neighbour
+        assert ("PAUSED", 12) == (await poison.status_async(), len(done))
+        is_fixed = True
+        await poison
+        nursery.cancel_scope.cancel()
+
+
+@pytest.mark.usefixtures("_virtual_time")
+@pytest.mark.parametrize(("signals_before", "signals_after"), [(0, 1), (30, 0)])
+async def test_a_worker_does_not_rely_on_a_wakeup_that_was_redelivered(
+    app, leveret_broker, autojump_clock, monkeypatch, signals_before, signals_after
+):
+    """After a change of leader, an earlier worker's acknowledgement may still remove it."""
+    lives, take = [], WakeupConsumer._on_wakeup
+
+    async def step():
+        if len(lives) < 3:
+            await trio.sleep_forever()
+
+    @app.workflow
+    async def main(flow):
+        await flow.call(step)
+
+    def take_and_lose(runs, message):
+        take(runs, message)
+        if len(lives) == 2 and message.properties.type == "start":
+            runs._nursery.start_soon(DeliveredRecord.from_message(message).ack)
+
+    async def keep_all(_):
+        pass
+
+    async def live(signals):
+        lives.append(Life(app))
+        await nursery.start(lives[-1].run)
+        await trio.sleep(1)
+        for _ in range(signals):
+            await run.signal_async("other")
+        await trio.sleep(1)
+        lives[-1].kill()
+        await trio.sleep(1)
+
+    monkeypatch.setattr(WakeupConsumer, "_on_wakeup", take_and_lose)
+    app.conf.broker_url = leveret_broker.url
+    async with app.open(), trio.open_nursery() as nursery:
+        run = await main.send()
+        with patch.object(Activation, "_ack_spare_wakeups", keep_all):
+            await live(signals_before)
+        await live(signals_after)
+        lives.append(Life(app))
+        nursery.start_soon(lives[-1].run)
+        with trio.fail_after(60):
+            await run
+        nursery.cancel_scope.cancel()
+
+
+@pytest.mark.usefixtures("_virtual_time")
+async def test_a_worker_that_was_cut_off_cannot_go_on_with_its_run(
+    app, done, leveret_broker, autojump_clock
+):
+    """Its step ends late: what comes of that is neither used nor followed by the next step."""
+    answers = iter(["slow", "quick"])
+    is_back, first = trio.Event(), Life(app)
+
+    async def step():
+        answer = next(answers)
+        done.append(answer)
+        if answer == "slow":
+            await is_back.wait()
+        return answer
+
+    async def follow(answer):
+        done.append(f"follows {answer}")
+
+    @app.workflow
+    async def two(flow):
+        answer = await flow.call(step)
+        await flow.call(follow, answer)
+        await flow.wait_for("end")
+        return answer
+
+    app.conf.broker_url = leveret_broker.url
+    async with app.open(), trio.open_nursery() as nursery:
+        await nursery.start(first.run)
+        run = await two.send()
+        await trio.sleep(1)
+        come_back = first.cut_off()
+        await nursery.start(Life(app).run)
+        await trio.sleep(10)
+        assert ["slow", "quick", "follows quick"] == done
+        come_back()
+        is_back.set()
+        await trio.sleep(60)
+        await run.signal_async("end")
+        assert "quick" == await run
+        nursery.cancel_scope.cancel()
+
+    assert ["slow", "quick", "follows quick"] == done
+
+
+async def test_a_worker_that_takes_a_run_over_reads_all_of_its_history_first(
+    app, done, leveret_broker, autojump_clock
+):
+    """It was woken by a signal, and has waited since, while the first worker went on."""
+
+    async def step(number):
+        done.append(number)
+        await trio.sleep(10)
+
+    @app.workflow
+    async def steps(flow):
+        for number in range(3):
+            await flow.call(step, number)
+        return await flow.wait_for("end")
+
+    app.conf.broker_url = leveret_broker.url
+    async with app.open(), worker(app, leveret_broker.url), worker(app, leveret_broker.url):
+        run = await steps.send()
+        await trio.sleep(5)
+        for _ in range(4):  # the broker gives them to both workers
+            await run.signal_async("more")
+        await trio.sleep(60)
+        assert [0, 1, 2] == done
+        await run.signal_async("end")
+        await run
+
+    assert [0, 1, 2] == done
+
+
+async def test_a_run_that_its_code_no_longer_fits_is_paused_and_resumes_on_corrected_code(
+    app, done, leveret_worker, autojump_clock, caplog
+):
+    async def charge():
+        done.append("charge")
+
+    async def refund():
+        done.append("refund")
+
+    steps = [charge]
+
+    @app.workflow
+    async def changing(flow):
+        await flow.call(steps[0])
+        await flow.wait_for("go")
+        return "well"
+
+    async with leveret_worker(app):
+        run = await changing.send()
+        await trio.sleep(1)
+        steps[0] = refund
+        await run.signal_async("go")
+        await trio.sleep(1)
+        assert "PAUSED" == await run.status_async()
+        await trio.sleep(200)
+        steps[0] = charge
+        assert "well" == await run
+
+    assert ["charge"] == done
+    (why,) = [line for line in caplog.messages if "is paused" in line]
+    assert "has 'charge' as step 1, but the code has 'refund' as step 1" in why
+    assert f"{__file__}:" in why
+
+
+async def test_a_run_is_not_lost_while_its_history_has_no_leader(
+    app, done, leveret_worker, autojump_clock, monkeypatch
+):
+    run_it, refusals = Activation.run, iter(range(3))
+
+    async def run(self):
+        if next(refusals, None) is not None:
+            raise channel_error(404, "NOT_FOUND - queue 'q' in vhost '/' has no leader")
+        return await run_it(self)
+
+    monkeypatch.setattr(Activation, "run", run)
+
+    @app.workflow
+    async def short(flow):
+        return await flow.call(int, "7")
+
+    async with leveret_worker(app):
+        with trio.fail_after(60):
+            assert 7 == await (await short.send())
+
+
+async def test_a_worker_that_stops_ends_its_step_and_leaves_the_rest_to_another(
+    app, done, leveret_broker, autojump_clock
+):
+    async def step(number):
+        done.append(number)
+        await trio.sleep(10)
+
+    @app.workflow
+    async def steps(flow):
+        await flow.call(step, 1)
+        await flow.call(step, 2)
+
+    app.conf.broker_url = leveret_broker.url
+    async with app.open():
+        async with worker(app, leveret_broker.url):
+            run = await steps.send()
+            await trio.sleep(5)
+        assert [1] == done
+        async with worker(app, leveret_broker.url):
+            await run
+
+    assert [1, 2] == done
+
+
+async def test_a_step_whose_value_has_no_form_fails_and_a_run_may_catch_that(
+    app, leveret_worker, autojump_clock
+):
+    @app.workflow
+    async def odd(flow):
+        try:
+            await flow.call(object)
+        except TypeError as error:
+            return str(error)
+
+    async with leveret_worker(app):
+        assert "object" in await (await odd.send())
+
+
+@pytest.fixture
+def leveret_settings():
+    return {"amqp.max_message_size_bytes": 50_000}
+
+
+@pytest.mark.parametrize("kind", ["function", "task"])
+async def test_a_step_whose_value_or_arguments_are_too_large_fails(
+    app, leveret_worker, autojump_clock, kind
+):
+    async def large():
+        return "x" * 60_000
+
+    @app.task(name="count")
+    async def count(text):
+        return len(text)
+
+    @app.workflow
+    async def much(flow):
+        try:
+            await (flow.call(large) if kind == "function" else flow.call(count, "x" * 60_000))
+        except Exception as error:  # noqa: BLE001 - as programs do
+            return type(error).__name__
+
+    async with leveret_worker(app):
+        assert "MessageTooLarge" == await (await much.send())
+
+
+async def test_a_wait_that_the_broker_cannot_keep_fails(app, leveret_worker, autojump_clock):
+    @app.workflow
+    async def long(flow):
+        await flow.sleep(4000 * DAY)
+
+    async with leveret_worker(app):
+        with pytest.raises(ValueError, match="a workflow's waiting time must be between 0 and"):
+            await (await long.send())
+
+
+def test_arguments_that_do_not_fit_are_refused_where_the_run_is_started(order):
+    with pytest.raises(TypeError, match=r"order\(\): missing a required argument: 'order_id'"):
+        order.delay()
+
+
+def test_a_workflow_must_be_an_async_def(app):
+    with pytest.raises(TypeError, match="must be defined with `async def`"):
+        app.workflow(print)
