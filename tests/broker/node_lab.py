@@ -270,13 +270,13 @@ class Spawner:
         name: str,
         *,
         limit: int,
-        heir: Callable[[Exception], Actor[M]],
+        fallback: Callable[[Exception], Actor[M]],
     ) -> Ref[M]:
         def watched() -> Actor[M]:
             actor = self.actors[name] = make()
             return actor
 
-        return self._supervisor.spawn(watched, name, limit=limit, fallback=heir)
+        return self._supervisor.spawn(watched, name, limit=limit, fallback=fallback)
 
 
 class Lab:

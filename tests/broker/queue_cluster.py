@@ -148,7 +148,7 @@ class Node:
     def peers(self) -> set[int]:
         return self.up
 
-    def send(
+    def send_to_peer(
         self, node: int, uid: int, message: protocol.LinkMessage, *, is_urgent: bool = True
     ) -> bool:
         if node not in self.up:

@@ -40,7 +40,7 @@ async def test_a_time_of_which_some_nodes_have_not_told_yet_is_left_out() -> Non
     class Nodes:
         told = ([seen(1, 3), seen(2, 1)], [seen(2, 3), seen(3, 3)], [seen(3, 2), seen(4, 2)])
 
-        async def ask(self, *_: object, after: int) -> list[ClusterSample]:
+        async def invoke(self, *_: object, after: int) -> list[ClusterSample]:
             told, *self.told = self.told
             return [one for one in told if one.total.slot > after]
 

@@ -59,7 +59,7 @@ async def test_clients_have_turns_while_many_rows_are_listed(autojump_clock, mon
             bindings = await here.api.get("/api/bindings")
             few = await turns_during(here.api, "/api/bindings")
             for module in (row_helpers, paging):
-                monkeypatch.setattr(module, "ROWS_AT_ONCE", 1)
+                monkeypatch.setattr(module, "ROWS_PER_STEP", 1)
             many = await turns_during(here.api, "/api/bindings")
 
     # A turn for each row when it is read, and another when it is shown.

@@ -9,7 +9,7 @@ from leveret.storage.reclaim import ReclaimResult
 
 
 async def test_a_node_that_writes_nothing_rarely_goes_over_its_queues(monkeypatch, autojump_clock):
-    journal, looks = SimpleNamespace(damaged_files=0, appended=7, sealed={1: 100}), []
+    journal, looks = SimpleNamespace(damaged_file_count=0, appended_count=7, sealed_segment_sizes={1: 100}), []
 
     async def reclaim(_):
         looks.append(round(trio.current_time()))
@@ -19,7 +19,7 @@ async def test_a_node_that_writes_nothing_rarely_goes_over_its_queues(monkeypatc
     async with trio.open_nursery() as nursery:
         nursery.start_soon(lambda: disk_space.reclaim_disk_space(journal, None, is_disk_low=bool))
         await trio.sleep(201)
-        journal.appended += 1
+        journal.appended_count += 1
         await trio.sleep(5)
         nursery.cancel_scope.cancel()
 

@@ -54,7 +54,7 @@ class Group:
 
 class Links:
     def __init__(self, up: set[int]) -> None:
-        self.up = up
+        self.up_nodes = up
         self.ended: set[int] = set()
 
     async def is_process_down(self, node: int) -> bool:
@@ -110,7 +110,7 @@ async def test_a_node_without_a_link_is_lost_after_the_set_time(
     lab: Lab, autojump_clock: trio.testing.MockClock
 ) -> None:
     await trio.sleep(1)
-    lab.links.up = {3}
+    lab.links.up_nodes = {3}
 
     await trio.sleep(LOST_AFTER_S - 0.1)
     assert lab.queues() == {"q"}
@@ -123,7 +123,7 @@ async def test_a_node_without_a_link_is_lost_after_the_set_time(
 async def test_a_node_whose_process_has_ended_is_lost_at_once(
     lab: Lab, autojump_clock: trio.testing.MockClock
 ) -> None:
-    lab.links.up, lab.links.ended = {3}, {2}
+    lab.links.up_nodes, lab.links.ended = {3}, {2}
 
     await trio.sleep(2 * POLL_INTERVAL_S)
 
@@ -134,9 +134,9 @@ async def test_a_link_that_comes_back_in_time_begins_the_wait_anew(
     lab: Lab, autojump_clock: trio.testing.MockClock
 ) -> None:
     for _ in range(3):
-        lab.links.up = {3}
+        lab.links.up_nodes = {3}
         await trio.sleep(LOST_AFTER_S - 1)
-        lab.links.up = {2, 3}
+        lab.links.up_nodes = {2, 3}
         await trio.sleep(2 * POLL_INTERVAL_S)
 
     assert lab.queues() == {"q"}
@@ -146,7 +146,7 @@ async def test_only_the_leader_of_the_catalog_says_so_and_a_new_one_knows_since_
     lab: Lab, autojump_clock: trio.testing.MockClock
 ) -> None:
     lab.is_leader = False
-    lab.links.up = {3}
+    lab.links.up_nodes = {3}
     await trio.sleep(LOST_AFTER_S + 1)
     assert lab.group.call_after_pending_applied == 0
 
@@ -160,7 +160,7 @@ async def test_a_loss_is_said_once_while_its_command_is_on_the_way(
     lab: Lab, autojump_clock: trio.testing.MockClock
 ) -> None:
     lab.group.is_held = True
-    lab.links.up = {3}
+    lab.links.up_nodes = {3}
 
     await trio.sleep(LOST_AFTER_S + 10)
     assert lab.group.call_after_pending_applied == 1
@@ -173,9 +173,9 @@ async def test_a_node_that_started_again_meanwhile_keeps_its_new_queues(
     lab: Lab, autojump_clock: trio.testing.MockClock
 ) -> None:
     lab.group.is_held = True
-    lab.links.up = {3}
+    lab.links.up_nodes = {3}
     await trio.sleep(LOST_AFTER_S + 1)
-    lab.links.up = {2, 3}
+    lab.links.up_nodes = {2, 3}
     held, lab.group._held = lab.group._held, []
     lab.group.is_held = False
     lab.register(2, boot=2)
@@ -191,7 +191,7 @@ async def test_nothing_is_said_of_a_node_that_has_no_queues_or_of_this_node(
     lab: Lab, autojump_clock: trio.testing.MockClock
 ) -> None:
     lab.declare("mine", node=1, boot=1)
-    lab.links.up = {2}
+    lab.links.up_nodes = {2}
 
     await trio.sleep(LOST_AFTER_S + 1)
 

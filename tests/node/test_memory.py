@@ -21,8 +21,8 @@ from tests.support.descriptors import no_descriptor_left
 
 GROWS = """
 import mmap
-from leveret.node.machine.memory import real_memory
-memory = real_memory()
+from leveret.node.machine.memory import make_process_memory
+memory = make_process_memory()
 before = memory.used_bytes()
 # Pages of its own: a string may find room in what the process has had before.
 ballast = mmap.mmap(-1, 32 << 20)

@@ -21,17 +21,17 @@ async def test_groups_whose_members_were_all_removed_get_copies_again() -> None:
     model = SimpleNamespace(
         cluster=SimpleNamespace(shards=3),
         format=NON_MEMBERS_FIRST_FORMAT,
-        is_placing_paused=False,
-        placed=lambda group: placements.get(group, ()),
+        is_placement_paused=False,
+        replica_nodes=lambda group: placements.get(group, ()),
         nodes=lambda: [SimpleNamespace(id=node) for node in (1, 5, 6)],
         location=lambda _: None,
     )
     alone = SimpleNamespace(voters={NodeId(1): 1})
-    groups = [SimpleNamespace(number=n, leader=1, configuration=alone) for n in placements]
+    groups = [SimpleNamespace(group_id=n, leader=1, configuration=alone) for n in placements]
     placing = ReplicaPlacer(
         NodeId(1),
         catalog=cast("Catalog", SimpleNamespace(model=model)),
-        replicas=cast("Replicas", SimpleNamespace(groups=groups, leaving=())),
+        replicas=cast("Replicas", SimpleNamespace(groups=groups, draining_nodes=())),
         connected_peers=lambda: [NodeId(5), NodeId(6)],
         replica_count=3,
         replace_after_s=600,
@@ -57,17 +57,17 @@ async def test_the_first_node_awaits_copies_on_nodes_that_were_admitted_a_moment
     model = SimpleNamespace(
         cluster=SimpleNamespace(shards=1),
         format=NON_MEMBERS_FIRST_FORMAT,
-        is_placing_paused=False,
-        placed=lambda _: (),
+        is_placement_paused=False,
+        replica_nodes=lambda _: (),
         nodes=lambda: nodes,
         location=lambda _: None,
     )
     alone = SimpleNamespace(voters={NodeId(1): 1})
-    groups = [SimpleNamespace(number=n, leader=1, configuration=alone) for n in (0, 1)]
+    groups = [SimpleNamespace(group_id=n, leader=1, configuration=alone) for n in (0, 1)]
     placing = ReplicaPlacer(
         NodeId(1),
         catalog=cast("Catalog", SimpleNamespace(model=model)),
-        replicas=cast("Replicas", SimpleNamespace(groups=groups, leaving=())),
+        replicas=cast("Replicas", SimpleNamespace(groups=groups, draining_nodes=())),
         connected_peers=list,
         replica_count=3,
         replace_after_s=600,

@@ -12,7 +12,7 @@ TIMEOUT_S = 2.0
 
 class Links:
     def __init__(self, *up: int) -> None:
-        self.up = set(up)
+        self.up_nodes = set(up)
 
 
 class Group:
@@ -57,7 +57,7 @@ async def test_a_follower_whose_leader_has_no_link_has_lost_it_until_there_is_an
     watched = majority(links, group, nodes=3)
 
     assert not watched.is_lost()
-    links.up = {3}
+    links.up_nodes = {3}
     assert await lasts(watched)
 
     group.leader = 3
@@ -70,9 +70,9 @@ async def test_a_link_to_the_leader_is_not_enough_when_the_two_are_a_minority(
     links, group = Links(2, 3, 4, 5), Group(2)
     watched = majority(links, group, nodes=5)
 
-    links.up = {2, 3}
+    links.up_nodes = {2, 3}
     assert not await lasts(watched)
-    links.up = {2}
+    links.up_nodes = {2}
     assert await lasts(watched)
 
 
@@ -81,7 +81,7 @@ async def test_nodes_that_do_not_vote_do_not_count(autojump_clock: trio.testing.
     watched = majority(links, group, nodes=3)
     assert not await lasts(watched)
 
-    links.up = {4, 5}
+    links.up_nodes = {4, 5}
 
     assert await lasts(watched)
 
@@ -90,11 +90,11 @@ async def test_a_change_of_leader_is_no_loss(autojump_clock: trio.testing.MockCl
     links, group = Links(2, 3), Group(2)
     watched = majority(links, group, nodes=3)
     for leader in (3, 1, 2):
-        links.up, group.leader = {3}, None
+        links.up_nodes, group.leader = {3}, None
         assert not watched.is_lost()
         await trio.sleep(TIMEOUT_S - 0.5)
         assert not watched.is_lost()
-        links.up, group.leader = {2, 3}, leader
+        links.up_nodes, group.leader = {2, 3}, leader
         assert not watched.is_lost()
 
 
@@ -107,7 +107,7 @@ async def test_a_node_that_starts_has_lost_nothing(autojump_clock: trio.testing.
     watched = majority(links, group, nodes=3)
     assert not await lasts(watched)
 
-    links.up, group.leader = {2}, 2
+    links.up_nodes, group.leader = {2}, 2
     assert not watched.is_lost()
-    links.up = set()
+    links.up_nodes = set()
     assert await lasts(watched)

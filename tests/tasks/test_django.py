@@ -83,7 +83,7 @@ def in_thread(function, *args, **kwargs):
 
 async def finished(result):
     with trio.fail_after(10):
-        while not result.is_eof:
+        while not result.is_finished:
             await trio.sleep(0.01)
             await in_thread(result.refresh)
     return result

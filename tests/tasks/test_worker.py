@@ -677,7 +677,7 @@ async def test_an_early_acknowledgement_has_left_when_the_task_begins(
 
     @app.task(acks_late=False)
     async def begin():
-        waiting.extend(lives[-1].acks)
+        waiting.extend(lives[-1].unsent_acks)
 
     async with leveret_worker(app):
         await (await begin.send())

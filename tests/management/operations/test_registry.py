@@ -8,11 +8,11 @@ from pathlib import Path
 
 OPERATION = '''
 from leveret.management.operations.operation import operation
-from leveret.management.operations.context import NodeParts
+from leveret.management.operations.context import NodeContext
 from leveret.management.operations.access_rules import ADMINISTRATOR
 
-@operation(right=ADMINISTRATOR, http="GET /api/hares/{name}/greeting", said="{text}")
-async def greet_hare(parts: NodeParts, name: str) -> dict[str, str]:
+@operation(access=ADMINISTRATOR, http="GET /api/hares/{name}/greeting", success_message="{text}")
+async def greet_hare(context: NodeContext, name: str) -> dict[str, str]:
     """Greet a hare."""
     return {"text": f"Hello, {name}!"}
 '''
@@ -24,7 +24,7 @@ from tests.support import http_api, write_reference
 async def main():
     async with http_api.managed() as here:
         print(await here.api.get("/api/hares/Ada/greeting"))
-        print(await here.controls[1].answer(b'{"do": "greet_hare", "name": "Bob"}'))
+        print(await here.controls[1].handle_line(b'{"do": "greet_hare", "name": "Bob"}'))
 
 trio.run(main)
 print(*write_reference.pages().values())

@@ -47,7 +47,7 @@ class Log:
         self.entries = {index: self.entries[index] for index in self.machine.live_entries()}
         return reply
 
-    def read_entry(self, index: int) -> memoryview:
+    def read(self, index: int) -> memoryview:
         return memoryview(self.entries[index])
 
 
@@ -97,7 +97,7 @@ def test_chunks_and_single_messages_form_one_sequence(steps) -> None:
         for _, part in state.messages_and_chunks_from(1):
             if isinstance(part, StoredChunk):
                 assert part.crc == zlib.crc32(
-                    log.read_entry(part.log_entry)[part.offset :][: part.size]
+                    log.read(part.log_entry)[part.offset :][: part.size]
                 )
 
 
