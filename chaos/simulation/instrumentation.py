@@ -107,7 +107,7 @@ class InstrumentedReplicas(Replicas):
             _count_snapshot_installs(machine, process.apply_recorder)
         self.machines = tuple(machines)
         self.journal: Journal = arguments["journal"]
-        self.desired_members: Callable[[], Members] = arguments["desired_members"]
+        self.desired_members: Callable[[], Members] = arguments["cluster_members"]
         process.replicas = self
 
 

@@ -139,7 +139,7 @@ class Node:
 
     is_draining = False
 
-    def format(self) -> int:
+    def cluster_format(self) -> int:
         return NEWEST_FORMAT
 
     def is_congested(self, node: int) -> bool:
@@ -166,10 +166,10 @@ class Node:
     def delete_queue(self, uid: int, done: Callable[[object], None]) -> None:
         raise AssertionError("the queue is not auto-delete")
 
-    def park(self, vhost: str, letter: object) -> bool:
+    def park_dead_letter(self, vhost: str, letter: object) -> bool:
         return False
 
-    def destination(self, source: int, uid: int) -> None:
+    def move_destination(self, source: int, uid: int) -> None:
         raise AssertionError("nobody moves messages")
 
     def exchange(self, vhost: str, name: str) -> None:
