@@ -9,7 +9,10 @@ from leveret.storage.reclaim import ReclaimResult
 
 
 async def test_a_node_that_writes_nothing_rarely_goes_over_its_queues(monkeypatch, autojump_clock):
-    journal, looks = SimpleNamespace(damaged_file_count=0, appended_count=7, sealed_segment_sizes={1: 100}), []
+    journal, looks = (
+        SimpleNamespace(damaged_file_count=0, appended_count=7, sealed_segment_sizes={1: 100}),
+        [],
+    )
 
     async def reclaim(_):
         looks.append(round(trio.current_time()))

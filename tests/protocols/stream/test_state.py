@@ -96,9 +96,7 @@ def test_chunks_and_single_messages_form_one_sequence(steps) -> None:
         assert sum(part.size for _, part in state.messages_and_chunks_from(1)) == state.size_bytes
         for _, part in state.messages_and_chunks_from(1):
             if isinstance(part, StoredChunk):
-                assert part.crc == zlib.crc32(
-                    log.read(part.log_entry)[part.offset :][: part.size]
-                )
+                assert part.crc == zlib.crc32(log.read(part.log_entry)[part.offset :][: part.size])
 
 
 def test_older_programs_can_read_snapshots_until_the_protocol_writes_something() -> None:

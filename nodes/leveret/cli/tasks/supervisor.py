@@ -14,8 +14,8 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import AsyncIterator, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import AsyncIterator
+from contextlib import suppress
 from dataclasses import dataclass
 from types import FrameType
 from typing import Final
@@ -24,6 +24,7 @@ import trio
 
 from leveret.cli.exits import InternalFailure
 from leveret.client import ClientError
+from leveret.tasks.worker.child_process import ignore_stop_signals
 from leveret.tasks.worker.crash_journal import CrashJournal, CrashReport
 from leveret.tasks.worker.poison_tasks import connect_and_publish_crash_report
 from leveret.tasks.worker.processes import describe_exit
@@ -46,25 +47,32 @@ class SupervisedProcess:
 
     crash_journal: CrashJournal
     crash_report: CrashReport
-    _signal_pipe: int
+    signal_pipe: int
 
-    @contextmanager
-    def open_signal_receiver(self) -> Iterator[AsyncIterator[int]]:
-        """Ignore direct signals, and yield an iterator of the signals from the parent."""
-        for number in FORWARDED_SIGNALS:
-            # Use a no-op handler, because programs started by tasks would inherit SIG_IGN.
-            signal.signal(number, lambda *_: None)
-        self.crash_journal.mark_handles_signals()
-        yield self._forwarded_signals()
 
-    async def _forwarded_signals(self) -> AsyncIterator[int]:
-        while True:
-            await trio.lowlevel.wait_readable(self._signal_pipe)
-            numbers = os.read(self._signal_pipe, 64)
-            for number in numbers or (signal.SIGTERM,):  # stop if the parent has died
-                yield number
-            if not numbers:
-                return
+def receive_stop_signals(child: SupervisedProcess | None = None) -> AsyncIterator[int]:
+    """Return an iterator of the stop signals, for an event loop in any thread.
+
+    Call this in the main thread. A supervised process gets its signals only from its parent.
+    """
+    if child is None:
+        read_fd, write_fd = os.pipe()
+        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGQUIT):
+            signal.signal(number, lambda number, _: os.write(write_fd, bytes([number])))
+        return _read_signals(read_fd)
+    ignore_stop_signals()
+    child.crash_journal.mark_handles_signals()
+    return _read_signals(child.signal_pipe)
+
+
+async def _read_signals(pipe: int) -> AsyncIterator[int]:
+    while True:
+        await trio.lowlevel.wait_readable(pipe)
+        numbers = os.read(pipe, 64)
+        for number in numbers or (signal.SIGTERM,):  # stop if the parent has died
+            yield number
+        if not numbers:
+            return
 
 
 def fork_supervised() -> SupervisedProcess | None:
@@ -152,6 +160,10 @@ class _WorkerSupervisor:
             trio.run(report_crash)
         if quick_crashes > IMMEDIATE_RESTARTS_MAX:
             time.sleep(min(2 ** (quick_crashes - IMMEDIATE_RESTARTS_MAX - 1), RESTART_DELAY_MAX_S))
+        open_pipes = [signal_pipe]  # closed only once, because its number may be used again
+        os.register_at_fork(
+            after_in_child=lambda: os.close(open_pipes.pop()) if open_pipes else None
+        )
         return SupervisedProcess(self._crash_journal, crash_report, signal_pipe)
 
     def _forward_signal(self, signal_number: int, _frame: FrameType | None) -> None:

@@ -6,7 +6,7 @@ import logging
 import os
 import signal
 import sys
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from functools import partial
 from pathlib import Path
 
@@ -27,8 +27,10 @@ from leveret.cli.tasks.app import (
     worker_name,
 )
 from leveret.cli.tasks.daemon import daemon_options, pid_file, start_daemon
-from leveret.cli.tasks.supervisor import SupervisedProcess, fork_supervised
+from leveret.cli.tasks.pool_choice import POOL_NAMES, choose_pool, warn_about_pool
+from leveret.cli.tasks.supervisor import fork_supervised, receive_stop_signals
 from leveret.client import connect
+from leveret.node.machine.memory import available_cpus
 from leveret.node.version import version
 from leveret.tasks import App, signals
 from leveret.tasks.app import INCLUDE_ENV_VARIABLE, URL_ENV_VARIABLES
@@ -36,23 +38,11 @@ from leveret.tasks.app.loader import import_path_of
 from leveret.tasks.beat import Beat
 from leveret.tasks.endpoint.trio_transport import connect_with_retry
 from leveret.tasks.endpoint.urls import DJANGO_DB, broker_urls, external_backend, results_enabled
-from leveret.tasks.worker import Worker
+from leveret.tasks.worker import Worker, greenlets
 from leveret.tasks.worker.autoscale import parse_bounds
-from leveret.tasks.worker.pools import PROCESSES, THREADS
+from leveret.tasks.worker.pools import GEVENT, SOLO
 
 log = logging.getLogger("leveret.tasks")
-
-POOL_TYPES = {
-    "threads": THREADS,
-    "gevent": THREADS,
-    "eventlet": THREADS,
-    "solo": THREADS,
-    "processes": PROCESSES,
-    "prefork": PROCESSES,
-    "custom": THREADS,
-}
-"""Maps each pool name of Leveret or Celery to the pool type that implements it."""
-
 
 UNKNOWN_OPTION_KEY = "leveret.unknown_option"
 """The click context key that stores an unknown-option error until the app is loaded.
@@ -135,8 +125,8 @@ def _load_app_and_user_options(
 @click.option(
     "-P",
     "--pool",
-    type=click.Choice(sorted(POOL_TYPES)),
-    help="Run functions in threads or in processes [the setting worker_pool, or threads].",
+    type=click.Choice(POOL_NAMES),
+    help="Where functions run [the setting worker_pool, or threads; with --as-celery, prefork].",
 )
 @click.option("-I", "--include", metavar="M,N", help="Also import these modules.")
 @click.option(
@@ -228,6 +218,8 @@ def worker(
         trio.run(run_with_reload, [one for one in sys.orig_argv if one != "--reload"], Path.cwd())
         return
     child = fork_supervised()
+    if pool == GEVENT:
+        greenlets.patch_all()
     app, own_options = _load_app_and_user_options(app_name, broker)
     # Child processes import the app again, so pass the broker through the environment.
     os.environ.update({URL_ENV_VARIABLES["broker_url"]: broker} if broker else {})
@@ -243,20 +235,22 @@ def worker(
             click.echo(f"{app.control.purge()} messages deleted")
         options = {**click.get_current_context().params, **own_options}
         signals.celeryd_init.send(name, instance=None, conf=app.conf, options=options)
-        pool = pool or _configured_pool(app)
+        choice = choose_pool(app, pool)
         wanted = split_names(queues) or None
         if exclude_queues:
             wanted = [one for one in app.routes.queues if one not in split_names(exclude_queues)]
         instance = Worker(
             app,
             queues=wanted,
-            concurrency=1 if pool == "solo" else concurrency,
+            concurrency=1 if choice.name == SOLO else concurrency,
             autoscale=_parse_autoscale(autoscale),
             hostname=name,
             beat=beat,
             events=task_events or None,
             heartbeats=heartbeat_interval or not without_heartbeat,
-            pool=POOL_TYPES[pool],
+            pool=choice.pool,
+            celery_pool=choice.celery_pool,
+            cpu_count=available_cpus() if choice.celery_pool else None,
             app_name=import_path_of(app, app_name or root_option("app")),
             pid=pid,
             record=None if child is None else child.crash_journal,
@@ -264,9 +258,12 @@ def worker(
         )
         instance.options = own_options
         signals.celeryd_after_setup.send(name, instance=instance, conf=app.conf)
-        echo_escaped(_worker_banner(instance, pool=pool, beat=beat))
-        _warn_about_settings(app, pool=pool)
-        trio.run(run_until_signalled, instance.stop, instance.run, child)
+        echo_escaped(_worker_banner(instance, pool=choice.name, beat=beat))
+        _warn_about_settings(app)
+        warn_about_pool(app, choice)
+        instance.run_in_main_thread(
+            partial(run_until_signalled, instance.stop, instance.run, receive_stop_signals(child))
+        )
     log.info("worker %s has stopped", name)
 
 
@@ -322,7 +319,8 @@ def beat_command(
         for name in app.conf.ignored_settings():
             log.warning("the setting %s has no effect in Leveret", name)
         signals.beat_init.send(beat)
-        trio.run(run_until_signalled, None, partial(_run_beat, app, beat))
+        greenlets.adapt_event_loop()
+        trio.run(run_until_signalled, None, partial(_run_beat, app, beat), receive_stop_signals())
 
 
 async def _run_beat(app: App, scheduler: Beat) -> None:
@@ -334,37 +332,29 @@ async def _run_beat(app: App, scheduler: Beat) -> None:
 async def run_until_signalled(
     warm_shutdown: Callable[[], None] | None,
     run: Callable[[], Awaitable[None]],
-    child: SupervisedProcess | None = None,
+    signal_numbers: AsyncIterator[int],
 ) -> None:
     """Run `run` until it returns or is stopped by signals.
 
     The first signal calls `warm_shutdown`. A second signal, or SIGQUIT, cancels `run`. If
     `warm_shutdown` is None, the first signal already cancels.
-
-    child: if given, signals are received from the supervising parent process.
     """
     async with trio.open_nursery() as nursery:
 
-        async def listen(task_status: trio.TaskStatus[None]) -> None:
+        async def listen() -> None:
             warm = warm_shutdown
-            with (
-                trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM, signal.SIGQUIT)
-                if child is None
-                else child.open_signal_receiver()
-            ) as numbers:
-                task_status.started()
-                async for number in numbers:
-                    if warm is None or number == signal.SIGQUIT:
-                        nursery.cancel_scope.cancel()
-                        return
-                    log.info(
-                        "stopping as soon as the running tasks have ended; to stop at once, send"
-                        " the signal again"
-                    )
-                    warm()
-                    warm = None
+            async for number in signal_numbers:
+                if warm is None or number == signal.SIGQUIT:
+                    nursery.cancel_scope.cancel()
+                    return
+                log.info(
+                    "stopping as soon as the running tasks have ended; to stop at once, send the "
+                    "signal again"
+                )
+                warm()
+                warm = None
 
-        await nursery.start(listen)
+        nursery.start_soon(listen)
         await run()
         nursery.cancel_scope.cancel()
 
@@ -387,12 +377,6 @@ def _apply_options(app: App, options: Mapping[str, object]) -> None:
     for option, setting in OPTION_SETTINGS.items():
         if options.get(option) is not None:
             app.conf[setting] = options[option]
-
-
-def _configured_pool(app: App) -> str:
-    """Return the pool name from the setting `worker_pool`, or "custom" if it isn't a known name."""
-    text = str(app.conf.worker_pool or "threads").strip().lower()
-    return text if text in POOL_TYPES else "custom"
 
 
 def _parse_autoscale(text: str | None) -> tuple[int, int] | None:
@@ -421,7 +405,7 @@ def _worker_banner(instance: Worker, *, pool: str, beat: bool) -> str:
     return f"Leveret {version()}, worker {instance.hostname}, process {instance.pid}{lines}\n"
 
 
-def _warn_about_settings(app: App, *, pool: str) -> None:
+def _warn_about_settings(app: App) -> None:
     """Log a warning for each setting that has no effect in Leveret."""
     # This rejects `memory://`, which no other process could reach.
     broker_urls(app.conf.broker_url)
@@ -438,16 +422,3 @@ def _warn_about_settings(app: App, *, pool: str) -> None:
             )
     for name in app.conf.ignored_settings():
         log.warning("the setting %s has no effect in Leveret", name)
-    if pool == "custom":
-        log.warning(
-            "a custom pool has no effect in Leveret. The worker uses threads for ordinary tasks, "
-            "and an event loop for async tasks"
-        )
-    if POOL_TYPES[pool] == THREADS:
-        for name in ("worker_max_tasks_per_child", "worker_max_memory_per_child"):
-            if app.conf[name]:
-                log.warning(
-                    "the setting %s has no effect, because this worker runs tasks in threads. The "
-                    "setting works only with a pool of processes",
-                    name,
-                )

@@ -46,6 +46,10 @@ class Replaced(TaskPredicate):
         self.sig = sig
 
 
+class TaskKilled(BaseException):
+    """Raised in a task to end it. Its hooks don't run, because the worker reports the reason."""
+
+
 @dataclass(frozen=True)
 class TaskOutcome:
     """The outcome of one run of a task. `value` is the return value or the exception."""
@@ -199,12 +203,13 @@ async def run_with_time_limits(
 def _should_propagate(request: Request, error: BaseException) -> bool:
     """Return whether an exception should propagate instead of becoming the task's result.
 
-    In a worker, only trio's cancellation propagates: `sys.exit` and asyncio's `CancelledError` fail
-    the task, not the worker. In eager mode, exceptions such as `KeyboardInterrupt` propagate too.
+    In a worker, only trio's cancellation and `TaskKilled` propagate: `sys.exit` and asyncio's
+    `CancelledError` fail the task, not the worker. In eager mode, exceptions such as
+    `KeyboardInterrupt` propagate too.
     """
     if isinstance(error, BaseExceptionGroup):
         return error.subgroup(trio.Cancelled) is not None
-    if isinstance(error, trio.Cancelled):
+    if isinstance(error, trio.Cancelled | TaskKilled):
         return True
     return request.is_eager and not isinstance(error, Exception | SystemExit)
 

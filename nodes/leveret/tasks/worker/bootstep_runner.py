@@ -21,7 +21,7 @@ from . import thread_pool
 if TYPE_CHECKING:
     from leveret.client import Channel, Message
     from leveret.tasks.app import App
-    from leveret.tasks.bootsteps import Consumer
+    from leveret.tasks.bootsteps import Consumer, Step
     from leveret.tasks.routing import Queue
 
 log = logging.getLogger("leveret.tasks.worker")
@@ -34,22 +34,35 @@ class BootstepRunner:
     """The bootsteps of one worker. Each step gets the worker as its `parent`."""
 
     def __init__(self, app: App, worker: object, options: Mapping[str, object]) -> None:
-        self._blueprint = Blueprint({*app.steps["worker"], *app.steps["consumer"]})
+        self._app = app
         self._worker = worker
         self._options = options
+        self._blueprints: list[Blueprint] = []
+
+    def start_worker_steps(self) -> None:
+        """Start the steps under the key "worker" early, so that forked children see their work."""
+        self._start(self._app.steps["worker"])
 
     def start(self) -> list[Consumer]:
-        """Start all steps, and return the consumers of the `ConsumerStep`s."""
-        self._blueprint.apply(self._worker, **self._options).start(self._worker)
-        consumers: list[Consumer] = []
-        for step in self._blueprint.order:
-            if isinstance(step, ConsumerStep):
-                consumers += step.get_consumers(None)
-        return consumers
+        """Start the remaining steps, and return the consumers of the `ConsumerStep`s."""
+        started = {step for blueprint in self._blueprints for step in blueprint.types}
+        self._start({*self._app.steps["worker"], *self._app.steps["consumer"]} - started)
+        return [
+            consumer
+            for blueprint in self._blueprints
+            for step in blueprint.order
+            if isinstance(step, ConsumerStep)
+            for consumer in step.get_consumers(None)
+        ]
 
     def stop(self) -> None:
         """Stop the steps that were started."""
-        self._blueprint.stop(self._worker)
+        while self._blueprints:
+            self._blueprints.pop().stop(self._worker)
+
+    def _start(self, steps: set[type[Step]]) -> None:
+        self._blueprints.append(blueprint := Blueprint(steps))
+        blueprint.apply(self._worker, **self._options).start(self._worker)
 
 
 async def run_consumer(app: App, consumer: Consumer, channel: Channel) -> None:

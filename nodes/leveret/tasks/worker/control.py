@@ -10,6 +10,7 @@ import fnmatch
 import json
 import logging
 import resource
+import signal
 import sys
 import time
 from collections.abc import Awaitable, Callable, Mapping
@@ -358,11 +359,18 @@ def _as_id_list(ids: Any) -> list[str]:
     return [ids] if isinstance(ids, str) else list(ids or ())
 
 
+def _termination(arguments: dict[str, Any]) -> dict[str, Any]:
+    """Return whether a request terminates tasks, and its signal: "SIGKILL", "kill" or 9."""
+    name = str(arguments.get("signal")).strip().upper().removeprefix("SIG")
+    matches = (one for one in signal.Signals if name in {one.name[3:], str(one.value)})
+    return {"terminate": bool(arguments.get("terminate")), "signum": next(matches, signal.SIGTERM)}
+
+
 @remote_command
 def revoke(worker: WorkerState, arguments: dict[str, Any]) -> object:
     """Have tasks not run."""
     ids = _as_id_list(arguments.get("task_id"))
-    worker.registry.revoke(ids, terminate=bool(arguments.get("terminate")))
+    worker.registry.revoke(ids, **_termination(arguments))
     return {"ok": f"tasks {', '.join(ids)} flagged as revoked"}
 
 
@@ -370,7 +378,7 @@ def revoke(worker: WorkerState, arguments: dict[str, Any]) -> object:
 def revoke_by_stamped_headers(worker: WorkerState, arguments: dict[str, Any]) -> object:
     """Have tasks not run that have one of these stamps: NAME=VALUE."""
     stamps = stamps_of(arguments.get("headers"))
-    ended = worker.registry.revoke_stamped(stamps, terminate=bool(arguments.get("terminate")))
+    ended = worker.registry.revoke_stamped(stamps, **_termination(arguments))
     what = f"{len(ended)} running tasks ended" if ended else "but not terminated"
     return {"ok": f"headers {stamps} flagged as revoked, {what}"}
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 import logging
 import os
 import pickle
-import signal
 import time
 from contextlib import nullcontext, suppress
 from typing import Any, Final
@@ -206,6 +205,7 @@ class TaskExecutor:
             if self._journal is not None:
                 self._journal.task_finished(request)
             self._leases.release(request)
+            self._registry.terminate_signals.pop(request.id, None)
             self._duplicates.on_stop(request, has_finished=has_ended)
 
     def _needs_grace_period(self, request: Request) -> bool:
@@ -295,7 +295,7 @@ class TaskExecutor:
         if outcome.state == states.REVOKED:
             is_expired = outcome.value.args == (REASON_EXPIRED,)
             is_terminated = outcome.value.args == (REASON_TERMINATED,)
-            signum = signal.SIGTERM if is_terminated else None
+            signum = self._registry.terminate_signals.get(request.id) if is_terminated else None
             details = {"terminated": is_terminated, "signum": signum, "expired": is_expired}
             signals.task_revoked.send(task, request=request, **details)
         self._events.task_finished(request, outcome)
@@ -493,7 +493,12 @@ class TaskExecutor:
                     start_request_hooks, task, request
                 )
                 outcome = await self._pools.run(
-                    task, request, limits, requeue_if_lost=requeue_if_lost, is_isolated=is_isolated
+                    task,
+                    request,
+                    limits,
+                    terminate_signals=self._registry.terminate_signals,
+                    requeue_if_lost=requeue_if_lost,
+                    is_isolated=is_isolated,
                 )
                 if hooks:
                     await thread_pool.run_sync_in_thread(
@@ -586,10 +591,11 @@ class TaskExecutor:
     def _time_limits(self, task: Task[..., Any, Any], request: Request) -> TimeLimits:
         conf = self._app.conf
         hard, soft = request.timelimit
-        return (
+        limits = (
             hard or task.time_limit or conf.task_time_limit,
             soft or task.soft_time_limit or conf.task_soft_time_limit,
         )
+        return self._pools.enforced_limits(task, limits)
 
     def _tracks_start(self, task: Task[..., Any, Any]) -> bool:
         tracked = task.track_started

@@ -4,6 +4,9 @@ A time limit cancels an `async def`, so its `finally` blocks run. In a thread, t
 an exception in the function, but not while it is blocked on a socket. At the hard limit the thread
 is abandoned, because Python can't kill threads. So a function with a time limit runs in a process,
 if the worker has any.
+
+Celery's pools work as in Celery instead: a time limit never moves a task to another pool, and has
+no effect in a pool that can't enforce it.
 """
 
 from __future__ import annotations
@@ -11,7 +14,7 @@ from __future__ import annotations
 import ctypes
 import os
 import threading
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
 from typing import Any, Final
 
@@ -33,14 +36,27 @@ from leveret.tasks.execution.runner import (
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.task import Task
 
-from . import thread_pool
+from . import greenlets, thread_pool
 from .autoscale import CONCURRENCY_MAX
 from .processes import ProcessPool, TimeLimits
+from .solo import MainThreadRunner
 
-__all__ = ["PROCESSES", "THREADS", "THREADS_PER_SLOT", "ExecutionPools", "TimeLimits"]
+__all__ = [
+    "GEVENT",
+    "PREFORK",
+    "PROCESSES",
+    "SOLO",
+    "THREADS",
+    "THREADS_PER_SLOT",
+    "ExecutionPools",
+    "TimeLimits",
+]
 
 THREADS: Final = "threads"
 PROCESSES: Final = "processes"
+PREFORK: Final = "prefork"
+SOLO: Final = "solo"
+GEVENT: Final = "gevent"
 THREADS_PER_SLOT: Final = 10
 """The maximum number of threads per concurrency slot. It leaves room for threads that were
 abandoned at a hard time limit and are still running."""
@@ -53,13 +69,23 @@ class ExecutionPools:
     processes: runs the tasks of the pool "processes" and those with a time limit. With None, they
         run in threads.
     default_pool: the pool for tasks that don't choose one.
+    celery_pool: one of Celery's pools, instead of `default_pool`.
     """
 
     def __init__(
-        self, concurrency: int, *, processes: ProcessPool | None = None, default_pool: str = THREADS
+        self,
+        concurrency: int,
+        *,
+        processes: ProcessPool | None = None,
+        default_pool: str = THREADS,
+        celery_pool: str | None = None,
     ) -> None:
         self._processes = processes
-        self._default_pool = default_pool
+        self._default_pool = PROCESSES if celery_pool == PREFORK else default_pool
+        self.celery_pool = celery_pool
+        self._run_function: Callable[[Callable[[], TaskOutcome]], Awaitable[TaskOutcome]] | None
+        self._run_function = None
+        """Runs a task in a greenlet or in the main thread, for the pools that do so."""
         self._slots = trio.CapacityLimiter(concurrency)
         self._thread_limiter = trio.CapacityLimiter(THREADS_PER_SLOT * concurrency)
         """Limits the number of threads. It is separate from the slots, so that threads abandoned at
@@ -84,6 +110,29 @@ class ExecutionPools:
     def defaults_to_processes(self) -> bool:
         """Whether functions run in processes by default."""
         return self._default_pool == PROCESSES
+
+    @property
+    def sends_process_signals(self) -> bool:
+        """Whether the worker's own process sends `worker_process_init` and `_shutdown`."""
+        return self.runs_in_worker_process and self.celery_pool in {None, PREFORK}
+
+    def run_event_loop(self, main: Callable[[], Awaitable[None]]) -> None:
+        """Run `main` in an event loop that suits the pool. Call this in the main thread."""
+        greenlets.adapt_event_loop()
+        if greenlets.is_patched() and self.celery_pool in {GEVENT, SOLO}:
+            self._run_function = greenlets.run_in_greenlet
+        elif self.celery_pool == SOLO:
+            runner = MainThreadRunner()
+            self._run_function = runner.run
+            runner.serve(main)
+            return
+        trio.run(main)
+
+    def enforced_limits(self, task: Task[..., Any, Any], limits: TimeLimits) -> TimeLimits:
+        """Return those of a task's time limits that its pool enforces."""
+        if self.celery_pool in {None, PREFORK} or task.is_async or task.pool == PROCESSES:
+            return limits
+        return limits[0] if self.celery_pool == GEVENT else None, None
 
     def isolation_limiter(self, runs: int) -> trio.CapacityLimiter:
         """Return the limiter for a task that runs isolated because it may crash its process.
@@ -110,13 +159,14 @@ class ExecutionPools:
 
     def can_use_thread_pool(self, task: Task[..., Any, Any], limits: TimeLimits) -> bool:
         """Return whether a task may run in the shared thread pool."""
-        return not task.is_async and limits == (None, None)
+        return not task.is_async and limits == (None, None) and self._run_function is None
 
     def runs_in_child(self, task: Task[..., Any, Any], limits: TimeLimits) -> bool:
         """Return whether a task runs in a child process."""
         if task.is_async:
             return False
-        pool = task.pool or (self._default_pool if limits == (None, None) else PROCESSES)
+        needs_process = limits != (None, None) and self.celery_pool is None
+        pool = task.pool or (PROCESSES if needs_process else self._default_pool)
         return pool == PROCESSES and self._processes is not None
 
     async def warm_up(self, tasks: Iterable[Task[..., Any, Any]], limits: TimeLimits) -> None:
@@ -133,7 +183,10 @@ class ExecutionPools:
             self.runs_in_child(task, (task.time_limit or hard, task.soft_time_limit or soft))
             for task in tasks
         ):
-            await self._processes.prestart(min(int(self._slots.total_tokens), os.cpu_count() or 1))
+            count = int(self._slots.total_tokens)
+            await self._processes.prestart(
+                count if self.celery_pool == PREFORK else min(count, os.cpu_count() or 1)
+            )
 
     async def run(
         self,
@@ -141,16 +194,18 @@ class ExecutionPools:
         request: Request,
         limits: TimeLimits,
         *,
+        terminate_signals: Mapping[str, int],
         requeue_if_lost: bool = False,
         is_isolated: bool = False,
     ) -> TaskOutcome:
         """Run a task that already holds a slot, and return its outcome.
 
+        terminate_signals: by task ID, the signal for the process of a task that is terminated.
         requeue_if_lost: if its process dies, requeue the task instead of failing it.
         is_isolated: run it in a child process, regardless of its options.
         """
         if self._processes is not None and (is_isolated or self.runs_in_child(task, limits)):
-            outcome = await self._processes.run(request, limits)
+            outcome = await self._processes.run(request, limits, terminate_signals)
             if requeue_if_lost and isinstance(outcome, WorkerLostError):
                 return TaskOutcome(states.REJECTED, Reject(outcome, requeue=True))
             return (
@@ -160,7 +215,11 @@ class ExecutionPools:
             )
         if task.is_async:
             return await run_with_time_limits(task, request, limits)
-        return await self._run_in_thread(task, request, limits)
+        if self._run_function is None:
+            return await self._run_in_thread(task, request, limits)
+        with trio.move_on_after(limits[0] or float("inf")):
+            return await self._run_function(partial(run_task, task, request))
+        return await fail_abandoned_task(task, request, TimeLimitExceeded(limits[0]))
 
     async def _run_in_thread(
         self, task: Task[..., Any, Any], request: Request, limits: TimeLimits

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 import time
 from collections import Counter, OrderedDict
 from collections.abc import Iterable, Mapping
@@ -33,6 +34,8 @@ class RequestTracker:
         self.active: dict[str, tuple[Request, float]] = {}
         """Running requests, each with its start time."""
         self.cancel_scopes: dict[str, trio.CancelScope] = {}
+        self.terminate_signals: dict[str, int] = {}
+        """The signal that was requested for each task that is being terminated."""
         self.revoked: OrderedDict[str, float] = OrderedDict()
         self.revoked_stamps: dict[str, list[Any]] = {}
         """The revoked values of each stamp, by the stamp's name."""
@@ -40,18 +43,22 @@ class RequestTracker:
         self.received_counts: Counter[str] = Counter()
         """The number of tasks received, by name."""
 
-    def revoke(self, ids: Iterable[str], *, terminate: bool = False) -> None:
+    def revoke(
+        self, ids: Iterable[str], *, terminate: bool = False, signum: int = signal.SIGTERM
+    ) -> None:
         """Revoke tasks by ID. With `terminate`, also stop those that are running."""
         for id_ in ids:
             self.revoked[id_] = time.time()
             self.revoked.move_to_end(id_)
             waits = id_ in self.scheduled or id_ in self.reserved
             if id_ in self.cancel_scopes and (terminate or waits):
-                self.cancel_scopes[id_].cancel()
+                self._cancel(id_, signum)
         while len(self.revoked) > REVOKED_IDS_MAX:
             self.revoked.popitem(last=False)
 
-    def revoke_stamped(self, stamps: Mapping[str, Any], *, terminate: bool = False) -> list[str]:
+    def revoke_stamped(
+        self, stamps: Mapping[str, Any], *, terminate: bool = False, signum: int = signal.SIGTERM
+    ) -> list[str]:
         """Revoke the tasks that have any of these stamps. Return the IDs of terminated tasks."""
         wanted = {name: as_list(value) for name, value in stamps.items()}
         for name, values in wanted.items():
@@ -62,8 +69,12 @@ class RequestTracker:
         terminated = [one.id for one in running if terminate and are_revoked(one.stamps, wanted)]
         for id_ in [*terminated, *(one.id for one in waiting if are_revoked(one.stamps, wanted))]:
             if id_ in self.cancel_scopes:
-                self.cancel_scopes[id_].cancel()
+                self._cancel(id_, signum)
         return terminated
+
+    def _cancel(self, id_: str, signum: int) -> None:
+        self.terminate_signals[id_] = signum
+        self.cancel_scopes[id_].cancel()
 
     def is_revoked(self, request: Request) -> bool:
         """Return whether a task is revoked, by its ID or by a stamp."""

@@ -47,7 +47,7 @@ from .executor import TaskExecutor
 from .held_messages import HeldMessages
 from .leases import Leases
 from .poison_tasks import publish_crash_report
-from .pools import PROCESSES, THREADS, ExecutionPools
+from .pools import PROCESSES, SOLO, THREADS, ExecutionPools
 from .processes import ProcessPool
 from .worker_state import WorkerState
 
@@ -79,7 +79,10 @@ class Worker(WorkerState):
     events: send task events to monitors.
     heartbeats: whether to send heartbeat events, or their interval in seconds.
     pool: where functions run, "threads" or "processes".
-    app_name: the app's import path, as for `-A`. Child processes require it.
+    celery_pool: one of Celery's pools instead: "prefork", "solo", "threads" or "gevent". It
+        requires `run_in_main_thread`.
+    cpu_count: the number of CPUs that the worker may use, by default all.
+    app_name: the app's import path, as for `-A`. Spawned child processes require it.
     connect_to: a replacement for `leveret.client.connect`.
     record: the crash journal, which the next process reads if this one dies.
     lost: the crash report of the previous process.
@@ -98,6 +101,8 @@ class Worker(WorkerState):
         events: bool | None = None,
         heartbeats: bool | float = True,
         pool: str = THREADS,
+        celery_pool: str | None = None,
+        cpu_count: int | None = None,
         app_name: str | None = None,
         connect_to: Callable[..., Connection] = connect,
         record: CrashJournal | None = None,
@@ -107,14 +112,16 @@ class Worker(WorkerState):
         scaling = Autoscaler(parse_bounds(*autoscale)) if autoscale else None
         if scaling is not None:
             concurrency = scaling.bounds.minimum
-        concurrency = concurrency or app.conf.worker_concurrency or _default_concurrency(app)
+        concurrency = (
+            concurrency or app.conf.worker_concurrency or _default_concurrency(app, cpu_count)
+        )
         processes = (
             ProcessPool(
-                app_name,
+                app_name or "",
                 runs_max=app.conf.worker_max_tasks_per_child,
                 memory_max_kib=app.conf.worker_max_memory_per_child,
             )
-            if app_name
+            if app_name or celery_pool
             else None
         )
         if pool == PROCESSES and processes is None:
@@ -131,7 +138,9 @@ class Worker(WorkerState):
             concurrency=concurrency,
             scaling=scaling,
             events=app.conf.worker_send_task_events if events is None else events,
-            pools=ExecutionPools(concurrency, processes=processes, default_pool=pool),
+            pools=ExecutionPools(
+                concurrency, processes=processes, default_pool=pool, celery_pool=celery_pool
+            ),
             processes=processes,
             pid=pid or os.getpid(),
         )
@@ -146,9 +155,36 @@ class Worker(WorkerState):
         self._beat = Beat(app) if beat else None
         self.options: dict[str, Any] = {}
         """The keyword arguments for the bootsteps."""
+        self._steps: BootstepRunner | None = None
         self._connect = connect_to
         self._journal = record
         self._crash_report = lost or CrashReport()
+
+    def run_in_main_thread(self, main: Callable[[], Awaitable[None]]) -> None:
+        """Run `main`, which must call `run`, in a new event loop.
+
+        With one of Celery's pools, the worker is initialized first, so that the tasks see what its
+        signal handlers and bootsteps set up.
+        """
+        celery_pool = self._pools.celery_pool
+        if celery_pool is None or self._processes is None:
+            self._pools.run_event_loop(main)
+            return
+        steps = self._initialize()
+        try:
+            steps.start_worker_steps()
+            # Every pool needs it, to isolate the tasks that have crashed a process.
+            self._processes.start_fork_server(self.app)
+            if celery_pool == SOLO:
+                signals.worker_process_init.send(None)
+            self._pools.run_event_loop(main)
+        finally:
+            steps.stop()
+
+    def _initialize(self) -> BootstepRunner:
+        signals.worker_init.send(self)
+        self._steps = BootstepRunner(self.app, self, self.options)
+        return self._steps
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Run until `stop` is called. Cancellation returns running tasks to the broker.
@@ -156,7 +192,8 @@ class Worker(WorkerState):
         Raises:
             ClientError: the broker is unreachable, or refuses this worker.
         """
-        signals.worker_init.send(self)
+        steps = self._steps or self._initialize()
+        self._steps = None
         routes = self.app.routes
         if self.app.conf.worker_direct:
             self.queues.append(worker_direct(self.hostname))
@@ -203,7 +240,7 @@ class Worker(WorkerState):
                 signals.beat_embedded_init.send(self._beat)
                 background.start_soon(self._beat.run, transport)
             async with (
-                self._run_bootsteps(transport, background),
+                self._run_bootsteps(steps, transport, background),
                 trio.open_nursery() as task_nursery,
             ):
                 held_messages = HeldMessages(self._prefetch, self._notify_resized)
@@ -226,7 +263,7 @@ class Worker(WorkerState):
                 conf = self.app.conf
                 limits = conf.task_time_limit, conf.task_soft_time_limit
                 await self._pools.warm_up(_user_tasks(self.app), limits)
-                if self._pools.runs_in_worker_process:
+                if self._pools.sends_process_signals:
                     signals.worker_process_init.send(None)
                 for task in self._crash_report.acknowledged_tasks:
                     task_nursery.start_soon(
@@ -244,7 +281,7 @@ class Worker(WorkerState):
                     task_nursery.cancel_scope,
                 )
             background.cancel_scope.cancel()
-        if self._pools.runs_in_worker_process:
+        if self._pools.sends_process_signals:
             signals.worker_process_shutdown.send(None, pid=os.getpid(), exitcode=0)
         signals.worker_shutdown.send(self)
 
@@ -281,10 +318,9 @@ class Worker(WorkerState):
 
     @asynccontextmanager
     async def _run_bootsteps(
-        self, transport: TrioTransport, background: trio.Nursery
+        self, steps: BootstepRunner, transport: TrioTransport, background: trio.Nursery
     ) -> AsyncGenerator[None]:
         """Start the bootsteps and their consumers, and stop the steps on exit."""
-        steps = BootstepRunner(self.app, self, self.options)
         try:
             for consumer in steps.start():
                 background.start_soon(
@@ -459,8 +495,8 @@ def _user_tasks(app: App) -> list[Any]:
     return [task for name, task in app.tasks.items() if not name.startswith("celery.")]
 
 
-def _default_concurrency(app: App) -> int:
+def _default_concurrency(app: App, cpu_count: int | None) -> int:
     own = _user_tasks(app)
     if own and all(task.is_async for task in own):
         return ASYNC_CONCURRENCY
-    return os.cpu_count() or 1
+    return cpu_count or os.cpu_count() or 1

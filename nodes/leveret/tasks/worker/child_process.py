@@ -1,0 +1,205 @@
+"""The code that runs in a worker's child process: it takes tasks from a pipe, one at a time."""
+
+from __future__ import annotations
+
+import logging
+import multiprocessing
+import os
+import pickle
+import resource
+import signal
+from contextlib import suppress
+from logging.handlers import QueueHandler
+from threading import RLock, Thread
+from typing import TYPE_CHECKING, Any, Final
+
+import trio
+
+from leveret.tasks import signals, states
+from leveret.tasks.app.loader import find_app
+from leveret.tasks.exceptions import Reject, Retry, SoftTimeLimitExceeded
+from leveret.tasks.execution.runner import (
+    TaskKilled,
+    TaskOutcome,
+    exception_to_dict,
+    run_task,
+    run_with_time_limits,
+)
+
+from .child_pipe import ChildPipe
+
+if TYPE_CHECKING:
+    from multiprocessing.connection import Connection
+
+    from leveret.tasks.app import App
+    from leveret.tasks.protocol.message import Request
+
+READY_MESSAGE: Final = "ready"
+LOG_MESSAGE: Final = "log"
+STATE_MESSAGE: Final = "state"
+OUTCOME_MESSAGE: Final = "outcome"
+SOFT_LIMIT_SIGNAL: Final = signal.SIGUSR1
+"""The signal that raises `SoftTimeLimitExceeded`, as in Celery. Tasks may use SIGALRM."""
+CHANGEABLE_FIELDS: Final = ("children", "added_to_chord", "chain", "callbacks", "errbacks", "chord")
+"""The fields of a request that a task may change, as in `self.request.chain = None`."""
+_STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGQUIT, signal.SIGHUP)
+
+
+def ignore_stop_signals() -> None:
+    """Leave it to the worker to react when systemd or Ctrl-C signals the whole process group."""
+    for number in _STOP_SIGNALS:
+        signal.signal(number, lambda *_: None)  # subprocesses of tasks would inherit SIG_IGN
+
+
+def run_forked_child(app: App, fd: int) -> None:
+    """Run tasks in a forked process, which has inherited the app and the log handlers."""
+    _TaskLoop(fd).run(app)
+
+
+def run_spawned_child(app_name: str, connection: Connection, log_level: int) -> None:
+    """Run tasks in a new interpreter, which imports the app and logs through the worker."""
+    loop = _TaskLoop(os.dup(connection.fileno()))
+    connection.close()
+    logging.getLogger().addHandler(QueueHandler(loop))  # type: ignore[arg-type]  # it only puts
+    logging.getLogger().setLevel(log_level)
+    Thread(target=_exit_with_parent, daemon=True).start()
+    app = find_app(app_name)
+    app.import_modules()
+    loop.run(app)
+
+
+def _exit_with_parent() -> None:
+    """Wait for the parent process to die, then exit, because the broker will redeliver the task."""
+    parent = multiprocessing.parent_process()
+    assert parent is not None
+    parent.join()
+    os._exit(1)
+
+
+class _TaskLoop:
+    """Runs the tasks that the worker sends, and reports their states and outcomes."""
+
+    def __init__(self, fd: int) -> None:
+        self._pipe = ChildPipe(fd, is_blocking=True)
+        self._send_lock = RLock()
+        """Taken to send a message, because a task's threads may log or report states."""
+        self._is_interruptible = False
+        """Whether a task's code is running, so that a signal may raise an exception."""
+        # The worker learns of our death when the pipe closes, so no other process may hold it.
+        os.set_inheritable(fd, False)
+        os.register_at_fork(after_in_child=self._leave_after_fork)
+        for number in _STOP_SIGNALS:
+            signal.signal(number, self._on_stop_signal)
+        signal.signal(SOFT_LIMIT_SIGNAL, self._on_soft_limit)
+
+    def run(self, app: App) -> None:
+        """Run tasks until the worker closes the pipe."""
+        app.on_after_fork.send(app)
+        signals.worker_process_init.send(None)
+        with suppress(EOFError, ConnectionError, TaskKilled):
+            self._send(pickle.dumps((READY_MESSAGE, None)))
+            while True:
+                request, soft_s = self._pipe.receive()
+                outcome = self._run_task(app, request, soft_s)
+                self._send(_pickle_outcome(request, outcome))
+        signals.worker_process_shutdown.send(None, pid=os.getpid(), exitcode=0)
+
+    def put_nowait(self, record: logging.LogRecord) -> None:
+        """Send a log record to the worker. `QueueHandler` calls this."""
+        with suppress(OSError):  # the worker has retired this process
+            self._send(pickle.dumps((LOG_MESSAGE, record)))
+
+    def _run_task(self, app: App, request: Request, soft_s: float | None) -> TaskOutcome:
+        task = app.tasks[request.task]
+        request.report_state = self._report_state
+        try:
+            if task.is_async:
+                return trio.run(run_with_time_limits, task, request, (None, soft_s))
+            try:
+                self._is_interruptible = True
+                return run_task(task, request)
+            finally:
+                self._is_interruptible = False
+        except SoftTimeLimitExceeded as error:  # raised just before or after the task's own code
+            return TaskOutcome(states.FAILURE, error, f"{error}\n")
+        finally:
+            request.report_state = None
+
+    def _report_state(self, state: str, meta: object) -> None:
+        self._send(pickle.dumps((STATE_MESSAGE, (state, meta))))
+
+    def _send(self, pickled: bytes) -> None:
+        with self._send_lock:
+            # An exception in the middle of a message would corrupt the stream.
+            mask = self._is_interruptible and signal.pthread_sigmask(
+                signal.SIG_BLOCK, {SOFT_LIMIT_SIGNAL}
+            )
+            try:
+                self._pipe.send(pickled)
+            finally:
+                if mask is not False:
+                    signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+    def _on_soft_limit(self, *_: object) -> None:
+        if self._is_interruptible:
+            raise SoftTimeLimitExceeded
+
+    def _on_stop_signal(self, *_: object) -> None:
+        """End the task if the worker sent the signal. It writes to the pipe before it does so."""
+        if self._is_interruptible and self._pipe.is_readable():
+            raise TaskKilled
+
+    def _leave_after_fork(self) -> None:
+        """In a process that a task has forked, give up the pipe and the signal handlers."""
+        self._pipe.close()
+        for number in (*_STOP_SIGNALS, SOFT_LIMIT_SIGNAL):
+            if signal.getsignal(number) in (self._on_stop_signal, self._on_soft_limit):
+                signal.signal(number, signal.SIG_DFL)
+
+
+class _UnpicklableError(Exception):
+    """Replaces an exception that can't be pickled. Results show the original's name."""
+
+    def __init__(self, error: BaseException | dict[str, Any]) -> None:
+        self.serialized_exception = error if isinstance(error, dict) else exception_to_dict(error)
+        super().__init__(self.serialized_exception)
+
+    def __str__(self) -> str:
+        return (
+            f"{self.serialized_exception['exc_type']}: {self.serialized_exception['exc_message']}"
+        )
+
+
+def _pickle_outcome(request: Request, outcome: TaskOutcome) -> bytes:
+    """Return the message that ends a task. Replace a value that the worker couldn't unpickle."""
+    memory_kib = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+    changes = [getattr(request, name) for name in CHANGEABLE_FIELDS]
+
+    def dumps(state: str, value: object, traceback: str | None) -> bytes:
+        fields = state, value, traceback, outcome.runtime_s
+        return pickle.dumps((OUTCOME_MESSAGE, (fields, memory_kib, changes)))
+
+    value = outcome.value
+    try:
+        pickled = dumps(outcome.state, value, outcome.traceback)
+        pickle.loads(pickled)  # noqa: S301 - we have just pickled it
+    except Exception as reason:  # noqa: BLE001 - pickling may raise anything
+        if isinstance(value, BaseException):
+            return dumps(outcome.state, _picklable_error(value), outcome.traceback)
+        error = TypeError(
+            "the task's return value cannot be sent from the task's process to the worker: "
+            f"{reason}"
+        )
+        return dumps(states.FAILURE, error, f"{error}\n")
+    return pickled
+
+
+def _picklable_error(error: BaseException) -> BaseException:
+    """Return a stand-in for an exception. `Retry` and `Reject` keep their effect."""
+    if isinstance(error, Retry) and error.exc is not None:
+        retry = Retry(error.message, _UnpicklableError(error.exc), error.when, sig=error.sig)
+        retry.options = error.options
+        return retry
+    if isinstance(error, Reject):
+        return Reject(repr(error.reason), requeue=error.requeue)
+    return _UnpicklableError(error)

@@ -1,0 +1,69 @@
+"""The solo pool, which runs tasks in the main thread, one at a time.
+
+The worker's event loop moves to another thread, so that it keeps its connection and answers control
+requests during a task.
+"""
+
+from __future__ import annotations
+
+import signal
+import threading
+from collections.abc import Awaitable, Callable
+from concurrent.futures import Future
+from contextlib import suppress
+from queue import SimpleQueue
+from typing import Any, Final, TypeVar
+
+import trio
+from outcome import Outcome, capture
+
+from leveret.tasks.endpoint.async_bridge import await_future
+from leveret.tasks.execution.runner import TaskKilled
+
+T = TypeVar("T")
+
+_INTERRUPT_SIGNAL: Final = signal.SIGUSR1
+
+
+class MainThreadRunner:
+    """Runs functions in the main thread on behalf of an event loop."""
+
+    def __init__(self) -> None:
+        self._jobs: SimpleQueue[tuple[Callable[[], Any], Future[Any]] | None] = SimpleQueue()
+        self._running: Future[Any] | None = None
+        self._cancelled: Future[Any] | None = None
+
+    def serve(self, main: Callable[[], Awaitable[None]]) -> None:
+        """Run `main` in an event loop in a new thread, and run its functions until it ends."""
+        outcomes: list[Outcome[None]] = []
+
+        def run_loop() -> None:
+            outcomes.append(capture(trio.run, main))
+            self._jobs.put(None)
+
+        signal.signal(_INTERRUPT_SIGNAL, self._on_interrupt)
+        threading.Thread(target=run_loop, name="leveret.tasks worker", daemon=True).start()
+        for function, future in iter(self._jobs.get, None):
+            with suppress(TaskKilled):
+                self._running = future
+                if future.set_running_or_notify_cancel():
+                    future.set_result(capture(function))
+                self._running = None
+        outcomes[0].unwrap()
+
+    async def run(self, function: Callable[[], T]) -> T:
+        """Run a function in the main thread. Cancellation raises `TaskKilled` in it."""
+        future: Future[Outcome[T]] = Future()
+        self._jobs.put((function, future))
+        try:
+            return (await await_future(future)).unwrap()
+        except trio.Cancelled:
+            if not future.cancel():
+                self._cancelled = future
+                signal.pthread_kill(threading.main_thread().ident or 0, _INTERRUPT_SIGNAL)
+            raise
+
+    def _on_interrupt(self, *_: object) -> None:
+        if self._running is not None and self._running is self._cancelled:
+            self._running = None
+            raise TaskKilled
