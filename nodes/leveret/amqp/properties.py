@@ -49,6 +49,7 @@ HEADER_BYTES_MIN: Final = 14
 # word of flags, but no client sends it and RabbitMQ can't read it.
 _UNSUPPORTED_FLAGS: Final = 0b11
 _FLAGS_BEFORE_REPLY_TO: Final = ~(2 * REPLY_TO - 1)
+_FLAGS_BEFORE_CORRELATION_ID: Final = ~(2 * CORRELATION_ID - 1)
 _CLASS_BASIC: Final = 60
 _HEAD: Final = Struct(">HHQH")
 _BODY_SIZE: Final = Struct(">Q")
@@ -104,15 +105,30 @@ def with_reply_to(header: bytes, reply_to: str) -> bytes:
     Raises:
         ValueError: `reply_to` is longer than 255 bytes.
     """
+    at = _skip_properties(header, flags(header) & _FLAGS_BEFORE_REPLY_TO)
+    return header[:at] + encode_shortstr(reply_to) + header[at + 1 + header[at] :]
+
+
+def raw_correlation_id(header: bytes) -> bytes:
+    """Return the correlation ID in a well-formed content header payload, or b"" if it has none."""
+    property_flags = flags(header)
+    if not property_flags & CORRELATION_ID:
+        return b""
+    at = _skip_properties(header, property_flags & _FLAGS_BEFORE_CORRELATION_ID)
+    return header[at + 1 : at + 1 + header[at]]
+
+
+def _skip_properties(header: bytes, property_flags: int) -> int:
+    """Return the offset after the header's first properties, which `property_flags` lists."""
     at = HEADER_BYTES_MIN
-    for step in _property_sizes(flags(header) & _FLAGS_BEFORE_REPLY_TO):
+    for step in _property_sizes(property_flags):
         if step > 0:
             at += step
         elif step == _SHORTSTR:
             at += 1 + header[at]
         else:
             at += 4 + _LENGTH.unpack_from(header, at)[0]
-    return header[:at] + encode_shortstr(reply_to) + header[at + 1 + header[at] :]
+    return at
 
 
 def with_table_entry(header: bytes, entry: bytes) -> bytes:

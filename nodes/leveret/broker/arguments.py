@@ -122,6 +122,7 @@ _QUEUE_ARGUMENT_VALIDATORS: Final[dict[str, Callable[[object], str | None]]] = {
     "x-delayed-retry-max": _check_non_negative,
     "x-max-age": stream_arguments.check_max_age,
     "x-stream-max-segment-size-bytes": _check_non_negative,
+    "x-stream-compact": _check_boolean,
     "x-initial-cluster-size": _check_positive,
     "x-quorum-initial-group-size": _check_positive,
     "x-dead-letter-strategy": _make_choice_validator(

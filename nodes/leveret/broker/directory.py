@@ -402,6 +402,16 @@ class ActorDirectory:
         """Return the data format version that the cluster has agreed on."""
         return self.catalog.model.format
 
+    def supports_format(self, version: int) -> bool:
+        """Return whether the cluster uses a format, or will in a moment because all nodes can.
+
+        A new cluster starts with format 1, and may serve its first clients before it upgrades.
+        """
+        model = self.catalog.model
+        return model.format >= version or all(
+            self._links.newest_format(NodeId(one.id)) >= version for one in model.nodes()
+        )
+
     def compile_selector(self, source: bytes) -> Selector:
         """Compile the selector of a consumer."""
         return self._compile_selector(source, self._wall_clock_ms)

@@ -41,7 +41,7 @@ START_AT_SEQUENCE: Final = "sequence"
 StreamFilter = tuple[tuple[str, ...], bool]
 """A stream consumer's filter values, and whether it also wants messages that have none."""
 
-STREAM_ONLY_ARGUMENTS: Final = ("x-max-age", "x-stream-max-segment-size-bytes")
+STREAM_ONLY_ARGUMENTS: Final = ("x-max-age", "x-stream-max-segment-size-bytes", "x-stream-compact")
 """The queue arguments that only streams accept."""
 
 TIMESTAMP_MAX_MS: Final = 2**63 - 1
@@ -152,7 +152,9 @@ def check_max_age(value: object) -> str | None:
     return None if parse_duration_ms(value) else "invalid_max_age"
 
 
-def parse_start_position(arguments: Mapping[str, object], *, where: str) -> StartPosition:
+def parse_start_position(
+    arguments: Mapping[str, object], *, where: str, default: str = "next"
+) -> StartPosition:
     """Return the position at which a consumer with these arguments starts.
 
     It is `first`, `last` (the last batch of messages), `next`, `offset` with a number, `time` with
@@ -161,7 +163,7 @@ def parse_start_position(arguments: Mapping[str, object], *, where: str) -> Star
     Raises:
         AmqpError: 406 if RabbitMQ wouldn't accept the value.
     """
-    value = arguments.get(OFFSET_ARGUMENT, "next")
+    value = arguments.get(OFFSET_ARGUMENT, default)
     if isinstance(value, bytes):
         value = value.decode(errors="replace")
     start: StartPosition | None = None

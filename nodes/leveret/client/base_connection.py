@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Final
 
 from .address import Address
+from .core import stream_keys
 from .core.connection import ConnectionCore, State
 from .errors import ConnectionLost
 from .reconnect import ReconnectPolicy
@@ -62,6 +63,11 @@ class BaseConnection:
     def server_properties(self) -> dict[str, object]:
         """The broker's product, version, capabilities and other properties."""
         return dict(self._core.server_properties)
+
+    @property
+    def supports_stream_keys(self) -> bool:
+        """Whether the broker could read streams by key when this connection was opened."""
+        return self._core.server_properties.get(stream_keys.SERVER_PROPERTY) is True
 
     @property
     def addresses(self) -> list[str]:

@@ -21,7 +21,7 @@ from . import tracing
 from .base_connection import CLOSE_TIMEOUT_S
 from .callbacks import check_sync
 from .connection_io import ConnectionIO
-from .core import confirmed_acks
+from .core import confirmed_acks, stream_keys
 from .core.consumer import DEFAULT_PREFETCH, consume_arguments
 from .core.content import Body, body_bytes, header_template
 from .core.requests import REPLY_QUEUE, reply_destination
@@ -433,6 +433,74 @@ class Channel(ChannelDeclarations):
                     outcomes = confirmed_acks.parse_reply(await wait_for(sent), len(unsettled))
                     results.update(zip(unsettled, outcomes, strict=True))
         return [results.pop(id(message), False) for message in messages]
+
+    # Keys of streams
+
+    async def read_keys(
+        self,
+        stream: str | Queue,
+        keys: str | Iterable[str] | None = None,
+        *,
+        prefix: str = "",
+        headers: Mapping[str, Value] | None = None,
+        newest: bool = False,
+        offset: str | int | datetime = "first",
+    ) -> list[Message]:
+        """Return a stream's stored messages by key, oldest first. The key is the correlation ID.
+
+        - `keys`: one key, or up to 1,000. With None, the broker has to read the whole stream.
+        - `prefix`: return only keys that start with it.
+        - `headers`: return only messages whose headers have these values. A list allows several.
+        - `newest`: skip every message whose key has a newer one.
+        - `offset`: where to start, as in `consume`.
+
+        Raises:
+            NotFound: the stream doesn't exist.
+            PreconditionFailed: an argument is invalid, or not all nodes are upgraded yet.
+            Misuse: the broker doesn't support keys.
+
+        Examples:
+            >>> async def main() -> None:
+            ...     async with connect(url) as connection, connection.channel() as channel:
+            ...         await channel.declare_queue("prices", arguments={"x-queue-type": "stream"})
+            ...         tea = Properties(correlation_id="tea")
+            ...         for price in (b"3", b"4"):
+            ...             await channel.publish(price, "prices", properties=tea)
+            ...         (message,) = await channel.read_keys("prices", "tea", newest=True)
+            ...         print(message.body)
+            >>> trio.run(main)
+            b'4'
+        """
+        stream_keys.check_supported(self._connection._core.server_properties)
+        arguments = stream_keys.key_arguments(keys, prefix, headers, newest=newest)
+        found: list[Message] = []
+        async with self.consume(
+            stream, prefetch=stream_keys.READ_PREFETCH, offset=offset, arguments=arguments
+        ) as deliveries:
+            async for message in deliveries:
+                await message.ack()
+                if message.is_end_marker:
+                    break
+                found.append(message)
+        return found
+
+    async def delete_key(self, stream: str | Queue, key: str) -> None:
+        """Delete all messages of a stream that have this key. The errors are those of `publish`.
+
+        Examples:
+            >>> async def main() -> None:
+            ...     async with connect(url) as connection, connection.channel() as channel:
+            ...         await channel.declare_queue("prices", arguments={"x-queue-type": "stream"})
+            ...         await channel.delete_key("prices", "tea")
+            ...         print(await channel.read_keys("prices", "tea"))
+            >>> trio.run(main)
+            []
+        """
+        stream_keys.check_supported(self._connection._core.server_properties)
+        properties = stream_keys.tombstone_properties(key)
+        await self.publish(
+            b"", declared_name(stream), properties=properties, mandatory=self._confirms
+        )
 
     # Transactions
 

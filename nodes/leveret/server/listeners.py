@@ -28,7 +28,7 @@ from leveret.protocols.stream.hub import StreamHub
 from leveret.transport import Address
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Callable, Iterable
 
     import trio
 
@@ -95,7 +95,7 @@ class ClientListeners:
             )
         self.listener = Listener(
             services,
-            _server_info(config, stack.catalog.model),
+            _server_info(config, stack.catalog.model, services.directory.supports_format),
             _listener_config(config, connections_max=_connection_limit(config, stack.environment)),
             sockets=stack.environment.client_sockets,
         )
@@ -249,7 +249,9 @@ def _listener_config(config: NodeConfig, *, connections_max: int) -> ListenerCon
     )
 
 
-def _server_info(config: NodeConfig, model: CatalogModel) -> ServerInfo:
+def _server_info(
+    config: NodeConfig, model: CatalogModel, supports_format: Callable[[int], bool]
+) -> ServerInfo:
     return ServerInfo(
         product=config.amqp.server_product,
         version=config.amqp.server_version,
@@ -259,6 +261,7 @@ def _server_info(config: NodeConfig, model: CatalogModel) -> ServerInfo:
         addresses=lambda: dict.fromkeys(
             address for node in model.nodes() for address in node.addresses
         ),
+        supports_format=supports_format,
         channel_max=config.amqp.channel_max,
         frame_max=config.amqp.frame_max,
         heartbeat_s=config.amqp.heartbeat_s,

@@ -12,6 +12,7 @@ def greeting(addresses: list[str]) -> ServerInfo:
         own_version="0",
         cluster_name=lambda: "c",
         addresses=lambda: addresses,
+        supports_format=lambda _: True,
         channel_max=1,
         frame_max=4096,
         heartbeat_s=0,

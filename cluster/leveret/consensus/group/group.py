@@ -102,6 +102,11 @@ class Group(Actor[GroupMessage]):
         return self.member.engine.term
 
     @property
+    def commit_index(self) -> int:
+        """The last log entry that this node knows to be committed."""
+        return self.member.engine.commit_index
+
+    @property
     def applied_index(self) -> int:
         """The index of the last entry that the state machine has applied."""
         return self.member.engine.applied_index

@@ -303,7 +303,9 @@ class DeliveryHandler:
         for sequence, data in zip(message.sequences, message.records, strict=True):
             self._last_delivery_tag += 1
             record = Record(data)
-            header = content_header_with_int64(record, OFFSET_ARGUMENT, sequence - 1)
+            # An end marker carries the offset of the last message that was searched.
+            offset = sequence - 1 if sequence > 0 else -sequence - 2
+            header = content_header_with_int64(record, OFFSET_ARGUMENT, offset)
             encoder.append_changed(out, self._last_delivery_tag, record, header, frame_max)
             size_bytes += len(data)
             unacked[self._last_delivery_tag] = UnackedMessage(
@@ -311,7 +313,8 @@ class DeliveryHandler:
             )
         self._counters.count_deliveries(self._counts, message.uid, len(message.sequences))
         connection.record_deliveries(message, len(message.sequences), size_bytes)
-        self._trace_deliveries(entry, message.sequences, message.records, message.redelivered)
+        if not message.is_end_marker:
+            self._trace_deliveries(entry, message.sequences, message.records, message.redelivered)
 
     def deliver_replies(self, message: ReplyDelivery) -> None:
         """Write direct replies, unless their consumer has been cancelled."""

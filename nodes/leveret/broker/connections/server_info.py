@@ -5,6 +5,8 @@ from __future__ import annotations
 import platform
 from typing import TYPE_CHECKING, Final
 
+from leveret.broker.stream_keys import STREAM_KEYS_FORMAT
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable
 
@@ -28,6 +30,7 @@ class ServerInfo:
         own_version: str,
         cluster_name: Callable[[], str],
         addresses: Callable[[], Iterable[str]],
+        supports_format: Callable[[int], bool],
         channel_max: int,
         frame_max: int,
         heartbeat_s: int,
@@ -42,6 +45,7 @@ class ServerInfo:
         addresses: returns the current client URLs of the cluster's nodes.
         """
         self._addresses = addresses
+        self._supports_format = supports_format
         self._cluster_name = cluster_name
         self._properties: dict[str, Value] = {
             "copyright": "Copyright (c) the authors of Leveret",
@@ -73,5 +77,6 @@ class ServerInfo:
         now: dict[str, Value] = {
             "cluster_name": self._cluster_name(),
             "cluster_addresses": addresses,
+            "stream_keys": self._supports_format(STREAM_KEYS_FORMAT),
         }
         return {**self._properties, **now}

@@ -32,6 +32,8 @@ class Retention:
     max_age_ms: int | None = None
     max_bytes: int | None = None
     """The maximum total size of the stored messages, including their properties."""
+    compacts: bool = False
+    """Whether only the newest message of each key is kept."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,6 +161,7 @@ def resolve_features(
                     parse_duration_ms(str(definition.get("max-age", ""))),
                 ),
                 max_bytes=number("x-max-length-bytes"),
+                compacts=arguments.get("x-stream-compact") is True,
             ),
         )
     limit = number("x-delivery-limit")

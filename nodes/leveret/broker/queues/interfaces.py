@@ -88,6 +88,17 @@ class QueueLog(Protocol):
         """Return the bytes of log entry `entry`, which holds a live message."""
 
 
+class StreamLog(QueueLog, Protocol):
+    """The log of a stream, which is always a shard's Raft log."""
+
+    @property
+    def commit_index(self) -> int:
+        """The last log entry that this node knows to be committed."""
+
+    def barrier(self, done: Callable[[], None]) -> None:
+        """Call `done` once this node has applied all entries committed before this call."""
+
+
 class EntryReader(Protocol):
     """The part of a `QueueLog` from which messages are read."""
 

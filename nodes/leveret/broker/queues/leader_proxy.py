@@ -371,13 +371,19 @@ def _encode_request(request: LeaderRequest, request_id: int) -> Iterator[protoco
                 # A separate message, so that older nodes can ignore it. Their consumers then get
                 # unfiltered messages.
                 yield protocol.StreamFilterValues(consumer.number, *wanted)
-            yield protocol.AttachToStream(
+            stream_fields = (
                 request_id,
                 consumer.number,
                 consumer.is_subscribed,
                 consumer.prefetch,
                 request.start,
                 request.held,
+            )
+            query = request.consumer.stream.key_query
+            yield (
+                protocol.AttachToStream(*stream_fields)
+                if query is None
+                else protocol.AttachByKey(*stream_fields, query)
             )
         case Attach():
             consumer = request.consumer

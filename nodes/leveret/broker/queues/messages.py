@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 
     from leveret.broker.publishing.batch import ConnectionMessage
     from leveret.broker.stream_arguments import StreamFilter
+    from leveret.broker.stream_keys import KeyQuery
 
     from .features import QueueFeatures
     from .replicated.machine import Effect
@@ -34,14 +35,23 @@ R = TypeVar("R")
 class StreamPosition:
     """A stream consumer's position, as tracked by its channel."""
 
-    __slots__ = ("filter", "initial_start", "start")
+    __slots__ = ("filter", "has_end_marker", "initial_start", "key_query", "start")
 
-    def __init__(self, start: StartPosition, stream_filter: StreamFilter | None = None) -> None:
+    def __init__(
+        self,
+        start: StartPosition,
+        stream_filter: StreamFilter | None = None,
+        key_query: KeyQuery | None = None,
+    ) -> None:
         self.start = self.initial_start = start
         """The position at which the consumer should resume, and the one at which it first
         started."""
         self.filter = stream_filter
         """The consumer's filter, or None to receive all messages."""
+        self.key_query = key_query
+        """What the consumer looks for, or None if it doesn't read by key."""
+        self.has_end_marker = False
+        """Whether the consumer has got its end marker. Each new leader sends another one."""
 
     @property
     def is_resolved(self) -> bool:
@@ -62,6 +72,10 @@ class StreamPosition:
         Duplicates occur if the consumer reattached while earlier deliveries were still on their
         way.
         """
+        if message.is_end_marker and not self.has_end_marker:
+            self.has_end_marker = True
+            self.start = (START_AT_SEQUENCE, max(self.start[1], -message.sequences[0]))
+            return ()
         known = bisect_left(message.sequences, self.start[1]) if self.is_resolved else 0
         repeated = message.sequences[:known]
         message.sequences = message.sequences[known:]
@@ -188,6 +202,11 @@ class Deliver:
         self.redelivered = redelivered
         self.records = records
         self.durability = durability
+
+    @property
+    def is_end_marker(self) -> bool:
+        """Whether this is the end marker for a consumer that reads a stream by key."""
+        return bool(self.sequences) and self.sequences[0] < 0
 
     def slice(self, start: int, stop: int | None = None) -> Deliver:
         """Return the deliveries from position `start` up to `stop`."""

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, cast, get_args
 import msgspec
 
 from leveret.broker.stream_arguments import StartPosition
+from leveret.broker.stream_keys import KeyQuery
 
 if TYPE_CHECKING:
     RawBytes = bytes | memoryview
@@ -153,6 +154,12 @@ class AttachToStream(_WireMessage, frozen=True, tag="follow"):
     held: Sequence[int]
 
 
+class AttachByKey(AttachToStream, frozen=True, tag="keys"):
+    """Register or reattach a stream consumer that reads by key. Needs format 5."""
+
+    query: KeyQuery
+
+
 class SeenByClient(_WireMessage, frozen=True, tag="seen"):
     """Lists the unacknowledged messages that reached a consumer's client, ahead of its `Detach`."""
 
@@ -237,7 +244,15 @@ class Purge(_WireMessage, frozen=True, tag="purge"):
 
 
 LeaderRequest = (
-    Attach | AttachWithSelector | AttachToStream | Cancel | Get | GetCounts | CountMatches | Purge
+    Attach
+    | AttachWithSelector
+    | AttachToStream
+    | AttachByKey
+    | Cancel
+    | Get
+    | GetCounts
+    | CountMatches
+    | Purge
 )
 """The messages to which the leader sends a reply."""
 

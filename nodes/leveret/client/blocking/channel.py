@@ -6,7 +6,7 @@ This isn't a wrapper around the trio client. It calls the same core, and waits w
 
 from __future__ import annotations
 
-from collections.abc import Generator, Mapping
+from collections.abc import Generator, Iterable, Mapping
 from concurrent.futures import Future, InvalidStateError
 from contextlib import contextmanager, suppress
 from datetime import datetime
@@ -17,6 +17,7 @@ from leveret.amqp import Properties, spec
 from leveret.amqp.fields import Value
 from leveret.client import tracing
 from leveret.client.base_connection import CLOSE_TIMEOUT_S
+from leveret.client.core import stream_keys
 from leveret.client.core.consumer import DEFAULT_PREFETCH, consume_arguments
 from leveret.client.core.content import Body, body_bytes, header_template
 from leveret.client.core.outcome import Outcome
@@ -326,6 +327,64 @@ class Channel(ChannelDeclarations):
         answer = self._call_blocking(partial(self._core.get, declared_name(queue), no_ack=no_ack))
         assert answer is None or isinstance(answer, Message)
         return answer
+
+    # Keys of streams
+
+    def read_keys(
+        self,
+        stream: str | Queue,
+        keys: str | Iterable[str] | None = None,
+        *,
+        prefix: str = "",
+        headers: Mapping[str, Value] | None = None,
+        newest: bool = False,
+        offset: str | int | datetime = "first",
+    ) -> list[Message]:
+        """Return a stream's stored messages by key, oldest first. The key is the correlation ID.
+
+        The arguments and the errors are those of `leveret.client.Channel.read_keys`. It also raises
+        `TimedOut` if the broker sends nothing for the connection's timeout.
+
+        Examples:
+            >>> with connect(url) as connection, connection.channel() as channel:
+            ...     queue = channel.declare_queue("costs", arguments={"x-queue-type": "stream"})
+            ...     channel.publish(b"4", "costs", properties=Properties(correlation_id="tea"))
+            ...     print(channel.read_keys("costs", "tea", newest=True)[0].body)
+            b'4'
+        """
+        stream_keys.check_supported(self._connection._core.server_properties)
+        found: list[Message] = []
+        with self.consume(
+            stream,
+            prefetch=stream_keys.READ_PREFETCH,
+            offset=offset,
+            arguments=stream_keys.key_arguments(keys, prefix, headers, newest=newest),
+            timeout_s=self._connection.timeout_s,
+        ) as deliveries:
+            for message in deliveries:
+                message.ack()
+                if message.is_end_marker:
+                    return found
+                found.append(message)
+        raise TimedOut(
+            f"the broker did not finish searching stream '{declared_name(stream)}' in time"
+        )
+
+    def delete_key(self, stream: str | Queue, key: str) -> None:
+        """Delete all messages of a stream that have this key. The errors are those of `publish`.
+
+        Examples:
+            >>> with connect(url) as connection, connection.channel() as channel:
+            ...     queue = channel.declare_queue("costs", arguments={"x-queue-type": "stream"})
+            ...     channel.delete_key("costs", "tea")
+            ...     print(channel.read_keys("costs", "tea"))
+            []
+        """
+        stream_keys.check_supported(self._connection._core.server_properties)
+        properties = stream_keys.tombstone_properties(key)
+        self.publish(
+            b"", declared_name(stream), properties=properties, mandatory=self._core.confirms
+        )
 
     # Transactions
 

@@ -84,7 +84,7 @@ class ConsumerCore:
     @property
     def reads_stream(self) -> bool:
         """Whether the queue is a stream, in which messages can't be requeued."""
-        return STREAM_OFFSET in self.arguments
+        return any(name.startswith("x-stream-") for name in self.arguments)
 
     def _buffer_stream_message(self, message: BaseMessage) -> None:
         offset = message.offset
@@ -119,6 +119,8 @@ class ConsumerCore:
         """
         if self.reads_stream:
             offset = self.ready[0].offset if self.ready else self._next_offset
+            if offset is not None and self.ready and self.ready[0].is_end_marker:
+                offset += 1  # it has the offset of the message before it
             if offset is not None:
                 self.arguments = {**self.arguments, STREAM_OFFSET: offset}
         self.ready.clear()

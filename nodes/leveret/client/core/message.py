@@ -53,6 +53,11 @@ class BaseMessage(Delivery):
         return int(offset) if isinstance(offset, int) else None
 
     @property
+    def is_end_marker(self) -> bool:
+        """Whether this empty message ends the stored matches, for a consumer that reads by key."""
+        return self.headers.get("x-stream-end") is True and not self.properties.correlation_id
+
+    @property
     def is_settled(self) -> bool:
         """Whether the message was acknowledged or rejected, or was delivered with `no_ack`."""
         return self._epoch is None

@@ -5,6 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 from weakref import WeakMethod
 
+import trio
+
 from leveret.amqp import errors
 from leveret.broker.arguments import decode_arguments
 from leveret.broker.channels.consumer_entry import ConsumerEntry
@@ -25,6 +27,7 @@ from leveret.broker.stream_arguments import (
     parse_filter,
     parse_start_position,
 )
+from leveret.broker.stream_keys import KEY_ARGUMENTS, STREAM_KEYS_FORMAT, parse_key_query
 from leveret.broker.wire_types import wire_type
 from leveret.consensus import Durability
 
@@ -51,11 +54,11 @@ if TYPE_CHECKING:
     from leveret.amqp.fields import Value
     from leveret.broker.channels.state import ChannelState
     from leveret.broker.queues.protocol import GetOk
-    from leveret.broker.stream_arguments import StartPosition
     from leveret.catalog.model import Queue
 
 RECONNECT_ARGUMENT: Final = "x-leveret-comes-back"
 """The consumer argument that marks an exclusive consumer as returning after a lost connection."""
+FORMAT_POLL_INTERVAL_S: Final = 0.05
 
 
 async def consume(
@@ -94,12 +97,13 @@ async def consume(
         )
     stream = None
     if is_stream(queue):
-        stream = StreamPosition(
-            _stream_start_position(channel, queue, arguments, no_ack=no_ack, where=where),
-            parse_filter(arguments, where=where),
-        )
-    elif OFFSET_ARGUMENT in arguments:
-        raise invalid_argument_error(OFFSET_ARGUMENT, queue, where=where)
+        stream = _stream_position(channel, queue, arguments, no_ack=no_ack, where=where)
+        if stream.key_query is not None:
+            await _wait_for_key_support(channel, queue)
+    else:
+        for argument in (OFFSET_ARGUMENT, *KEY_ARGUMENTS):
+            if argument in arguments:
+                raise invalid_argument_error(argument, queue, where=where)
     consumer = LocalConsumer(
         number=channel.services.directory.next_consumer_number(),
         connection=connection.ref,
@@ -177,10 +181,10 @@ async def _attach_consumer(
         channel.delivery_handler.on_leader_changed(queue.uid, consumer)
 
 
-def _stream_start_position(
+def _stream_position(
     channel: ChannelState, queue: Queue, arguments: Mapping[str, Value], *, no_ack: bool, where: str
-) -> StartPosition:
-    """Return the position at which a stream consumer starts.
+) -> StreamPosition:
+    """Return where a stream consumer starts, and which messages it wants.
 
     Raises:
         AmqpError: 406 or 540 if streams don't support the consumer's options.
@@ -197,7 +201,27 @@ def _stream_start_position(
             "automatic acknowledgement not supported by stream "
             f"queue '{queue.name}' in vhost '{queue.vhost}'"
         )
-    return parse_start_position(arguments, where=where)
+    query = parse_key_query(arguments, where=where)
+    start = parse_start_position(
+        arguments, where=where, default="next" if query is None else "first"
+    )
+    return StreamPosition(start, parse_filter(arguments, where=where), query)
+
+
+async def _wait_for_key_support(channel: ChannelState, queue: Queue) -> None:
+    """Wait until the cluster's format allows reading by key, if an upgrade is about to happen.
+
+    Raises:
+        AmqpError: 406 if some node may run an older version.
+    """
+    directory, deadline = channel.services.directory, trio.current_time() + REQUEST_TIMEOUT_S
+    while directory.cluster_format() < STREAM_KEYS_FORMAT:
+        if not directory.supports_format(STREAM_KEYS_FORMAT) or trio.current_time() > deadline:
+            raise errors.precondition_failed(
+                f"cannot read stream '{queue.name}' in vhost '{queue.vhost}' by key until all "
+                "nodes of the cluster are upgraded and running"
+            )
+        await trio.sleep(FORMAT_POLL_INTERVAL_S)
 
 
 async def stop_deliveries(channel: ChannelState, tag: str) -> None:

@@ -83,7 +83,11 @@ class PeekMessages(LeaderAction["list[PeekedMessage]"]):
         if self._only_delayed:
             self.reply([])
             return
-        records = leader.records_from(self._offset, self._cursor)
+        state = leader.state
+        # Deleted keys leave gaps, but `nth_live` doesn't count the messages in chunks.
+        has_chunks = state.stream is not None and state.stream.chunks
+        start = state.first_sequence + self._offset if has_chunks else state.nth_live(self._offset)
+        records = leader.records_from(start, self._cursor)
         self._reply_within_limit(
             describe_record(self._offset + at, sequence, "ready", Record(record), self._body_bytes)
             for at, (sequence, record) in zip(range(self._count), records, strict=False)

@@ -101,9 +101,7 @@ class SearchStep(LeaderAction[SearchStepResult]):
                 record,
                 None if arrivals is None else arrivals.end_of_second_ms(sequence) - 1000,
             )
-            for sequence, record in leader.records_from(
-                max(self._after + 1 - first, 0), self._cursor
-            )
+            for sequence, record in leader.records_from(self._after + 1, self._cursor)
         )
         self._search(state, messages, describe_match)
 

@@ -8,20 +8,25 @@ is skipped or repeated.
 Retention removes the oldest messages through the log, in steps. A reader that has fallen behind
 continues with the oldest remaining message.
 
+A reader may ask for messages by key (see `key_search`). From the first such reader on, the leaders
+of the stream maintain a key index (see `key_indexer`).
+
 Clients count from 0 (offsets), the log from 1 (sequences).
 """
 
 from __future__ import annotations
 
 from functools import partial
+from itertools import groupby
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from leveret.actors import is_time_slice_used_up, tell
 from leveret.broker.queues import protocol
 from leveret.broker.queues.interfaces import read_record
-from leveret.broker.queues.messages import LeaderTimerFired
+from leveret.broker.queues.messages import LeaderTimerFired, ResumeWork
 from leveret.broker.queues.replicated import machine
 from leveret.broker.queues.replicated.state import QueueState
+from leveret.broker.stream_keys import STREAM_KEYS_FORMAT
 from leveret.consensus import Durability
 
 from .chunk_unpacker import UNPACK_STEP_BYTES, ChunkCursor, ChunkUnpacker
@@ -29,16 +34,19 @@ from .consumer import WINDOW_BYTES, Consumer, Delivery
 from .delivery_sender import DeliverySender, read_records
 from .filters import FilterValueCache
 from .incremental import WakeTimer
+from .key_indexer import STEP_BYTES, KeyIndexer
+from .key_search import END_MARKER, KeySearch
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
 
     from leveret.actors import Ref
     from leveret.broker.queues.features import QueueFeatures
-    from leveret.broker.queues.interfaces import QueueContext, QueueLog
+    from leveret.broker.queues.interfaces import QueueContext, QueueLog, StreamLog
     from leveret.broker.queues.messages import LeaderEvent
     from leveret.broker.queues.replicated.chunks import AllowedUserId
     from leveret.broker.stream_arguments import StartPosition, StreamFilter
+    from leveret.broker.stream_keys import KeyQuery
 
     from .consumer import ConsumerKey
     from .delivery_sender import DeliveryBatch, LocalDeliverCallback, LocalReplyCallback
@@ -64,6 +72,9 @@ RETENTION_STEP_MAX: Final = 20_000
 
 A larger command would stall the node."""
 
+FORMAT_POLL_INTERVAL_MS: Final = 1_000
+"""How often a stream that is to be compacted checks whether the cluster's format allows that."""
+
 
 class UnpackingUnfinished(Exception):
     """The first message isn't fully unpacked yet, so the operator's request must be retried."""
@@ -76,7 +87,7 @@ class UnpackingUnfinished(Exception):
 class StreamReader(Consumer):
     """A consumer of the stream."""
 
-    __slots__ = ("cursor", "is_deferred", "position", "stream_filter")
+    __slots__ = ("cursor", "is_deferred", "key_search", "position", "stream_filter")
 
     def __init__(
         self,
@@ -97,6 +108,8 @@ class StreamReader(Consumer):
         one."""
         self.stream_filter = stream_filter
         """The reader's filter, or None to receive all messages."""
+        self.key_search: KeySearch | None = None
+        """The search that replaces `position` if the reader reads by key."""
         self.cursor = ChunkCursor()
         self.is_deferred = False
         """Whether the reader is paused until its next time slice, because filtering or unpacking is
@@ -124,7 +137,7 @@ class StreamLeader:
         self.uid = uid
         assert features.stream is not None
         self._retention = features.stream
-        self._log = log
+        self._log = cast("StreamLog", log)
         self._context = context
         self._ref = ref
         self._sender = DeliverySender(
@@ -136,6 +149,9 @@ class StreamLeader:
         )
         self.leader_epoch = log.leader_epoch
         self._readers: dict[ConsumerKey, StreamReader] = {}
+        self._active_readers: dict[ConsumerKey, StreamReader] = {}
+        """The readers in the order of their turns, without those that wait for their keys."""
+        self._readers_by_hash: dict[int, dict[StreamReader, KeySearch]] = {}
         self._pending_filters: dict[ConsumerKey, StreamFilter] = {}
         """The filters of consumers that are about to attach."""
         self._unpacker = ChunkUnpacker(
@@ -145,6 +161,7 @@ class StreamLeader:
         self._truncating_through = 0
         """The last sequence number that the most recent retention command removes."""
         self._timer = WakeTimer(context, ref)
+        self._indexer: KeyIndexer | None = None
 
     @property
     def state(self) -> QueueState:
@@ -155,8 +172,8 @@ class StreamLeader:
         """Submit a command for this stream to the log."""
         self._log.submit(command, done)
 
-    def records_from(self, position: int, cursor: ChunkCursor) -> Iterator[tuple[int, memoryview]]:
-        """Yield (sequence number, stored message) from `position` on. The oldest has position 0.
+    def records_from(self, start: int, cursor: ChunkCursor) -> Iterator[tuple[int, memoryview]]:
+        """Yield (sequence number, stored message) from sequence number `start` on.
 
         The iteration may stop early to limit the work, but not before the first message.
 
@@ -166,7 +183,7 @@ class StreamLeader:
         state, skipped, has_yielded = self.state, 0, False
         if state.stream is not None and cursor.pacer.must_wait(UNPACK_STEP_BYTES):
             raise UnpackingUnfinished(cursor)
-        start = max(state.first_sequence + position, cursor.sequence)
+        start = max(start, state.first_sequence, cursor.sequence)
         with cursor.pacer.time_slice(UNPACK_STEP_BYTES):
             for sequence, location in self._unpacker.messages_from(state, start, cursor):
                 if location is not None:
@@ -217,21 +234,28 @@ class StreamLeader:
     def flush(self) -> None:
         """Deliver new messages to the readers, and enforce retention."""
         state = self.state
+        self._index_new_messages(state)
         if not state.is_paused:
             self._deliver(state)
+        if self._indexer is not None:
+            self._indexer.release_entry()
         self._unpacker.clear()
         self._filter_values.release_entry()
         self._enforce_retention(state)
 
     def _deliver(self, state: QueueState) -> None:
         """Deliver one round of messages to the readers that have credit, round-robin."""
-        left, served = ROUND_MESSAGES_MAX, []
-        for reader in self._readers.values():
+        left, served, active = ROUND_MESSAGES_MAX, [], self._active_readers
+        for reader in list(active.values()):
             if not self._sender.can_send_to(reader.key[0]):
                 continue
-            deliveries = self._next_deliveries(reader, state)
-            if deliveries:
+            if reader.key_search is not None:
+                deliveries = self._deliver_by_key(reader, reader.key_search)
+                if reader.key_search.waits_for_keys:
+                    del active[reader.key]
+            elif deliveries := self._next_deliveries(reader, state):
                 self._sender.deliver(reader, deliveries, self._make_delivery_batch)
+            if deliveries:
                 served.append(reader)
                 left -= len(deliveries) + sum(one.location.size for one in deliveries) // 1024
                 if left <= 0:
@@ -239,9 +263,9 @@ class StreamLeader:
                         LeaderTimerFired()
                     )  # continue after the other messages in the mailbox
                     break
-        if len(self._readers) > len(served):
-            for reader in served:
-                self._readers[reader.key] = self._readers.pop(reader.key)
+        for reader in served:
+            if active.pop(reader.key, None):
+                active[reader.key] = reader
 
     def handle_message(self, node: int, message: protocol.ToLeader) -> None:
         """Handle a message from the queue's actor on `node`."""
@@ -264,14 +288,14 @@ class StreamLeader:
             case protocol.AttachToStream():
                 self._attach_reader(node, message)
             case protocol.Cancel():
-                self._readers.pop((node, message.consumer), None)
+                self._remove_reader((node, message.consumer))
                 self._sender.send_reply(node, message.request, protocol.Done())
             case protocol.Detach():
-                self._readers.pop((node, message.consumer), None)
+                self._remove_reader((node, message.consumer))
             case protocol.KnownConsumers():
                 known = set(message.consumers)
                 for key in [k for k in self._readers if k[0] == node and k[1] not in known]:
-                    del self._readers[key]
+                    self._remove_reader(key)
             case protocol.GetCounts():
                 counts = protocol.QueueCounts(self.state.live_count, 0, len(self._readers))
                 self._sender.send_reply(node, message.request, counts)
@@ -281,17 +305,26 @@ class StreamLeader:
     def forget_node(self, node: int) -> None:
         """Remove the readers of a node whose link is down."""
         for key in [key for key in self._readers if key[0] == node]:
-            del self._readers[key]
+            self._remove_reader(key)
 
     # Reading
 
+    def _remove_reader(self, key: ConsumerKey) -> None:
+        self._active_readers.pop(key, None)
+        reader = self._readers.pop(key, None)
+        if reader is not None and reader.key_search is not None:
+            for key_hash in reader.key_search.hashes:
+                del self._readers_by_hash[key_hash][reader]
+                if not self._readers_by_hash[key_hash]:
+                    del self._readers_by_hash[key_hash]
+
     def _attach_reader(self, node: int, message: protocol.AttachToStream) -> None:
         key = node, message.consumer
-        self._readers.pop(key, None)
+        self._remove_reader(key)
         stream_filter = self._pending_filters.pop(key, None)
         position = self._resolve_start(message.start)
         if message.is_subscribed:  # a cancelled consumer gets no more deliveries
-            reader = self._readers[key] = StreamReader(
+            reader = self._readers[key] = self._active_readers[key] = StreamReader(
                 key,
                 position,
                 prefetch=message.prefetch,
@@ -299,6 +332,8 @@ class StreamLeader:
                 stream_filter=stream_filter,
             )
             reader.held_messages.update(dict.fromkeys(message.held, 0))
+            if isinstance(message, protocol.AttachByKey):
+                self._start_key_search(reader, message.query)
         self._sender.send_reply(node, message.request, protocol.StreamAttached(position))
 
     def _resolve_start(self, start: StartPosition) -> int:
@@ -370,13 +405,76 @@ class StreamLeader:
                 break
         return deliveries
 
-    def _defer_reader(self, reader: StreamReader) -> None:
+    def _defer_reader(self, reader: StreamReader, size_bytes: int = UNPACK_STEP_BYTES) -> None:
         def resume() -> None:
             reader.is_deferred = False
-            tell(self._ref, LeaderTimerFired())
+            tell(self._ref, ResumeWork())
 
         reader.is_deferred = True
-        reader.cursor.pacer.defer(UNPACK_STEP_BYTES, resume, reader.cursor.unpacking_since_s)
+        reader.cursor.pacer.defer(size_bytes, resume, reader.cursor.unpacking_since_s)
+
+    # Keys
+
+    def _get_or_create_indexer(self) -> KeyIndexer:
+        if self._indexer is None:
+            self._indexer = KeyIndexer(self.state, self._log, self._ref, self._timer)
+        return self._indexer
+
+    def _index_new_messages(self, state: QueueState) -> None:
+        if self._indexer is None and state.keys is None:
+            if not self._retention.compacts:
+                return
+            if self._context.cluster_format() < STREAM_KEYS_FORMAT:
+                now_ms = self._log.now_ms()
+                self._timer.wake_no_later_than(now_ms + FORMAT_POLL_INTERVAL_MS, now_ms)
+                return
+        indexer = self._get_or_create_indexer()
+        indexer.compacts = self._retention.compacts
+        for key_hash in indexer.advance(state):
+            for reader, search in self._readers_by_hash.get(key_hash, {}).items():
+                search.on_indexed(key_hash)
+                self._active_readers[reader.key] = reader
+
+    def _start_key_search(self, reader: StreamReader, query: KeyQuery) -> None:
+        search = reader.key_search = KeySearch(
+            query, reader.position, self._get_or_create_indexer()
+        )
+        for key_hash in search.hashes:
+            self._readers_by_hash.setdefault(key_hash, {})[reader] = search
+
+        def on_up_to_date() -> None:
+            search.required_end = self.state.next_sequence
+            tell(self._ref, ResumeWork())
+
+        # Without the barrier, a deposed leader could report that a confirmed message is missing.
+        self._log.barrier(on_up_to_date)
+
+    def _deliver_by_key(self, reader: StreamReader, search: KeySearch) -> list[Delivery]:
+        """Continue a reader's search for one time slice, and deliver and return what it finds."""
+        if not search.has_work or reader.is_deferred or reader.available_credit() <= 0:
+            return []
+        steps = search.expected_steps
+        size_bytes = UNPACK_STEP_BYTES if steps is None else steps * STEP_BYTES
+        if reader.cursor.pacer.must_wait(size_bytes) or is_time_slice_used_up():
+            self._defer_reader(reader, size_bytes)
+            return []
+        deliveries: list[Delivery] = []
+        with reader.cursor.pacer.time_slice(size_bytes):
+            for count, delivery in enumerate(search.steps, 1):
+                if delivery is not None:
+                    deliveries.append(delivery)
+                    reader.held_messages[delivery.sequence] = 0
+                    reader.unwritten_count += 1
+                    reader.unwritten_bytes += delivery.location.size
+                if not search.has_work or reader.available_credit() <= 0:
+                    break
+                if count == SKIPPED_BEFORE_YIELD_MAX or is_time_slice_used_up():
+                    self._defer_reader(reader, size_bytes)
+                    break
+        for is_marker, group in groupby(deliveries, lambda one: one.sequence < 0):
+            make_batch = _make_end_marker_batch if is_marker else self._make_delivery_batch
+            self._sender.deliver(reader, list(group), make_batch)
+        return deliveries
 
     # Retention
 
@@ -440,6 +538,10 @@ def _retention_step_end(state: QueueState, keep_from: int) -> int:
         if sequence >= keep_from or count == RETENTION_STEP_MAX:
             return sequence
     return keep_from
+
+
+def _make_end_marker_batch(deliveries: Sequence[Delivery]) -> DeliveryBatch:
+    return [deliveries[0].sequence], [False], [END_MARKER]
 
 
 def _convert_stream_message(

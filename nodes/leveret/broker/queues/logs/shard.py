@@ -31,6 +31,10 @@ class ReplicatedGroup(Protocol):
         """The Raft term."""
 
     @property
+    def commit_index(self) -> int:
+        """The last log entry that this node knows to be committed."""
+
+    @property
     def configuration(self) -> Configuration:
         """The group's members."""
 
@@ -104,6 +108,11 @@ class Shard:
     def term(self) -> int:
         """The group's Raft term."""
         return self._group.term
+
+    @property
+    def commit_index(self) -> int:
+        """The last log entry that this node knows to be committed."""
+        return self._group.commit_index
 
     @property
     def is_remote(self) -> bool:

@@ -36,6 +36,10 @@ a flat list of inclusive ranges, [first, last, …]. The heads are:
   another queue of the shard until it is full.
 - ``(MEASURE, uid, first, sizes)``: record the unknown body sizes of the messages from `first` on.
 - ``(ANNOTATE, uid, [[sequence, note]])``: replace these messages' notes. Needs format 4.
+- ``(INDEX_KEYS, uid, stop, [[hash, sequences]])``: extend a stream's key index to the messages
+  before `stop`. Needs format 5.
+- ``(REMOVE_KEYED, uid, [[hash, sequences]])``: remove these messages from a stream and from its key
+  index. Needs format 5.
 
 The commands of the stream protocol are in `stream_commands`.
 
@@ -61,14 +65,15 @@ from . import stream_commands
 from .arrivals import ArrivalTimes
 from .incoming import IncomingMessages, PublisherRange, move_messages
 from .message_attributes import MessageAttributes
+from .ranges import to_ranges
 from .state import QueueState, Range
 
 PendingMove = tuple[int, list[int]]
 """The uid of a destination queue, and the bounds of the message ranges being moved there."""
 
-SNAPSHOT_VERSION: Final = 6
+SNAPSHOT_VERSION: Final = 7
 """The newest snapshot version. Version 2 added publishers, 3 message attributes, 4 pauses and
-fences, 5 streams, and 6 the stream protocol and notes."""
+fences, 5 streams, 6 the stream protocol and notes, and 7 key indexes."""
 
 ENQUEUE: Final = 1
 SETTLE: Final = 2
@@ -89,6 +94,8 @@ ANNOTATE: Final = 32
 ANNOTATE_FORMAT: Final = 4
 SETTLE_AND_REPORT: Final = 33
 SETTLE_AND_REPORT_FORMAT: Final = 5
+INDEX_KEYS: Final = 34
+REMOVE_KEYED: Final = 35
 
 OK: Final = "ok"
 GONE: Final = "gone"
@@ -298,6 +305,20 @@ def count_requeue(uid: int, ranges: Iterable[Range], retry: DelayedRetry | None 
 def annotate(uid: int, notes: Mapping[int, bytes]) -> bytes:
     """Return the command that replaces the encoded annotations of messages."""
     return _encode_command((ANNOTATE, uid, list(notes.items())))
+
+
+def index_keys(uid: int, stop: int, added: Mapping[int, Sequence[int]]) -> bytes:
+    """Return the command that extends a stream's key index to the messages before `stop`.
+
+    added: the ascending sequence numbers of the new messages, by the hash of their key.
+    """
+    return _encode_command((INDEX_KEYS, uid, stop, [pair for pair in added.items() if pair[1]]))
+
+
+def remove_keyed(uid: int, removed: Mapping[int, Sequence[int]]) -> bytes:
+    """Return the command that removes a stream's messages, given by the hash of their key."""
+    pairs = [(key_hash, sorted(sequences)) for key_hash, sequences in removed.items()]
+    return _encode_command((REMOVE_KEYED, uid, pairs))
 
 
 def exempt_from_limit(uid: int, count: int, body_bytes: int) -> bytes:
@@ -520,7 +541,22 @@ class ShardMachine:
                 return GONE
             raw = memoryview(command)[4 + length :]
             return self._apply_to_stream(head, raw, (index, offset + 4 + length), timestamp_ms)
+        if operation in {INDEX_KEYS, REMOVE_KEYED}:
+            if uid in self.tombstones:
+                return GONE
+            self._apply_to_key_index(self._get_or_create_queue(uid), head)
+            return OK
         return INVALID
+
+    def _apply_to_key_index(self, queue: QueueState, head: Sequence[Any]) -> None:
+        keys = queue.get_or_create_key_index()
+        if head[0] == INDEX_KEYS:
+            keys.extend(head[2], head[3])
+            return
+        keys.remove(head[2])
+        removed = queue.settle(to_ranges(one for _, sequences in head[2] for one in sequences))
+        if removed:
+            self._effects.append(Settled(queue.uid, removed))
 
     def _apply_to_stream(
         self, head: Sequence[Any], raw: memoryview, position: tuple[int, int], timestamp_ms: int
@@ -609,8 +645,10 @@ class ShardMachine:
         """Return the whole state; equal states give equal bytes."""
         queues = self.queues.values()
         version = 1
-        if any(queue.stream is not None or queue.notes for queue in queues):
+        if any(queue.keys is not None for queue in queues):
             version = SNAPSHOT_VERSION
+        elif any(queue.stream is not None or queue.notes for queue in queues):
+            version = 6
         elif any(queue.arrivals is not None for queue in queues):
             version = 5
         elif any(queue.has_operator_state for queue in queues):

@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Final, Literal, NamedTuple, cast
 
 from .arrivals import ArrivalTimes
 from .deduplication import DeduplicationTable
+from .key_index import KeyIndex
 from .stream_state import StreamState
 
 MESSAGES_PER_BLOCK: Final = 1024
@@ -177,6 +178,7 @@ class QueueState:
         "exempt_count",
         "fencing_token",
         "is_paused",
+        "keys",
         "last_fencing_token",
         "live_count",
         "move_intent",
@@ -235,6 +237,8 @@ class QueueState:
         self.stream: StreamState | None = None
         """The state for the stream protocol, or None until such a client has written to the
         stream."""
+        self.keys: KeyIndex | None = None
+        """A stream's key index, or None until the stream is first used by key."""
         self._blocks: list[MessageBlock] = []
         self._block_first_sequences: list[int] = []
 
@@ -287,6 +291,13 @@ class QueueState:
             self.stream = StreamState()
             self.arrivals = self.arrivals or ArrivalTimes()
         return self.stream
+
+    def get_or_create_key_index(self) -> KeyIndex:
+        """Return a stream's key index, creating it if necessary."""
+        if self.keys is None:
+            self.keys = KeyIndex()
+            self.arrivals = self.arrivals or ArrivalTimes()
+        return self.keys
 
     def append_chunk(self, chunk: StoredChunk) -> None:
         """Add the messages of a chunk that starts at `next_sequence`."""
@@ -360,6 +371,8 @@ class QueueState:
                     del self.notes[sequence]
         if self.arrivals is not None and removed:
             self.arrivals.forget_before(self.first_sequence)
+            if self.keys is not None:
+                self.keys.sweep(count, self.first_sequence)
         return removed
 
     @property
@@ -618,8 +631,10 @@ class QueueState:
             ]
         if self.arrivals is not None:
             extras.append(self.arrivals.to_wire())
-        if self.stream is not None:
-            extras.append(self.stream.to_wire())
+        if self.stream is not None or self.keys is not None:
+            extras.append(None if self.stream is None else self.stream.to_wire())
+        if self.keys is not None:
+            extras.append(self.keys.to_wire())
         if self.deduplication is not None or extras or self.notes:
             wire.append(None if self.deduplication is None else self.deduplication.to_wire())
         if extras:
@@ -665,7 +680,9 @@ class QueueState:
                     state.moved_count, state.move_intent = moves
             if len(further) > 4:
                 state.arrivals = ArrivalTimes.from_wire(cast("ArrivalsWire", further[4]))
-            if len(further) > 5:
+            if len(further) > 6:
+                state.keys = KeyIndex.from_wire(cast("Sequence[object]", further[6]))
+            if len(further) > 5 and further[5] is not None:
                 state.stream = StreamState.from_wire(cast("Sequence[object]", further[5]))
                 for _, stored in state.stream.chunks.starting_at(0):
                     state.live_count += stored.message_count

@@ -1,0 +1,292 @@
+"""Keeps a stream's key index up to date, and removes deleted and compacted messages.
+
+A state machine can't read stored messages, so the leader reads their keys and submits the hashes to
+the log in batches. Look-ups also search the batches that the log hasn't applied yet. A new leader
+continues where the replicated index ends.
+
+A message's key is its correlation ID. Messages in chunks of the stream protocol have no key.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import deque
+from itertools import islice
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from leveret.actors import Pacer, is_time_slice_used_up, tell
+from leveret.amqp.delivery import Record
+from leveret.amqp.errors import AmqpError
+from leveret.amqp.properties import Properties, raw_correlation_id
+from leveret.broker.queues.messages import ResumeWork
+from leveret.broker.queues.replicated import machine
+from leveret.broker.queues.replicated.key_index import hash_key
+from leveret.broker.queues.replicated.state import Location, QueueState
+from leveret.broker.stream_keys import DELETE_HEADER
+from leveret.consensus import Durability
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from leveret.actors import Ref
+    from leveret.amqp.fields import Table
+    from leveret.broker.queues.interfaces import StreamLog
+    from leveret.broker.queues.messages import LeaderEvent
+
+    from .incremental import WakeTimer
+
+BATCH_MESSAGES_MAX: Final = 1_024
+"""The maximum number of messages that one command indexes or removes."""
+BATCH_BYTES_MAX: Final = 8 << 20
+"""The total size of messages at which a batch is submitted early.
+
+This limits how much the next leader has to read again."""
+PENDING_COMMANDS_MAX: Final = 8
+"""Indexing pauses while this many commands wait for the log."""
+STEPS_BEFORE_YIELD_MAX: Final = 2_000
+STEP_BYTES: Final = 256
+"""The amount of work that the pacer assumes for reading one message's key."""
+COMMIT_POLL_INTERVAL_MS: Final = 10
+_SEQUENCES_PER_FETCH: Final = 64
+_DELETE_HEADER_BYTES: Final = DELETE_HEADER.encode()
+
+
+class KeyedMessage(NamedTuple):
+    """A stored message and its key."""
+
+    key: bytes
+    """Empty if the message has no key."""
+    header: bytes
+    location: Location
+
+    @property
+    def headers(self) -> Table:
+        """The message's headers, or an empty table if they are malformed."""
+        try:
+            return Properties.decode(self.header).headers or {}
+        except AmqpError:
+            return {}
+
+    @property
+    def is_tombstone(self) -> bool:
+        """Whether the message deletes its key."""
+        return _DELETE_HEADER_BYTES in self.header and self.headers.get(DELETE_HEADER) is True
+
+
+class _PendingCommand(NamedTuple):
+    command: bytes
+    last_entry: int
+    """The last log entry that the indexer had read. The command must wait for its commit."""
+    added: dict[int, list[int]]
+    removed: list[int]
+
+
+class KeyIndexer:
+    """Indexes a stream's new messages, and finds messages by the hash of their key."""
+
+    def __init__(
+        self, state: QueueState, log: StreamLog, ref: Ref[LeaderEvent], timer: WakeTimer
+    ) -> None:
+        """Continue where the replicated index ends. `ref` is the stream's actor."""
+        self._state = state
+        self._log = log
+        self._ref = ref
+        self._timer = timer
+        self.next_sequence = 1 if state.keys is None else state.keys.next_sequence
+        """The first message that look-ups can't find yet."""
+        self.compacts = False
+        """Whether a message replaces the earlier ones with its key."""
+        self._added: dict[int, list[int]] = {}
+        """The sequence numbers for the next command that extends the index, by hash."""
+        self._batch_count = self._batch_bytes = 0
+        self._removed: dict[int, list[int]] = {}
+        """The sequence numbers for the next command that removes messages, by hash."""
+        self._removed_count = 0
+        self._removing: set[int] = set()
+        """The messages whose removal the log hasn't applied yet. Look-ups skip them."""
+        self._pending: deque[_PendingCommand] = deque()
+        self._submitted_count = 0
+        self._last_entry = 0
+        self._cached_entry: tuple[int, memoryview] = (-1, memoryview(b""))
+        self._new_hashes: set[int] = set()
+        self._steps = self._index_forever()
+        self._is_caught_up = True
+        self._pacer = Pacer()
+        self._is_deferred = False
+        if state.keys is None:
+            self._close_batch()  # so that later leaders keep the index up to date, too
+
+    # Look-ups
+
+    def read(self, sequence: int) -> KeyedMessage | None:
+        """Return a message, or None if it has been removed."""
+        location = self._state.locate(sequence)
+        if location is None or sequence in self._removing:
+            return None
+        entry, offset, size = location
+        if self._cached_entry[0] != entry:
+            self._cached_entry = entry, self._log.read(entry)
+        header = Record(self._cached_entry[1][offset : offset + size]).header
+        return KeyedMessage(raw_correlation_id(header), header, location)
+
+    def release_entry(self) -> None:
+        """Free the log entry that was read last."""
+        self._cached_entry = -1, memoryview(b"")
+
+    def sequences(self, start: int, stop: int) -> Iterator[int]:
+        """Yield the live messages from `start` up to `stop`. The stream may change meanwhile."""
+        while start < stop:
+            live = islice(self._state.live_from(start), _SEQUENCES_PER_FETCH)
+            found = [sequence for sequence, _ in live if sequence < stop]
+            start = found[-1] + 1 if found else stop
+            yield from found
+
+    def candidates(self, key_hash: int, start: int, stop: int) -> Iterator[int]:
+        """Yield the messages from `start` up to `stop` that may have a key with this hash.
+
+        The stream may change meanwhile.
+        """
+        while (found := self._next_candidate(key_hash, start)) is not None and found < stop:
+            yield found
+            start = found + 1
+
+    def last_candidate(self, key_hash: int, stop: int) -> int | None:
+        """Return the newest message before `stop` that may have a key with this hash."""
+        for added in reversed(self._unapplied_batches()):
+            sequences = added.get(key_hash)
+            if sequences and sequences[0] < stop:
+                return sequences[bisect_left(sequences, stop) - 1]
+        keys = self._state.keys
+        return None if keys is None else keys.last_candidate(key_hash, stop)
+
+    def _next_candidate(self, key_hash: int, start: int) -> int | None:
+        keys = self._state.keys
+        if keys is not None and start < keys.next_sequence:
+            found = keys.next_candidate(key_hash, max(start, self._state.first_sequence))
+            if found is not None:
+                return found
+        for added in self._unapplied_batches():
+            sequences = added.get(key_hash)
+            if sequences and sequences[-1] >= start:
+                return sequences[bisect_left(sequences, start)]
+        return None
+
+    def _unapplied_batches(self) -> list[dict[int, list[int]]]:
+        return [*(one.added for one in self._pending), self._added]
+
+    # Indexing
+
+    def advance(self, state: QueueState) -> set[int]:
+        """Index new messages for one time slice, and return the hashes of their keys."""
+        self._state = state
+        backlog = state.next_sequence - self.next_sequence
+        has_work = backlog > 0 or not self._is_caught_up
+        if has_work and not self._is_deferred and len(self._pending) < PENDING_COMMANDS_MAX:
+            self._run_time_slice(STEP_BYTES * min(backlog + 1, STEPS_BEFORE_YIELD_MAX))
+        if not self._pending:
+            self._close_removals()
+        self._submit_committed()
+        hashes, self._new_hashes = self._new_hashes, set()
+        return hashes
+
+    def _run_time_slice(self, size_bytes: int) -> None:
+        self._is_caught_up = False
+        if not self._pacer.must_wait(size_bytes):
+            with self._pacer.time_slice(size_bytes):
+                for _ in islice(self._steps, STEPS_BEFORE_YIELD_MAX):
+                    if self._is_caught_up or len(self._pending) >= PENDING_COMMANDS_MAX:
+                        return
+                    if is_time_slice_used_up():
+                        break
+        self._is_deferred = True
+        self._pacer.defer(size_bytes, self._resume)
+
+    def _resume(self) -> None:
+        self._is_deferred = False
+        tell(self._ref, ResumeWork())
+
+    def _index_forever(self) -> Iterator[None]:
+        """Index one message after the other. Yields wherever the work may pause."""
+        while True:
+            stop = self._state.next_sequence
+            for sequence in self.sequences(self.next_sequence, stop):
+                message = self.read(sequence)
+                if message is not None:
+                    self._last_entry = message.location.entry
+                    self._batch_count += 1
+                    self._batch_bytes += message.location.size
+                    if message.key:
+                        yield from self._index_message(sequence, message)
+                self.next_sequence = sequence + 1
+                if self._batch_count >= BATCH_MESSAGES_MAX or self._batch_bytes >= BATCH_BYTES_MAX:
+                    self._close_batch()
+                yield
+            self.next_sequence = stop
+            self._is_caught_up = stop == self._state.next_sequence
+            yield
+
+    def _index_message(self, sequence: int, message: KeyedMessage) -> Iterator[None]:
+        key_hash, is_tombstone = hash_key(message.key), message.is_tombstone
+        if not is_tombstone:
+            # Add it before removing the earlier ones, so that the key never seems to be absent.
+            self._added.setdefault(key_hash, []).append(sequence)
+            self._new_hashes.add(key_hash)
+            self.next_sequence = sequence + 1
+        if is_tombstone or self.compacts:
+            for earlier in self.candidates(key_hash, 0, sequence):
+                candidate = self.read(earlier)
+                if candidate is not None and candidate.key == message.key:
+                    self._remove(key_hash, earlier)
+                yield
+        if is_tombstone:
+            # Remove it last, so that the next leader can finish an interrupted deletion.
+            self._remove(key_hash, sequence)
+
+    def _remove(self, key_hash: int, sequence: int) -> None:
+        for added in self._unapplied_batches():
+            sequences = added.get(key_hash, [])
+            if sequence in sequences:
+                sequences.remove(sequence)
+        self._removing.add(sequence)
+        self._removed.setdefault(key_hash, []).append(sequence)
+        self._removed_count += 1
+        if self._removed_count >= BATCH_MESSAGES_MAX:
+            self._close_removals()
+
+    # Commands
+
+    def _close_removals(self) -> None:
+        if self._removed:
+            removed, self._removed, self._removed_count = self._removed, {}, 0
+            command = machine.remove_keyed(self._state.uid, removed)
+            sequences = [one for of_hash in removed.values() for one in of_hash]
+            self._pending.append(_PendingCommand(command, self._last_entry, {}, sequences))
+
+    def _close_batch(self) -> None:
+        # The removals go first, because no leader reads an indexed tombstone again.
+        self._close_removals()
+        command = machine.index_keys(self._state.uid, self.next_sequence, self._added)
+        self._pending.append(_PendingCommand(command, self._last_entry, self._added, []))
+        self._added, self._batch_count, self._batch_bytes = {}, 0, 0
+
+    def _submit_committed(self) -> None:
+        """Submit the commands whose messages are committed.
+
+        A message with the durability "written" is applied before its commit. If it is then lost,
+        another message gets its sequence number, and a command about it would hit the wrong one.
+        """
+        while self._submitted_count < len(self._pending):
+            pending = self._pending[self._submitted_count]
+            if pending.last_entry > self._log.commit_index:
+                now_ms = self._log.now_ms()
+                self._timer.wake_no_later_than(now_ms + COMMIT_POLL_INTERVAL_MS, now_ms)
+                return
+            self._submitted_count += 1
+            # One command can wait for other writes. More of them mean that there is a backlog.
+            durability = Durability.SYNCED if len(self._pending) > 1 else Durability.SYNCED_DEFERRED
+            self._log.submit(pending.command, self._on_applied, durability)
+
+    def _on_applied(self, _: object) -> None:
+        self._submitted_count -= 1
+        self._removing.difference_update(self._pending.popleft().removed)
+        tell(self._ref, ResumeWork())

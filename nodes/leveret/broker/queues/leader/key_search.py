@@ -1,0 +1,170 @@
+"""Finds the messages for a consumer that reads a stream by key.
+
+A search works in rounds. Each round covers the messages that were indexed when it began. It uses
+the index if the consumer has named its keys, and otherwise reads every message.
+"""
+
+from __future__ import annotations
+
+from heapq import merge
+from typing import TYPE_CHECKING, Final
+
+from leveret.amqp.delivery import encode_record, encode_route
+from leveret.amqp.fields import decode_table
+from leveret.amqp.properties import Properties
+from leveret.broker.queues.replicated.key_index import hash_key
+from leveret.broker.queues.replicated.state import Location
+from leveret.broker.stream_keys import END_HEADER
+
+from .consumer import Delivery
+
+if TYPE_CHECKING:
+    from collections.abc import Generator, Iterator
+
+    from leveret.broker.stream_keys import KeyQuery
+
+    from .key_indexer import KeyedMessage, KeyIndexer
+
+END_MARKER: Final = encode_record(
+    encode_route("", ""), Properties(headers={END_HEADER: True}).encode(0), b""
+)
+"""The message that follows the stored matches.
+
+Its sequence number is negative: minus the sequence number at which the search continues."""
+_END_MARKER_LOCATION: Final = Location(0, 0, len(END_MARKER))
+
+
+class KeySearch:
+    """One consumer's progress through the messages that match its query."""
+
+    def __init__(self, query: KeyQuery, start: int, indexer: KeyIndexer) -> None:
+        """Search from sequence number `start` on."""
+        self._query = query
+        self._indexer = indexer
+        self._position = start
+        self._keys = frozenset(query.keys)
+        self.hashes = dict.fromkeys(map(hash_key, query.keys))
+        """The hashes of the named keys."""
+        self._changed_hashes: set[int] = set()
+        """The hashes that have got new messages since the current round began."""
+        self._headers = {
+            name: frozenset(value if isinstance(value, list) else [value])
+            for name, value in decode_table(query.headers, 0)[0].items()
+        }
+        self._encoded_names = [name.encode(errors="surrogateescape") for name in self._headers]
+        self._missing_keys = set(self._keys)
+        """The named keys of which no message has been seen yet."""
+        self._is_idle = False
+        self.required_end: int | None = None
+        """The stream's end when the consumer arrived, or None until the log has confirmed it."""
+        self.steps = self._search_forever()
+        """Yields each delivery, and None wherever the work may pause. Use it if `has_work`."""
+
+    @property
+    def has_work(self) -> bool:
+        """Whether the next step can make progress."""
+        if self._is_idle:
+            return self._has_new_messages
+        return self.required_end is not None and self._indexer.next_sequence >= self.required_end
+
+    @property
+    def _has_new_messages(self) -> bool:
+        if self._keys:
+            return bool(self._changed_hashes)
+        return self._position < self._indexer.next_sequence
+
+    @property
+    def expected_steps(self) -> int | None:
+        """How many messages the next round probably reads, or None if it reads all of them."""
+        return len(self._changed_hashes if self._is_idle else self._keys) or None
+
+    @property
+    def waits_for_keys(self) -> bool:
+        """Whether the search has nothing to do until `on_indexed` is called."""
+        return self._is_idle and bool(self._keys) and not self._changed_hashes
+
+    def on_indexed(self, key_hash: int) -> None:
+        """Note that a message with one of `hashes` has been indexed."""
+        self._changed_hashes.add(key_hash)
+
+    def _search_forever(self) -> Iterator[Delivery | None]:
+        self._changed_hashes = set(self.hashes)
+        yield from self._search_round(is_first=True)
+        # Compaction may have replaced a message before the search reached it.
+        while self._indexer.compacts and self._may_have_missed_keys():
+            yield from self._search_round()
+        yield Delivery(-self._position, _END_MARKER_LOCATION, redelivered=False)
+        while True:
+            self._is_idle = True
+            yield None
+            self._is_idle = False
+            yield from self._search_round()
+
+    def _may_have_missed_keys(self) -> bool:
+        if self._keys:
+            return not self._changed_hashes.isdisjoint(map(hash_key, self._missing_keys))
+        return self._has_new_messages
+
+    def _search_round(self, *, is_first: bool = False) -> Iterator[Delivery | None]:
+        """Yield the matches among the messages that are indexed now."""
+        indexer, start, stop = self._indexer, self._position, self._indexer.next_sequence
+        starts, self._changed_hashes = dict.fromkeys(self._changed_hashes, start), set()
+        if is_first and self._query.only_newest and self._keys:
+            starts = yield from self._skip_histories(start, stop)
+        sequences = (
+            merge(*(indexer.candidates(one, first, stop) for one, first in starts.items()))
+            if self._keys
+            else indexer.sequences(start, stop)
+        )
+        for sequence in sequences:
+            message = indexer.read(sequence)
+            if message is not None and not self._has_wanted_key(message):
+                message = None
+            if message is not None:
+                self._missing_keys.discard(message.key)
+                if not self._has_wanted_headers(message):
+                    message = None
+            if message is not None and self._query.only_newest:
+                is_newest = yield from self._is_newest(sequence, message.key, stop)
+                # Read it again, because it may have been removed during a pause.
+                message = indexer.read(sequence) if is_newest else None
+            yield message and Delivery(sequence, message.location, redelivered=False)
+        self._position = max(start, stop)
+
+    def _skip_histories(self, start: int, stop: int) -> Generator[None, None, dict[int, int]]:
+        """Return where to start for each hash, in order to get the newest message of each key."""
+        starts: dict[int, int] = {}
+        for key in self._query.keys:
+            key_hash = hash_key(key)
+            last = self._indexer.last_candidate(key_hash, stop)
+            if last is not None:
+                message = self._indexer.read(last)
+                first = max(last, start) if message is not None and message.key == key else start
+                starts[key_hash] = min(first, starts.get(key_hash, first))
+            yield None
+        return starts
+
+    def _is_newest(self, sequence: int, key: bytes, stop: int) -> Generator[None, None, bool]:
+        for later in self._indexer.candidates(hash_key(key), sequence + 1, stop):
+            message = self._indexer.read(later)
+            if message is not None and message.key == key:
+                return False
+            yield None
+        return True
+
+    def _has_wanted_key(self, message: KeyedMessage) -> bool:
+        key = message.key
+        is_named = key in self._keys if self._keys else bool(key)
+        return is_named and key.startswith(self._query.prefix)
+
+    def _has_wanted_headers(self, message: KeyedMessage) -> bool:
+        if not self._headers:
+            return True
+        # Searching the bytes is much faster than decoding the table.
+        if not all(map(message.header.__contains__, self._encoded_names)):
+            return False
+        headers = message.headers
+        return all(
+            isinstance(value := headers.get(name), str | int) and value in wanted
+            for name, wanted in self._headers.items()
+        )

@@ -1,0 +1,45 @@
+"""The consumer arguments and messages for using a stream by key. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Final
+
+from leveret.amqp import Properties
+from leveret.amqp.fields import Table, Value
+from leveret.client.errors import Misuse
+
+SERVER_PROPERTY: Final = "stream_keys"
+READ_PREFETCH: Final = 1_000
+
+
+def check_supported(server_properties: Mapping[str, object]) -> None:
+    """Raise `Misuse` if the broker would ignore key arguments and tombstones."""
+    if SERVER_PROPERTY not in server_properties:
+        raise Misuse(
+            "this broker can't use a stream by key: it is RabbitMQ or an older version of Leveret. "
+            "Check connection.supports_stream_keys first"
+        )
+
+
+def key_arguments(
+    keys: str | Iterable[str] | None,
+    prefix: str,
+    headers: Mapping[str, Value] | None,
+    *,
+    newest: bool,
+) -> Table:
+    """Return the arguments of a consumer that reads by key."""
+    arguments: Table = {"x-stream-key-prefix": prefix, "x-stream-newest": newest}
+    if keys is not None:
+        arguments["x-stream-key"] = keys if isinstance(keys, str) else [*keys]
+    if headers:
+        arguments["x-stream-headers"] = dict(headers)
+    return arguments
+
+
+def tombstone_properties(key: str) -> Properties:
+    """Return the properties of the message that deletes `key`."""
+    # The filter value hides it from consumers that also want all messages without one.
+    headers: Table = {"x-stream-delete": True, "x-stream-filter-value": "deleted"}
+    return Properties(correlation_id=key, delivery_mode=2, headers=headers)

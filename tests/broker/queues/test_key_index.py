@@ -1,0 +1,54 @@
+"""The replicated key index agrees with a plain list, and survives a snapshot."""
+
+from __future__ import annotations
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from leveret.broker.queues.replicated import machine
+from leveret.broker.queues.replicated.incoming import PublisherRange
+from leveret.broker.queues.replicated.key_index import BUCKET_COUNT
+from leveret.broker.queues.replicated.machine import ShardMachine
+
+UID = 7
+HASHES = (0, 1, BUCKET_COUNT, BUCKET_COUNT + 1, 2**32 - 1 - BUCKET_COUNT, 2**32 - 1)
+
+
+def by_hash(hashes: list[int], sequences: list[int]) -> dict[int, list[int]]:
+    grouped: dict[int, list[int]] = {}
+    for sequence in sequences:
+        grouped.setdefault(hashes[sequence - 1], []).append(sequence)
+    return grouped
+
+
+@given(st.lists(st.sampled_from(HASHES), min_size=1, max_size=30), st.data())
+def test_the_index_finds_every_live_message_once(hashes: list[int], data: st.DataObject) -> None:
+    count, shard = len(hashes), ShardMachine()
+    sequences = list(range(1, count + 1))
+    some = st.sampled_from(sequences)
+    indexed, removed, expired = data.draw(some), data.draw(st.sets(some)), data.draw(some) - 1
+    commands = [
+        machine.enqueue_stream(UID, [b"x"] * count, [PublisherRange("", 0, count)]),
+        machine.index_keys(UID, indexed + 1, by_hash(hashes, sequences[:indexed])),
+        # A new leader may repeat what its predecessor has indexed.
+        machine.index_keys(UID, count + 1, by_hash(hashes, sequences)),
+        machine.remove_keyed(UID, by_hash(hashes, list(removed))),
+        machine.settle(UID, [(1, expired)]),
+    ]
+    for index, command in enumerate(commands, 1):
+        assert machine.OK == shard.apply(index, 0, command, 0)
+    restored = ShardMachine()
+    restored.restore(shard.snapshot())
+
+    assert shard.snapshot() == restored.snapshot()
+    state = restored.queues[UID]
+    live = [one for one in sequences if one > expired and one not in removed]
+    assert live == [sequence for sequence, _ in state.live_from(1)]
+    assert len(state.keys) <= count - len(removed)
+    for key_hash in HASHES:
+        own = by_hash(hashes, live).get(key_hash, [])
+        for at in range(expired + 1, count + 2):
+            after = min((one for one in own if one >= at), default=None)
+            assert after == state.keys.next_candidate(key_hash, at)
+        last = state.keys.last_candidate(key_hash, count + 1)
+        assert last == own[-1] if own else last is None or last <= expired
