@@ -119,6 +119,8 @@ celery.utils:
     worker_direct
 celery.utils.dispatch:
     Signal
+celery.utils.dispatch.signal:
+    Signal
 celery.utils.encoding:
     bytes_to_str ensure_bytes safe_repr safe_str str_to_bytes
 celery.utils.functional:
@@ -219,14 +221,14 @@ def test_after_install_as_celery_an_import_of_celery_gives_leveret():
         print(celery is leveret.tasks, celery.__spec__.name, celery.utils.log.__name__)
         print(Retry.__module__, crontab.__module__, kombu.Queue is leveret.tasks.Queue)
         try:
-            import celery.bin.worker
+            import celery.no_such_module
         except ModuleNotFoundError as error:
             print(error.name)
     """)
 
     assert ["True", "leveret.tasks", "leveret.tasks.utils.log"] == told[:3]
     assert ["leveret.tasks.exceptions", "leveret.tasks.schedules", "True"] == told[3:6]
-    assert ["celery.bin"] == told[6:]
+    assert ["celery.no_such_module"] == told[6:]
 
 
 def test_kombu_may_stay_what_it_is():

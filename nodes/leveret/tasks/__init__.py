@@ -13,7 +13,8 @@
 A worker is started by `leveret worker -A proj`.
 """
 
-from typing import Final, NamedTuple
+import os
+from typing import Final
 
 # `log` is left out of `__all__`, because `import *` would replace a program's own `log`.
 from . import canvas, execute, local, log, messaging, registry, stamps  # noqa: F401
@@ -35,19 +36,10 @@ from .results.join_guard import allow_join_result
 from .routing import Broadcast, Exchange, Queue
 from .runtime.current import current_app, current_task
 from .signature import Signature, signature
+from .support.version import version_info_t
 from .task import Task
 
 Celery = App
-
-
-class version_info_t(NamedTuple):  # noqa: N801 - Celery's name
-    """A version number, split into its components."""
-
-    major: int
-    minor: int
-    micro: int
-    releaselevel: str = ""
-    serial: str = ""
 
 
 VERSION: Final = version_info_t(5, 6, 3)
@@ -56,6 +48,8 @@ version_info = VERSION
 __version__ = "5.6.3"
 VERSION_BANNER: Final = f"{__version__} (leveret)"
 SERIES: Final = "leveret"
+_original_os_write: Final = os.write
+"""The installed `celery.apps.worker` imports this."""
 
 
 def maybe_patch_concurrency(*_: object, **__: object) -> None:

@@ -15,16 +15,18 @@ A `ConsumerStep` lets a worker consume messages that aren't tasks.
 from __future__ import annotations
 
 import logging
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from graphlib import CycleError, TopologicalSorter
 from typing import TYPE_CHECKING, Any, ClassVar
 
 import trio
 
+from .compat.worker_internals import missing_internal
 from .exceptions import ImproperlyConfigured
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping, Sequence
+    from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 
     from leveret.client import Message
 
@@ -170,6 +172,17 @@ def in_order(steps: Iterable[type[Step]]) -> list[type[Step]]:
         ) from None
 
 
+@contextmanager
+def _reporting_missing_attribute(step: type[Step], parent: object) -> Generator[None]:
+    try:
+        yield
+    except AttributeError as error:
+        if error.obj is not parent:
+            raise
+        need = f"the bootstep {step.__name__} uses the worker's attribute {error.name!r}"
+        raise ImproperlyConfigured(missing_internal(need)) from error
+
+
 class Blueprint:
     """A set of steps that start and stop together.
 
@@ -203,10 +216,11 @@ class Blueprint:
     def apply(self, parent: object, **options: Any) -> Blueprint:
         """Instantiate the steps, and keep those whose `include_if` returns true."""
         for step_class in in_order(self.types):
-            step = step_class(parent, **options)
-            if step.include_if(parent):
-                step.create(parent)
-                self.order.append(step)
+            with _reporting_missing_attribute(step_class, parent):
+                step = step_class(parent, **options)
+                if step.include_if(parent):
+                    step.create(parent)
+                    self.order.append(step)
         return self
 
     def start(self, parent: object) -> None:
@@ -215,7 +229,8 @@ class Blueprint:
         for step in self.order:
             if isinstance(step, StartStopStep):
                 self._started.append(step)
-                step.start(parent)
+                with _reporting_missing_attribute(type(step), parent):
+                    step.start(parent)
 
     def stop(self, parent: object) -> None:
         """Stop the started steps, in reverse order."""

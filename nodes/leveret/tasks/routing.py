@@ -9,10 +9,11 @@ from __future__ import annotations
 import copy
 import fnmatch
 import importlib
+import inspect
 import re
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Self
 from uuid import uuid4
 
 from .exceptions import ImproperlyConfigured, QueueNotFound
@@ -141,6 +142,18 @@ class Queue(_Entity):
     no_declare: bool = False
     """Accepted for compatibility with kombu. Workers ignore it and always declare their queues."""
 
+    attrs: ClassVar[tuple[tuple[str, None], ...]] = ()
+    """Empty. The installed `kombu.common` extends it when it is imported."""
+
+    @classmethod
+    def from_dict(cls, queue: str, **options: Any) -> Self:
+        """Create a queue from an entry of `task_queues` in its dictionary form."""
+        exchange = Exchange(
+            _exchange_name(options.get("exchange")) or "", options.get("exchange_type") or "direct"
+        )
+        key = options.get("routing_key") or options.get("binding_key") or ""
+        return cls(queue, exchange, key, queue_arguments=options.get("queue_arguments") or {})
+
     def __post_init__(self) -> None:
         given: object = self.exchange
         if isinstance(given, str):
@@ -259,6 +272,9 @@ class Routes:
             )
         if isinstance(setting, Mapping):
             for name, options in setting.items():
+                if hasattr(options, "routing_key"):  # a `Queue`
+                    yield self._with_defaults(options)
+                    continue
                 if not isinstance(options, Mapping):
                     raise ImproperlyConfigured(
                         f"task_queues: {name!r} must be a dictionary, such as {{'exchange': "
@@ -266,7 +282,7 @@ class Routes:
                     )
                 yield self._make_queue(
                     name,
-                    exchange=options.get("exchange"),
+                    exchange=_exchange_name(options.get("exchange")),
                     exchange_type=options.get("exchange_type"),
                     routing_key=options.get("routing_key") or options.get("binding_key"),
                     arguments=options.get("queue_arguments"),
@@ -409,17 +425,33 @@ def _make_router(setting: Any) -> Router:
         return _make_router(found)
     if isinstance(setting, Mapping):
         return router_by_task_name(setting.items())
+    if hasattr(setting, "route_for_task"):
+        return _router_from_class(setting() if isinstance(setting, type) else setting)
     if callable(setting):
         return setting  # type: ignore[no-any-return]  # its signature is Celery's
-    if hasattr(setting, "route_for_task"):
-        return setting.route_for_task  # type: ignore[no-any-return]  # likewise
-    try:
-        return router_by_task_name([(setting[0], setting[1])])
-    except (TypeError, IndexError, KeyError):
-        raise ImproperlyConfigured(
-            "task_routes: a route must be a dictionary, a function or a (task name, options) "
-            f"pair, not {setting!r}"
-        ) from None
+    pairs = [setting] if _is_route_pair(setting) else setting
+    if isinstance(pairs, list | tuple) and all(map(_is_route_pair, pairs)):
+        return router_by_task_name(pairs)
+    raise ImproperlyConfigured(
+        "task_routes: a route must be a dictionary, a function or a (task name, options) "
+        f"pair, not {setting!r}"
+    )
+
+
+def _is_route_pair(value: object) -> bool:
+    return (
+        isinstance(value, list | tuple)
+        and len(value) == 2
+        and isinstance(value[0], str | re.Pattern)
+    )
+
+
+def _router_from_class(router: Any) -> Router:
+    """Adapt a router of Celery 3, whose method takes only the task's name and arguments."""
+    method: Router = router.route_for_task
+    if "options" in inspect.signature(method).parameters:
+        return method
+    return lambda name, args, kwargs, *_, **__: method(name, args, kwargs)
 
 
 def router_by_task_name(routes: Iterable[tuple[Any, Any]]) -> Router:

@@ -72,6 +72,7 @@ class BaseSchedule:
         8
     """
 
+    _app: App | None = None
     _zone: tzinfo | None = None
 
     def __init__(
@@ -98,6 +99,11 @@ class BaseSchedule:
     @tz.setter
     def tz(self, zone: tzinfo | None) -> None:
         self._zone = zone
+
+    @property
+    def utc_enabled(self) -> bool:
+        """The app's setting `enable_utc`."""
+        return bool(self.app.conf.enable_utc)
 
     def now(self) -> datetime:
         """Return the current time, with a time zone."""
@@ -152,6 +158,8 @@ class schedule(BaseSchedule):  # noqa: N801 - Celery's name
         >>> schedule(30).next_after(datetime(2030, 1, 1, 12, 0, 31, tzinfo=UTC)).second
         0
     """
+
+    relative = False
 
     def __init__(
         self,

@@ -324,7 +324,7 @@ def beat_command(
 
 
 async def _run_beat(app: App, scheduler: Beat) -> None:
-    connect_to = connect_with_retry() if app.conf.broker_connection_retry_on_startup else connect
+    connect_to = connect_with_retry() if app.conf.retries_first_connection else connect
     async with app.open(name="beat", connect_to=connect_to) as link:
         await scheduler.run(link)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from leveret.tasks.calls.message_builder import build_message
 from leveret.tasks.kombu.connection import Connection, Producer
@@ -17,13 +17,15 @@ if TYPE_CHECKING:
 
 __all__ = ["AMQP", "Queues", "task_message"]
 
+_PROTOCOL_1_FIELDS: Final = ("task", "id", "group", "retries", "eta", "expires", "timelimit")
+
 
 class task_message(NamedTuple):  # noqa: N801 - Celery's name
     """The parts of a task's message. The body isn't serialized yet."""
 
     headers: dict[str, Any]
     properties: dict[str, Any]
-    body: tuple[Any, ...]
+    body: Any
     sent_event: None = None
 
 
@@ -35,7 +37,7 @@ class AMQP:
 
     def __init__(self, app: SignatureApp) -> None:
         self.app = app
-        self.task_protocols = {2: self.as_task_v2}
+        self.task_protocols = {1: self.as_task_v1, 2: self.as_task_v2}
 
     @property
     def queues(self) -> Queues:
@@ -54,8 +56,10 @@ class AMQP:
             route=self._route, queues=self.queues, default_queue=self.default_queue
         )
 
-    def _route(self, options: Any, name: str, args: Any = (), kwargs: Any = None) -> dict[str, Any]:
-        found = self.app.routes.options(name, args, kwargs or {}, options)
+    def _route(
+        self, options: Any, name: str, args: Any = (), kwargs: Any = None, task_type: Any = None
+    ) -> dict[str, Any]:
+        found = self.app.routes.options(name, args, kwargs or {}, options, task=task_type)
         return {**found, "queue": self.app.routes.route(found).queue}
 
     def as_task_v2(
@@ -79,5 +83,12 @@ class AMQP:
         headers.pop("compression", None)
         properties = {"correlation_id": task_id, "reply_to": request.reply_to or ""}
         return task_message(headers, properties, tuple(message.body_of(request)))
+
+    def as_task_v1(self, *args: Any, **options: Any) -> task_message:
+        """Return the message for a call in protocol 1, which has all fields in the body."""
+        headers, properties, (call_args, call_kwargs, embed), _ = self.as_task_v2(*args, **options)
+        fields = {name: headers.get(name) for name in _PROTOCOL_1_FIELDS}
+        body = {**fields, **embed, "args": call_args, "kwargs": call_kwargs, "utc": True}
+        return task_message({}, properties, body)
 
     create_task_message = as_task_v2

@@ -57,6 +57,7 @@ from leveret.tasks.support import discovery
 from leveret.tasks.support.keyword_aliases import keyword_aliases
 from leveret.tasks.support.version import version
 from leveret.tasks.task import Task, make_task_class, task_from_function
+from leveret.tasks.utils.imports import symbol_by_name
 from leveret.tasks.workflows import Flow, Workflow
 
 from .amqp import AMQP
@@ -136,6 +137,7 @@ class App(Producer):
     """
 
     task_cls: type[Task[..., Any, Any]] = Task
+    log_cls = "leveret.tasks.app.log:Logging"
     finalized = False
     _is_annotation_pending = False
     tasks: TaskRegistry
@@ -342,7 +344,8 @@ class App(Producer):
     @cached_property
     def log(self) -> Logging:
         """Helpers that set up logging, for programs that run a worker or a scheduler themselves."""
-        return Logging(self)
+        logging_class: type[Logging] = symbol_by_name(self.log_cls)
+        return logging_class(self)
 
     @property
     def producer_pool(self) -> SimpleNamespace:
@@ -608,11 +611,14 @@ class App(Producer):
 
     def _apply_annotations(self, task: Task[..., Any, Any]) -> None:
         """Apply `task_annotations` to a task. A key such as `@run` decorates that method."""
-        for one in as_list(self.conf.task_annotations):
+        for given in as_list(self.conf.task_annotations):
+            one = import_by_name(given)() if isinstance(given, str) and "." in given else given
             if isinstance(one, Mapping):
                 annotations = {**(one.get("*") or {}), **(one.get(task.name) or {})}
-            elif hasattr(one, "annotate"):
-                annotations = one.annotate(task) or {}
+            elif hasattr(one, "annotate") or hasattr(one, "annotate_any"):
+                for_all: Any = getattr(one, "annotate_any", dict)()
+                for_task = one.annotate(task) if hasattr(one, "annotate") else None
+                annotations = {**(for_all or {}), **(for_task or {})}
             else:
                 raise ImproperlyConfigured(
                     "task_annotations must be a dictionary with task names as keys, such as "

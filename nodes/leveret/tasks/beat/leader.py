@@ -153,6 +153,11 @@ class Beat:
         """The service that runs a custom scheduler, if one is configured."""
 
     @property
+    def scheduler(self) -> Scheduler | None:
+        """The custom scheduler, for handlers of `beat_init`."""
+        return None if self.service is None else self.service.scheduler
+
+    @property
     def entries(self) -> list[PeriodicEntry]:
         """The periodic tasks that this scheduler currently knows."""
         return list(self._entries.values())

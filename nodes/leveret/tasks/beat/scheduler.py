@@ -100,17 +100,17 @@ class ScheduleEntry:
         found: tuple[bool, float] = self.schedule.is_due(self.last_run_at)
         return found
 
-    def __next__(self) -> Self:
+    def _next_instance(self, last_run_at: datetime | None = None) -> Self:
         """Return a copy of the entry with its last run time and run count updated."""
         return type(self)(
             **{
                 **dict(self),
-                "last_run_at": self.default_now(),
+                "last_run_at": last_run_at or self.default_now(),
                 "total_run_count": self.total_run_count + 1,
             }
         )
 
-    next = __next__
+    __next__ = next = _next_instance
 
     def __iter__(self) -> Iterator[tuple[str, Any]]:
         return iter(vars(self).items())
@@ -157,6 +157,8 @@ class Scheduler:
     sync_every: float = SYNC_INTERVAL_S
     sync_every_tasks: int | None = None
     logger = log
+    producer = None
+    """Subclasses pass this to `apply_async`, which uses the app's connection anyway."""
 
     def __init__(
         self,

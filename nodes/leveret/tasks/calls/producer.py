@@ -88,7 +88,7 @@ class Producer(SignatureApp):
 
     def look_up(self, task_id: str, timeout: float | None = None) -> TaskMeta:
         if (tables := self.tables) and not self.replies.has_final_state(task_id):
-            found: TaskMeta | None = tables.ended(self.conf, task_id)
+            found: TaskMeta | None = tables.load_final_state(self.conf, task_id)
             if found is not None and timeout is None:
                 return found  # not cached, because the row may be edited or deleted
             if found is not None:
@@ -100,7 +100,7 @@ class Producer(SignatureApp):
     ) -> None:
         super().keep_result(id_, value, state, traceback)
         if tables := self.tables:
-            tables.keep(self.conf, TaskMeta(id_, state, value, traceback))
+            tables.store_state(self.conf, TaskMeta(id_, state, value, traceback))
 
     def forget_result(self, task_id: str) -> None:
         """Drop a result from this process's memory, and from the table if there is one."""

@@ -1,4 +1,7 @@
-"""Makes `import celery` return this package, as pymysql does for MySQLdb."""
+"""Makes `import celery` return this package, as pymysql does for MySQLdb.
+
+Modules and names that Leveret doesn't replace come from the installed Celery and kombu.
+"""
 
 from __future__ import annotations
 
@@ -7,13 +10,18 @@ import logging
 import os
 import sys
 from collections.abc import Sequence
+from functools import partial
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import find_spec
 from types import ModuleType
 from typing import Final
 
+from leveret.tasks.config.settings import use_celery_defaults
 from leveret.tasks.execution.runner import ExceptionInfo
+
+from .installed import installed_attribute, installed_spec
+from .worker_internals import WORKER_MODULES, missing_internal
 
 log = logging.getLogger("leveret.tasks")
 
@@ -25,6 +33,22 @@ _ALIAS_TARGETS: Final = {
     "kombu": f"{_TASKS_PACKAGE}.kombu",
     "billiard": f"{_TASKS_PACKAGE}.billiard",
 }
+_SUBSTITUTES: Final = frozenset(
+    {
+        "celery.backends.base",
+        "celery.concurrency.asynpool",
+        "celery.local",
+        "celery.platforms",
+        "celery.utils.functional",
+        "celery.utils.imports",
+        "celery.utils.saferepr",
+        "celery.utils.serialization",
+        "celery.utils.text",
+        "celery.utils.time",
+        "kombu.utils.encoding",
+    }
+)
+"""Modules of which we have a partial copy. It is used only if the original isn't installed."""
 
 
 class _AliasFinder(MetaPathFinder, Loader):
@@ -41,9 +65,14 @@ class _AliasFinder(MetaPathFinder, Loader):
         if top not in self.names:
             return None
         real_name = f"{_ALIAS_TARGETS[top]}.{rest}" if rest else _ALIAS_TARGETS[top]
-        found = find_spec(real_name)
-        if found is None:
-            return None
+        found = _own_spec(real_name)
+        if found is None or fullname in _SUBSTITUTES:
+            installed = installed_spec(fullname)
+            if installed is None and found is None and WORKER_MODULES.match(fullname):
+                message = missing_internal(f"the project imports {fullname}")
+                raise ModuleNotFoundError(message, name=fullname)
+            if installed is not None or found is None:
+                return installed
         spec = ModuleSpec(fullname, self, is_package=found.submodule_search_locations is not None)
         spec.loader_state = real_name
         return spec
@@ -58,10 +87,42 @@ class _AliasFinder(MetaPathFinder, Loader):
     def exec_module(self, module: ModuleType) -> None:
         assert module.__spec__ is not None, "the import system has set it"
         module.__spec__ = self._original_specs.pop(module.__spec__.name)
+        # `from celery import states` finds a loaded submodule without calling this hook, so
+        # complete all loaded modules now.
+        for name, loaded in list(sys.modules.items()):
+            if f"{name}.".startswith(f"{_TASKS_PACKAGE}.") and "__getattr__" not in vars(loaded):
+                alias = _alias_of(name)
+                if alias.partition(".")[0] in self.names:
+                    _complete_from_installed(loaded, alias)
+
+
+def _alias_of(name: str) -> str:
+    path = name.removeprefix(_TASKS_PACKAGE)
+    return path[1:] if f"{path}.".startswith((".kombu.", ".billiard.")) else f"celery{path}"
+
+
+def _complete_from_installed(module: ModuleType, alias: str) -> None:
+    """Make our `module` take the names that it lacks from the installed module `alias`."""
+    vars(module)["__getattr__"] = partial(installed_attribute, module, alias)
+    # A function may share its submodule's name, as `kombu.utils.uuid` does. Importing the
+    # submodule later would overwrite the function, unless it counts as imported already.
+    for name, value in list(vars(module).items()):
+        if callable(value) and (submodule := sys.modules.get(f"{module.__name__}.{name}")):
+            sys.modules[f"{alias}.{name}"] = submodule
+
+
+def _own_spec(name: str) -> ModuleSpec | None:
+    try:
+        return find_spec(name)
+    except ModuleNotFoundError:  # we don't have its parent either
+        return None
 
 
 def install_as_celery(*, kombu: bool = True) -> None:
     """Make `import celery` and `import kombu` return Leveret's modules.
+
+    Whatever Leveret doesn't replace comes from the installed Celery and kombu, and all settings get
+    Celery's defaults.
 
     Call it before the program imports either, for example at the top of `manage.py`. Pass
     `kombu=False` if the program needs the real kombu. Leveret then accepts kombu's queues and
@@ -77,6 +138,7 @@ def install_as_celery(*, kombu: bool = True) -> None:
     if any(isinstance(one, _AliasFinder) and one.names == names for one in sys.meta_path):
         return
     sys.meta_path[:] = [one for one in sys.meta_path if not isinstance(one, _AliasFinder)]
+    use_celery_defaults()
     _alias_billiard()
     sys.meta_path.insert(0, _AliasFinder(names))
     os.environ[AS_CELERY_ENV_VARIABLE] = ",".join(sorted(names))

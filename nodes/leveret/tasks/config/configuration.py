@@ -19,7 +19,14 @@ from typing import Any, Final
 from leveret.client.address import without_password
 from leveret.tasks.exceptions import ImproperlyConfigured
 
-from .settings import SETTINGS, canonical_name, convert_setting, suggest_setting
+from .settings import (
+    CELERY_DEFAULTS,
+    DEFAULTS,
+    SETTINGS,
+    canonical_name,
+    convert_setting,
+    suggest_setting,
+)
 
 log = logging.getLogger("leveret.tasks")
 
@@ -199,7 +206,7 @@ class Configuration(MutableMapping[str, Any]):
         found = self._lookup_in_sources(name)
         if found is not _MISSING:
             return found
-        default = SETTINGS[name].default
+        default = DEFAULTS[name]
         # Programs modify the dictionary that they get, so each app needs its own copy.
         return self._own.setdefault(name, dict(default)) if type(default) is dict else default
 
@@ -234,10 +241,20 @@ class Configuration(MutableMapping[str, Any]):
         """Return the setting `<namespace>_<name>`, or else the setting `name`."""
         return self.get(f"{namespace}_{name}".lower(), self.get(name.lower()))
 
+    def first(self, *names: str) -> Any:
+        """Return the value of the first of these settings that isn't None."""
+        return next((value for name in names if (value := self.get(name)) is not None), None)
+
     def is_set(self, name: str) -> bool:
         """Return whether the setting was set explicitly."""
         self._load()
         return name in self._set or self._lookup_in_sources(name) is not _MISSING
+
+    @property
+    def retries_first_connection(self) -> bool:
+        """Whether a starting worker or scheduler waits for a broker that isn't reachable yet."""
+        wanted = self.broker_connection_retry_on_startup
+        return bool(self.broker_connection_retry is not False if wanted is None else wanted)
 
     @property
     def changes(self) -> dict[str, object]:
@@ -249,7 +266,9 @@ class Configuration(MutableMapping[str, Any]):
         return [
             name
             for name, setting in SETTINGS.items()
-            if not setting.is_used and self.is_set(name) and self[name] != setting.default
+            if not setting.is_used
+            and self.is_set(name)
+            and self[name] not in (setting.default, CELERY_DEFAULTS.get(name))
         ]
 
     def table(self, *, with_defaults: bool = False, censored: bool = True) -> dict[str, object]:
@@ -324,7 +343,7 @@ def config_module_from_env(name: str) -> str:
     return found
 
 
-def _setting_property(name: str, default: object) -> property:
+def _setting_property(name: str) -> property:
     """Return a property that reads a setting.
 
     This avoids `__getattr__`, which is too slow for the 20 settings that each task reads.
@@ -333,11 +352,11 @@ def _setting_property(name: str, default: object) -> property:
     def get(conf: Configuration) -> Any:
         if conf._source is not _EMPTY_SOURCE or conf._unread or conf._defaults or conf._waiting:
             return conf[name]
-        return conf._set.get(name, default)
+        return conf._set.get(name, DEFAULTS[name])
 
     return property(get)
 
 
 for _name, _setting in SETTINGS.items():
-    if not isinstance(_setting.default, dict):
-        setattr(Configuration, _name, _setting_property(_name, _setting.default))
+    if not isinstance(CELERY_DEFAULTS.get(_name, _setting.default), dict):
+        setattr(Configuration, _name, _setting_property(_name))

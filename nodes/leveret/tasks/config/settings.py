@@ -7,10 +7,11 @@ Every Celery setting is recognized, so existing configuration modules load uncha
 from __future__ import annotations
 
 import difflib
+import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Final
+from typing import Any, Final
 
 from leveret.tasks.exceptions import ImproperlyConfigured
 
@@ -35,9 +36,39 @@ def _parse_tls(value: object) -> object:
     return dict(value) if isinstance(value, Mapping) else parse_bool(value)
 
 
+class Seconds(float):
+    """A duration that Celery's programs may use as a `timedelta`, and Leveret's as a number.
+
+    Examples:
+        >>> Seconds(60) == timedelta(minutes=1), Seconds(60) == 60
+        (True, True)
+    """
+
+    __hash__ = float.__hash__
+
+    def total_seconds(self) -> float:
+        """Return the duration as a plain number."""
+        return float(self)
+
+    def __eq__(self, other: object) -> bool:
+        return float(self) == (other.total_seconds() if isinstance(other, timedelta) else other)
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    def __radd__(self, other: Any) -> Any:
+        return other + self._as_operand_for(other)
+
+    def __rsub__(self, other: Any) -> Any:
+        return other - self._as_operand_for(other)
+
+    def _as_operand_for(self, other: object) -> float | timedelta:
+        return float(self) if isinstance(other, int | float) else timedelta(seconds=self)
+
+
 def _parse_seconds(value: object) -> float:
-    if isinstance(value, timedelta):
-        return value.total_seconds()
+    if isinstance(value, timedelta | Seconds):
+        return Seconds(value.total_seconds())
     return float(value)  # type: ignore[arg-type]  # the caller reports a ValueError or TypeError
 
 
@@ -290,6 +321,111 @@ SETTINGS.update(
     (name, Setting({} if name.endswith("_options") else None, is_used=False))
     for name in _IGNORED_SETTINGS
 )
+
+CELERY_DEFAULTS: Final[dict[str, object]] = {
+    "azureblockblob_base_path": "",
+    "azureblockblob_connection_timeout": 20,
+    "azureblockblob_container_name": "celery",
+    "azureblockblob_read_timeout": 120,
+    "azureblockblob_retry_increment_base": 2,
+    "azureblockblob_retry_initial_backoff_sec": 2,
+    "azureblockblob_retry_max_attempts": 3,
+    "beat_enable_remote_control": False,
+    "beat_scheduler": "celery.beat:PersistentScheduler",
+    "broker_channel_error_retry": False,
+    "broker_connection_max_retries": 100,
+    "broker_connection_retry": True,
+    "broker_connection_retry_on_startup": None,
+    "broker_heartbeat": 120,
+    "broker_heartbeat_checkrate": 3.0,
+    "broker_native_delayed_delivery_queue_type": "quorum",
+    "broker_pool_limit": 10,
+    "control_queue_durable": False,
+    "control_queue_exclusive": True,
+    "control_queue_expires": 10.0,
+    "control_queue_ttl": 300.0,
+    "cosmosdbsql_collection_name": "celerycol",
+    "cosmosdbsql_consistency_level": "Session",
+    "cosmosdbsql_database_name": "celerydb",
+    "cosmosdbsql_max_retry_attempts": 9,
+    "cosmosdbsql_max_retry_wait_time": 30,
+    "database_create_tables_at_setup": True,
+    "database_engine_options": {"pool_pre_ping": True, "pool_recycle": 3600},
+    "database_short_lived_sessions": False,
+    "elasticsearch_save_meta_as_text": True,
+    "event_queue_durable": False,
+    "event_queue_exclusive": True,
+    "event_queue_expires": 60.0,
+    "event_queue_prefix": "celeryev",
+    "event_queue_ttl": 5.0,
+    "event_serializer": "json",
+    "gcs_base_path": "",
+    "gcs_ttl": 0,
+    "redis_retry_on_timeout": False,
+    "redis_socket_keepalive": False,
+    "redis_socket_timeout": 120.0,
+    "result_backend_always_retry": False,
+    "result_backend_base_sleep_between_retries_ms": 10,
+    "result_backend_max_retries": math.inf,
+    "result_backend_max_sleep_between_retries_ms": 10000,
+    "result_cache_max": -1,
+    "result_chord_join_timeout": 3.0,
+    "result_chord_retry_interval": 1.0,
+    "result_exchange": "celeryresults",
+    "result_exchange_type": "direct",
+    "result_expires": Seconds(86_400),
+    "task_acks_late": False,
+    "task_create_missing_queue_type": "classic",
+    "task_default_queue_type": "classic",
+    "task_protocol": 2,
+    "task_publish_retry": True,
+    "task_publish_retry_policy": {
+        "max_retries": 3,
+        "interval_start": 0,
+        "interval_max": 1,
+        "interval_step": 0.2,
+    },
+    "task_reject_on_worker_lost": None,
+    "task_remote_tracebacks": False,
+    "task_repr_maxlevels": 3,
+    "task_retry_on_worker_lost": False,
+    "worker_autoscaler": "celery.worker.autoscale:Autoscaler",
+    "worker_cancel_long_running_tasks_on_connection_loss": False,
+    "worker_consumer": "celery.worker.consumer:Consumer",
+    "worker_deduplicate_successful_tasks": False,
+    "worker_detect_quorum_queues": True,
+    "worker_disable_prefetch": False,
+    "worker_disable_rate_limits": False,
+    "worker_enable_prefetch_count_reduction": True,
+    "worker_enable_remote_control": True,
+    "worker_enable_soft_shutdown_on_idle": False,
+    "worker_hijack_root_logger": True,
+    "worker_log_format": "[%(asctime)s: %(levelname)s/%(processName)s] %(message)s",
+    "worker_lost_wait": 10.0,
+    "worker_pool": "prefork",
+    "worker_pool_putlocks": True,
+    "worker_pool_restarts": False,
+    "worker_pool_start_method": "fork",
+    "worker_prefetch_multiplier": 4,
+    "worker_proc_alive_timeout": 4.0,
+    "worker_redirect_stdouts": True,
+    "worker_redirect_stdouts_level": "WARNING",
+    "worker_soft_shutdown_timeout": 0.0,
+    "worker_task_log_format": (
+        "[%(asctime)s: %(levelname)s/%(processName)s] %(task_name)s[%(task_id)s]: %(message)s"
+    ),
+    "worker_timer_precision": 1.0,
+}
+"""Celery's defaults, where they differ from those in `SETTINGS`."""
+
+DEFAULTS: Final = {name: setting.default for name, setting in SETTINGS.items()}
+"""The defaults that are in effect in this process."""
+
+
+def use_celery_defaults() -> None:
+    """Give all settings Celery's defaults, in every app of this process."""
+    DEFAULTS.update(CELERY_DEFAULTS)
+
 
 _IRREGULAR_OLD_NAMES: Final = {
     "celery_always_eager": "task_always_eager",

@@ -84,8 +84,10 @@ def _test_app(
     use_trap: bool,
 ) -> Generator[App]:
     mark = request.node.get_closest_marker("celery")
-    url = parameters.get("broker") or config.get("broker_url") or "memory://"
-    settings = {**config, **(mark.kwargs if mark else {}), "broker_url": url}
+    settings = {**config, **(mark.kwargs if mark else {})}
+    url = settings["broker_url"] = (
+        parameters.get("broker") or settings.get("broker_url") or "memory://"
+    )
     app = TestApp(config=settings, **{**parameters, "broker": url})
     with setup_default_app(app, use_trap=use_trap):
         if not use_trap and not current._apps:  # as in Celery, the project's app stays current

@@ -9,10 +9,22 @@ from __future__ import annotations
 from leveret.tasks.bootsteps import Consumer
 from leveret.tasks.protocol.ids import new_id as uuid
 from leveret.tasks.routing import Exchange, Queue, binding
+from leveret.tasks.support.version import version_info_t
 
 from .connection import Connection, Message, Producer
 
-__all__ = ["Connection", "Consumer", "Exchange", "Message", "Producer", "Queue", "binding", "uuid"]
+__all__ = [
+    "Connection",
+    "Consumer",
+    "Exchange",
+    "Message",
+    "Producer",
+    "Queue",
+    "binding",
+    "uuid",
+    "version_info_t",
+]
 
+VERSION = version_info = version_info_t(5, 6, 0)
 __version__ = "5.6.0"
 """The version of kombu that this package is partly compatible with."""

@@ -7,7 +7,7 @@ from typing import Any
 
 from leveret.tasks.protocol import serialization
 
-__all__ = ["dumps", "loads", "register", "unregister"]
+__all__ = ["dumps", "loads", "prepare_accept_content", "register", "registry", "unregister"]
 
 
 def register(
@@ -68,3 +68,33 @@ def loads(
     """
     body = data.encode(content_encoding) if isinstance(data, str) else data
     return serialization.decode(content_type, body, serialization.content_types(accept or ["json"]))
+
+
+def prepare_accept_content(content_types: Iterable[str] | None) -> frozenset[str] | None:
+    """Convert the names of serializers to content types."""
+    return None if content_types is None else serialization.content_types(content_types)
+
+
+class SerializerRegistry:
+    """Leveret's serializers, with the interface of kombu's `registry`."""
+
+    register = staticmethod(register)
+    unregister = staticmethod(unregister)
+    dumps = staticmethod(dumps)
+    loads = staticmethod(loads)
+
+    @property
+    def _encoders(self) -> dict[str, tuple[str, str, Callable[[Any], bytes]]]:
+        """The serializers by name. Celery's result backends read this."""
+        return {
+            name: (one.content_type, one.content_encoding, one.encode)
+            for name, one in serialization._SERIALIZERS.items()
+        }
+
+    def enable(self, name: str) -> None:
+        """Do nothing, because only `accept_content` decides which serializers are allowed."""
+
+    disable = enable
+
+
+registry = SerializerRegistry()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from functools import cache
 from importlib import metadata
+from typing import NamedTuple
 
 
 @cache
@@ -13,3 +14,13 @@ def version() -> str:
         return metadata.version("leveret")
     except metadata.PackageNotFoundError:
         return metadata.version("leveret-client")
+
+
+class version_info_t(NamedTuple):  # noqa: N801 - Celery's name
+    """A version number, split into its components."""
+
+    major: int
+    minor: int
+    micro: int
+    releaselevel: str = ""
+    serial: str = ""

@@ -12,6 +12,7 @@ import trio
 
 from leveret.client import AlreadySettled, ChannelClosed
 from leveret.tasks.bootsteps import Blueprint, ConsumerStep, Delivery
+from leveret.tasks.compat.worker_internals import check_worker_internals
 from leveret.tasks.endpoint.trio_transport import declare_bound_queue
 from leveret.tasks.exceptions import ContentDisallowed, InvalidTaskError
 from leveret.tasks.protocol import serialization
@@ -35,6 +36,7 @@ class BootstepRunner:
 
     def __init__(self, app: App, worker: object, options: Mapping[str, object]) -> None:
         self._app = app
+        check_worker_internals(app)
         self._worker = worker
         self._options = options
         self._blueprints: list[Blueprint] = []

@@ -200,7 +200,7 @@ class Worker(WorkerState):
         self.queues += [
             one for one in map(routes.queue, routes.queues.added) if one not in self.queues
         ]
-        retries_on_startup = self.app.conf.broker_connection_retry_on_startup
+        retries_on_startup = self.app.conf.retries_first_connection
         connect_to = (
             connect_with_retry(self._connect, until=self._stop_requested)
             if retries_on_startup

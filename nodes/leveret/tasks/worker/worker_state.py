@@ -91,6 +91,9 @@ class WorkerState:
             return own
         return own + self._processes.pids
 
+    def reload(self, *_: object, **__: object) -> None:
+        """Do nothing. Tests call this because Celery's worker wouldn't notice new tasks."""
+
     def stop(self) -> None:
         """Stop consuming. `run` returns when the running tasks have finished."""
         self._stop_requested.set()

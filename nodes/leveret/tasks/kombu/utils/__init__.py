@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from functools import cached_property
 
-from leveret.tasks.protocol.ids import new_id as uuid
 from leveret.tasks.utils.imports import symbol_by_name
+
+from .uuid import uuid
 
 __all__ = ["cached_property", "symbol_by_name", "uuid"]

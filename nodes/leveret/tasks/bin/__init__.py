@@ -1,0 +1,1 @@
+"""The command line, at the path where programs expect it: `celery.bin`."""

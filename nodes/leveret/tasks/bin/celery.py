@@ -1,0 +1,11 @@
+"""Provides the `leveret` command for programs that wrap `celery.bin.celery`."""
+
+from __future__ import annotations
+
+from leveret.tasks.config.configuration import import_by_name
+
+__all__ = ["celery", "main"]
+
+# Imported by name, because the command line is a higher layer.
+celery = import_by_name("leveret.cli.main:cli")
+main = import_by_name("leveret.cli.main:main")

@@ -1,0 +1,61 @@
+"""Detects projects that depend on the internals of Celery's worker, when a worker starts."""
+
+from __future__ import annotations
+
+import logging
+import re
+from typing import TYPE_CHECKING, Final
+
+from leveret.tasks.config.settings import CELERY_DEFAULTS
+from leveret.tasks.exceptions import ImproperlyConfigured
+
+if TYPE_CHECKING:
+    from leveret.tasks import App
+
+log = logging.getLogger("leveret.tasks")
+
+KEEP_CELERYS_WORKER: Final = (
+    'keep Celery\'s worker, point broker_url at Leveret, and set result_backend = "leveret://"'
+)
+WORKER_MODULES: Final = re.compile(r"celery\.(worker|concurrency)\.")
+"""Matches the names of the modules that make up Celery's worker."""
+_DEFAULT_STRATEGY: Final = "celery.worker.strategy:default"
+_COMPONENT_SETTINGS: Final = (
+    "worker_agent",
+    "worker_autoscaler",
+    "worker_consumer",
+    "worker_timer",
+)
+
+
+def missing_internal(need: str) -> str:
+    """Return a message that names a missing part of Celery's worker, and says what to do."""
+    return f"{need}, which only Celery's worker has. To use it, {KEEP_CELERYS_WORKER}"
+
+
+def check_worker_internals(app: App) -> None:
+    """Report the parts of Celery's worker that the app needs.
+
+    A replaced component only gets a warning, because tasks run correctly without it.
+
+    Raises:
+        ImproperlyConfigured: a task or a bootstep can't work in Leveret's worker.
+    """
+    for name in _COMPONENT_SETTINGS:
+        if app.conf[name] and _dotted(app.conf[name]) != _dotted(CELERY_DEFAULTS.get(name)):
+            log.warning("%s", missing_internal(f"the setting {name} replaces a component"))
+    for name, task in app.tasks.items():
+        if _dotted(getattr(task, "Strategy", _DEFAULT_STRATEGY)) != _dotted(_DEFAULT_STRATEGY):
+            raise ImproperlyConfigured(missing_internal(f"the task {name} needs a custom Strategy"))
+    for step in (*app.steps["worker"], *app.steps["consumer"]):
+        for base in getattr(step, "__mro__", ()):
+            if WORKER_MODULES.match(base.__module__):
+                need = f"the bootstep {step.__name__} is built on {_dotted(base)}"
+                raise ImproperlyConfigured(missing_internal(need))
+
+
+def _dotted(value: object) -> str:
+    """Return the import path of a class or function, which may be given as a path already."""
+    if name := getattr(value, "__name__", None):
+        return f"{value.__module__}.{name}"
+    return str(value).replace(":", ".")

@@ -1,0 +1,7 @@
+"""Provides `uuid` for programs that import `kombu.utils.uuid`."""
+
+from __future__ import annotations
+
+from leveret.tasks.protocol.ids import new_id as uuid
+
+__all__ = ["uuid"]
