@@ -322,8 +322,8 @@ async def test_a_retry_that_cannot_be_sent_gives_the_key_back(app, leveret_worke
 
 def test_equal_arguments_are_one_key_in_each_process():
     text = """
-from leveret.tasks.endpoint.unique_keys import named
-print(named("", "feed", [{"fox", "hare", "owl"}]))
+from leveret.tasks.endpoint.unique_keys import key_queue_name
+print(key_queue_name("", "feed", [{"fox", "hare", "owl"}]))
 """
     names = {
         subprocess.run(
