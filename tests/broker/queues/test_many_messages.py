@@ -165,13 +165,13 @@ def test_no_list_is_too_long_for_another_node_and_what_a_consumer_holds_arrives_
     client, two = cluster.new_client(2, prefetch=0), cluster.nodes[2]
     cluster.settle_down()
     sent: list[object] = []
-    send = two.send
+    send = two.send_to_peer
 
     def watched(node: int, uid: int, message: LinkMessage, *, is_urgent: bool = True) -> bool:
         sent.append(carried(message))
         return send(node, uid, message, is_urgent=is_urgent)
 
-    monkeypatch.setattr(two, "send", watched)
+    monkeypatch.setattr(two, "send_to_peer", watched)
 
     cluster.elect(3)  # who leads knows nothing of what is held
     cluster.heal()

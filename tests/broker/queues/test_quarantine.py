@@ -166,7 +166,7 @@ async def test_an_exchange_goes_on_however_often_it_crashes_and_confirms_nothing
 def rot(node: Lab, *, is_lost: bool) -> None:
     """Let no entry of the shard be readable any more."""
 
-    def entry(index: int, *, is_passing: bool) -> memoryview:
+    def entry(index: int, *, skip_cache: bool) -> memoryview:
         raise DamagedEntry(1, index, is_lost=is_lost)
 
     node.shard_group.read_entry = entry  # type: ignore[method-assign]

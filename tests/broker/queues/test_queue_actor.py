@@ -193,7 +193,7 @@ def test_an_exclusive_consumer_is_refused_while_there_is_another() -> None:
     asked = cluster.ask(late.node, Attach(late.consumer))
     cluster.settle_down()
 
-    assert type(error_of(asked)).__name__ == "ExclusiveUse"
+    assert type(error_of(asked)).__name__ == "ExclusiveUseConflict"
     assert not cluster.nodes[2].actor._actor_state.consumers
 
 
