@@ -121,7 +121,7 @@ def decode_body(body: bytes | bytearray | memoryview) -> ChannelMessage:
 
 
 class FrameDecoder:
-    """Splits a link's byte stream into messages. It is unusable after an `FrameError`.
+    """Splits a link's byte stream into messages. It is unusable after a `FrameError`.
 
     Only incomplete frames are buffered, and only as their bytes arrive.
 

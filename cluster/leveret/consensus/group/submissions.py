@@ -1,6 +1,6 @@
 """Forwards commands to the leader, proposes them there, and delivers the replies.
 
-Each node keeps its commands in an `CommandOutbox` until their outcome is known. The leader combines
+Each node keeps its commands in a `CommandOutbox` until their outcome is known. The leader combines
 all nodes' batches into entries, and sends replies to non-voters.
 
 Entries carry the group's time, which follows the node's clock but never goes back. If an earlier

@@ -30,7 +30,7 @@ from leveret.management.operations.replies import ClusterListing
 from leveret.management.operations.rows import Rows, find_row
 
 Handler = Callable[..., Awaitable[object]]
-"""Returns None or an `ChangeOutcome` for a bare status, an `HttpReply`, `Rows`, or any JSON
+"""Returns None or a `ChangeOutcome` for a bare status, an `HttpReply`, `Rows`, or any JSON
 value."""
 
 PATH_PARAMETER: Final = re.compile(r"{(\w+)}")
