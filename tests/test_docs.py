@@ -147,6 +147,27 @@ def test_a_page_names_only_tests_that_exist(page: Path) -> None:
     assert [] == missing
 
 
+def test_the_pages_name_only_source_files_and_folders_that_exist() -> None:
+    """A path may omit its first folders, and a module its `.py`."""
+    tops = ("cluster", "nodes", "chaos", "tests", ".ci")
+    files = [path for top in tops for path in (ROOT / top).rglob("*.*") if path.suffix != ".pyc"]
+    paths = "".join(f"/{name(path)}\n" for path in files)
+    folders = {"cluster", "nodes", *re.findall(r"/leveret/(\w+)/", paths)}
+    missing = set()
+    for page in PAGES:
+        text = page.read_text(encoding="utf-8")
+        is_about_source = page.parent.name in {"internals", "decisions", "explanation"}
+        for path in re.findall(r"`([\w/]+\.py|\w+/[\w/]*)`", FENCE.sub("", text)):
+            is_source = path.partition("/")[0] in folders or (
+                is_about_source and path.endswith((".py", "/"))
+            )
+            exists = re.search(rf"/{re.escape(path.rstrip('/'))}(/|\.py\n|\n)", paths)
+            if is_source and not (exists or (ROOT / path).exists()):
+                missing.add(path)
+
+    assert {"syncobj.py"} == missing, "only PySyncObj's own file is not ours"
+
+
 def test_nothing_is_installed_by_a_name_that_is_not_published() -> None:
     files = [*PAGES, *(ROOT / "nodes").rglob("*.py"), *(ROOT / "docs/examples/deploy").iterdir()]
     by_name = re.compile(r"pip install (?:-\S+ )*[\"']?leveret")
@@ -199,7 +220,7 @@ def test_the_reference_of_the_configuration_is_what_the_command_prints() -> None
 
 
 @pytest.mark.parametrize(("page", "written"), write_reference.pages().items(), ids=str)
-def test_the_reference_describes_verbs_and_calls_as_they_do(page: Path, written: str) -> None:
+def test_the_reference_of_commands_and_routes_is_up_to_date(page: Path, written: str) -> None:
     assert written == page.read_text(encoding="utf-8"), "run: make docs"
 
 

@@ -29,7 +29,7 @@ from leveret.transport import NodeId
 from tests.broker.queues.test_stream_cluster import StreamChaos, check
 from tests.chaos.command import chaos
 from tests.consensus.harness import Cluster, Member, three
-from tests.consensus.test_resting import (
+from tests.consensus.test_quiescent_groups import (
     follower_in_another_term_unseats,
     silent_leader_is_replaced,
 )

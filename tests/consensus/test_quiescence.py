@@ -1,4 +1,4 @@
-"""Nodes that vouch for groups: who has given which word, and when it is void."""
+"""Coalesced heartbeats: which groups they cover, and when they stop covering a group."""
 
 from __future__ import annotations
 

@@ -35,8 +35,8 @@ def draw() -> str:
     split = WIDTH * 0.68
     bottom = int(_column(picture, "A node", node, (MARGIN, split - MARGIN), NODE))
     _column(picture, "A program that uses it", program, (split, WIDTH - MARGIN), PROGRAM)
-    told = "A package may import those below it in its column. The broker also imports amqp."
-    picture.draw_text(MARGIN, bottom + 12, told, color=PALE_COLOR)
+    caption = "A package may import those below it in its column. The broker also imports amqp."
+    picture.draw_text(MARGIN, bottom + 12, caption, color=PALE_COLOR)
     return picture.to_svg(bottom + 24)
 
 
@@ -67,11 +67,10 @@ def _column(
 
 
 def _role(package: str) -> str:
-    """Return the first sentence of the package's docstring, without its name."""
+    """Return the first sentence of the package's docstring."""
     [file] = ROOT.glob(f"*/leveret/{package}/__init__.py")
-    told = ast.get_docstring(ast.parse(file.read_text(encoding="utf-8"))) or ""
-    role = told.partition("\n")[0].partition(": ")[2].removesuffix(".").replace("`", "")
-    return role[:1].upper() + role[1:]
+    docstring = ast.get_docstring(ast.parse(file.read_text(encoding="utf-8"))) or ""
+    return docstring.partition("\n")[0].partition(". ")[0].removesuffix(".").replace("`", "")
 
 
 if __name__ == "__main__":

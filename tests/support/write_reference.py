@@ -1,4 +1,4 @@
-"""Writes the tables of the reference that describe verbs and calls of the HTTP API.
+"""Writes the tables of the reference that describe commands and calls of the HTTP API.
 
     python -m tests.support.write_reference
 
@@ -52,20 +52,20 @@ TABLES = re.compile(r"(?:### .*\n\n\| \w+ \| What it does \|\n(?:\|.*\n)+\n)+")
 """The part of a page that this script writes."""
 
 
-def verb_table(verbs: Sequence[click.Command]) -> str:
-    """Return the table of some verbs of `leveret ctl`."""
-    rows = _verbs(verbs)
-    return "\n".join(["| Verb | What it does |", "|---|---|", *rows])
+def command_table(commands: Sequence[click.Command]) -> str:
+    """Return the table of some commands of `leveret ctl`."""
+    rows = _commands(commands)
+    return "\n".join(["| Command | What it does |", "|---|---|", *rows])
 
 
-def _verbs(verbs: Sequence[click.Command], group: str = "") -> Iterator[str]:
-    for verb in verbs:
-        if isinstance(verb, click.Group):
-            yield from _verbs(list(verb.commands.values()), f"{verb.name} ")
+def _commands(commands: Sequence[click.Command], group: str = "") -> Iterator[str]:
+    for command in commands:
+        if isinstance(command, click.Group):
+            yield from _commands(list(command.commands.values()), f"{command.name} ")
             continue
-        words = [f"{group}{verb.name}", *verb.collect_usage_pieces(click.Context(ctl))[1:]]
+        words = [f"{group}{command.name}", *command.collect_usage_pieces(click.Context(ctl))[1:]]
         usage = " ".join(words).replace("|", "\\|")
-        yield f"| `{usage}` | {verb.get_short_help_str(NO_TRUNCATION_WIDTH)} |"
+        yield f"| `{usage}` | {command.get_short_help_str(NO_TRUNCATION_WIDTH)} |"
 
 
 def call_table(firsts: list[str]) -> str:
@@ -108,7 +108,7 @@ def pages() -> dict[Path, str]:
     """Return the pages with these tables as they have to be."""
     tables = {
         REFERENCE / "ctl.md": {
-            title: verb_table(verbs) for title, verbs in commands_by_subject().items()
+            title: command_table(commands) for title, commands in commands_by_subject().items()
         },
         REFERENCE / "http-api.md": {
             title: call_table(firsts) for title, firsts in call_subjects().items()

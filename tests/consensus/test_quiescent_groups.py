@@ -1,4 +1,4 @@
-"""Groups that rest because nodes beat for them: what wakes them, and that they miss nothing."""
+"""Quiescent groups: what wakes them, and that they miss nothing."""
 
 from __future__ import annotations
 
