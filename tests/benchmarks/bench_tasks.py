@@ -7,8 +7,8 @@ waits for each result before the next call. CPU is user and system time a task, 
 the worker with its processes, and of the broker, from /proc. The last column is how long a worker
 takes from its start to its first result. The contenders take turns, and each figure is the median
 of its runs. Celery has its default pool, prefork, and two processes; it runs on RabbitMQ and on
-Redis, if their servers and the package redis are installed, and on a Leveret node. The last lines
-compare us with each.
+Redis, if their servers and the package redis are installed, and on a Leveret node. "leveret,
+prefork" runs the same program after `install_as_celery()`. The last lines compare us with Celery.
 """
 
 from __future__ import annotations
@@ -49,10 +49,13 @@ TURNS = 7
 
 APP = """
 import os
-if os.environ["SIDE"] == "celery":
-    from celery import Celery, group
-else:
+if os.environ["SIDE"] == "as_celery":
+    from leveret.tasks import install_as_celery
+    install_as_celery()
+if os.environ["SIDE"] == "leveret":
     from leveret.tasks import Celery, group
+else:
+    from celery import Celery, group
 
 url = os.environ["BROKER"]
 app = Celery("bench", broker=url, backend=url if url.startswith("redis") else "rpc://")
@@ -100,13 +103,15 @@ for line in sys.stdin:
     print(json.dumps([time.perf_counter() - begun, sorted(times)]), flush=True)
 """
 
-LEVERET, CELERY = "leveret", "celery"
+LEVERET, AS_CELERY, CELERY = "leveret", "as_celery", "celery"
 WORKERS = {
     LEVERET: ["leveret.cli.main", "worker", "-A", "bench_app", "-l", "warning", "-c", "2"],
+    AS_CELERY: ["leveret.cli.main", "worker", "-A", "bench_app", "-l", "warning", "-c", "2"],
     CELERY: ["celery", "-A", "bench_app", "worker", "-c", "2", "-P", "prefork"],
 }
 CONTENDERS = {
     "leveret": (LEVERET, "leveret"),
+    "leveret, prefork": (AS_CELERY, "leveret"),
     "celery, RabbitMQ": (CELERY, "rabbitmq"),
     "celery, Redis": (CELERY, "redis"),
     "celery, Leveret": (CELERY, "leveret"),
@@ -263,11 +268,13 @@ def main() -> None:
     for (what, name), row in sorted(medians.items()):
         values = (*row, statistics.median(starts[name]))
         print(f"{what:8}{name:18}" + "".join(f"{value:11,.1f}" for value in values))
-    for name in starts.keys() - {LEVERET} if LEVERET in starts else ():
-        time_to_result = medians["one", LEVERET].p50 / medians["one", name].p50
-        rate = medians["many", LEVERET].rate / medians["many", name].rate
+    theirs = [name for name in starts if CONTENDERS[name][0] == CELERY]
+    for ours, name in product([one for one in starts if one not in theirs], theirs):
+        time_to_result = medians["one", ours].p50 / medians["one", name].p50
+        rate = medians["many", ours].rate / medians["many", name].rate
         print(
-            f"beside {name}: {time_to_result:.2f} of the time to a result, {rate:.1f} of the rate"
+            f"{ours} beside {name}: {time_to_result:.2f} of the time to a result, "
+            f"{rate:.1f} of the rate"
         )
 
 
