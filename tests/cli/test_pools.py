@@ -28,7 +28,8 @@ import logging, multiprocessing, signal, threading, time
 from celery import Celery, bootsteps, signals
 
 app = Celery("mill", backend="rpc://")
-app.conf.task_acks_late = True
+if os.environ.get("ACKS_LATE"):
+    app.conf.task_acks_late = True
 made = []
 
 def note(word):
@@ -223,7 +224,7 @@ def test_tasks_in_a_forked_child_can_do_what_they_do_in_celery(mill):
 
 
 def test_the_prefork_pool_ends_tasks_and_outlives_its_processes(mill):
-    with mill.worker("-c", "1"):
+    with mill.worker("-c", "1", ACKS_LATE="1"):
         pid = mill.run("wait", 0)
         with pytest.raises(SoftTimeLimitExceeded):
             mill.run("wait", 500, soft_time_limit=0.5)
@@ -260,6 +261,19 @@ def test_a_signal_to_the_process_group_lets_a_forked_task_finish(mill):
     assert has_exited(child["parent"])
 
 
+def test_with_celerys_defaults_a_task_that_was_interrupted_does_not_run_again(mill):
+    with mill.worker("-c", "1") as worker:
+        mill.send("wait", 600)
+        wait_until(lambda: "waiting600" in notes())
+        mill.app.control.ping(timeout=TIMEOUT_S, limit=1)  # answered after the acknowledgement
+        worker.send_signal(signal.SIGQUIT)
+        worker.wait(TIMEOUT_S)
+    with mill.worker("-c", "1"):
+        assert 1 == mill.run("echo", 1)
+
+    assert 1 == notes().count("waiting600")
+
+
 def test_solo_runs_tasks_in_the_main_thread_and_still_obeys_requests(mill):
     with mill.worker("-P", "solo") as worker:
         seen = mill.run("look", time_limit=300)
@@ -274,7 +288,7 @@ def test_solo_runs_tasks_in_the_main_thread_and_still_obeys_requests(mill):
 
 
 def test_a_time_limit_neither_moves_nor_ends_a_task_in_threads(mill):
-    with mill.worker("-P", "threads") as worker:
+    with mill.worker("-P", "threads", ACKS_LATE="1") as worker:
         seen = mill.run("look", time_limit=300)
         assert seen["pid"] == mill.run("wait", 0.2, time_limit=0.01)
         with pytest.raises(WorkerLostError, match="exit code 7"):

@@ -53,10 +53,7 @@ _original_os_write: Final = os.write
 
 
 def maybe_patch_concurrency(*_: object, **__: object) -> None:
-    """Do nothing, because Leveret needs no monkey patching.
-
-    The "gevent" and "eventlet" pools are implemented with threads.
-    """
+    """Do nothing, because `leveret worker -P gevent` patches the program itself."""
 
 
 __all__ = [

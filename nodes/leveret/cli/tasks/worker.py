@@ -218,7 +218,8 @@ def worker(
         trio.run(run_with_reload, [one for one in sys.orig_argv if one != "--reload"], Path.cwd())
         return
     child = fork_supervised()
-    if pool == GEVENT:
+    # Patching a project that is already imported would break its TLS connections.
+    if pool == GEVENT and click.get_current_context().find_object(App) is None:
         greenlets.patch_all()
     app, own_options = _load_app_and_user_options(app_name, broker)
     # Child processes import the app again, so pass the broker through the environment.

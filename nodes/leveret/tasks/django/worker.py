@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 import trio
 from django.apps import apps
+from django.core.cache import close_caches
 from django.core.checks import run_checks
-from django.db import close_old_connections
+from django.db import close_old_connections, connections
 from django.db.models.functions import Now
 
 from leveret.tasks import signals, states
@@ -43,6 +44,7 @@ def prepare(app: App) -> None:
         run_checks()
     for signal in (signals.task_prerun, signals.task_postrun):
         signal.connect(_close_stale_connections, dispatch_uid="leveret.tasks.django")
+    signals.worker_before_create_process.connect(_close_before_fork)
     if external_backend(app.conf.result_backend) == DJANGO_DB:
         enable_result_tables(app)
 
@@ -57,6 +59,17 @@ def enable_result_tables(app: App) -> None:
         )
         return
     _ResultTableWriter(app).connect()
+
+
+def _close_before_fork(**_: object) -> None:
+    """Close the connections that the project opened at its start, so that no child shares them."""
+    if trio.lowlevel.in_trio_run():  # the fork server has been started already
+        return
+    close_caches()
+    for connection in connections.all(initialized_only=True):
+        connection.close()
+        if hasattr(connection, "close_pool"):
+            connection.close_pool()
 
 
 def _close_stale_connections(sender: object, **_: object) -> None:

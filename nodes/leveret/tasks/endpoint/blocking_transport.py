@@ -329,7 +329,8 @@ class BlockingTransport:
 
         def on_consumer_end() -> None:
             error = deliveries.error
-            if isinstance(error, ConnectionLost) or not isinstance(error, ConnectionClosed):
+            is_lost = isinstance(error, ConnectionLost) or not isinstance(error, ConnectionClosed)
+            if is_lost and self._pid == os.getpid():  # a forked child starts its own consumer
                 log.warning(
                     "this app can no longer receive task results", extra={"why": str(error)}
                 )

@@ -9,7 +9,9 @@ import pickle
 import resource
 import signal
 from contextlib import suppress
+from dataclasses import fields
 from logging.handlers import QueueHandler
+from operator import attrgetter
 from threading import RLock, Thread
 from typing import TYPE_CHECKING, Any, Final
 
@@ -25,6 +27,7 @@ from leveret.tasks.execution.runner import (
     run_task,
     run_with_time_limits,
 )
+from leveret.tasks.protocol.message import Request
 
 from .child_pipe import ChildPipe
 
@@ -32,7 +35,6 @@ if TYPE_CHECKING:
     from multiprocessing.connection import Connection
 
     from leveret.tasks.app import App
-    from leveret.tasks.protocol.message import Request
 
 READY_MESSAGE: Final = "ready"
 LOG_MESSAGE: Final = "log"
@@ -43,6 +45,9 @@ SOFT_LIMIT_SIGNAL: Final = signal.SIGUSR1
 CHANGEABLE_FIELDS: Final = ("children", "added_to_chord", "chain", "callbacks", "errbacks", "chord")
 """The fields of a request that a task may change, as in `self.request.chain = None`."""
 _STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGQUIT, signal.SIGHUP)
+_SENT_FIELDS: Final = tuple(one.name for one in fields(Request) if one.name != "report_state")
+request_fields: Final = attrgetter(*_SENT_FIELDS)
+"""Returns the values that a child needs to rebuild a request. They are quicker to pickle."""
 
 
 def ignore_stop_signals() -> None:
@@ -99,7 +104,9 @@ class _TaskLoop:
         with suppress(EOFError, ConnectionError, TaskKilled):
             self._send(pickle.dumps((READY_MESSAGE, None)))
             while True:
-                request, soft_s = self._pipe.receive()
+                values, soft_s = self._pipe.receive()
+                request = Request.__new__(Request)
+                request.update(zip(_SENT_FIELDS, values, strict=True))
                 outcome = self._run_task(app, request, soft_s)
                 self._send(_pickle_outcome(request, outcome))
         signals.worker_process_shutdown.send(None, pid=os.getpid(), exitcode=0)
@@ -176,13 +183,14 @@ def _pickle_outcome(request: Request, outcome: TaskOutcome) -> bytes:
     changes = [getattr(request, name) for name in CHANGEABLE_FIELDS]
 
     def dumps(state: str, value: object, traceback: str | None) -> bytes:
-        fields = state, value, traceback, outcome.runtime_s
-        return pickle.dumps((OUTCOME_MESSAGE, (fields, memory_kib, changes)))
+        values = state, value, traceback, outcome.runtime_s
+        return pickle.dumps((OUTCOME_MESSAGE, (values, memory_kib, changes)))
 
     value = outcome.value
     try:
         pickled = dumps(outcome.state, value, outcome.traceback)
-        pickle.loads(pickled)  # noqa: S301 - we have just pickled it
+        if not isinstance(value, int | float | None):
+            pickle.loads(pickled)  # noqa: S301 - we have just pickled it
     except Exception as reason:  # noqa: BLE001 - pickling may raise anything
         if isinstance(value, BaseException):
             return dumps(outcome.state, _picklable_error(value), outcome.traceback)

@@ -2,15 +2,20 @@
 
 A task may start only when the broker has stored its acknowledgement. Otherwise a failure could
 bring the message back. Tasks that are about to start at the same time share one request.
+
+With Celery's default settings, a task in a child process starts without waiting, as in Celery.
 """
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING
 
 import trio
 
 if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
     from leveret.client import Channel, Message
 
 
@@ -19,6 +24,11 @@ class _AckBatch:
         self.messages: list[Message] = []
         self.outcomes: list[bool | None] = []
         self.answered = trio.Event()
+
+    async def outcome(self, index: int) -> bool | None:
+        if not self.answered.is_set():
+            await self.answered.wait()
+        return self.outcomes[index]
 
 
 class EarlyAckBatcher:
@@ -30,19 +40,18 @@ class EarlyAckBatcher:
         self._next_batch = _AckBatch()
         self._is_sending = False
 
-    async def ack(self, message: Message) -> bool | None:
-        """Acknowledge a message, and wait for the broker to confirm the acknowledgement.
+    def ack(self, message: Message) -> Callable[[], Awaitable[bool | None]]:
+        """Acknowledge a message, and return a function that waits for the broker's answer.
 
-        Return True if the task may start here, False if another worker may have the message, or
-        None if the connection broke before the answer.
+        The answer is True if the task may start here, False if another worker may have the message,
+        or None if the connection broke first.
         """
         batch, index = self._next_batch, len(self._next_batch.messages)
         batch.messages.append(message)
         if not self._is_sending:
             self._is_sending = True
             self._nursery.start_soon(self._send_batches)
-        await batch.answered.wait()
-        return batch.outcomes[index]
+        return partial(batch.outcome, index)
 
     async def _send_batches(self) -> None:
         while self._next_batch.messages:

@@ -97,6 +97,7 @@ class TaskExecutor:
         self._app = app
         self._direct_replies = direct_replies
         self._early_acks = early_acks
+        self._is_acks_late_set = app.conf.is_set("task_acks_late")
         self._finalizer = TaskFinalizer(app, transport, events, held_messages, direct_replies)
         self._transport = transport
         self._held_messages = held_messages
@@ -186,7 +187,11 @@ class TaskExecutor:
             await delivery.reject()
             return
         acks_late = self._app.conf.task_acks_late if task.acks_late is None else task.acks_late
-        if delivery.redelivered and acks_late and self._needs_grace_period(request):
+        if (
+            delivery.redelivered
+            and (acks_late or self._may_start_before_confirm(task))
+            and self._needs_grace_period(request)
+        ):
             await self._held_messages.hold_for(REDELIVERY_GRACE_S)
         if may_have_run and (
             await self._leases.has_finished_elsewhere(request, self._held_messages)
@@ -207,6 +212,10 @@ class TaskExecutor:
             self._leases.release(request)
             self._registry.terminate_signals.pop(request.id, None)
             self._duplicates.on_stop(request, has_finished=has_ended)
+
+    def _may_start_before_confirm(self, task: Task[..., Any, Any]) -> bool:
+        """Return whether an early acknowledgement is only Celery's default, and no promise."""
+        return task.acks_late is None and not self._is_acks_late_set
 
     def _needs_grace_period(self, request: Request) -> bool:
         if self._poison_guard is None:
@@ -461,6 +470,7 @@ class TaskExecutor:
         limits = self._time_limits(task, request)
         reports_start = self._reports_start(task) or task.Request is not None
         in_worker_process = not is_isolated and not self._pools.runs_in_child(task, limits)
+        wait_for_confirm = None
         may_share_thread = (
             in_worker_process and not acks_early and not reports_start and not has_slot
         )
@@ -484,7 +494,10 @@ class TaskExecutor:
                 )
                 if skipped is not None:
                     return skipped
-                if acks_early:
+                # A task in our own process could crash it before the acknowledgement is sent.
+                if acks_early and not in_worker_process and self._may_start_before_confirm(task):
+                    wait_for_confirm = self._early_acks.ack(delivery)
+                elif acks_early:
                     await self._ack_early(request, delivery)
                 if reports_start:
                     await self._report_start(task, request)
@@ -504,6 +517,9 @@ class TaskExecutor:
                     await thread_pool.run_sync_in_thread(
                         finish_request_hooks, hooks, outcome, limits
                     )
+        if wait_for_confirm is not None and not await wait_for_confirm():
+            self._leases.acquire(request)
+            await self._leases.announce_finished(request)
         if is_isolated and self._poison_guard is not None:
             error = outcome.value.reason if isinstance(outcome.value, Reject) else outcome.value
             if isinstance(error, WorkerLostError):
@@ -519,7 +535,7 @@ class TaskExecutor:
         Raises:
             RequeueMessage: another worker may have the message.
         """
-        may_start = await self._early_acks.ack(delivery)
+        may_start = await self._early_acks.ack(delivery)()
         if may_start is None:
             log.warning(
                 "task %s[%s] has acks_late=False, and the connection broke before the broker "

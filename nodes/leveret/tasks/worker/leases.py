@@ -131,6 +131,10 @@ class Leases:
                 error,
             )
 
+    def acquire(self, request: Request) -> None:
+        """Lease a task now, because its message may have gone to another worker."""
+        self._leased_keys.add(attempt_key(request))
+
     def release(self, request: Request) -> None:
         """Drop the lease of a task that no longer runs here."""
         self._leased_keys.discard(attempt_key(request))

@@ -34,6 +34,7 @@ from .child_process import (
     LOG_MESSAGE,
     SOFT_LIMIT_SIGNAL,
     STATE_MESSAGE,
+    request_fields,
     run_forked_child,
     run_spawned_child,
 )
@@ -184,11 +185,7 @@ class ProcessPool:
 
         terminate_signals: the signal to try before that, by task ID.
         """
-        report_state, request.report_state = request.report_state, None
-        try:
-            pickled = pickle.dumps((request, limits[1]))
-        finally:
-            request.report_state = report_state
+        pickled = pickle.dumps((request_fields(request), limits[1]))
         while True:
             was_idle = bool(self._idle_children)
             try:
