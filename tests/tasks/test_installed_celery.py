@@ -12,6 +12,7 @@ from leveret.tasks import App, Exchange, Queue, Task
 from leveret.tasks.bootsteps import Blueprint, StartStopStep
 from leveret.tasks.compat.worker_internals import check_worker_internals
 from leveret.tasks.exceptions import ImproperlyConfigured
+from leveret.tasks.protocol.message import Request
 
 INSTALL = "from leveret.tasks import install_as_celery; install_as_celery()\n"
 HIDE_CELERY = """
@@ -172,6 +173,28 @@ def test_retries_at_the_start_follow_the_general_setting(app, on_startup, always
     assert retries is app.conf.retries_first_connection
 
 
+def test_a_request_is_also_a_dictionary_with_its_headers():
+    found = Request("hop", "1", headers={"X-Trace": "a"}).request_dict
+
+    assert ("1", "a") == (found["id"], found["X-Trace"])
+
+
+def test_the_backend_stores_plain_keys(leveret_blocking_broker):
+    with App(broker=leveret_blocking_broker.url, backend="rpc://", set_as_current=False) as app:
+        app.backend.set("health", "good")
+        assert b"good" == app.backend.get("health")
+
+        app.backend.delete("health")
+        assert app.backend.get("health") is None
+
+
+def test_the_backend_of_a_result_can_be_assigned(app):
+    result = app.AsyncResult("1")
+    result.backend = app.backend
+
+    assert app.backend is result.backend
+
+
 class OldRouter:
     def route_for_task(self, task, args=None, kwargs=None):
         return {"queue": "checkout"} if task.startswith("shop.cart") else None
@@ -202,6 +225,12 @@ def test_task_queues_takes_objects_in_a_dictionary(app):
     app.conf.task_queues = {"hay": Queue("hay"), "oats": {"exchange": Exchange("barn")}}
 
     assert ["celery", "barn"] == [queue.exchange.name for queue in app.amqp.queues.values()]
+
+
+def test_a_queue_ignores_unknown_keywords_as_kombus_does():
+    given = Queue(name="hay", exchange=Exchange("barn", passive=False), delivery_mode=1)
+
+    assert Queue("hay", Exchange("barn")) == given
 
 
 class ForAllTasks:
@@ -253,3 +282,12 @@ def test_a_replaced_component_gets_a_warning(app, caplog):
 
     [message] = caplog.messages
     assert re.search(f"worker_consumer .*{WAY_OUT}", message)
+
+
+def test_a_result_backend_of_the_project_gets_a_warning(app, caplog):
+    app.conf.result_backend = "proj.backends.JobBackend"
+
+    check_worker_internals(app)
+
+    [message] = caplog.messages
+    assert re.search("proj.backends.JobBackend.*keep Celery's worker", message)

@@ -13,7 +13,8 @@ import inspect
 import re
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Self
+from functools import wraps
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Self, TypeVar
 from uuid import uuid4
 
 from .exceptions import ImproperlyConfigured, QueueNotFound
@@ -51,6 +52,24 @@ class _Entity:
         self._resolve_channel(channel).declare(self)
 
 
+EntityT = TypeVar("EntityT", bound=_Entity)
+
+
+def _with_kombu_keywords(entity_class: type[EntityT]) -> type[EntityT]:
+    """Let a dataclass take `channel`, and ignore unknown keywords, as kombu's classes do."""
+    initialize = entity_class.__init__
+    known = frozenset(inspect.signature(initialize).parameters)
+
+    @wraps(initialize)
+    def lenient(self: EntityT, *args: Any, channel: Any = None, **options: Any) -> None:
+        initialize(self, *args, **{name: options[name] for name in options.keys() & known})
+        self.channel = channel
+
+    entity_class.__init__ = lenient  # type: ignore[method-assign, assignment]  # the dataclass generated it
+    return entity_class
+
+
+@_with_kombu_keywords
 @dataclass
 class Exchange(_Entity):
     """An exchange, like kombu's `Exchange`.
@@ -108,6 +127,7 @@ class binding:  # noqa: N801 - kombu's name
     arguments: Mapping[str, Any] | None = None
 
 
+@_with_kombu_keywords
 @dataclass
 class Queue(_Entity):
     """A queue with its bindings, like kombu's `Queue`.

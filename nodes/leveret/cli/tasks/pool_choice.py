@@ -7,6 +7,7 @@ import os
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from leveret.tasks.compat.celery_alias import AS_CELERY_ENV_VARIABLE
+from leveret.tasks.compat.worker_internals import KEEP_CELERYS_WORKER
 from leveret.tasks.worker import greenlets
 from leveret.tasks.worker.pools import GEVENT, PREFORK, PROCESSES, SOLO, THREADS
 
@@ -59,7 +60,8 @@ def warn_about_pool(app: App, choice: PoolChoice) -> None:
     if choice.name == CUSTOM:
         log.warning(
             "a custom pool has no effect in Leveret. The worker uses threads for ordinary tasks, "
-            "and an event loop for async tasks"
+            "and an event loop for async tasks. To use your pool, %s",
+            KEEP_CELERYS_WORKER,
         )
     elif choice.name == EVENTLET:
         log.warning("Leveret has no eventlet pool, so the worker runs tasks in threads")

@@ -217,7 +217,7 @@ class App(Producer):
         """Run the command line for this app: `python tasks.py worker -l info`; never returns."""
         discovery.alias_main_module()
         command = importlib.import_module("leveret.cli.main").cli
-        command.main(args=list(sys.argv[1:] if argv is None else argv), obj=self)
+        command.main(args=[str(one) for one in (sys.argv[1:] if argv is None else argv)], obj=self)
 
     def worker_main(self, argv: Sequence[str] = ("worker",)) -> None:
         """Run a worker of this app, with options as on the command line; never returns."""

@@ -20,6 +20,7 @@ from leveret.tasks.protocol import serialization
 from leveret.tasks.result import result_from_tuple
 from leveret.tasks.runtime.current import current_task
 from leveret.tasks.signature import Signature, signature
+from leveret.tasks.utils.encoding import bytes_to_str
 
 if TYPE_CHECKING:
     from leveret.tasks import App
@@ -44,6 +45,8 @@ class Backend:
     supports_autoexpire = True
     supports_native_join = True
     persistent = True
+    retry_policy: Mapping[str, Any] = {}
+    """Accepted for compatibility. The app's connection retries by itself."""
 
     def __init__(
         self,
@@ -245,6 +248,21 @@ class Backend:
     def _delete_group(self, group_id: str) -> None:
         self._save_group(group_id, None)
 
+    # Plain keys, which health checks and caches use
+
+    def set(self, key: str | bytes, value: str | bytes) -> None:
+        """Store a text under `key`, for as long as results are kept."""
+        self.app.keep_result(bytes_to_str(key), bytes_to_str(value), SAVED)
+
+    def get(self, key: str | bytes) -> Any:
+        """Return the bytes that `set` stored, or None."""
+        found = self.app.look_up(bytes_to_str(key)).result
+        return found.encode() if isinstance(found, str) else None
+
+    def delete(self, key: str | bytes) -> None:
+        """Delete what `set` stored."""
+        self.app.keep_result(bytes_to_str(key), None, SAVED)
+
     def cleanup(self) -> None:
         """Remove expired results from external stores. The broker expires its own results."""
         for cleanup in self.app.cleanups:
@@ -293,14 +311,14 @@ class KeyValueStoreBackend(Backend):
     def _forget(self, task_id: str) -> None:
         self.delete(self.get_key_for_task(task_id))
 
-    def get(self, key: bytes) -> Any:
+    def get(self, key: str | bytes) -> Any:
         """Return the value stored under `key`."""
         raise NotImplementedError
 
-    def set(self, key: bytes, value: Any) -> Any:
+    def set(self, key: str | bytes, value: Any) -> Any:
         """Store `value` under `key`."""
         raise NotImplementedError
 
-    def delete(self, key: bytes) -> Any:
+    def delete(self, key: str | bytes) -> Any:
         """Delete the value stored under `key`."""
         raise NotImplementedError

@@ -7,6 +7,7 @@ import re
 from typing import TYPE_CHECKING, Final
 
 from leveret.tasks.config.settings import CELERY_DEFAULTS
+from leveret.tasks.endpoint.urls import external_backend
 from leveret.tasks.exceptions import ImproperlyConfigured
 
 if TYPE_CHECKING:
@@ -44,6 +45,13 @@ def check_worker_internals(app: App) -> None:
     for name in _COMPONENT_SETTINGS:
         if app.conf[name] and _dotted(app.conf[name]) != _dotted(CELERY_DEFAULTS.get(name)):
             log.warning("%s", missing_internal(f"the setting {name} replaces a component"))
+    if "." in (external_backend(app.conf.result_backend) or ""):
+        log.warning(
+            "Leveret's worker stores results in the broker, and doesn't call the result backend "
+            "%s. If your project needs that class, keep Celery's worker, and point broker_url at "
+            "Leveret",
+            app.conf.result_backend,
+        )
     for name, task in app.tasks.items():
         if _dotted(getattr(task, "Strategy", _DEFAULT_STRATEGY)) != _dotted(_DEFAULT_STRATEGY):
             raise ImproperlyConfigured(missing_internal(f"the task {name} needs a custom Strategy"))

@@ -222,6 +222,13 @@ class Request:
         found["application_headers"] = found.pop("headers")
         return {name: value for name, value in found.items() if value is not None}
 
+    @property
+    def request_dict(self) -> dict[str, Any]:
+        """The attributes and the custom headers, for handlers of `task_received`."""
+        return {**vars(self), **self.headers}
+
+    _request_dict = request_dict  # pretix uses Celery's private name
+
     def __getattr__(self, name: str) -> Any:
         """Resolve an attribute alias or a custom header."""
         headers = self.__dict__.get("headers") or {}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import cached_property
 from typing import TYPE_CHECKING, Any, TypeAlias, cast
 
 from leveret.tasks.exceptions import TimeoutError  # noqa: A004 - Celery's name
@@ -33,9 +34,9 @@ class ResultBase:
         """Return the JSON representation, so that a task can return a result object."""
         return self.as_tuple()
 
-    @property
+    @cached_property
     def backend(self) -> Any:
-        """The app's result store."""
+        """The app's result store. Airflow assigns to this attribute."""
         return cast("Any", self.app).backend
 
     def _task_ids(self) -> str | list[str]:
