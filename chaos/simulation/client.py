@@ -117,9 +117,11 @@ class SimulationClient:
         """Send a method that has no reply."""
         await self._send_method(CHANNEL, method)
 
-    async def publish(self, exchange: str, routing_key: str, body: bytes) -> None:
-        """Publish a persistent, mandatory message."""
-        header = Properties(delivery_mode=2).encode(len(body))
+    async def publish(
+        self, exchange: str, routing_key: str, body: bytes, properties: Properties | None = None
+    ) -> None:
+        """Publish a mandatory message. By default, it is persistent."""
+        header = (properties or Properties(delivery_mode=2)).encode(len(body))
         method = spec.BasicPublish(exchange=exchange, routing_key=routing_key, mandatory=True)
         await self._send(self._protocol.send_content(CHANNEL, method, header, body))
 

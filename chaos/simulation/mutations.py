@@ -515,6 +515,20 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         ),
         seeds=(7, 1),
     ),
+    "key-index-forgotten": Mutation(
+        "a snapshot has no entries of the key index",
+        SourceEdit(_REPLICATED_PACKAGE + "key_index:KeyIndex.from_wire", "in buckets}", "in ()}"),
+        seeds=(23, 19),
+    ),
+    "hash-taken-for-key": Mutation(
+        "deleting a key also deletes other keys with the same hash",
+        SourceEdit(
+            _QUEUES_PACKAGE + "leader.key_indexer:KeyIndexer._index_message",
+            " and candidate.key == message.key",
+            "",
+        ),
+        seeds=(23, 19),
+    ),
     "dead-consumer-stays-active": Mutation(
         "the single active consumer of a failed node stays in its group",
         SourceEdit(

@@ -25,6 +25,7 @@ from chaos.simulation import maintenance as planned_work
 from chaos.simulation.amqp10 import Amqp10Clients
 from chaos.simulation.faults import FAULT_KINDS, Nemesis, ScheduledFault, generate_faults
 from chaos.simulation.network import NetworkConditions
+from chaos.simulation.stream_keys import StreamKeyClients, uses_stream_keys
 from chaos.simulation.stream_protocol import StreamProtocolClients, uses_stream_protocol
 from chaos.simulation.streams import StreamClients, StreamPlan, generate_stream_plan
 from chaos.simulation.upgrades import (
@@ -94,6 +95,11 @@ class SimulationPlan:
         return (
             self.stream is None and not self.has_written_queue and uses_stream_protocol(self.seed)
         )
+
+    @property
+    def has_stream_keys(self) -> bool:
+        """Whether clients that use streams by key take part."""
+        return self.stream is None and not self.has_written_queue and uses_stream_keys(self.seed)
 
     @property
     def may_lose_written_messages(self) -> bool:
@@ -309,6 +315,7 @@ async def _run_phases(world: SimulatedCluster, plan: SimulationPlan, history: Hi
     await clients.set_up()
     stream = None if plan.stream is None else StreamClients(clients, plan.stream)
     stream_protocol = StreamProtocolClients(clients)
+    stream_keys = StreamKeyClients(clients)
     queues = QUEUES if stream is None else (*QUEUES, STREAM)
     if stream is not None:
         await stream.set_up()
@@ -325,6 +332,8 @@ async def _run_phases(world: SimulatedCluster, plan: SimulationPlan, history: Hi
                 stream.start(publishing=publishing, consuming=consuming)
             if plan.has_stream_protocol:
                 stream_protocol.start(publishing=publishing, consuming=consuming)
+            if plan.has_stream_keys:
+                stream_keys.start(publishing)
             problems: list[str] = []
             async with trio.open_nursery() as fault_nursery:
                 fault_nursery.start_soon(Nemesis(world, history).run, list(plan.faults))
@@ -362,7 +371,9 @@ async def _run_phases(world: SimulatedCluster, plan: SimulationPlan, history: Hi
     if stream is not None:
         await stream.read_all("restarted")
     await stream_protocol.check_stream()
-    return [*problems, *stream_protocol.problems]
+    if plan.has_stream_keys:
+        await stream_keys.check_streams()
+    return [*problems, *stream_protocol.problems, *stream_keys.problems]
 
 
 async def _crash_all(world: SimulatedCluster) -> None:

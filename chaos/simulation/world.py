@@ -36,7 +36,7 @@ from chaos.simulation.instrumentation import (
 from chaos.simulation.network import NetworkConditions, SimulatedNetwork
 from chaos.simulation.process import CURRENT_PROCESS, SimulatedProcess, install_pausable_run_queue
 from leveret.broker import passwords
-from leveret.broker.queues.leader import stream_leader, tracker
+from leveret.broker.queues.leader import key_indexer, stream_leader, tracker
 from leveret.consensus import NEWEST_FORMAT
 from leveret.node.configuration.sections import (
     AmqpSection,
@@ -635,6 +635,7 @@ REDUCED_CONSTANTS: Final[tuple[tuple[object, str, int], ...]] = (
     (tracker, "WATERMARK_STEP", 12),
     (tracker, "WATERMARK_MARGIN", 6),
     (stream_leader, "RETENTION_STEP_MAX", 8),
+    (key_indexer, "BATCH_MESSAGES_MAX", 4),
 )
 """The constants of Leveret that the simulation lowers, so that short runs reach rare code paths."""
 
