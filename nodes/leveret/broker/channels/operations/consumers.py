@@ -27,7 +27,7 @@ from leveret.broker.stream_arguments import (
     parse_filter,
     parse_start_position,
 )
-from leveret.broker.stream_keys import KEY_ARGUMENTS, STREAM_KEYS_FORMAT, parse_key_query
+from leveret.broker.stream_keys import KEY_ARGUMENT, KEY_ARGUMENTS, STREAM_KEYS_FORMAT, parse_key_query
 from leveret.broker.wire_types import wire_type
 from leveret.consensus import Durability
 
@@ -83,9 +83,12 @@ async def consume(
     check_permission(channel, "queue", name, "read")
     if tag in channel.consumers:
         raise errors.not_allowed(f"attempt to reuse consumer tag '{tag}'")
-    queue = await find_or_raise(
-        channel, lambda: lookup_queue(channel, name), no_queue_error(channel, name)
-    )
+    # A look-up by key waits for the stream's own log, so like basic.get it can skip the catalog's.
+    queue = lookup_queue(channel, name) if KEY_ARGUMENT in arguments else None
+    if queue is None:
+        queue = await find_or_raise(
+            channel, lambda: lookup_queue(channel, name), no_queue_error(channel, name)
+        )
     check_queue_owner(channel, queue)
     if not tag:
         tag = make_consumer_tag(channel)

@@ -2,8 +2,8 @@
 
 A node replies to a metadata request only after committing a command or a barrier to the catalog's
 log, so a partitioned node never replies. A client can at once use what it has declared, through any
-node. Only publish and get rely on this node's possibly stale catalog, because their outcome is
-decided by the queue's own log.
+node. Only publish, get and look-ups by key rely on this node's possibly stale catalog, because
+their outcome is decided by the queue's own log.
 """
 
 from __future__ import annotations

@@ -7,6 +7,7 @@ the index if the consumer has named its keys, and otherwise reads every message.
 from __future__ import annotations
 
 from heapq import merge
+from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 from leveret.amqp.delivery import encode_record, encode_route
@@ -32,6 +33,8 @@ END_MARKER: Final = encode_record(
 
 Its sequence number is negative: minus the sequence number at which the search continues."""
 _END_MARKER_LOCATION: Final = Location(0, 0, len(END_MARKER))
+SKIPPED_PER_STEP_MAX: Final = 16
+"""How many messages of one log entry a search may skip before it offers to pause."""
 
 
 class KeySearch:
@@ -51,7 +54,12 @@ class KeySearch:
             name: frozenset(value if isinstance(value, list) else [value])
             for name, value in decode_table(query.headers, 0)[0].items()
         }
-        self._encoded_names = [name.encode(errors="surrogateescape") for name in self._headers]
+        self._search_terms = [
+            (value if isinstance(value, str) else name).encode(errors="surrogateescape")
+            for name, values in islice(self._headers.items(), 1)
+            for value in values
+        ]
+        """Every matching message has one of these in its encoded properties."""
         self._missing_keys = set(self._keys)
         """The named keys of which no message has been seen yet."""
         self._is_idle = False
@@ -116,19 +124,20 @@ class KeySearch:
             if self._keys
             else indexer.sequences(start, stop)
         )
+        last_entry = 0
         for sequence in sequences:
             message = indexer.read(sequence)
-            if message is not None and not self._has_wanted_key(message):
-                message = None
-            if message is not None:
-                self._missing_keys.discard(message.key)
-                if not self._has_wanted_headers(message):
-                    message = None
-            if message is not None and self._query.only_newest:
-                is_newest = yield from self._is_newest(sequence, message.key, stop)
-                # Read it again, because it may have been removed during a pause.
-                message = indexer.read(sequence) if is_newest else None
-            yield message and Delivery(sequence, message.location, redelivered=False)
+            if message is None:
+                yield None
+            elif self._matches(message):
+                if self._query.only_newest:
+                    is_newest = yield from self._is_newest(sequence, message.key, stop)
+                    # Read it again, because it may have been removed during a pause.
+                    message = indexer.read(sequence) if is_newest else None
+                yield message and Delivery(sequence, message.location, redelivered=False)
+            elif message.location.entry != last_entry or not sequence % SKIPPED_PER_STEP_MAX:
+                last_entry = message.location.entry
+                yield None
         self._position = max(start, stop)
 
     def _skip_histories(self, start: int, stop: int) -> Generator[None, None, dict[int, int]]:
@@ -152,16 +161,16 @@ class KeySearch:
             yield None
         return True
 
-    def _has_wanted_key(self, message: KeyedMessage) -> bool:
-        key = message.key
+    def _matches(self, message: KeyedMessage) -> bool:
+        key, header, _ = message
         is_named = key in self._keys if self._keys else bool(key)
-        return is_named and key.startswith(self._query.prefix)
-
-    def _has_wanted_headers(self, message: KeyedMessage) -> bool:
+        if not is_named or not key.startswith(self._query.prefix):
+            return False
+        self._missing_keys.discard(key)
         if not self._headers:
             return True
         # Searching the bytes is much faster than decoding the table.
-        if not all(map(message.header.__contains__, self._encoded_names)):
+        if not any(map(header.__contains__, self._search_terms)):
             return False
         headers = message.headers
         return all(
