@@ -14,6 +14,7 @@ from trio.testing import MockClock
 from leveret.broker.queues.leader import key_indexer
 from leveret.broker.queues.leader.key_indexer import KeyIndexer
 from leveret.broker.queues.leader.stream_leader import StreamLeader
+from leveret.broker.queues.logs.shard import Shard
 from leveret.broker.queues.replicated.key_index import hash_key
 from leveret.broker.queues.replicated.state import QueueState
 from leveret.client import Channel, PreconditionFailed, Properties, connect
@@ -267,3 +268,15 @@ async def test_a_queue_cannot_be_read_by_key() -> None:
         await channel.declare_queue("q")
         with pytest.raises(PreconditionFailed, match="of queue type rabbit_classic_queue"):
             await channel.read_keys("q", "a")
+
+
+async def test_the_index_waits_for_the_commit_of_its_messages(
+    leaders: list[StreamLeader], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with cluster(1) as nodes, stream_at(nodes.url, stream_compact=True) as channel:
+        with monkeypatch.context() as patch:
+            patch.setattr(Shard, "commit_index", 0)
+            await put(channel, "a=1", "a=2")
+            assert ["a=2"] == await read(channel, "a")
+            assert 2 == (await stored(leaders)).live_count
+        assert 1 == (await stored(leaders)).live_count

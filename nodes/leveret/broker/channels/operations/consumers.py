@@ -27,7 +27,12 @@ from leveret.broker.stream_arguments import (
     parse_filter,
     parse_start_position,
 )
-from leveret.broker.stream_keys import KEY_ARGUMENT, KEY_ARGUMENTS, STREAM_KEYS_FORMAT, parse_key_query
+from leveret.broker.stream_keys import (
+    KEY_ARGUMENT,
+    KEY_ARGUMENTS,
+    STREAM_KEYS_FORMAT,
+    parse_key_query,
+)
 from leveret.broker.wire_types import wire_type
 from leveret.consensus import Durability
 
