@@ -94,7 +94,8 @@ def top_level(path: Path) -> set[str]:
 def entries() -> set[str]:
     """Return the modules that are imported by their names."""
     texts = [path.read_text(encoding="utf-8") for path in [ROOT / "pyproject.toml", *PRODUCT]]
-    functions = [one.run for one in (*OPERATIONS.values(), *all_routes())]
+    functions = [operation.function for operation in OPERATIONS.values()]
+    functions += [route.handler for route in all_routes()]
     functions += [one.callback for commands in commands_by_subject().values() for one in commands]
     return {one.__module__ for one in functions} | {
         found for text in texts for found in ENTRY.findall(text)
@@ -163,7 +164,7 @@ def test_only_amqp091_knows_the_frames_and_methods_of_its_protocol() -> None:
     # The broker and all protocols share the errors and the format of stored messages.
     shared = re.compile(
         r"leveret\.amqp(\.(definitions|editing|errors|fields|properties)(\.\w+)?"
-        r"|\.delivery(\.(Record|encode_records?|encode_route|places_of|\w*with_\w+))?"
+        r"|\.delivery(\.(Record|encode_records?|encode_route|record_offsets|\w*with_\w+))?"
         r"|\.events(\.split_route)?)?"
     )
     guilty = [

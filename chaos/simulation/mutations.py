@@ -58,7 +58,7 @@ class Mutation:
 
 _SYNCOBJ_TARGET: Final = "pysyncobj.syncobj:SyncObj."
 _GUARD_TARGET: Final = "leveret.consensus.raft.safety_guard:SafetyGuard."
-_SPECULATIVE_APPLY_TARGET: Final = "leveret.consensus.raft.speculative:SpeculativeApply."
+_SPECULATIVE_APPLY_TARGET: Final = "leveret.consensus.raft.speculative_apply:SpeculativeApply."
 _CORE_JOURNAL_TARGET: Final = "leveret.consensus.raft.core:CoreJournal."
 _RAFT_MEMBER_TARGET: Final = "leveret.consensus.group.member:RaftMember."
 _LEADER_BALANCER_TARGET: Final = "leveret.consensus.replicas.leadership:LeaderBalancer."

@@ -121,7 +121,7 @@ class SimulatedHost:
         self.disk = disk
         self.process: SimulatedNodeProcess | None = None
         self.clock_offset_ms = 0
-        self.highest_offset_ms = 0
+        self.highest_clock_offset_ms = 0
         """The highest offset that the host's clock has had so far.
 
         A new data folder must not get an earlier creation time than a previous one."""
@@ -319,8 +319,8 @@ class SimulatedCluster:
         host = self.hosts[node]
         host.clock_offset_ms += offset_ms
         if not host.disk.has_file(MEMBER_FILE):
-            host.clock_offset_ms = max(host.clock_offset_ms, host.highest_offset_ms)
-        host.highest_offset_ms = max(host.clock_offset_ms, host.highest_offset_ms)
+            host.clock_offset_ms = max(host.clock_offset_ms, host.highest_clock_offset_ms)
+        host.highest_clock_offset_ms = max(host.clock_offset_ms, host.highest_clock_offset_ms)
 
     def add_host(self, via: NodeId) -> NodeId:
         """Start a new host whose node joins through `via`, and return its future node ID."""

@@ -31,7 +31,7 @@ def _make_app(clients: ClientContext) -> App:
 
 
 async def run_worker_forever(clients: ClientContext, name: str) -> None:
-    """Run a task worker until consuming stops, which happens after the last task call."""
+    """Run a task worker, and restart it if it loses the broker, until the test stops consuming."""
     while clients.is_consuming:
         worker = Worker(_make_app(clients), hostname=name, concurrency=4)
         try:

@@ -159,7 +159,7 @@ class Node:
             assert said is not None
             link.append(said)
             self.cluster.recalls += isinstance(said, protocol.Reply) and isinstance(
-                said.answer, protocol.RecallReadAhead
+                said.answer, protocol.ReturnReadAheadMessages
             )
         return True
 

@@ -60,7 +60,7 @@ def test_the_help_has_groups_examples_and_exit_codes() -> None:
     ("arguments", "text"),
     [
         ("-x 0 -y 0", "neither a producer nor a consumer"),
-        ("-s 31", "a message needs 32 octets"),
+        ("-s 31", "a message needs 32 bytes"),
         ("-s much", "expected a size in bytes"),
         ("-z 1parsec", "expected a duration"),
         ("-x many", "'many' is not a whole number from 0 to 10000"),

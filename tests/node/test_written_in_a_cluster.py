@@ -10,7 +10,7 @@ from chaos.simulation.mutations import mutated
 from chaos.simulation.world import AMQP_PORT, SimulatedCluster, run_simulated_cluster, wait_until
 from leveret.amqp import Ack, ContentReceived, spec
 from leveret.consensus import NEWEST_FORMAT
-from leveret.consensus.raft import speculative
+from leveret.consensus.raft import speculative_apply
 from leveret.transport import NodeId
 
 WRITTEN = {"x-durability": "written"}
@@ -104,7 +104,7 @@ def test_a_synced_message_that_is_treated_like_its_neighbour_is_noticed() -> Non
 
 def test_messages_wait_for_the_disk_until_all_nodes_are_upgraded() -> None:
     assert [] == what_comes_before_the_disk(
-        "written", 1, speculative.SPECULATIVE_APPLY_FIRST_FORMAT - 1
+        "written", 1, speculative_apply.SPECULATIVE_APPLY_FIRST_FORMAT - 1
     )
 
 

@@ -50,7 +50,7 @@ def result(
         plan=LoadPlan(urls=("amqp://a",), run=1, queues=("q",)),
         total=interval(count=count, us=us, cpu_s=1.0),
         published_s=seconds, confirmed_s=seconds, consumed_s=seconds, watched_s=seconds,
-        frames=[], broker_pids=[], broker_cpu_s=cpu_s, broker_memory_bytes=None, verdict=verdict,
+        intervals=[], broker_pids=[], broker_cpu_s=cpu_s, broker_memory_bytes=None, verdict=verdict,
     )  # fmt: skip
 
 

@@ -50,7 +50,7 @@ class Turn:
         self._now_s: float | None = None
 
     def __enter__(self) -> None:
-        assert not self.is_running, "an actor begins no turn"
+        assert not self.is_running, "an actor must not start a turn"
         self.is_running = True
         self._now_s = None
 

@@ -11,8 +11,8 @@ waits_for_idle_disk: on a single node, the command isn't written while a sync is
 waits_for_sync: no client sees the result before the command is on disk. A cluster applies such a
     command only after its commit. A single node applies it during the sync, and holds the output
     back in `storage.sync_barrier`. If this column is false, a cluster applies the command once a
-    majority has it in memory (`raft.speculative`), and a single node sends the output at once. A
-    crash can then lose a command whose result a client has seen.
+    majority has it in memory (`raft.speculative_apply`), and a single node sends the output
+    at once. A crash can then lose a command whose result a client has seen.
 
 Only the last column affects safety. The other two trade latency against throughput.
 

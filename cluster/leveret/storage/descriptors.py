@@ -29,10 +29,10 @@ class DescriptorReserve:
         self._refill()
 
     def open(self, path: str | Path, flags: int, mode: int = 0o777) -> int:
-        """Open a file like `os.open`, using a reserved descriptor if there is no other.
+        """Open a file like `os.open`. If the process is out of descriptors, use a reserved one.
 
         Raises:
-            OSError: as `os.open` does; EMFILE or ENFILE when the spare ones are used up, too.
+            OSError: as `os.open` does. EMFILE or ENFILE means that the reserve is empty, too.
         """
         while True:
             try:

@@ -141,7 +141,8 @@ async def _drop_dead_rows(log: GroupLog) -> None:
     for start in range(0, len(older), _ROWS_PER_SLICE):
         is_live += [index in live for index in older[start : start + _ROWS_PER_SLICE]]
         await trio.lowlevel.checkpoint()
-    # If a concurrent reset has inserted rows, leave the work to the next call.
+    # The log may have been reset while this task yielded. `is_live` then no longer matches the
+    # table's rows, so nothing is dropped until the next call.
     if not all(is_live) and indexes[: len(older)] == older:
         log.table.filter_rows(is_live)
         log.damaged_entries = {

@@ -203,7 +203,10 @@ class FieldReader:
         return value
 
     def format_version(self) -> int:
-        """Return the peer's newest format version. The first release omits it, which means 1."""
+        """Return the newest data format that the peer supports.
+
+        Leveret's first release doesn't send this field, and supports only format 1.
+        """
         return self.integer("format", low=1) if "format" in self._payload else 1
 
     def optional_integer(self, key: str) -> int:

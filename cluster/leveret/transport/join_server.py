@@ -78,7 +78,7 @@ class JoinServer:
 
     def set_handler(self, handler: JoinHandler, now: Callable[[], datetime]) -> None:
         """Set the handler that admits new nodes, and the clock for their certificates."""
-        assert self._handler is None, "there is a handler"
+        assert self._handler is None, "a handler is already set"
         self._handler, self._now = handler, now
 
     async def admit(

@@ -134,7 +134,7 @@ class Peers:
 
     def on_message(self, channel: str, handler: Callable[[NodeId, object], None]) -> None:
         """Call `handler(node, payload)` for each message on `channel`. One handler per channel."""
-        assert not channel.startswith("#"), "such channels are the link's own"
+        assert not channel.startswith("#"), "channels that start with # are reserved"
         assert channel not in self._handlers, f"{channel!r} has a handler"
         self._handlers[channel] = handler
 
@@ -384,7 +384,7 @@ class Peers:
     # The acceptor's side
 
     def _on_connection(self, socket: trio.socket.SocketType) -> None:
-        assert self._nursery is not None, "it takes connections while it runs"
+        assert self._nursery is not None, "`run` must be running"
         if len(self._unauthenticated_connections) >= self._config.handshakes_max:
             self._drop_unauthenticated()
         deadline_scope = self._handshake_scope()
@@ -448,7 +448,7 @@ class Peers:
             await self._handshake_as_acceptor(wire, first_frame)
             return True
 
-        assert self._nursery is not None, "it has links while it runs"
+        assert self._nursery is not None, "`run` must be running"
         deadline_scope = self._handshake_scope()
         run_handshake = partial(
             self._run_handshake,
@@ -610,7 +610,7 @@ class Peers:
     def _register_link(
         self, wire: Wire, peer_hello: Hello, *, dial_number: int, welcome_frame: bytes = b""
     ) -> None:
-        assert self._nursery is not None, "it makes links while it runs"
+        assert self._nursery is not None, "`run` must be running"
         node, peer = peer_hello.identity.node, peer_hello.identity
         can_resume = (
             min(peer.newest_format, self._identity.newest_format) >= LINK_RESUME_FIRST_FORMAT

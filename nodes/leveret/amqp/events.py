@@ -60,7 +60,7 @@ class Publish:
     def __repr__(self) -> str:
         return (
             f"Publish(channel={self.channel}, route={self.route!r}, mandatory={self.mandatory}, "
-            f"immediate={self.immediate}, {len(self.header)} + {len(self.body)} octets)"
+            f"immediate={self.immediate}, {len(self.header)} + {len(self.body)} bytes)"
         )
 
     def __eq__(self, other: object) -> bool:
@@ -129,7 +129,7 @@ class ContentReceived:
     def __repr__(self) -> str:
         return (
             f"ContentReceived(channel={self.channel}, {self.method!r}, "
-            f"{len(self.header)} + {len(self.body)} octets)"
+            f"{len(self.header)} + {len(self.body)} bytes)"
         )
 
     def __eq__(self, other: object) -> bool:
@@ -190,7 +190,7 @@ class Delivery:
         return (
             f"{type(self).__name__}(delivery_tag={self.delivery_tag}, "
             f"redelivered={self.redelivered}, exchange={self.exchange!r}, "
-            f"routing_key={self.routing_key!r}, {len(self.header)} + {len(self.body)} octets)"
+            f"routing_key={self.routing_key!r}, {len(self.header)} + {len(self.body)} bytes)"
         )
 
 

@@ -272,7 +272,7 @@ class ProtocolStateMachine:
         self._idle_channels.add(channel_number)
         if isinstance(assembler.method, bytes):
             publish = parse_publish(assembler.method)
-            assert publish is not None, "it was checked when it came"
+            assert publish is not None, "validated on arrival"
             return Publish(channel_number, *publish, assembler.header, body)
         return self._content_received(channel_number, assembler.method, assembler.header, body)
 

@@ -56,9 +56,9 @@ def format_short_count(count: float) -> str:
 
 
 def sparkline(values: Sequence[float]) -> str:
-    """Return one bar character per value, scaled to the largest value.
+    """Return a one-line bar chart with one character for each value.
 
-    Only 0 is shown as a blank.
+    The largest value gets the tallest bar. Zero is a space, and any value above zero gets a bar.
     """
     steps = len(_SPARKLINE_LEVELS) - 1
     highest = max(values, default=0) or 1

@@ -29,15 +29,15 @@ class Curve(NamedTuple):
 
 # These colours are distinguishable for colour-blind readers (Okabe and Ito).
 RATE_CURVES: Final = (
-    Curve("published/s", "#0072b2", "", lambda frame: _rate(frame.published, frame)),
-    Curve("confirmed/s", "#e69f00", "6 3", lambda frame: _rate(frame.confirmed, frame)),
-    Curve("consumed/s", "#009e73", "", lambda frame: _rate(frame.consumed, frame)),
+    Curve("published/s", "#0072b2", "", lambda interval: _rate(interval.published, interval)),
+    Curve("confirmed/s", "#e69f00", "6 3", lambda interval: _rate(interval.confirmed, interval)),
+    Curve("consumed/s", "#009e73", "", lambda interval: _rate(interval.consumed, interval)),
 )
 LATENCY_CURVES: Final = (
-    Curve("confirm p50", "#e69f00", "", lambda frame: frame.confirm_ms.p50),
-    Curve("confirm p99", "#e69f00", "6 3", lambda frame: frame.confirm_ms.p99),
-    Curve("delivery p50", "#009e73", "", lambda frame: frame.delivery_ms.p50),
-    Curve("delivery p99", "#009e73", "6 3", lambda frame: frame.delivery_ms.p99),
+    Curve("confirm p50", "#e69f00", "", lambda interval: interval.confirm_ms.p50),
+    Curve("confirm p99", "#e69f00", "6 3", lambda interval: interval.confirm_ms.p99),
+    Curve("delivery p50", "#009e73", "", lambda interval: interval.delivery_ms.p50),
+    Curve("delivery p99", "#009e73", "6 3", lambda interval: interval.delivery_ms.p99),
 )
 
 
@@ -48,15 +48,18 @@ def render_svg(brokers: Sequence[tuple[str, Sequence[IntervalResult]]], *, title
         use the same scales, so that they can be compared by eye.
     """
     # Skip the short last interval of a run, whose rates are unreliable.
-    shortest_s = max((f.span_s for _, frames in brokers for f in frames), default=0.0) / 2
+    shortest_s = max((f.span_s for _, intervals in brokers for f in intervals), default=0.0) / 2
     kept = [
-        (name, [frame for frame in frames if frame.span_s > shortest_s]) for name, frames in brokers
+        (name, [interval for interval in intervals if interval.span_s > shortest_s])
+        for name, intervals in brokers
     ]
-    all_frames = [frame for _, frames in kept for frame in frames]
-    rates = linear_axis(max((c.value(f) for c in RATE_CURVES for f in all_frames), default=0.0))
-    values = [c.value(f) for c in LATENCY_CURVES for f in all_frames]
+    all_intervals = [interval for _, intervals in kept for interval in intervals]
+    rates = linear_axis(max((c.value(f) for c in RATE_CURVES for f in all_intervals), default=0.0))
+    values = [c.value(f) for c in LATENCY_CURVES for f in all_intervals]
     latencies = log_axis([value for value in values if value > 0])
-    end_s = max((sum(frame.span_s for frame in frames) for _, frames in kept), default=0.0)
+    end_s = max(
+        (sum(interval.span_s for interval in intervals) for _, intervals in kept), default=0.0
+    )
     canvas = SvgCanvas(WIDTH)
     canvas.draw_text(_LEFT_MARGIN, 24, title, size=15)
     for left, unit, curves, axis in (
@@ -65,22 +68,22 @@ def render_svg(brokers: Sequence[tuple[str, Sequence[IntervalResult]]], *, title
     ):
         _draw_legend(canvas, left, 46, curves)
         time_axis = TimeAxis(left, left + _PLOT_WIDTH, end_s)
-        for row, (name, frames) in enumerate(kept):
+        for row, (name, intervals) in enumerate(kept):
             top = _TOP_MARGIN + row * _ROW_HEIGHT
             canvas.draw_text(left, top + 20, f"{name}: {unit}", weight="bold")
-            _draw_chart(canvas, top + 30, time_axis, frames, curves, axis)
+            _draw_chart(canvas, top + 30, time_axis, intervals, curves, axis)
     return canvas.to_svg(_TOP_MARGIN + _ROW_HEIGHT * len(kept))
 
 
-def _rate(count: int, frame: IntervalResult) -> float:
-    return count / frame.span_s
+def _rate(count: int, interval: IntervalResult) -> float:
+    return count / interval.span_s
 
 
 def _draw_chart(
     canvas: SvgCanvas,
     top: float,
     time_axis: TimeAxis,
-    frames: Sequence[IntervalResult],
+    intervals: Sequence[IntervalResult],
     curves: Sequence[Curve],
     axis: Axis,
 ) -> None:
@@ -90,12 +93,12 @@ def _draw_chart(
         canvas.draw_line((time_axis.left, y), (time_axis.right, y))
         canvas.draw_text(time_axis.left - 6, y + 4, f"{tick:,g}", anchor="end")
     time_axis.draw_ticks(canvas, bottom)
-    ends = [time_axis.x(end_s) for end_s in accumulate(frame.span_s for frame in frames)]
+    ends = [time_axis.x(end_s) for end_s in accumulate(interval.span_s for interval in intervals)]
     for curve in curves:
         points = [
             (x, bottom - axis.position(value) * _PLOT_HEIGHT)
-            for x, frame in zip(ends, frames, strict=True)
-            if (value := curve.value(frame)) > 0 or curve in RATE_CURVES
+            for x, interval in zip(ends, intervals, strict=True)
+            if (value := curve.value(interval)) > 0 or curve in RATE_CURVES
         ]
         canvas.draw_curve(points, curve.color, dashes=curve.dashes)
 

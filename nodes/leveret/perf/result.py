@@ -70,7 +70,7 @@ class RunResult(msgspec.Struct, frozen=True, kw_only=True):
     `published_s` and `confirmed_s` are the times until the last publish and the last confirm."""
     watched_s: float
     """The total measured time, until the last worker finished."""
-    frames: list[IntervalResult]
+    intervals: list[IntervalResult]
     broker_pids: list[int]
     broker_cpu_s: float | None
     broker_memory_bytes: int | None

@@ -374,7 +374,7 @@ class LoadRun:
             confirmed_s=max(0.0, confirmed_until_s - plan.warm_up_s),
             consumed_s=max(0.0, consumed_until_s - plan.warm_up_s),
             watched_s=sum(frame.span_s for frame in after_warm_up),
-            frames=self._interval_results,
+            intervals=self._interval_results,
             broker_pids=self._broker_processes.pids if self._broker_processes is not None else [],
             broker_cpu_s=sum(cpu_s) if cpu_s else None,
             broker_memory_bytes=max(memory, default=None),

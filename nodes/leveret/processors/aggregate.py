@@ -92,7 +92,7 @@ class _GroupTimeout:
         self.group = group
 
 
-class _RetryPlanWrite:
+class _RetryStoringGroups:
     """A timer message that makes the processor try again to store its grouping plan."""
 
 
@@ -187,7 +187,7 @@ class AggregateActor(ProcessorActor):
                     )
             case PublishBatch() if message.epoch == PLAN_BATCH_ID:
                 self._on_plan_written(is_stored=not (message.is_refused or message.is_dropped))
-            case _RetryPlanWrite():
+            case _RetryStoringGroups():
                 self._write_plan()
             case _:
                 super().receive(message)
@@ -375,7 +375,7 @@ class AggregateActor(ProcessorActor):
         if not is_stored or self.context.is_blocked():
             self._closed_groups = [*written, *self._closed_groups]
             self._is_storing_plan = bool(self._closed_groups)
-            self.context.timers.send_after(RETRY_DELAY_S, self.ref, _RetryPlanWrite())
+            self.context.timers.send_after(RETRY_DELAY_S, self.ref, _RetryStoringGroups())
             return
         queue = self.context.directory.catalog.model.queue_by_uid(self.context.source_uid)
         if queue is None or not self.context.directory.logs.is_leader_of(queue):

@@ -40,7 +40,7 @@ TIMESTAMP_MARGIN_S: Final = 0.002
 later timestamps."""
 
 
-class OperationClient(Protocol):
+class ManagementClient(Protocol):
     """A client that runs management operations on a node."""
 
     async def call(self, operation_name: str, reply_type: type[R], **arguments: object) -> R:
@@ -55,7 +55,7 @@ class BackupResult(NamedTuple):
 
 
 async def back_up(
-    disk: Disk, node: OperationClient, *, now_ms: int, on_progress: Callable[[int, int, int], None]
+    disk: Disk, node: ManagementClient, *, now_ms: int, on_progress: Callable[[int, int, int], None]
 ) -> BackupResult:
     """Copy the cluster of `node` to an empty disk.
 
@@ -126,7 +126,7 @@ class _ClusterCopier:
         self,
         journal: Journal,
         snapshots: SnapshotFiles,
-        client: OperationClient,
+        client: ManagementClient,
         on_progress: Callable[[int, int, int], None],
     ) -> None:
         self._journal = journal

@@ -174,7 +174,7 @@ class ClientListeners:
             for bound in plain:
                 await nursery.start(partial(self.listener.serve, bound, handler=handler))
             for bound in secured:
-                assert self.certificates is not None, "made where a socket is for TLS"
+                assert self.certificates is not None, "TLS listeners have certificates"
                 tls = self.certificates.context
                 await nursery.start(partial(self.listener.serve, bound, handler=handler, tls=tls))
 

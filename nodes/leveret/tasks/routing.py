@@ -414,7 +414,7 @@ class Routes:
         if requested_queue is None and exchange is not None:
             return Route(getattr(exchange, "name", exchange), routing_key or "")
         queue = self.default if requested_queue is None else self.queue(requested_queue)
-        assert queue.exchange is not None, "queues are completed"
+        assert queue.exchange is not None, "every queue has been given an exchange"
         if queue.exchange.type == "direct" and exchange is None:
             return Route("", queue.name, queue)
         target = getattr(exchange, "name", exchange) or queue.exchange.name

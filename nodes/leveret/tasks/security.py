@@ -95,7 +95,7 @@ class SigningSerializer:
             )
         check_not_expired(certificate)
         public = certificate.public_key()
-        assert isinstance(public, RSAPublicKey), "others are not read"
+        assert isinstance(public, RSAPublicKey), "only RSA keys are loaded"
         try:
             public.verify(signature, body, self._padding, self._digest)
         except InvalidSignature:

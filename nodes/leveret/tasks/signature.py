@@ -64,7 +64,10 @@ class SignatureApp(Endpoint):
         kwargs: Mapping[str, Any] | None,
         options: Mapping[str, Any],
     ) -> Any:
-        """Send a chord whose header is generated lazily, and return its result."""
+        """Send a chord whose parallel tasks come from an iterator, and return its `AsyncResult`.
+
+        The tasks are sent as the iterator yields them. `body` runs after all of them have finished.
+        """
 
     @abstractmethod
     def frozen(self, task: Signature) -> Any:

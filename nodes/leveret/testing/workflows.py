@@ -15,7 +15,7 @@ from leveret.histories import records
 from leveret.tasks.endpoint.result_cache import TaskMeta
 from leveret.tasks.worker import Worker
 from leveret.tasks.workflows import messages
-from leveret.tasks.workflows.activation import Activation
+from leveret.tasks.workflows.activation import WorkflowActivation
 from leveret.tasks.workflows.reader import DeliveredRecord
 from leveret.tasks.workflows.scheduler import Step
 from leveret.tasks.workflows.steps import StepExecutor
@@ -47,7 +47,7 @@ def killing(when: Kill | None) -> Iterator[None]:
             steps.reader.stop.set()
 
     with (
-        patch.object(Activation, "replays_every_step", when is not None),
+        patch.object(WorkflowActivation, "replays_every_step", when is not None),
         patch.object(StepExecutor, "record_outcome", record_on_second_attempt),
     ):
         yield
@@ -65,14 +65,14 @@ async def skip_to_timers(
         raise TypeError("skip_time needs a virtual clock: add the fixture autojump_clock")
     timers: list[int] = []
     running, ended = 0, 0
-    wake_at, run = RunWriter.wake_at, Activation.run
+    wake_at, run = RunWriter.wake_at, WorkflowActivation.run
 
     async def record_timer(writer: RunWriter, wakeup: records.Record, due_ms: int) -> None:
         if wakeup.kind == records.TIMER:
             heappush(timers, due_ms)
         await wake_at(writer, wakeup, due_ms)
 
-    async def run_and_count(activation: Activation) -> list[DeliveredRecord]:
+    async def run_and_count(activation: WorkflowActivation) -> list[DeliveredRecord]:
         nonlocal running, ended
         running += 1
         try:
@@ -83,7 +83,7 @@ async def skip_to_timers(
     with (
         scope,
         patch.object(RunWriter, "wake_at", record_timer),
-        patch.object(Activation, "run", run_and_count),
+        patch.object(WorkflowActivation, "run", run_and_count),
     ):
         task_status.started()
         while True:

@@ -177,7 +177,7 @@ def test_one_entry_takes_messages_out_of_one_queue_and_puts_them_into_the_other(
     shard.apply(3, 0, machine.settle(1, [(2, 2)]), 0)
     places = [shard.queues[1].locate(sequence) for sequence in (1, 3)]
     (_, number, _) = cast(
-        "tuple[str, int, int]", shard.apply(4, 0, machine.acquire_fence(1, None), 0)
+        "tuple[str, int, int]", shard.apply(4, 0, machine.acquire_fencing_token(1, None), 0)
     )
     shard.take_effects()
 
@@ -195,7 +195,7 @@ def test_one_entry_takes_messages_out_of_one_queue_and_puts_them_into_the_other(
 @pytest.mark.parametrize("limit", [(3, None), (None, 2)], ids=["messages", "bytes"])
 def test_a_move_stops_at_the_limit(limit: tuple[int | None, int | None]) -> None:
     shard = shard_with(4, 1)
-    shard.apply(3, 0, machine.acquire_fence(1, None), 0)
+    shard.apply(3, 0, machine.acquire_fencing_token(1, None), 0)
 
     reply = shard.apply(4, 0, machine.move_fenced(1, 1, [(1, 4)], 2, lives(4), limit), 0)
 
@@ -205,8 +205,8 @@ def test_a_move_stops_at_the_limit(limit: tuple[int | None, int | None]) -> None
 
 def test_a_move_under_a_hold_that_was_replaced_does_nothing() -> None:
     shard = shard_with(2, 1)
-    shard.apply(3, 0, machine.acquire_fence(1, None), 0)
-    shard.apply(4, 0, machine.acquire_fence(1, None), 0)
+    shard.apply(3, 0, machine.acquire_fencing_token(1, None), 0)
+    shard.apply(4, 0, machine.acquire_fencing_token(1, None), 0)
 
     command = machine.move_fenced(1, 1, [(1, 2)], 2, lives(2), (None, None))
 
@@ -216,7 +216,7 @@ def test_a_move_under_a_hold_that_was_replaced_does_nothing() -> None:
 
 def test_a_move_to_a_queue_that_was_deleted_does_nothing() -> None:
     shard = shard_with(2, 1)
-    shard.apply(3, 0, machine.acquire_fence(1, None), 0)
+    shard.apply(3, 0, machine.acquire_fencing_token(1, None), 0)
     shard.apply(4, 0, machine.drop_queue(2), 0)
 
     command = machine.move_fenced(1, 1, [(1, 2)], 2, lives(2), (None, None))
@@ -228,8 +228,10 @@ def test_a_move_to_a_queue_that_was_deleted_does_nothing() -> None:
 def test_numbers_of_messages_on_their_way_follow_on_each_other_and_are_in_a_snapshot() -> None:
     shard, copy = shard_with(5, 1), ShardMachine()
 
-    assert ("held", 1, 0) == shard.apply(3, 0, machine.acquire_fence(1, (2, [1, 2, 4, 4])), 0)
-    assert ("held", 2, 3) == shard.apply(4, 0, machine.acquire_fence(1, (2, [5, 5])), 0)
+    assert ("held", 1, 0) == shard.apply(
+        3, 0, machine.acquire_fencing_token(1, (2, [1, 2, 4, 4])), 0
+    )
+    assert ("held", 2, 3) == shard.apply(4, 0, machine.acquire_fencing_token(1, (2, [5, 5])), 0)
     copy.restore(shard.snapshot())
 
     assert (4, (2, 3, (5, 5))) == (copy.queues[1].moved_count, copy.queues[1].move_intent)

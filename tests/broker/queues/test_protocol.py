@@ -70,7 +70,7 @@ RELEASED: list[tuple[Message, tuple[object, ...]]] = [
     (Reply(1, protocol.Purged(3)), ("reply", 1, "purged", 3)),
     (Reply(1, protocol.ActiveConsumerChanged(9)), ("reply", 1, "active", 9)),
     (Reply(1, protocol.AckTimedOut([5])), ("reply", 1, "timeout", (5,))),
-    (Reply(1, protocol.RecallReadAhead()), ("reply", 1, "recall")),
+    (Reply(1, protocol.ReturnReadAheadMessages()), ("reply", 1, "recall")),
 ]
 
 

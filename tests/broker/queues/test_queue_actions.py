@@ -225,7 +225,7 @@ def test_a_paused_queue_delivers_nothing_whoever_leads_it_until_it_is_resumed(
 def test_pauses_and_holds_are_in_a_snapshot() -> None:
     shard, copy = ShardMachine(), ShardMachine()
     shard.apply(1, 0, machine.pause(UID, is_paused=True), 0)
-    shard.apply(2, 0, machine.acquire_fence(UID, (9, [1, 4])), 0)
+    shard.apply(2, 0, machine.acquire_fencing_token(UID, (9, [1, 4])), 0)
     copy.restore(shard.snapshot())
 
     state = copy.queues[UID]

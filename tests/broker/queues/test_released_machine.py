@@ -59,7 +59,7 @@ def draw(rng: Random, index: int) -> bytes:
         lambda: m.count_requeue(uid, ranges, retry),
         lambda: m.exempt_from_limit(uid, rng.randint(0, 3), 9),
         lambda: m.pause(uid, is_paused=rng.random() < 0.5),
-        lambda: m.acquire_fence(uid, rng.choice((None, (other, [low, low + 3])))),
+        lambda: m.acquire_fencing_token(uid, rng.choice((None, (other, [low, low + 3])))),
         lambda: m.release_fence(uid, hold),
         lambda: m.remove_fenced(uid, hold, ranges),
         lambda: m.move_fenced(uid, hold, ranges, other, lives(rng, moved), limit or (None, None)),

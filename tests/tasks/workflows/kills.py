@@ -52,7 +52,7 @@ MISTAKES = {
     "the last wake-up is acknowledged early": (
         "points",
         SourceEdit(
-            f"{HERE}.activation:Activation._follow",
+            f"{HERE}.activation:WorkflowActivation._follow",
             "await self._ack_spare_wakeups()",
             "[await one.ack() for one in list(self._wakeups)]",
         ),
@@ -76,7 +76,7 @@ MISTAKES = {
     "an end is reported only by the worker that recorded it": (
         "points",
         SourceEdit(
-            f"{HERE}.activation:Activation._after_end",
+            f"{HERE}.activation:WorkflowActivation._after_end",
             "if self.reader.marks or is_start_unsettled:",
             "if self.reader.marks:\n    pass\nelif is_start_unsettled:",
         ),

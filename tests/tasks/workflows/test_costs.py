@@ -7,7 +7,7 @@ import trio
 
 from leveret.client import Channel
 from leveret.tasks.workflows import wakeup_consumer
-from leveret.tasks.workflows.activation import Activation
+from leveret.tasks.workflows.activation import WorkflowActivation
 
 
 @pytest.fixture
@@ -49,14 +49,14 @@ async def test_runs_that_follow_each_other_wait_for_nothing(
 async def test_runs_that_are_woken_in_quick_succession_begin_together(
     app, short, leveret_worker, monkeypatch, autojump_clock
 ):
-    began, run = Counter(), Activation.run
+    began, run = Counter(), WorkflowActivation.run
 
     async def slowly(activation):
         began[trio.current_time()] += 1
         await trio.sleep(0.005)
         return await run(activation)
 
-    monkeypatch.setattr(Activation, "run", slowly)
+    monkeypatch.setattr(WorkflowActivation, "run", slowly)
     async with leveret_worker(app):
         started = []
         for _ in range(100):

@@ -8,7 +8,7 @@ import trio
 
 from leveret.client.errors import channel_error
 from leveret.tasks.workflows import Cancelled, UnknownRun
-from leveret.tasks.workflows.activation import Activation
+from leveret.tasks.workflows.activation import WorkflowActivation
 from leveret.tasks.workflows.reader import DeliveredRecord
 from leveret.tasks.workflows.wakeup_consumer import WakeupConsumer
 from leveret.testing.tasks import worker
@@ -288,7 +288,7 @@ async def test_a_worker_does_not_rely_on_a_wakeup_that_was_redelivered(
     app.conf.broker_url = leveret_broker.url
     async with app.open(), trio.open_nursery() as nursery:
         run = await main.send()
-        with patch.object(Activation, "_ack_spare_wakeups", keep_all):
+        with patch.object(WorkflowActivation, "_ack_spare_wakeups", keep_all):
             await live(signals_before)
         await live(signals_after)
         lives.append(Life(app))
@@ -408,14 +408,14 @@ async def test_a_run_that_its_code_no_longer_fits_is_paused_and_resumes_on_corre
 async def test_a_run_is_not_lost_while_its_history_has_no_leader(
     app, done, leveret_worker, autojump_clock, monkeypatch
 ):
-    run_it, refusals = Activation.run, iter(range(3))
+    run_it, refusals = WorkflowActivation.run, iter(range(3))
 
     async def run(self):
         if next(refusals, None) is not None:
             raise channel_error(404, "NOT_FOUND - queue 'q' in vhost '/' has no leader")
         return await run_it(self)
 
-    monkeypatch.setattr(Activation, "run", run)
+    monkeypatch.setattr(WorkflowActivation, "run", run)
 
     @app.workflow
     async def short(flow):

@@ -588,14 +588,14 @@ class RaftMember:
             self._restore_snapshot(snapshot_position, manifest, size_bytes)
             self._restart_engine(snapshot_position, manifest.configuration)
             self.snapshot_installer.report_installed(self.engine.term, snapshot_position.index)
-            assert not self.applier.completed_batches, "replies that nobody was told"
+            assert not self.applier.completed_batches, "some replies were not delivered"
             # The snapshot shows which of this node's batches were applied, but not their replies.
             self.submissions.on_replies(*self.applier.sessions.last_applied_batch(self._node), ())
         self.process_pending_work()
 
     async def leave_group(self) -> None:
         """Delete this replica's data and continue as a non-member."""
-        assert self.leader_hint is not None, "nobody said who leads"
+        assert self.leader_hint is not None, "the leader is unknown"
         hint = self.leader_hint
         if self.log.last_index > 1 or self.engine.leader is not None:
             if not await delete_replica(hint, self.log, self.applier, self._snapshots):

@@ -77,17 +77,19 @@ class SubmissionPipeline:
         self.nodes_to_resume: dict[NodeId, None] = {}
         self.non_members = NonMembers(applier.recent_replies, send)
 
-    def on_role_change(self, engine: RaftEngine, connected: Iterable[NodeId]) -> None:
+    def on_role_change(self, engine: RaftEngine, connected_nodes: Iterable[NodeId]) -> None:
         """Reset after the leader, the term or the leader's readiness has changed."""
         self.proposals.clear()
         self.entries_in_flight = 0
         self.outbox.rewind()
         self.non_members.clear()
         if engine.is_ready:
-            self.nodes_to_resume = dict.fromkeys(connected)
-            self.announce_or_find_leader(engine, connected)
+            self.nodes_to_resume = dict.fromkeys(connected_nodes)
+            self.announce_or_find_leader(engine, connected_nodes)
 
-    def announce_or_find_leader(self, engine: RaftEngine, connected: Iterable[NodeId]) -> None:
+    def announce_or_find_leader(
+        self, engine: RaftEngine, connected_nodes: Iterable[NodeId]
+    ) -> None:
         """As the leader, announce this node to non-members; as a non-member, ask who leads.
 
         The announcement waits until the membership is committed. The catalog's group is skipped,
@@ -98,10 +100,10 @@ class SubmissionPipeline:
         elif not engine.is_ready:
             self.non_members.needs_announcement = False
             if engine.configuration.incarnation(self._node) is None:
-                for node in connected:
+                for node in connected_nodes:
                     self._send(node, FindLeader())
         elif is_configuration_committed(engine):
-            self.non_members.announce_leader(engine, connected)
+            self.non_members.announce_leader(engine, connected_nodes)
 
     def send_to_leader(self, engine: RaftEngine, leader: NodeId | None) -> bool:
         """Send this node's batches to `leader`, which may be this node.
@@ -144,7 +146,7 @@ class SubmissionPipeline:
                 boot, sequence = self.proposals.next_expected(node, self._applier.sessions)
                 self._send(node, ResumeSubmissions(engine.term, boot, sequence))
 
-    def propose_all(self, engine: RaftEngine, connected: Iterable[NodeId]) -> None:
+    def propose_all(self, engine: RaftEngine, connected_nodes: Iterable[NodeId]) -> None:
         """Propose all waiting commands now, before the leadership is transferred.
 
         Otherwise the next leader would redeliver messages that were just acknowledged.
@@ -152,10 +154,10 @@ class SubmissionPipeline:
         if engine.is_ready and engine.transferring_to is None:
             self.outbox.batch_all()
             self.send_to_leader(engine, self._node)
-            self.propose(engine, connected, force=True)
+            self.propose(engine, connected_nodes, force=True)
 
     def propose(
-        self, engine: RaftEngine, connected: Iterable[NodeId], *, force: bool = False
+        self, engine: RaftEngine, connected_nodes: Iterable[NodeId], *, force: bool = False
     ) -> bool:
         """Propose the queued batches as log entries. Return whether any were proposed.
 
@@ -179,7 +181,7 @@ class SubmissionPipeline:
             assert is_accepted, "a ready leader without a transfer refused an entry"
             self.entries_in_flight += 1
             # All nodes need to learn of the catalog's commits immediately.
-            nodes_to_notify = connected if self._group == 0 else set(map(_node_of, batches))
+            nodes_to_notify = connected_nodes if self._group == 0 else set(map(_node_of, batches))
             for node in nodes_to_notify:
                 if node != self._node:
                     engine.notify_on_commit(node, engine.last_index)

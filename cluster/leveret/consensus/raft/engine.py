@@ -38,7 +38,7 @@ from leveret.consensus.raft.core import CoreJournal, SyncObj, fast_property
 from leveret.consensus.raft.elections import ElectionTimer
 from leveret.consensus.raft.quiescence import CoalescedHeartbeats, Quiescence
 from leveret.consensus.raft.safety_guard import SafetyGuard, SyncProgress
-from leveret.consensus.raft.speculative import SpeculativeApply
+from leveret.consensus.raft.speculative_apply import SpeculativeApply
 from leveret.storage import GroupLog, NewerFormat
 from leveret.transport import NodeId
 
@@ -277,7 +277,7 @@ class RaftEngine:
         """
         if self.configuration_index > self.commit_index:
             return False
-        assert self._node in configuration.voters, "a leader hands over before it goes"
+        assert self._node in configuration.voters, "a leader must step down before its removal"
         assert differ_by_one_voter(self.configuration, configuration), "two voters change at once"
         is_accepted = self._propose(frame_configuration(configuration))
         # A configuration takes effect as soon as it is appended.
@@ -536,7 +536,7 @@ class RaftEngine:
     def _advance_transfer(self) -> None:
         """Send `TimeoutNow` once the target has the whole log; abort after the deadline."""
         target = self.transferring_to
-        assert target is not None, "nobody is to lead next"
+        assert target is not None, "no leadership transfer is in progress"
         if self._core.now_s >= self._transfer_deadline_s:
             self.transferring_to = None
         elif (

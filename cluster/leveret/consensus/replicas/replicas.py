@@ -79,15 +79,16 @@ PLACEMENT_CHECK_TICKS = 10
 
 
 class Replicas:
-    """All Raft groups of a node. Group 0 is the catalog.
+    """All Raft groups of a node. Group 0 is the catalog, which stores the cluster's metadata.
 
     machines: a new state machine for each group.
-    incarnation: identifies this node's data folder; greater than for any earlier folder.
-    cluster_members: returns the cluster's nodes and their incarnations; empty if not yet known.
-    placement: returns the nodes that should hold a group's replicas, preferred leader first. Empty
-        means all nodes, and None means no change. Every node has the catalog, but only these nodes
-        vote in it.
-    boot: increases with every start of this node.
+    incarnation: the ID of this node's data folder. A newer folder has a higher ID.
+    cluster_members: returns the incarnation of each node in the cluster. The result is empty while
+        the members aren't known yet.
+    placement: returns the nodes that should hold a group's replicas, with the preferred leader
+        first. An empty result means all nodes, and None keeps the current replicas. The catalog is
+        replicated to every node, so for group 0 the result selects only the voters.
+    boot: a number that increases with every start of this node.
 
     Raises `BadSnapshot`, `CorruptSnapshot` or `DamagedEntry` if a group's state can't be rebuilt,
     and `MachineFailed` if replaying a log fails.

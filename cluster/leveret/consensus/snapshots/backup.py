@@ -63,7 +63,7 @@ class GroupBackup:
         self._snapshot_index = 0
         self._leader_applied_index = self._now_ms = 0
         """The leader's applied index and time, from its last response."""
-        self._end_index_min = self._end_index_max = 0
+        self._last_log_index_min = self._last_log_index_max = 0
         """The copied log must end at an index between these two values."""
 
     async def fetch_snapshot(self) -> None:
@@ -95,7 +95,7 @@ class GroupBackup:
     async def record_min_end_index(self) -> None:
         """Require the copy to include every entry that the leader has applied by now."""
         await self.extend_leader_log_retention()
-        self._end_index_min = self._leader_applied_index
+        self._last_log_index_min = self._leader_applied_index
 
     async def record_max_end_index(self) -> int:
         """Limit the copy to the entries that the leader has applied by now.
@@ -103,7 +103,7 @@ class GroupBackup:
         Return the group's current time in milliseconds.
         """
         await self.extend_leader_log_retention()
-        self._end_index_max = self._leader_applied_index
+        self._last_log_index_max = self._leader_applied_index
         return self._now_ms
 
     async def fetch_log(self, until_ms: int) -> bool:
@@ -113,9 +113,10 @@ class GroupBackup:
         then record the end indexes of all groups again.
         """
         log = self._log
-        while log.last_index < self._end_index_max:
+        while log.last_index < self._last_log_index_max:
             wanted = range(
-                log.last_index + 1, min(self._end_index_max, log.last_index + FETCH_ENTRIES_MAX) + 1
+                log.last_index + 1,
+                min(self._last_log_index_max, log.last_index + FETCH_ENTRIES_MAX) + 1,
             )
             chunk = await self._fetch(FetchEntries(self._snapshot_index, tuple(wanted)))
             assert isinstance(chunk, EntriesChunk)
@@ -123,7 +124,7 @@ class GroupBackup:
                 await self.fetch_snapshot()
                 return False
             for index, term, command in chunk.entries:
-                if index > self._end_index_min and entry_timestamp(command) >= until_ms:
+                if index > self._last_log_index_min and entry_timestamp(command) >= until_ms:
                     return True
                 log.append(command, index, term)
             await self._journal.wait_durable(self._journal.appended_count)

@@ -306,7 +306,7 @@ class SnapshotInstaller:
         Once the snapshot is saved, return its position, manifest and size. Until then, return None.
         """
         download = self._download
-        assert download is not None, "nothing is installed"
+        assert download is not None, "no snapshot download is in progress"
         if self._cancel_if_caught_up(download, engine):
             return None
         if not download.is_complete:

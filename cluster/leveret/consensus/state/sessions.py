@@ -25,7 +25,7 @@ from leveret.consensus.entries import (
     encode_commands,
 )
 from leveret.consensus.errors import BadSnapshot
-from leveret.consensus.raft import speculative
+from leveret.consensus.raft import speculative_apply
 from leveret.transport import NodeId
 
 BATCH_BYTES_MAX = 1024 * 1024
@@ -249,7 +249,7 @@ class CommandOutbox:
         self.waits_for_idle_disk &= durability.waits_for_idle_disk
         apply_before_commit = (
             not durability.waits_for_sync
-            and required_format >= speculative.SPECULATIVE_APPLY_FIRST_FORMAT
+            and required_format >= speculative_apply.SPECULATIVE_APPLY_FIRST_FORMAT
         )
         self._unbatched_commands.append((command, on_done, apply_before_commit))
         size = len(command) + COMMAND_HEADER_SIZE

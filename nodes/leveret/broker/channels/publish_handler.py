@@ -216,7 +216,7 @@ class PublishHandler:
             self._flow.charge_transaction(batch.cost_bytes)
             return
         actor = self._exchange_actor
-        assert actor is not None, "a run has an exchange"
+        assert actor is not None, "a batch has an exchange"
         self.send_batch(batch, actor)
 
     def send_batch(self, batch: PublishBatch, actor: Ref[PublishBatch]) -> None:

@@ -181,7 +181,7 @@ class OneChannelConnection(ConnectionActor[Channel], Generic[T]):
         rest: Deliver | None = message
         while rest is not None:
             is_over = is_time_slice_used_up()
-            part, rest, size_bytes = _split_delivery(rest)
+            part, rest, size_bytes = _split_off_first_slice(rest)
             if (
                 is_over and size_bytes >= CONVERSION_SLICE_BYTES // 8
             ) or self._delivery_pacer.must_wait(size_bytes):
@@ -329,7 +329,7 @@ class OneChannelConnection(ConnectionActor[Channel], Generic[T]):
         super()._release_resources()
 
 
-def _split_delivery(message: Deliver) -> tuple[Deliver, Deliver | None, int]:
+def _split_off_first_slice(message: Deliver) -> tuple[Deliver, Deliver | None, int]:
     """Split off the first slice of a delivery. Return the slice, the rest and the slice's size."""
     size_bytes = 0
     for count, size_bytes in enumerate(accumulate(map(len, message.records)), 1):

@@ -71,7 +71,7 @@ class DeadLetter(PublishBatch):
         """
         record = Record(data)
         exchange = features.dead_letter_exchange
-        assert exchange is not None, "a queue without a dead-letter exchange drops its dead"
+        assert exchange is not None, "the queue has a dead-letter exchange"
         routing_key = features.dead_letter_routing_key
         super().__init__(
             connection=ref,

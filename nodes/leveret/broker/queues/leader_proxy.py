@@ -289,7 +289,7 @@ class LeaderProxy:
                 consumer.is_subscribed = False
                 late = ConsumerTimedOut(self._uid, consumer, notice.sequences)
                 tell(consumer.connection, late)
-            case protocol.RecallReadAhead():
+            case protocol.ReturnReadAheadMessages():
                 self.return_buffered(consumer.number)
 
     def _consumer_by_attachment(self, attachment: int) -> LocalConsumer | None:

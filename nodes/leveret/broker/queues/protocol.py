@@ -363,12 +363,12 @@ class AckTimedOut(_WireMessage, frozen=True, tag="timeout"):
     sequences: Sequence[int]
 
 
-class RecallReadAhead(_WireMessage, frozen=True, tag="recall"):
+class ReturnReadAheadMessages(_WireMessage, frozen=True, tag="recall"):
     """Asks a node to return the messages buffered beyond a consumer's prefetch limit."""
 
 
 LeaderReply = Done | StreamAttached | InExclusiveUse | GetEmpty | GetOk | QueueCounts | Purged
-ConsumerNotice = ActiveConsumerChanged | AckTimedOut | RecallReadAhead
+ConsumerNotice = ActiveConsumerChanged | AckTimedOut | ReturnReadAheadMessages
 """The messages about a consumer that the leader sends without being asked.
 
 They are wrapped in a `Reply` that carries the ID of the consumer's attach request."""

@@ -615,7 +615,7 @@ class QueueActor(Actor[QueueMessage]):
 
         if not self._is_replacing_fence:
             self._is_replacing_fence = True
-            self._log.submit(machine.acquire_fence(self.uid, None), on_fenced)
+            self._log.submit(machine.acquire_fencing_token(self.uid, None), on_fenced)
 
     def _handle_action(self, action: LeaderAction[Any]) -> None:
         queue_leader = self._current_leader()

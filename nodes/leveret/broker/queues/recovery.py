@@ -190,7 +190,11 @@ class RecoveryReporter:
         self._report_flushed: tuple[int, int] | None = None
 
     def on_request(self, node: int, recovery_id: int) -> None:
-        """Record a node's request for a report. The caller reattaches the consumers."""
+        """Note that `node` wants to know which messages this node's consumers hold.
+
+        The caller must then subscribe these consumers to the queue's leader again. After that,
+        `send_report_if_ready` sends the answer.
+        """
         self.pending_requests[node] = recovery_id
         if self._actor_state.consumers:
             self._context.after(REATTACH_TIMEOUT_S, self._ref, ReattachTimeout())

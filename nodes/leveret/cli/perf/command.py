@@ -223,7 +223,7 @@ class _PerfSession:
     def _render_plot(self, results_by_broker: Sequence[Sequence[RunResult]]) -> str:
         return render_svg(
             [
-                (results[0].broker, [frame for one in results for frame in one.frames])
+                (results[0].broker, [each for one in results for each in one.intervals])
                 for results in results_by_broker
             ],
             title=describe_load(results_by_broker[0][0].plan),
@@ -245,7 +245,7 @@ class _PerfSession:
                         "confirmed_s": one.confirmed_s,
                         "consumed_s": one.consumed_s,
                         "verdict": one.verdict,
-                        "intervals": one.frames,
+                        "intervals": one.intervals,
                     }
                     for one in results
                 ],

@@ -272,7 +272,7 @@ def _check_options(options: LoadOptions) -> None:
         problem = "there is neither a producer nor a consumer: use -x 1 or -y 1"
     elif options.size < BODY_BYTES_MIN:
         problem = (
-            f"--size {options.size} is too small: a message needs {BODY_BYTES_MIN} octets or more"
+            f"--size {options.size} is too small: a message needs {BODY_BYTES_MIN} bytes or more"
         )
     elif not options.producers and options.queue is None:
         problem = "name the queue to consume from, with --queue NAME"

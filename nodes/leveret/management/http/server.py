@@ -47,7 +47,7 @@ async def serve_ports(
             for one in ports.plain:
                 nursery.start_soon(_accept_connections, app, one, limiter, None)
             for one in ports.tls:
-                assert context.certificates is not None, "made if a port is for TLS"
+                assert context.certificates is not None, "TLS ports have certificates"
                 nursery.start_soon(
                     _accept_connections, app, one, limiter, context.certificates.https_context
                 )

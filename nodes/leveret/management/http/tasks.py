@@ -56,15 +56,15 @@ T = TypeVar("T")
 
 
 @operation(access=VHOST_CONTENTS_ACCESS)
-async def list_chords(parts: NodeContext, vhost: str) -> list[JsonObject]:
+async def list_chords(context: NodeContext, vhost: str) -> list[JsonObject]:
     """Return the latest unfinished chords, newest first.
 
     A chord's queue holds the finished parts, and its length limit is one less than the number of
     parts.
     """
-    model = await read_catalog_requiring(parts, vhost=vhost)
+    model = await read_catalog_requiring(context, vhost=vhost)
     try:
-        parts.access.check_resource(
+        context.access.check_resource(
             current_principal.get().user, vhost, "exchange", EXCHANGE, "read"
         )
     except ResourceRefused as error:
@@ -74,7 +74,7 @@ async def list_chords(parts: NodeContext, vhost: str) -> list[JsonObject]:
     names = [queue.name for queue in nlargest(CHORDS_MAX, waiting, key=attrgetter("uid"))]
     if not names:
         return []
-    listed = await list_queues(parts, vhost=vhost, names=names)
+    listed = await list_queues(context, vhost=vhost, names=names)
     seen = {queue.name: queue for queue in listed.rows}
     return [
         {
@@ -160,13 +160,19 @@ async def _decode_if_text(value: T | str, kind: type[T]) -> T:
 
 
 @operation(access=MANAGEMENT, http="POST /api/tasks/{vhost}/{id}/revoke")
-async def revoke_task(parts: NodeContext, vhost: str, id: str, *, terminate: bool = False) -> None:  # noqa: A002 - as in the path
+async def revoke_task(
+    context: NodeContext,
+    vhost: str,
+    id: str,  # noqa: A002 - as in the path
+    *,
+    terminate: bool = False,
+) -> None:
     """Revoke a task. To stop a task that is already running, send `{"terminate": true}`."""
-    async with direct_channel(parts, vhost) as channel:
+    async with direct_channel(context, vhost) as channel:
         # Record the revocation for workers that start later.
         await channel.declare_queue(REVOCATION_STREAM, REVOCATION_STREAM_ARGUMENTS, durable=True)
         await channel.send("", REVOCATION_STREAM, Properties(), id.encode())
-        if parts.catalog.model.queue(vhost, RESULT_STREAM) is not None:
+        if context.catalog.model.queue(vhost, RESULT_STREAM) is not None:
             # Store the result, so that callers learn of it now rather than when the task is due.
             meta = TaskMeta(id, states.REVOKED, exception_to_dict(TaskRevokedError("revoked")))
             result = state_message(meta, RESULT_STREAM, id, "json")
@@ -176,9 +182,9 @@ async def revoke_task(parts: NodeContext, vhost: str, id: str, *, terminate: boo
 
 
 @operation(access=MANAGEMENT, http="POST /api/tasks/{vhost}/events")
-async def enable_task_events(parts: NodeContext, vhost: str) -> None:
+async def enable_task_events(context: NodeContext, vhost: str) -> None:
     """Make the workers send events for each task, as if they were started with `-E`."""
-    async with direct_channel(parts, vhost) as channel:
+    async with direct_channel(context, vhost) as channel:
         try:
             await broadcast_command(channel, "enable_events", {}, timeout_s=COMMAND_EXPIRY_S)
         except AmqpError as error:

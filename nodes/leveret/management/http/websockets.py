@@ -139,7 +139,7 @@ def websocket_endpoint(context: NodeContext) -> Callable[[WebSocket], Awaitable[
                     return
                 is_stomp = not (first.get("bytes") or b"").startswith(MQTT_CONNECT)
         handler = context.stomp if is_stomp else context.mqtt
-        assert handler is not None, "the path is there for one of them"
+        assert handler is not None, "the path has a handler"
         if http_connection is not None:
             http_connection.release_slot()
         stream = (StompWebSocketStream if is_stomp else WebSocketStream)(websocket, first)

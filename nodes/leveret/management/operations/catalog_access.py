@@ -46,7 +46,7 @@ async def change_catalog(context: NodeContext, command: Command[E]) -> CommandRe
     Raises:
         OperationError: the command was refused, or wasn't committed in time.
     """
-    await _wait_for_format(context, [command])
+    await _wait_for_required_data_format(context, [command])
     if command.required_format > context.catalog.model.format:
         raise refusal_to_error(UNSUPPORTED_COMMAND)
     try:
@@ -67,7 +67,7 @@ async def change_catalog_batch(
     Raises:
         OperationError: not all commands were committed in time.
     """
-    await _wait_for_format(context, commands)
+    await _wait_for_required_data_format(context, commands)
     try:
         replies = await submit_all(context.catalog, commands, CHANGE_TIMEOUT_S)
     except CatalogTimeout:
@@ -76,7 +76,9 @@ async def change_catalog_batch(
     return [refusal_to_error(reply) if isinstance(reply, Refusal) else reply for reply in replies]
 
 
-async def _wait_for_format(context: NodeContext, commands: Sequence[Command[Entity]]) -> None:
+async def _wait_for_required_data_format(
+    context: NodeContext, commands: Sequence[Command[Entity]]
+) -> None:
     """Wait briefly until the cluster uses the data format that the commands require.
 
     A new cluster upgrades its format only shortly after it starts.

@@ -160,7 +160,7 @@ async def show_exchange(call: ApiCall, vhost: str, exchange: str) -> JsonObject:
 
 @operation(access=VHOST_CONTENTS_ACCESS, http="PUT /api/exchanges/{vhost}/{exchange}")
 async def declare_exchange(
-    parts: NodeContext,
+    context: NodeContext,
     vhost: str,
     exchange: str,
     type: str = "direct",  # noqa: A002 - RabbitMQ's name
@@ -171,8 +171,8 @@ async def declare_exchange(
     arguments: dict[str, Any] = EMPTY_TABLE,
 ) -> ChangeOutcome:
     """Declare an exchange."""
-    is_new = (await read_catalog_requiring(parts, vhost=vhost)).exchange(vhost, exchange) is None
-    async with direct_channel(parts, vhost) as channel:
+    is_new = (await read_catalog_requiring(context, vhost=vhost)).exchange(vhost, exchange) is None
+    async with direct_channel(context, vhost) as channel:
         await channel.declare_exchange(
             exchange, type, arguments, durable=durable, auto_delete=auto_delete, internal=internal
         )
@@ -181,10 +181,10 @@ async def declare_exchange(
 
 @operation(access=MANAGEMENT)
 async def delete_exchange(
-    parts: NodeContext, vhost: str, exchange: str, *, if_unused: bool = False
+    context: NodeContext, vhost: str, exchange: str, *, if_unused: bool = False
 ) -> None:
     """Delete an exchange, if it exists."""
-    async with direct_channel(parts, vhost) as channel:
+    async with direct_channel(context, vhost) as channel:
         await channel.delete_exchange(exchange, if_unused=if_unused)
 
 
@@ -312,9 +312,9 @@ async def show_bindings_between(call: ApiCall, vhost: str) -> object:
 
 
 @operation(access=MANAGEMENT)
-async def bind(parts: NodeContext, vhost: str, binding: BindingFields) -> None:
+async def bind(context: NodeContext, vhost: str, binding: BindingFields) -> None:
     """Bind a queue or an exchange to an exchange."""
-    async with direct_channel(parts, vhost) as channel:
+    async with direct_channel(context, vhost) as channel:
         await channel.bind(*binding)
 
 
@@ -338,16 +338,16 @@ async def show_binding(call: ApiCall, vhost: str, key: str) -> JsonObject:
 
 
 @operation(access=MANAGEMENT)
-async def unbind(parts: NodeContext, vhost: str, binding: BindingFields) -> None:
+async def unbind(context: NodeContext, vhost: str, binding: BindingFields) -> None:
     """Delete a binding, if it exists."""
     source, kind, destination, routing_key, arguments = binding
     declared: Mapping[str, Any] = arguments
-    for one in parts.catalog.model.bindings_to(vhost, cast("DestinationKind", kind), destination):
+    for one in context.catalog.model.bindings_to(vhost, cast("DestinationKind", kind), destination):
         # Use the stored arguments, because JSON doesn't preserve the AMQP types of numbers.
         is_same = (one.source, one.routing_key) == (source, routing_key)
         if is_same and arguments_as_json(one.arguments) == arguments:
             declared = decode_arguments(one.arguments)
-    async with direct_channel(parts, vhost) as channel:
+    async with direct_channel(context, vhost) as channel:
         await channel.bind(source, kind, destination, routing_key, declared, unbind=True)
 
 

@@ -49,10 +49,10 @@ _Properties = msgspec.defstruct(
 
 @operation(access=MANAGEMENT)
 async def publish(
-    parts: NodeContext, vhost: str, exchange: str, routing_key: str, header: bytes, body: bytes
+    context: NodeContext, vhost: str, exchange: str, routing_key: str, header: bytes, body: bytes
 ) -> PublishOutcome:
     """Publish a message, and wait for its confirm. `header` contains the encoded properties."""
-    async with direct_channel(parts, vhost) as channel:
+    async with direct_channel(context, vhost) as channel:
         return await channel.publish(exchange, routing_key, header, body, mandatory=True)
 
 
@@ -102,7 +102,7 @@ async def publish_json(call: ApiCall, vhost: str, exchange: str) -> JsonObject:
 
 @operation(access=MANAGEMENT, http="POST /api/queues/{vhost}/{queue}/get")
 async def get_messages(
-    parts: NodeContext,
+    context: NodeContext,
     vhost: str,
     queue: str,
     count: int = 1,
@@ -122,7 +122,7 @@ async def get_messages(
     )
     messages: list[GetOk] = []
     size_bytes = 0
-    async with direct_channel(parts, vhost) as channel:
+    async with direct_channel(context, vhost) as channel:
         while len(messages) < count and size_bytes < GET_BYTES_MAX:
             got = await channel.get(queue)
             if got is None:
@@ -138,10 +138,10 @@ async def get_messages(
 
 
 @operation(access=MANAGEMENT, http="GET /api/aliveness-test/{vhost}")
-async def check_aliveness(parts: NodeContext, vhost: str) -> dict[str, str]:
+async def check_aliveness(context: NodeContext, vhost: str) -> dict[str, str]:
     """Declare the queue `aliveness-test`, and send a message through it."""
     queue, body = "aliveness-test", b"test_message"
-    async with direct_channel(parts, vhost) as channel:
+    async with direct_channel(context, vhost) as channel:
         await channel.declare_queue(queue)
         await channel.send("", queue, Properties(delivery_mode=2), body)
         await channel.get(queue, no_ack=True)

@@ -110,6 +110,7 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     uptime_s: float
     data_dir: str
     amqp: list[str]
+    """The addresses at which the node listens for AMQP clients without TLS."""
     amqp_tls: list[str]
     peers: str | None
     """The address for peer links, or None if the node accepts none."""

@@ -45,7 +45,8 @@ log = logging.getLogger(__name__)
 
 MEMBER_FILE: Final = "member"
 MEMBER_COPY_FILE: Final = "member.copy"
-"""A second copy of the member file, because no other node could repair it."""
+"""A backup of `MEMBER_FILE`, for use if that file is damaged. The file holds this node's own
+identity, so it can't be fetched from another node."""
 BOOT_FILE: Final = "boot"
 """The file that holds the last boot number."""
 CREDENTIALS_FOLDER: Final = "tls"

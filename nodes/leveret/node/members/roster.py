@@ -61,6 +61,7 @@ class Roster:
         """Start following the catalog. Nodes are admitted once `run` is running.
 
         disk: where the member list is stored for the next start.
+        catalog: the cluster's replicated metadata, which lists the members.
         on_removed: called when this node has been removed from the cluster.
         """
         self._member = member

@@ -450,7 +450,7 @@ class Amqp10Connection(OneChannelConnection[None]):
 
     def _reply_to_incoming_attach(self, link: IncomingLink, attach: Attach) -> None:
         session = link.session
-        assert isinstance(attach.target, Target), "`attach_incoming` has seen to it"
+        assert isinstance(attach.target, Target), "checked by `attach_incoming`"
         link.address = None if attach.target.address is None else str(attach.target.address)
         link.delivery_count, link.credit = attach.initial_delivery_count or 0, LINK_CREDIT
         self.send_frame(
@@ -475,7 +475,7 @@ class Amqp10Connection(OneChannelConnection[None]):
 
     def _reply_to_outgoing_attach(self, link: OutgoingLink, attach: Attach) -> None:
         source = attach.source
-        assert isinstance(source, Source), "`attach_outgoing` has seen to it"
+        assert isinstance(source, Source), "checked by `attach_outgoing`"
         link.address, link.filters = str(source.address), describe_filters(source.filter or {})
         source.default_outcome = Released()
         if source.outcomes is None:

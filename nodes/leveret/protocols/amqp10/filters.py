@@ -134,7 +134,7 @@ def compile_selector(source: bytes, now_ms: Callable[[], int]) -> Selector:
 
 
 def describe_filters(accepted: Mapping[object, object]) -> dict[str, str]:
-    """Return the filters of a link as texts for operators."""
+    """Convert a link's filters to shortened strings, by name, for listings of consumers."""
     return {
         str(name)[:DISPLAY_LENGTH_MAX]: str(one.value if isinstance(one, Described) else one)[
             :DISPLAY_LENGTH_MAX

@@ -105,7 +105,7 @@ class IncomingHandler:
                     self._wait_for_exchange(route.exchange, retry), lambda _: retry()
                 )
         elif not transfer.settled:
-            assert publish_handler.confirms is not None, "all are confirmed"
+            assert publish_handler.confirms is not None, "the channel is in confirm mode"
             self._unconfirmed[publish_handler.confirms.last_issued_tag] = (
                 link,
                 transfer.delivery_id or 0,

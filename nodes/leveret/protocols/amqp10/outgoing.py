@@ -69,7 +69,7 @@ class OutgoingHandler:
 
     def _start_counting_available(self, link: OutgoingLink, *, is_drain: bool) -> None:
         shared_prefetch = self._host.channel.ack_handler.shared_prefetch
-        assert shared_prefetch is not None, "as of `open`"
+        assert shared_prefetch is not None, "set by `open`"
         shared_prefetch.send_prefetch_updates()  # send the new credit before asking for the count
         link.is_counting_available, link.is_draining = True, is_drain
         self._host.start_background(self._count_available(link, is_drain=is_drain))

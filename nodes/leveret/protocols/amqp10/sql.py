@@ -408,7 +408,10 @@ def _compile_comparison(symbol: str, left: Expression, right: Expression) -> Exp
 
 
 def _comparable_type(value: object) -> type | None:
-    """Return the type as which a value is compared, or None if it can't be compared."""
+    """Return a value's type for comparisons, or None if SQL filters can't compare the value.
+
+    All numbers count as `float`, so that integers can be compared with floats.
+    """
     for kind in (bool, str, bytes, UUID):
         if isinstance(value, kind):
             return kind

@@ -38,10 +38,12 @@ class DeliveryState:
         now_s: Callable[[], float],
         publisher: str,
     ) -> None:
-        """Track the deliveries to a client with protocol `level`.
+        """Track the messages that are delivered to one MQTT client.
 
-        size_max: the largest packet that the client accepts.
-        publisher: the client ID that marks its own messages, for the No Local option.
+        level: the client's protocol version: 4 for MQTT 3.1.1, or 5 for MQTT 5.
+        size_max: the size of the largest packet that the client accepts, in bytes.
+        publisher: the ID on messages that this client published. Subscriptions with MQTT's No Local
+            option skip these messages.
         """
         self.subscriptions = subscriptions
         self.is_v5 = level >= V5

@@ -112,7 +112,7 @@ def _convert_to_chunk(
     """Make a chunk of consecutive messages that arrived in the same second."""
     stamp_ms, stop = 0, state.next_sequence
     if state.arrivals:
-        second_end_ms = state.arrivals.end_of_second_ms(first)
+        second_end_ms = state.arrivals.latest_arrival_time_ms(first)
         stamp_ms, stop = (
             second_end_ms - SECOND_MS,
             state.arrivals.first_since(second_end_ms) or stop,

@@ -48,7 +48,7 @@ class StreamHub:
         self.listeners: dict[Callable[[], None], None] = {}
         """The callbacks to call when a stream is deleted or becomes unavailable, or when
         permissions or policies change."""
-        links.on_message(CHANNEL, self._on_peer_message)
+        links.on_message(CHANNEL, self._on_peer_addresses)
         links.on_up(self._send_addresses)
         links.on_down(self._on_link_down)
         directory.catalog.on_change(self._on_catalog_changed)
@@ -92,7 +92,7 @@ class StreamHub:
         if own is not None:
             self._links.send(node, CHANNEL, [tuple(one or ()) for one in own])
 
-    def _on_peer_message(self, node: NodeId, payload: object) -> None:
+    def _on_peer_addresses(self, node: NodeId, payload: object) -> None:
         match payload:
             case (plain, tls):
                 self._addresses[node] = _parse_address(plain), _parse_address(tls)

@@ -110,10 +110,15 @@ class StreamRequestHandler:
                 await topology.delete(request.stream)
             case frames.QueryPublisherSequence():
                 queue = await self.find_stream(request.stream, "write", "read")
-                return u64((await self._query_stream(queue, request.reference)).publishing_id or 0)
+                return u64(
+                    (await self._query_offsets_and_sequence(queue, request.reference)).publishing_id
+                    or 0
+                )
             case frames.QueryOffset():
                 queue = await self.find_stream(request.stream, "read")
-                offset = (await self._query_stream(queue, request.reference)).stored_offset
+                offset = (
+                    await self._query_offsets_and_sequence(queue, request.reference)
+                ).stored_offset
                 if offset is None:
                     raise RequestRefused(
                         ResponseCode.NO_OFFSET,
@@ -121,7 +126,7 @@ class StreamRequestHandler:
                     )
                 return u64(offset)
             case frames.StreamStats():
-                result = await self._query_stream(
+                result = await self._query_offsets_and_sequence(
                     await self.find_stream(request.stream, "read"), ""
                 )
                 last = dict.fromkeys(
@@ -166,7 +171,7 @@ class StreamRequestHandler:
             self.check_permission(partition, "configure")
             self.check_permission(partition, "write")
 
-    async def _query_stream(self, queue: Queue, reference: str) -> QueryResult:
+    async def _query_offsets_and_sequence(self, queue: Queue, reference: str) -> QueryResult:
         """Query a stream's offsets and publishing ID for the name `reference`.
 
         The query goes through the Raft log, so that the reply reflects this connection's earlier

@@ -137,7 +137,11 @@ class StreamSubscription:
 
 
 class GroupMembership:
-    """Activates and deactivates a subscription according to its replicated consumer group."""
+    """A subscription's membership in a single-active-consumer group.
+
+    The stream's replicated state says which member is active. This class starts and stops the
+    subscription's deliveries to match, and notifies the client.
+    """
 
     def __init__(
         self, host: ConnectionHost, subscription: StreamSubscription, name: str, member: GroupMember

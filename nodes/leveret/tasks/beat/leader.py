@@ -186,7 +186,8 @@ class Beat:
             trio.open_nursery() as nursery,
         ):
             nursery.start_soon(self._serve_as_leader, transport)
-            with suppress(ClientError):  # another scheduler got the lock after a reconnect
+            # Consuming fails if another scheduler took the lock while this one was reconnecting.
+            with suppress(ClientError):
                 async for message in deliveries:  # the queue is always empty
                     await message.ack()
             nursery.cancel_scope.cancel()

@@ -29,49 +29,49 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.fixture(scope="session")
 def celery_config() -> Mapping[str, Any]:
-    """Settings of the app; override it."""
+    """Override this fixture to configure the test app."""
     return {}
 
 
 @pytest.fixture(scope="session")
 def celery_parameters() -> Mapping[str, Any]:
-    """Arguments of the app; override it."""
+    """Override this fixture to pass arguments to the test app's constructor."""
     return {}
 
 
 @pytest.fixture(scope="session")
 def celery_includes() -> Sequence[str]:
-    """Modules that a worker imports; override it."""
+    """Override this fixture to list the modules that the test worker imports."""
     return ()
 
 
 @pytest.fixture(scope="session")
 def celery_class_tasks() -> Sequence[Any]:
-    """Task classes that the app registers; override it."""
+    """Override this fixture to register class-based tasks with the test app."""
     return ()
 
 
 @pytest.fixture(scope="session")
 def celery_enable_logging() -> bool:
-    """As in Celery; here an app never changes the log of the tests."""
+    """Exists for compatibility with Celery. The test app never changes the logging setup."""
     return True
 
 
 @pytest.fixture(scope="session")
 def use_celery_app_trap() -> bool:
-    """Whether a test fails that uses the current app; override it."""
+    """Override this fixture with True to make tests fail if they use `current_app`."""
     return False
 
 
 @pytest.fixture(scope="session")
 def celery_worker_pool() -> str:
-    """As in Celery; functions run in threads anyway."""
+    """Override this fixture to choose the test worker's pool."""
     return "solo"
 
 
 @pytest.fixture(scope="session")
 def celery_worker_parameters() -> Mapping[str, Any]:
-    """Options of the worker, as for `start_worker`; override it."""
+    """Override this fixture to pass arguments to `start_worker`."""
     return {}
 
 
@@ -107,7 +107,7 @@ def celery_session_app(
     *,
     use_celery_app_trap: bool,
 ) -> Generator[App]:
-    """One app for all tests."""
+    """An app that all tests of the session share."""
     with _test_app(request, celery_config, celery_parameters, use_trap=use_celery_app_trap) as app:
         if not use_celery_app_trap:
             app.set_current()
@@ -122,7 +122,7 @@ def celery_app(
     *,
     use_celery_app_trap: bool,
 ) -> Generator[App]:
-    """An app for a test."""
+    """A new app for each test."""
     with _test_app(request, celery_config, celery_parameters, use_trap=use_celery_app_trap) as app:
         yield app
 
@@ -145,7 +145,7 @@ def celery_session_worker(
     celery_worker_pool: str,
     celery_worker_parameters: Mapping[str, Any],
 ) -> Generator[Worker]:
-    """A worker of `celery_session_app`."""
+    """A running worker for `celery_session_app`, which all tests share."""
     for task in celery_class_tasks:
         celery_session_app.register_task(task)
     with _test_worker(
@@ -161,7 +161,7 @@ def celery_worker(
     celery_worker_pool: str,
     celery_worker_parameters: Mapping[str, Any],
 ) -> Generator[Worker]:
-    """A worker of `celery_app`, for a test."""
+    """A running worker for `celery_app`, which stops after the test."""
     with _test_worker(
         celery_app, celery_includes, celery_worker_pool, celery_worker_parameters
     ) as worker:
@@ -170,5 +170,5 @@ def celery_worker(
 
 @pytest.fixture
 def depends_on_current_app(celery_app: App) -> None:
-    """Have `celery_app` be the current app."""
+    """Make `celery_app` the current app."""
     celery_app.set_current()

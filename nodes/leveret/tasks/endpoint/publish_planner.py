@@ -28,7 +28,7 @@ deleted queue."""
 
 
 class QueueDisappears(PublishRefused):
-    """The queue was missing again right after it had been declared."""
+    """A publish failed because its queue doesn't exist, even after the queue was declared again."""
 
 
 @dataclass(slots=True)

@@ -93,9 +93,10 @@ def declare_key_queue(
     check_only: raise NotFound if the key is free. Brokers without `x-compare` always return the
         queue.
     """
-    # The owner is stored as the dead-letter routing key, because brokers accept any text there and
-    # compare it on each declaration. The dead-letter exchange doesn't exist, so expired markers are
-    # dropped.
+    # The queue is the lock, and its dead-letter routing key names the task that holds the lock.
+    # Brokers refuse a declaration with a different routing key, so no other task can acquire it.
+    # That argument requires a dead-letter exchange. The one named here doesn't exist, so messages
+    # that expire in this queue are dropped.
     arguments = {
         "x-queue-type": "classic",
         "x-expires": idle_ms,

@@ -100,7 +100,7 @@ def _apply_chain(
             result = _propagate_failure(previous)
         else:
             result = apply(step, (previous.get(),))
-        assert result is not None, "steps are no chains"
+        assert result is not None, "a step is never itself a chain"
         _root_result(result).parent, previous = previous, result
     return previous
 

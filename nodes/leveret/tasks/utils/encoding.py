@@ -31,5 +31,5 @@ def safe_repr(value: Any, write: Any = repr) -> str:
     """Return `repr(value)`, or a placeholder with its class if that raises."""
     try:
         return str(write(value))
-    except Exception as error:  # noqa: BLE001 - the class may raise anything
+    except Exception as error:  # noqa: BLE001 - a user's `__repr__` can raise any error
         return f"<Unrepresentable {type(value)!r}: {error!r}>"

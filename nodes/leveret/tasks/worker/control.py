@@ -213,13 +213,13 @@ async def _handle_request(worker: WorkerState, channel: Channel, message: Messag
 
 @remote_command
 def ping(_worker: WorkerState, _arguments: dict[str, Any]) -> object:
-    """Say that it lives."""
+    """Check that the worker is running."""
     return {"ok": "pong"}
 
 
 @remote_command
 def active(worker: WorkerState, _arguments: dict[str, Any]) -> object:
-    """The tasks that run."""
+    """List the running tasks."""
     return [
         worker.registry.describe(request) for request, _ in list(worker.registry.active.values())
     ]
@@ -227,7 +227,7 @@ def active(worker: WorkerState, _arguments: dict[str, Any]) -> object:
 
 @remote_command
 def reserved(worker: WorkerState, _arguments: dict[str, Any]) -> object:
-    """The tasks that wait for a place."""
+    """List the tasks that wait for a free slot."""
     return [
         worker.registry.describe(request) for request in list(worker.registry.reserved.values())
     ]
@@ -235,7 +235,7 @@ def reserved(worker: WorkerState, _arguments: dict[str, Any]) -> object:
 
 @remote_command
 def scheduled(worker: WorkerState, _arguments: dict[str, Any]) -> object:
-    """The tasks that wait for their time."""
+    """List the tasks that wait for their ETA."""
     return [
         {
             "eta": request.eta.isoformat() if request.eta else None,
@@ -248,7 +248,7 @@ def scheduled(worker: WorkerState, _arguments: dict[str, Any]) -> object:
 
 @remote_command
 def query_task(worker: WorkerState, arguments: dict[str, Any]) -> object:
-    """Where tasks are, by their ids."""
+    """Show the state of the tasks with these IDs."""
     found = {id_: worker.registry.find(id_) for id_ in _as_id_list(arguments.get("ids"))}
     return {
         id_: [one[0], worker.registry.describe(one[1])]
@@ -259,13 +259,13 @@ def query_task(worker: WorkerState, arguments: dict[str, Any]) -> object:
 
 @remote_command
 def revoked(worker: WorkerState, _arguments: dict[str, Any]) -> object:
-    """The ids of the tasks that are revoked."""
+    """List the IDs of revoked tasks."""
     return list(worker.registry.revoked)
 
 
 @remote_command
 def registered(worker: WorkerState, arguments: dict[str, Any]) -> object:
-    """The tasks that it knows."""
+    """List the registered tasks."""
     tasks = worker.app.tasks
     names = [name for name in tasks.names() if arguments.get("builtins") or name[:7] != "celery."]
     wanted = arguments.get("taskinfoitems") or ()
@@ -279,7 +279,7 @@ def registered(worker: WorkerState, arguments: dict[str, Any]) -> object:
 
 @remote_command
 def active_queues(worker: WorkerState, _arguments: dict[str, Any]) -> object:
-    """The queues that it consumes."""
+    """List the queues that the worker consumes."""
     return [
         {
             **dict.fromkeys(_KOMBU_QUEUE_FIELDS),
@@ -307,7 +307,7 @@ def _describe_exchange(exchange: Exchange) -> dict[str, Any]:
 
 @remote_command
 def stats(worker: WorkerState, _arguments: dict[str, Any]) -> object:
-    """Counts, and what it uses of its machine."""
+    """Show statistics and resource usage."""
     used = resource.getrusage(resource.RUSAGE_SELF)
     return {
         "total": dict(worker.registry.received_counts),
@@ -327,25 +327,25 @@ def stats(worker: WorkerState, _arguments: dict[str, Any]) -> object:
 
 @remote_command
 def conf(worker: WorkerState, arguments: dict[str, Any]) -> object:
-    """Its configuration; what is secret is masked."""
+    """Show the configuration, with secrets masked."""
     return worker.app.conf.table(with_defaults=bool(arguments.get("with_defaults")))
 
 
 @remote_command
 def clock(worker: WorkerState, _arguments: dict[str, Any]) -> object:
-    """Its logical clock."""
+    """Show the worker's logical clock."""
     return {"clock": worker.events.clock.value}
 
 
 @remote_command
 def report(worker: WorkerState, _arguments: dict[str, Any]) -> object:
-    """Its version and configuration, for a report."""
+    """Show the version and configuration, for a bug report."""
     return {"ok": worker.app.bugreport()}
 
 
 @remote_command
 def hello(worker: WorkerState, arguments: dict[str, Any]) -> object:
-    """Exchange what is revoked with another worker."""
+    """Exchange revoked task IDs with another worker."""
     if arguments.get("from_node") == worker.hostname:
         return NO_REPLY
     worker.registry.revoke(arguments.get("revoked") or ())
@@ -368,7 +368,7 @@ def _termination(arguments: dict[str, Any]) -> dict[str, Any]:
 
 @remote_command
 def revoke(worker: WorkerState, arguments: dict[str, Any]) -> object:
-    """Have tasks not run."""
+    """Revoke tasks, so that they don't run."""
     ids = _as_id_list(arguments.get("task_id"))
     worker.registry.revoke(ids, **_termination(arguments))
     return {"ok": f"tasks {', '.join(ids)} flagged as revoked"}
@@ -376,7 +376,7 @@ def revoke(worker: WorkerState, arguments: dict[str, Any]) -> object:
 
 @remote_command
 def revoke_by_stamped_headers(worker: WorkerState, arguments: dict[str, Any]) -> object:
-    """Have tasks not run that have one of these stamps: NAME=VALUE."""
+    """Revoke the tasks that have one of these stamps: NAME=VALUE."""
     stamps = stamps_of(arguments.get("headers"))
     ended = worker.registry.revoke_stamped(stamps, **_termination(arguments))
     what = f"{len(ended)} running tasks ended" if ended else "but not terminated"
@@ -385,13 +385,13 @@ def revoke_by_stamped_headers(worker: WorkerState, arguments: dict[str, Any]) ->
 
 @remote_command
 def terminate(worker: WorkerState, arguments: dict[str, Any]) -> object:
-    """Have tasks not run, and end those that do."""
+    """Revoke tasks, and terminate them if they are running."""
     return revoke(worker, {**arguments, "terminate": True})
 
 
 @remote_command
 def rate_limit(worker: WorkerState, arguments: dict[str, Any]) -> object:
-    """Limit how many of a task run in a time: TASK 10/m."""
+    """Set a task's rate limit: TASK 10/m."""
     task = worker.app.tasks.find(arguments["task_name"])
     if task is None:
         return {"error": "unknown task"}
@@ -420,7 +420,7 @@ def time_limit(worker: WorkerState, arguments: dict[str, Any]) -> object:
 
 @remote_command
 async def add_consumer(worker: WorkerState, arguments: dict[str, Any]) -> object:
-    """Consume one more queue."""
+    """Start consuming a queue."""
     name = arguments["queue"]
     queue = worker.app.routes.queue(name)
     if any(arguments.get(part) for part in ("exchange", "exchange_type", "routing_key")):
@@ -433,7 +433,7 @@ async def add_consumer(worker: WorkerState, arguments: dict[str, Any]) -> object
 
 @remote_command
 def cancel_consumer(worker: WorkerState, arguments: dict[str, Any]) -> object:
-    """Consume a queue no longer."""
+    """Stop consuming a queue."""
     worker.drop_queue(arguments["queue"])
     return {"ok": f"no longer consuming from {arguments['queue']}"}
 
@@ -454,7 +454,7 @@ def pool_shrink(worker: WorkerState, arguments: dict[str, Any]) -> object:
 
 @remote_command
 def autoscale(worker: WorkerState, arguments: dict[str, Any]) -> object:
-    """Run as many tasks at a time as are needed, within bounds: MAX MIN."""
+    """Set the limits for autoscaling: MAX MIN."""
     most, least = arguments.get("max"), arguments.get("min") or 1
     worker.set_autoscale(most, least)
     return {"ok": f"autoscale now max={most} min={least}"}
@@ -462,14 +462,14 @@ def autoscale(worker: WorkerState, arguments: dict[str, Any]) -> object:
 
 @remote_command
 def enable_events(worker: WorkerState, _arguments: dict[str, Any]) -> object:
-    """Tell monitors of each task."""
+    """Start sending task events to monitors."""
     worker.events.task_events_enabled, was_on = True, worker.events.task_events_enabled
     return {"ok": "task events already enabled" if was_on else "task events enabled"}
 
 
 @remote_command
 def disable_events(worker: WorkerState, _arguments: dict[str, Any]) -> object:
-    """Tell monitors nothing."""
+    """Stop sending task events."""
     worker.events.task_events_enabled, was_on = False, worker.events.task_events_enabled
     return {"ok": "task events disabled" if was_on else "task events already disabled"}
 
@@ -482,6 +482,6 @@ def heartbeat(_worker: WorkerState, _arguments: dict[str, Any]) -> object:
 
 @remote_command
 def shutdown(worker: WorkerState, _arguments: dict[str, Any]) -> object:
-    """Stop, when the running tasks have ended."""
+    """Shut down after the running tasks have finished."""
     worker.stop()
     return NO_REPLY

@@ -60,7 +60,10 @@ class HeldMessages:
         raise RequeueMessage
 
     def requeue_all(self) -> None:
-        """Make all current and future waits raise `RequeueMessage`."""
+        """Stop holding messages back, so that they return to their queues.
+
+        Every call that is holding a message raises `RequeueMessage`, and so does every later call.
+        """
         self._is_closed = True
         for scope in self._wait_scopes:
             scope.cancel()

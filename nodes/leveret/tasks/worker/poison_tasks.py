@@ -1,13 +1,13 @@
 """Isolates tasks that may have crashed a worker, so that they don't crash the next one.
 
-Workers share reports through the stream of revoked tasks, in messages that older workers ignore.
-There are three kinds of report:
+Workers tell each other about suspected tasks by publishing reports. The reports go to the stream
+that also holds task revocations, and older workers ignore them. A worker reports three events:
 
-- The tasks that were running when a worker process died. Its successor publishes this first.
-- A redelivered task is starting. If a whole container is killed, no successor can report, but this
-  still counts the run.
-- A task died while it was isolated. Then its function is at fault, so its other calls are isolated
-  too.
+- A worker process died. The process that replaces it reports which tasks were running.
+- A redelivered task starts. This counts the attempt even if the whole container is killed, so that
+  no replacement process can report the crash.
+- An isolated task crashed its process. The task's function must be at fault, so all other calls of
+  this function are isolated, too.
 """
 
 from __future__ import annotations

@@ -60,7 +60,7 @@ _PROGRESS_RECORD_KINDS: Final = frozenset(
 
 
 @dataclass(frozen=True)
-class WorkerServices:
+class WorkflowWorkerContext:
     """The services that a worker provides to the workflow runs that it executes."""
 
     transport: TrioTransport
@@ -71,7 +71,7 @@ class WorkerServices:
     """A function that returns whether other workflow runs may be waiting for this worker."""
 
 
-class Activation:
+class WorkflowActivation:
     """Executes one workflow run until it finishes, pauses or has to wait.
 
     run: the name of the queue with the run's history.
@@ -87,7 +87,7 @@ class Activation:
         workflow: Workflow[..., Any],
         run: str,
         wakeups: list[DeliveredRecord],
-        worker: WorkerServices,
+        worker: WorkflowWorkerContext,
     ) -> None:
         self.reader = HistoryReader(worker.stop)
         self._history = self.reader.history

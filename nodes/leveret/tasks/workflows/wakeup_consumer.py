@@ -19,7 +19,7 @@ from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.routing import Queue
 
 from . import messages
-from .activation import Activation, WorkerServices
+from .activation import WorkflowActivation, WorkflowWorkerContext
 from .errors import UnknownRun
 from .reader import NO_TIMEOUT_CONSUMER_ARGUMENTS, DeliveredRecord
 from .signal_sources import forward_as_signals
@@ -113,10 +113,10 @@ class WakeupConsumer:
         self._workflow = workflow
         self._transport = transport
         self._stop = stop
-        self._worker = WorkerServices(transport, in_thread, stop, self._has_backlog)
+        self._worker = WorkflowWorkerContext(transport, in_thread, stop, self._has_backlog)
         self._wakeups: dict[str, list[DeliveredRecord]] = {}
         """The pending wake-ups of each run, by the name of its history queue."""
-        self._activations: dict[str, Activation] = {}
+        self._activations: dict[str, WorkflowActivation] = {}
         self._next_batch: list[str] = []
         """The woken runs that will be started in the next batch."""
         self._current_batch: set[str] = set()
@@ -226,7 +226,7 @@ class WakeupConsumer:
     async def _activate(self, run: str, wakeups: list[DeliveredRecord]) -> None:
         initial_wakeups = list(wakeups)
         for pause_s in (*LOCK_RETRY_DELAYS_S, None):
-            activation = self._activations[run] = Activation(
+            activation = self._activations[run] = WorkflowActivation(
                 self._workflow, run, wakeups, self._worker
             )
             try:

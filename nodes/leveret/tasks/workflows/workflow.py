@@ -133,7 +133,7 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
         start = Record(
             records.START, new_id(), reply_to=self.app.reply_to(), traceparent=traceparent()
         )
-        batch = run._make_batch(
+        batch = run._batch_for_record(
             messages.set_record_value(start, [args, kwargs], self.app.conf.task_serializer)
         )
         run._result = self.app.AsyncResult(start.id)
@@ -233,18 +233,18 @@ class Run(Generic[T]):
             Record(kind, new_id(), name=name), value, self._app.conf.task_serializer
         )
 
-    def _make_batch(self, record: Record) -> OutgoingBatch:
+    def _batch_for_record(self, record: Record) -> OutgoingBatch:
         batch = OutgoingBatch()
         batch.messages.append(messages.history_and_wakeup_message(record, self._history_queue))
         return batch
 
     def _send(self, record: Record) -> None:
         self._app._run_operation(self._check_exists_steps())
-        self._app._send(self._make_batch(record))
+        self._app._send(self._batch_for_record(record))
 
     async def _send_async(self, record: Record) -> None:
         await self._app._run_operation_async(self._check_exists_steps())
-        await self._app._send_async(self._make_batch(record))
+        await self._app._send_async(self._batch_for_record(record))
 
     def _prepare_reply(self, record: Record) -> AsyncResult[Any]:
         record.reply_to = self._app.reply_to()

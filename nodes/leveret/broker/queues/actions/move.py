@@ -27,7 +27,12 @@ from leveret.broker.queues.replicated.message_attributes import (
 from leveret.broker.queues.replicated.ranges import to_ranges
 
 from .action import LeaderAction, NotForStreams
-from .operator_actions import LeaderBusy, acquire_fence, select_ready_or_delayed, withdraw_messages
+from .operator_actions import (
+    LeaderBusy,
+    acquire_fencing_token,
+    select_ready_or_delayed,
+    withdraw_messages,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -214,10 +219,10 @@ class _MoveTask:
         leader, destination = self._leader, self._destination
         self._delayed = withdraw_messages(leader, self._sequences)
         if destination.is_in_same_log:
-            acquire_fence(leader, self._move_within_shard, self._fail)
+            acquire_fencing_token(leader, self._move_within_shard, self._fail)
         else:
             bounds = [bound for pair in to_ranges(self._sequences) for bound in pair]
-            acquire_fence(leader, self._publish, self._fail, (destination.uid, bounds))
+            acquire_fencing_token(leader, self._publish, self._fail, (destination.uid, bounds))
 
     def _fail(self, error: Exception) -> None:
         self._action.fail(error if isinstance(error, QueueGone) else MoveInterrupted())

@@ -146,10 +146,10 @@ def _remove_messages(leader: QueueLeader, chosen: Sequence[int], action: LeaderA
             case _:
                 action.fail(QueueGone() if reply == machine.GONE else NotLeader())
 
-    acquire_fence(leader, on_fenced, action.fail)
+    acquire_fencing_token(leader, on_fenced, action.fail)
 
 
-def acquire_fence(
+def acquire_fencing_token(
     leader: QueueLeader,
     on_acquired: Callable[[int, int], None],
     on_error: Callable[[Exception], None],
@@ -174,4 +174,4 @@ def acquire_fence(
                 leader.is_running_action = False
                 on_error(QueueGone() if reply == machine.GONE else NotLeader())
 
-    leader.submit(machine.acquire_fence(leader.uid, pending_move), on_reply)
+    leader.submit(machine.acquire_fencing_token(leader.uid, pending_move), on_reply)

@@ -99,7 +99,7 @@ class SearchStep(LeaderAction[SearchStepResult]):
             (
                 sequence,
                 record,
-                None if arrivals is None else arrivals.end_of_second_ms(sequence) - 1000,
+                None if arrivals is None else arrivals.latest_arrival_time_ms(sequence) - 1000,
             )
             for sequence, record in leader.records_from(self._after + 1, self._cursor)
         )

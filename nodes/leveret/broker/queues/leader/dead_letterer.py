@@ -128,7 +128,7 @@ class DeadLetterer:
             return
         self.in_flight -= 1
         sequence = letter.sequence
-        assert sequence is not None, "the lead buries what was in the queue"
+        assert sequence is not None, "a dead letter has a sequence number"
         was_tried = sequence in self._retrying
         self._retrying.discard(sequence)
         if letter.is_refused:
@@ -253,7 +253,7 @@ class DeadLetterer:
             lost.append(sequence)
         if lost:
             drop = self._drop_messages()
-            assert drop is not None, "only the lead calls this"
+            assert drop is not None, "only the queue's leader calls this"
             drop(lost)
 
 

@@ -106,6 +106,7 @@ class QueueLeader:
             self._body_measurer.start(self._state)
         self._timer = WakeTimer(context, ref)
         self.incremental_work = IncrementalWork()
+        """Long jobs, such as a purge, that run in steps so that other queues aren't blocked."""
         self._pending_requeues = PendingRequeues()
         self._claimed_sequences: dict[ConsumerKey, list[int]] = {}
         """The unacknowledged messages reported for consumers whose `Attach` hasn't arrived yet."""
@@ -539,7 +540,7 @@ class QueueLeader:
             self._deliverer.deferred_requests.append(partial(self._handle_get, holder, request))
             return
         self._dispatch_before_request()
-        delivery = None if self._state.is_paused else self.messages.assign_one(holder)
+        delivery = None if self._state.is_paused else self.messages.assign_for_basic_get(holder)
         if delivery is not None:
             self.dispatcher.on_written(holder, 1, delivery.location.size)
             (record,) = self._deliverer.read_deliveries((delivery,))

@@ -103,7 +103,7 @@ class ReadAhead:
             if reader.read_ahead_count and reader is not self._recalled_consumer:
                 self._recalled_consumer = reader
                 self._sender.send_reply(
-                    reader.key[0], reader.attachment, protocol.RecallReadAhead()
+                    reader.key[0], reader.attachment, protocol.ReturnReadAheadMessages()
                 )
         return self.is_recalling
 

@@ -77,7 +77,10 @@ FORMAT_POLL_INTERVAL_MS: Final = 1_000
 
 
 class UnpackingUnfinished(Exception):
-    """The first message isn't fully unpacked yet, so the operator's request must be retried."""
+    """Raised when an operator reads a stream, and decompressing a stored chunk takes too long.
+
+    Decompression runs in steps, so that it doesn't block the node. The caller must retry the read.
+    """
 
     def __init__(self, cursor: ChunkCursor) -> None:
         super().__init__()
@@ -489,7 +492,8 @@ class StreamLeader:
             self._log.submit(command, _ignore, Durability.SYNCED_DEFERRED)
         elif self._retention.max_age_ms is not None and state.arrivals is not None:
             over_ms = (
-                state.arrivals.end_of_second_ms(state.first_sequence) + self._retention.max_age_ms
+                state.arrivals.latest_arrival_time_ms(state.first_sequence)
+                + self._retention.max_age_ms
             )
             self._timer.wake_no_later_than(over_ms, self._log.now_ms())
 

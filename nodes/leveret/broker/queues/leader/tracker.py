@@ -68,8 +68,8 @@ class MessageTracker:
         """The messages at or after the cursor that were delivered and requeued, so count as
         redelivered."""
         self._selectors_reached = 0
-        """One past the highest sequence number that a consumer with a selector has tried to
-        take."""
+        """Consumers with a filter can take messages ahead of `cursor`. They have taken no message
+        at or above this sequence number."""
         self.selections = SelectorRegistry()
         self._maybe_delivered_below = min(state.delivery_watermark, state.next_sequence)
         """The sequence number below which an earlier leader may have delivered messages.
@@ -350,7 +350,7 @@ class MessageTracker:
             return None
         return Delivery(sequence, location, redelivered=self.is_redelivered(sequence))
 
-    def assign_one(self, holder: Consumer) -> Delivery | None:
+    def assign_for_basic_get(self, holder: Consumer) -> Delivery | None:
         """Assign one message to `holder` for basic.get. Return None if none is ready."""
         for delivery in self.iter_deliverable():
             return self.assign(holder, delivery)

@@ -52,7 +52,7 @@ class LastMessageReader:
         """
         with trio.move_on_after(within_s) as timeout_scope:
             return await self._read(queues, is_linearizable=True)
-        assert timeout_scope.cancelled_caught, "only patience ends it"
+        assert timeout_scope.cancelled_caught, "only the timeout ends the wait"
         return await self._read(queues, is_linearizable=False)
 
     async def _read(self, queues: Iterable[Queue], *, is_linearizable: bool) -> dict[int, bytes]:
@@ -140,7 +140,7 @@ def _last_message(shard: Shard, uid: int) -> bytes | None:
     if state is None or not state.live_count:
         return None
     location = state.locate(state.nth_live(state.live_count - 1))
-    assert location is not None, "it lives"
+    assert location is not None, "the message is in the queue"
     try:
         return bytes(read_record(shard, location))
     except DamagedEntry as error:

@@ -49,8 +49,11 @@ class ArrivalTimes:
         row = bisect_right(self._seconds, time_ms // SECOND_MS - 1)
         return self._first_sequences[row] if row < len(self._first_sequences) else None
 
-    def end_of_second_ms(self, sequence: int) -> int:
-        """Return the end of the second in which message `sequence` arrived."""
+    def latest_arrival_time_ms(self, sequence: int) -> int:
+        """Return the latest time at which message `sequence` can have arrived.
+
+        Arrival times are stored in whole seconds, so this is the end of a second.
+        """
         row = max(bisect_right(self._first_sequences, sequence) - 1, 0)
         return (self._seconds[row] + 1) * SECOND_MS
 

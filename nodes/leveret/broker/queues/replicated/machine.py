@@ -331,7 +331,7 @@ def pause(uid: int, *, is_paused: bool) -> bytes:
     return _encode_command((PAUSE, uid, is_paused))
 
 
-def acquire_fence(uid: int, pending_move: PendingMove | None) -> bytes:
+def acquire_fencing_token(uid: int, pending_move: PendingMove | None) -> bytes:
     """Return the command that issues a new fencing token.
 
     pending_move: a move that the next leader must finish if this one fails. The reply is ("held",

@@ -217,7 +217,8 @@ class QueueState:
         """The number of live messages that don't count toward the length limit, because consumers
         hold them."""
         self.exempt_bytes = 0
-        """The total body size of the exempt messages."""
+        """The total body size of the messages that `exempt_count` counts. These bytes don't count
+        toward the queue's size limit."""
         self.is_paused = False
         """Whether an operator has paused deliveries."""
         self.fencing_token = 0

@@ -154,10 +154,10 @@ def _check_majority(
     *,
     has_leader: bool,
 ) -> None:
-    """Raise `OperationError` unless enough of a group's voters are up to remove `node`.
+    """Raise `OperationError` if too few of a Raft group's voters are running to remove `node`.
 
-    This uses the group's own voters, because after `cluster survive` the catalog lists nodes that
-    no longer vote.
+    voters: taken from the group's Raft configuration. The catalog's list of nodes would be wrong
+        after `leveret ctl cluster survive`, because it still includes the lost nodes.
     """
     others = voters - {node.id}
     if others and 2 * len(others & live_nodes) <= len(others):

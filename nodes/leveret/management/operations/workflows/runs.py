@@ -38,8 +38,8 @@ RUN_STATES: Final = (
     *(state.lower() for state in (records.STATE_RUNNING, *records.LISTED_STATES)),
 )
 RUNS_WITH_REASON_MAX: Final = 100
-"""The maximum number of runs in a listing for which the reason for the pause or failure is looked
-up. Each lookup has to read a history."""
+"""A listing shows why a workflow run is paused or has failed, but only for this many runs. Finding
+the reason is expensive, because the run's history must be read."""
 REASONS_TIMEOUT_S: Final = 3.0
 EVENTS_MAX: Final = 200
 REASON_TAIL_RECORDS: Final = 8

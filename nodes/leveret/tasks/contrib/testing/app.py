@@ -37,7 +37,7 @@ def setup_default_app(app: App, *, use_trap: bool = False) -> Generator[None]:
     """On exit, close `app` and restore the previous current app."""
     before = list(current._apps)
     if use_trap:
-        current._apps.append(Trap())  # type: ignore[arg-type]  # it must not be used as one
+        current._apps.append(Trap())  # type: ignore[arg-type]  # `Trap` only poses as an app
     try:
         yield
     finally:
