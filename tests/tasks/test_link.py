@@ -161,10 +161,10 @@ def test_a_result_that_was_dropped_is_told_again_or_its_reader_hears_why(app, mo
             result = app.tasks["add"].delay()
             end(b.url, result.id, "hare")
             assert "hare" == result.get(timeout=PATIENT_S)
-            result.forget()
+            app.replies.forget(result.id)
             assert "hare" == result.get(timeout=PATIENT_S)
 
-            result.forget()
+            app.replies.forget(result.id)
             monkeypatch.setattr(app, "reply_to", lambda: "celery.replies.of-this-process")
             with pytest.raises(BackendGetMetaError, match="did not keep the AsyncResult"):
                 result.get()

@@ -175,7 +175,8 @@ def test_a_reader_waits_only_for_results_that_may_be_held_back(monkeypatch):
     monkeypatch.setattr(clock, "now", lambda: now + timedelta(seconds=10))
 
     assert 0 == direct_reply.result_store_wait_s(called)
-    assert direct_reply.result_store_wait_s("order-7") > direct_reply.STORE_DELAY_S
+    assert 0 == direct_reply.result_store_wait_s("order-7")  # it gets no direct reply
+    assert not direct_reply.was_called_recently("order-7")
 
 
 def test_a_result_is_as_good_as_the_confirm_of_its_task():

@@ -311,6 +311,17 @@ class chord(_CompositeSignature):  # noqa: N801 - Celery's name
     def tasks(self, header: Any) -> None:
         self.kwargs["header"] = header
 
+    @property
+    def header_id(self) -> str | None:
+        """The ID of the header's group, once the chord is frozen."""
+        # Earlier versions kept it in `kwargs["kwargs"]`, which Celery passes to the header's tasks.
+        id_: str | None = self.kwargs.get("group_id") or self.kwargs["kwargs"].get("group_id")
+        return id_
+
+    @header_id.setter
+    def header_id(self, id_: str) -> None:
+        self.kwargs["group_id"] = id_
+
     def read_inner(self) -> None:
         """Convert nested dictionaries to signatures."""
         header = self.kwargs["header"]
@@ -612,7 +623,7 @@ def first_result_tuples(task: Signature) -> list[Any]:
         return first_result_tuples(task.steps()[0])
     if isinstance(task, chord):
         header = (
-            (task.kwargs["kwargs"].get("group_id"), None),
+            (task.header_id, None),
             [_result_tuple(one) for one in task.tasks],
         )
         return [header, _result_tuple(task.body)]

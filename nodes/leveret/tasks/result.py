@@ -114,7 +114,7 @@ class AsyncResult(ResultBase, Generic[T]):
     def exists(self) -> bool:
         """Return whether a state is stored for the task.
 
-        - `waiting task has a state only if `task_track_called` is on.
+        A waiting task has a state only if `task_track_called` is on.
         """
         return bool(self._meta.history)
 
@@ -297,7 +297,7 @@ class AsyncResult(ResultBase, Generic[T]):
     maybe_reraise = maybe_throw
 
     def forget(self) -> None:
-        """Drop this result and its parents from the process's memory."""
+        """Delete this result and its parents, from the broker and from the process's memory."""
         self.app.forget_result(self.id)
         if self.parent is not None:
             self.parent.forget()
@@ -521,7 +521,7 @@ class ResultSet(ResultBase, Generic[T]):
     maybe_reraise = maybe_throw
 
     def forget(self) -> None:
-        """Drop all these results from the process's memory."""
+        """Delete all these results, from the broker and from the process's memory."""
         for result in self.results:
             result.forget()
 

@@ -9,11 +9,12 @@ from __future__ import annotations
 import zlib
 from collections.abc import Mapping
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 from leveret.tasks import states
 from leveret.tasks.calls.planner import ACCUMULATE_TASK
 from leveret.tasks.canvas import leaf_tasks
+from leveret.tasks.endpoint.result_cache import SAVED
 from leveret.tasks.exceptions import ChordError, TaskRevokedError, TimeoutError, rebuilt  # noqa: A004
 from leveret.tasks.execution.runner import exception_to_dict
 from leveret.tasks.protocol import serialization
@@ -24,10 +25,6 @@ from leveret.tasks.utils.encoding import bytes_to_str
 
 if TYPE_CHECKING:
     from leveret.tasks import App
-
-SAVED: Final = "SAVED"
-"""The pseudo-state under which a saved group is stored. It isn't final, so the group can be saved
-again."""
 
 get_current_task = current_task._get_current_object
 
@@ -156,7 +153,7 @@ class Backend:
             return
         index = request.group_index
         if index is None:  # as in Celery, such a value comes last in the list
-            index = request.chord["chord_size"] + zlib.crc32(request.id.encode())
+            index = (request.chord.get("chord_size") or 0) + zlib.crc32(request.id.encode())
         chord_options = {"chord": request.chord, "group_id": request.group, "group_index": index}
         part = Signature(ACCUMULATE_TASK, (result,), {"index": 0}, chord_options, app=self.app)
         part.apply_async(ignore_result=True, add_to_parent=False)

@@ -61,7 +61,7 @@ def send_lazy_chord(
     for chunk, has_more in timed_chunks(tasks):
         header.results += [require_result(freeze(one, app, reply_to)) for one in chunk]
         part, batch = (
-            chord(chunk, body, kwargs={"kwargs": {"group_id": id_}}, app=app),
+            chord(chunk, body, kwargs={"group_id": id_}, app=app),
             OutgoingBatch(),
         )
         run_to_end(

@@ -4,7 +4,7 @@ A chain travels in its first task's message, and each worker sends the next step
 are all sent at once. For a chord, the broker counts the results: each worker publishes its part to
 the chord's queue, which has room for all parts but one. The worker whose part is refused is the
 last, so it sends the body. Nothing polls, and if a worker dies, its task is redelivered (see
-`worker/chords.py`).
+`chord_queue.py`).
 """
 
 from __future__ import annotations
@@ -103,7 +103,7 @@ def freeze_incrementally(
         return GroupResult(id_, (yield from _freeze_members(task.tasks, app, reply_to)), app=app)
     if isinstance(task, chord):
         task.tasks = list(flatten_group(task.tasks))
-        id_ = task.kwargs["kwargs"].setdefault("group_id", new_id())
+        id_ = task.header_id = task.header_id or new_id()
         parts: GroupResult[Any] = GroupResult(
             id_, (yield from _freeze_members(task.tasks, app, reply_to)), app=app
         )
@@ -191,6 +191,11 @@ def plan_messages_incrementally(
         # Don't pass `task_id` on to the steps, because it belongs only to the chain's last step.
         _, options = split_options({**task.options, **options}, frozenset({"task_id"}))
         distribute_options([first, *rest], options)
+        if rest and isinstance(rest[-1], group) and _needs_inner_chord(rest[-1], rest[-1].options):
+            # Celery's workers would submit each member as a part, so spell the inner chord out.
+            position, others = split_options(rest[-1].options, LAST_STEP_OPTIONS)
+            rest[-1].options = others
+            rest[-1] = upgrade_to_chord(rest[-1], add_options(_accumulator(app), position))
         yield from plan_messages_incrementally(
             batch, first, app, args, kwargs, {}, [*next_steps, *reversed(rest)]
         )
@@ -201,13 +206,14 @@ def plan_messages_incrementally(
             yield from plan_messages_incrementally(batch, following, app, args, kwargs, options)
             return
         for_last, others = split_options({**task.options, **options}, LAST_STEP_OPTIONS)
-        if for_last.get("chord") is not None:
+        if _needs_inner_chord(task, for_last):
             # A group in a chord's header contributes its list of values as one part.
             yield from _plan_nested_group(batch, task, app, args, kwargs, {**for_last, **others})
             return
+        others.pop("task_id", None)  # Celery stores the group's own ID there
         for index, member in enumerate(flatten_group(task.tasks)):
             position = {"group_id": for_last.get("group_id"), "group_index": index}
-            links = {"link": for_last["link"]} if for_last.get("link") else {}
+            links = {name: for_last[name] for name in ("link", "chord") if for_last.get(name)}
             yield from plan_messages_incrementally(
                 batch, member, app, args, kwargs, {**others, **position, **links}
             )
@@ -252,6 +258,21 @@ def _remaining_chain(next_steps: Sequence[Mapping[str, Any]]) -> Signature:
     return chain.of(to_signatures(reversed(next_steps)))
 
 
+def _needs_inner_chord(task: group, options: Mapping[str, Any]) -> bool:
+    """Return whether a group is in a chord's header, and counts as one part of it.
+
+    If Celery has put the group there, each member is a part of its own.
+    """
+    body = options.get("chord")
+    # Only Celery leaves the option `task_id` in a frozen group.
+    return body is not None and bool(body.get("chord_size") or "task_id" not in task.options)
+
+
+def _accumulator(app: SignatureApp) -> Signature:
+    """Return a chord body that returns the header's values."""
+    return Signature(ACCUMULATE_TASK, (), {"index": 0}, task_id=new_id(), app=app)
+
+
 def _plan_nested_group(
     batch: OutgoingBatch,
     task: group,
@@ -261,13 +282,11 @@ def _plan_nested_group(
     options: Mapping[str, Any],
 ) -> Resumable[None]:
     """Plan a group whose list of values forms one part of an outer chord."""
-    body = Signature(ACCUMULATE_TASK, (), {"index": 0}, task_id=new_id(), app=app)
+    body = _accumulator(app)
     if MULTI_PART_HEADER in task.options:
         body.options["headers"] = {MULTI_PART_HEADER: True}
         _, options = split_options(options, frozenset({MULTI_PART_HEADER}))
-    inner_chord = chord(
-        list(flatten_group(task.tasks)), body, kwargs={"kwargs": {"group_id": new_id()}}
-    )
+    inner_chord = chord(list(flatten_group(task.tasks)), body)
     yield from plan_chord(batch, inner_chord, app, args, kwargs, options, ())
 
 
@@ -292,7 +311,7 @@ def plan_chord(
     if not members:
         yield from plan_messages_incrementally(batch, body, app, ([],))
         return
-    group_id = task.kwargs.get("kwargs", {}).get("group_id") or new_id()
+    group_id = task.header_id or new_id()
     batch.queues.append(
         chord_parts_queue(group_id, len(members) + extra_parts, app.conf.result_expires)
     )
@@ -305,17 +324,15 @@ def plan_chord(
         )
 
 
-def chord_parts_queue(group_id: str, size: int, expires_s: float) -> Queue:
+def chord_parts_queue(group_id: str, size: int | None, expires_s: float | None) -> Queue:
     """Return the queue that collects the results of a chord's header tasks.
 
-    The queue has room for all results but one, so the worker whose result is refused knows that it
-    is the last.
+    If the size is known, the queue has room for all results but one, so the worker whose result is
+    refused knows that it is the last.
     """
-    return Queue(
-        f"{CHORD_QUEUE_PREFIX}{group_id}",
-        queue_arguments={
-            "x-max-length": size - 1,
-            "x-overflow": "reject-publish",
-            "x-expires": max(int(expires_s * 1000), 1),
-        },
-    )
+    arguments: dict[str, Any] = {}
+    if size is not None:
+        arguments |= {"x-max-length": size - 1, "x-overflow": "reject-publish"}
+    if expires_s:
+        arguments["x-expires"] = max(int(expires_s * 1000), 1)
+    return Queue(f"{CHORD_QUEUE_PREFIX}{group_id}", queue_arguments=arguments)

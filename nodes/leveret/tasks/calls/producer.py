@@ -103,8 +103,8 @@ class Producer(SignatureApp):
             tables.store_state(self.conf, TaskMeta(id_, state, value, traceback))
 
     def forget_result(self, task_id: str) -> None:
-        """Drop a result from this process's memory, and from the table if there is one."""
-        self.replies.forget(task_id)
+        """Delete a task's result, also from the table if there is one."""
+        super().forget_result(task_id)
         if tables := self.tables:
             tables.forget(task_id)
 

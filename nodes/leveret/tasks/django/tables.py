@@ -15,8 +15,7 @@ from django.core.exceptions import SynchronousOnlyOperation
 from django.db import DatabaseError
 
 from leveret.tasks import states
-from leveret.tasks.backends.base import SAVED
-from leveret.tasks.endpoint.result_cache import TaskMeta
+from leveret.tasks.endpoint.result_cache import SAVED, TaskMeta
 from leveret.tasks.protocol import serialization
 
 if TYPE_CHECKING:

@@ -12,8 +12,9 @@ import threading
 import time
 from collections.abc import Callable, Generator, Sequence
 from concurrent.futures import Future
-from contextlib import nullcontext, suppress
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from functools import partial
+from queue import Empty, SimpleQueue
 from typing import Final, TypeVar
 
 from leveret.client import (
@@ -23,7 +24,8 @@ from leveret.client import (
     TimedOut,
 )
 from leveret.client import Queue as DeclaredQueue
-from leveret.client.blocking import Channel, Connection, Message, connect
+from leveret.client.blocking import Channel, Connection, Deliveries, Message, connect
+from leveret.client.core import stream_keys
 from leveret.client.core.message import BaseMessage
 from leveret.tasks.exceptions import OperationalError
 from leveret.tasks.protocol.message import RESENT_HEADER
@@ -32,7 +34,7 @@ from leveret.tasks.routing import Exchange, Queue
 from .async_bridge import await_future_with_timeout, run_in_thread
 from .batch import OutgoingBatch, OutgoingMessage
 from .direct_reply import DirectReplyReceiver, result_store_wait_s
-from .operations import KeyOperation, Operation, run_steps
+from .operations import Operation, run_steps
 from .publish_planner import (
     PublishPlanner,
     declare_exchange_steps,
@@ -47,15 +49,17 @@ from .result_queue import (
     RESULT_STREAM,
     ResultAckPolicy,
     ResultQueue,
-    StreamReadMarkers,
     probe_properties,
 )
+from .result_store import StoredMessages, await_earlier_results, read_stored
 
 log = logging.getLogger("leveret.tasks.link")
 
 T = TypeVar("T")
 RETRY_DELAY_S: Final = 0.5
 """The delay before a request is retried."""
+IDLE_CHANNELS_MAX: Final = 8
+"""How many channels stay open for later lookups. Opening one costs the node as much as a lookup."""
 WRITE_MESSAGES_MAX: Final = 100
 """The maximum number of messages in one socket write. Larger writes would hold up other threads'
 calls."""
@@ -88,6 +92,7 @@ class BlockingTransport:
         self._pid = os.getpid()
         self._connection: Connection | None = None
         self._channel: Channel | None = None
+        self._idle_channels: list[Channel] = []
         self._planner = PublishPlanner()
         self._timed_out_outage: int | None = None
         """Identifies the outage during which a call last timed out: the connection's number of
@@ -110,7 +115,7 @@ class BlockingTransport:
             with self._lock:
                 if self._connection is connection:
                     self._connection = self._channel = self._direct_replies = None
-                    self._planner = PublishPlanner()
+                    self._planner, self._idle_channels = PublishPlanner(), []
         elif statistics.recoveries == self._timed_out_outage:
             # Fail fast, so that repeated calls neither block each time nor fill the memory.
             raise OperationalError(
@@ -144,7 +149,7 @@ class BlockingTransport:
         except ClientError as error:
             raise self._to_operational_error(error) from error
 
-    def run_operation(self, steps: KeyOperation) -> str | None:
+    def run_operation(self, steps: Operation[T]) -> T:
         """Run a multi-step operation on a new channel, and return its result.
 
         Raises:
@@ -156,12 +161,54 @@ class BlockingTransport:
             except ClientError as error:
                 raise self._to_operational_error(error) from error
 
+    @contextmanager
+    def _borrow_channel(self) -> Generator[Channel]:
+        """Lend an open channel. It is closed if the block fails, which cancels its consumers."""
+        self._check_connection()
+        channel, idle = None, self._idle_channels
+        if self._pid == os.getpid():
+            with suppress(IndexError):
+                channel = idle.pop()
+        if channel is None:
+            channel, idle = self.channel(), self._idle_channels
+        try:
+            yield channel
+        except GeneratorExit:  # a generator that has borrowed the channel is no longer needed
+            self._give_back(channel, idle)
+            raise
+        except BaseException:
+            channel.close()
+            raise
+        self._give_back(channel, idle)
+
+    def _give_back(self, channel: Channel, idle: list[Channel]) -> None:
+        if len(idle) < IDLE_CHANNELS_MAX:
+            idle.append(channel)
+        else:
+            channel.close()
+
+    def run_on_idle_channel(self, steps: Callable[[], Operation[T]]) -> T:
+        """Run an operation that leaves its channel as it found it, and that may be repeated.
+
+        Raises:
+            OperationalError: the operation failed.
+        """
+
+        def run() -> T:
+            with self._borrow_channel() as channel:
+                return run_steps(steps(), channel)
+
+        try:
+            return self._retry_until_quorum(run)
+        except ClientError as error:
+            raise self._to_operational_error(error) from error
+
     def close(self) -> None:
         """Close the connection. The next use opens a new one."""
         with self._lock:
             connection = self._connection
             self._connection = self._channel = self._direct_replies = None
-            self._planner = PublishPlanner()
+            self._planner, self._idle_channels = PublishPlanner(), []
         if connection is not None:
             connection.close()
 
@@ -287,9 +334,20 @@ class BlockingTransport:
         Raises:
             OperationalError: the broker is unreachable.
         """
-        with self.channel():
+        with self._borrow_channel():
             assert self._connection is not None
             return self._connection.guarantee == "exactly once"
+
+    @property
+    def has_stream_index(self) -> bool:
+        """Whether the node knows keyed streams. Connects if necessary.
+
+        Raises:
+            OperationalError: the broker is unreachable.
+        """
+        with self._borrow_channel():
+            assert self._connection is not None
+            return stream_keys.SERVER_PROPERTY in self._connection.server_properties
 
     def consume_results(
         self,
@@ -341,33 +399,65 @@ class BlockingTransport:
     def read_states(self, task_id: str, timeout_s: float | None = None) -> Generator[BaseMessage]:
         """Yield a task's state messages from the result stream.
 
-        timeout_s: how long to wait for the next state. None reads only what is stored now.
+        timeout_s: how long to wait for further states. None reads only what is stored now.
+
+        Raises:
+            OperationalError: the broker is unreachable.
         """
-        sentinels = StreamReadMarkers(task_id)
-        wait_s = self._timeout_s if timeout_s is None else timeout_s
-        with self.channel() as channel:
-            channel.publish(b"", RESULT_STREAM, properties=sentinels.start_properties)
-            for options in sentinels.read_attempts():
-                with channel.consume(
-                    RESULT_STREAM, prefetch=100, timeout_s=wait_s, **options
-                ) as deliveries:
-                    channel.publish(b"", RESULT_STREAM, properties=sentinels.end_properties)
-                    has_waited = False
-                    for message in deliveries:
-                        message.ack()
-                        if sentinels.is_end(message):
-                            if not sentinels.saw_start or has_waited:
-                                break
-                            if timeout_s is None:
-                                if not (delay_s := result_store_wait_s(task_id)):
-                                    break
-                                has_waited = True
-                                time.sleep(delay_s)
-                                channel.publish(
-                                    b"", RESULT_STREAM, properties=sentinels.end_properties
-                                )
-                        elif message.properties.correlation_id == task_id:
-                            yield message
+        deadline = time.monotonic() + (timeout_s or 0)
+        read = partial(read_stored, [task_id], has_index=self.has_stream_index)
+        stored = self.run_on_idle_channel(read)
+        messages = stored.by_key.get(task_id, [])
+        yield from messages
+        if timeout_s is not None:
+            with self.watch(stored) as receive:
+                while (message := receive(deadline - time.monotonic())) is not None:
+                    if message.properties.correlation_id == task_id:
+                        yield message
+        elif delay_s := result_store_wait_s(task_id):
+            time.sleep(delay_s)
+            self.run_on_idle_channel(await_earlier_results)
+            yield from self.run_on_idle_channel(read).by_key.get(task_id, [])[len(messages) :]
+
+    @contextmanager
+    def watch(self, stored: StoredMessages) -> Generator[Callable[[float], BaseMessage | None]]:
+        """Consume the results that follow `stored`. On older nodes, others may be among them.
+
+        The block gets a function that returns the next result, or None after the given seconds.
+
+        Raises:
+            OperationalError: the broker is unreachable, or has cancelled the consumer.
+        """
+        inbox: SimpleQueue[Message | None] = SimpleQueue()
+
+        def receive(timeout_s: float) -> BaseMessage | None:
+            deadline = time.monotonic() + timeout_s
+            while True:
+                remaining_s = min(max(deadline - time.monotonic(), 0), threading.TIMEOUT_MAX)
+                try:
+                    message = inbox.get(timeout=remaining_s)
+                except Empty:
+                    return None
+                if message is None:
+                    reason = next((one.error for one in consumers if one.error), "it was closed")
+                    raise OperationalError(f"this app can no longer receive task results: {reason}")
+                if message.body:  # not a marker or a tombstone
+                    return message
+
+        def on_message(message: Message) -> None:
+            message.ack()
+            inbox.put(message)
+
+        consumers: list[Deliveries] = []
+        try:
+            with self._borrow_channel() as channel, ExitStack() as stack:
+                for options in stored.watch_options:
+                    consume = partial(channel.consume, RESULT_STREAM, **options)
+                    consumers.append(stack.enter_context(self._retry_until_quorum(consume)))
+                    consumers[-1].hand_to(on_message, partial(inbox.put, None))
+                yield receive
+        except ClientError as error:
+            raise self._to_operational_error(error) from error
 
 
 def _cancel_unconfirmed(sent: Sequence[tuple[OutgoingMessage, Future[None]]]) -> None:

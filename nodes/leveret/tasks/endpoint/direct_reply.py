@@ -20,7 +20,7 @@ from leveret.tasks.protocol.ids import timestamp_of
 from leveret.tasks.protocol.message import DIRECT_REPLY_HEADER
 
 from .batch import OutgoingBatch, OutgoingMessage
-from .result_queue import RESULT_STREAM
+from .result_queue import DELETE_HEADER, RESULT_STREAM
 
 log = logging.getLogger("leveret.tasks.link")
 
@@ -33,9 +33,9 @@ saved is insignificant."""
 
 
 def was_called_recently(task_id: str, within_s: float = DIRECT_REPLY_WINDOW_S) -> bool:
-    """Return whether a task was called recently. IDs without a timestamp count as recent."""
+    """Return whether a task was called recently. That is false if its ID has no timestamp."""
     called_at = timestamp_of(task_id)
-    return called_at is None or clock.now().timestamp() - called_at < within_s
+    return called_at is not None and clock.now().timestamp() - called_at < within_s
 
 
 def result_store_wait_s(task_id: str) -> float:
@@ -64,9 +64,9 @@ class DirectReplyReceiver:
         """The futures of publisher confirms that haven't arrived yet, by task ID."""
 
     def on_message(self, message: BaseMessage) -> None:
-        """Pass a result to `on_result`, or read the reply address from an empty probe message."""
+        """Pass a result or a tombstone to `on_result`, or read the reply address from a probe."""
         try:
-            if message.body:
+            if message.body or DELETE_HEADER in message.headers:
                 self._on_result(message)
             else:
                 self._address = message.properties.reply_to or ""

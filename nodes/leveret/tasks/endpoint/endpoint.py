@@ -9,25 +9,29 @@ import logging
 import os
 import sys
 import threading
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, Self
 
+import trio
+
 from leveret.client import connect
 from leveret.tasks import states
-from leveret.tasks.exceptions import ImproperlyConfigured
+from leveret.tasks.exceptions import ImproperlyConfigured, OperationalError
 from leveret.tasks.protocol import serialization
-from leveret.tasks.protocol.ids import process_tag
+from leveret.tasks.protocol.ids import is_celery_address, process_tag
 from leveret.tasks.routing import Routes
 
 from .async_bridge import run_in_thread
 from .background import background_nursery
 from .batch import OutgoingBatch
 from .blocking_transport import BlockingTransport
+from .direct_reply import result_store_wait_s
 from .result_cache import TIMESTAMP_HEADER, ResultCache, TaskMeta, state_message
-from .result_queue import RESULT_STREAM, ResultQueue, choose_result_queue
+from .result_queue import DELETE_HEADER, RESULT_STREAM, ResultQueue, choose_result_queue
+from .result_store import delete_result, start_index
 from .trio_transport import TrioTransport
-from .urls import add_url_parameters, broker_urls, results_enabled
+from .urls import add_url_parameters, broker_urls, is_shared_with_celery, results_enabled
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Iterable
@@ -64,6 +68,8 @@ class Endpoint:
         self._routes: Routes | None = None
         self._blocking_transport: BlockingTransport | None = None
         self._trio_transport: TrioTransport | None = None
+        self._nursery: trio.Nursery | None = None
+        """Runs the work that synchronous methods start in the event loop of `open`."""
         self._lock = threading.RLock()
         """Guards lazy setup, because several threads may make the first call at once."""
         self._result_queue: tuple[int, ResultQueue] | None = None
@@ -154,22 +160,52 @@ class Endpoint:
         ):
             transport, previous = (
                 TrioTransport(connection, channel),
-                (self._trio_transport, self._result_queue),
+                (self._trio_transport, self._result_queue, self._nursery),
             )
-            self._trio_transport = transport
+            self._trio_transport, self._nursery = transport, nursery
             if self.has_results:
                 result_queue = choose_result_queue(
                     self.conf, supports_result_stream=connection.guarantee == "exactly once"
                 )
                 await nursery.start(transport.consume_results, result_queue, self.take_reply)
                 self._result_queue = os.getpid(), result_queue
+                if transport.has_stream_index:
+                    nursery.start_soon(self._run_in_background, transport, start_index())
             try:
                 yield transport
             finally:
-                self._trio_transport, self._result_queue = previous
+                self._trio_transport, self._result_queue, self._nursery = previous
                 nursery.cancel_scope.cancel()
 
+    async def _run_in_background(
+        self, transport: TrioTransport, steps: KeyOperation, *, must_finish: bool = False
+    ) -> None:
+        """Run an operation whose outcome nobody waits for.
+
+        must_finish: the end of the `open` block waits for it.
+        """
+        with trio.CancelScope(shield=must_finish):
+            try:
+                await transport.run_operation_with_timeout(steps, self.conf.task_publish_timeout)
+            except OperationalError as error:
+                level = logging.WARNING if must_finish else logging.DEBUG
+                log.log(level, "a request about stored results failed: %s", error.__cause__)
+
     # Results
+
+    def result_destination(self, reply_to: str | None) -> str | None:
+        """Return the queue for the result of a task whose message names `reply_to`.
+
+        Celery's callers always name a queue of their own, but with `leveret://` they don't read it.
+        """
+        if (
+            reply_to != RESULT_STREAM
+            and is_shared_with_celery(self.conf.result_backend)
+            and (reply_to is None or is_celery_address(reply_to))
+            and self.reply_to() == RESULT_STREAM
+        ):
+            return RESULT_STREAM
+        return reply_to
 
     def reply_to(self) -> str | None:
         """Return the address to which workers send this process's results, or None."""
@@ -207,15 +243,19 @@ class Endpoint:
             and not self.replies.has_final_state(task_id)
             and self.reply_to() == RESULT_STREAM
         ):
-            for reply in self.link.read_states(task_id, timeout):
-                self.take_reply(reply)
-                if self.replies.has_final_state(task_id):
-                    break
+            with closing(self.link.read_states(task_id, timeout)) as replies:
+                for reply in replies:
+                    self.take_reply(reply)
+                    if self.replies.has_final_state(task_id):
+                        break
         return self.replies.meta(task_id)
 
     def take_reply(self, reply: BaseMessage) -> None:
         """Decode a worker's result message, and record its task state in the cache."""
         properties = reply.properties
+        if DELETE_HEADER in reply.headers:
+            self.replies.forget(properties.correlation_id or "")
+            return
         if self.replies.has_final_state(properties.correlation_id or ""):
             return  # a direct reply usually arrives a second time, once it is stored
         accept = serialization.content_types(
@@ -251,6 +291,30 @@ class Endpoint:
         batch = OutgoingBatch()
         batch.messages.append(outgoing)
         self._send(batch)
+
+    def forget_result(self, task_id: str) -> None:
+        """Delete a task's result from the broker, and from this process's memory.
+
+        In the event loop of `open`, the broker is asked in the background.
+
+        Raises:
+            OperationalError: the broker is unreachable.
+        """
+        if self.reply_to() == RESULT_STREAM:
+            may_be_late = self.replies.has_final_state(task_id) and result_store_wait_s(task_id) > 0
+            steps = partial(delete_result, task_id, may_be_late=may_be_late)
+            transport = self._trio_transport
+            if transport is None:
+                self.link.run_on_idle_channel(partial(steps, has_index=self.link.has_stream_index))
+            elif transport.is_in_loop_thread:
+                assert self._nursery is not None
+                run = partial(self._run_in_background, must_finish=True)
+                self._nursery.start_soon(
+                    run, transport, steps(has_index=transport.has_stream_index)
+                )
+            else:
+                self._run_operation(steps(has_index=transport.has_stream_index))
+        self.replies.forget(task_id)
 
     # Sending
 

@@ -7,6 +7,7 @@ generator.
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Generator
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
@@ -14,13 +15,18 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 import trio
 from outcome import Error, Outcome, Value
 
-from leveret.client import ChannelClosed
+from leveret.client import ChannelClosed, PublishRefused, Unroutable
 
 if TYPE_CHECKING:
     from leveret.client import Channel, blocking
 
 SLEEP_STEP: Final = "sleep"
 """The method name that an operation yields in order to sleep. Its only argument is `seconds`."""
+CONSUME_STEP: Final = "consume"
+"""Starts a consumer. The argument `timeout_s` applies to each `RECEIVE_STEP` that follows."""
+RECEIVE_STEP: Final = "receive"
+"""Waits for the next message of the consumer `deliveries`. The result is None after the timeout."""
+_REFUSALS: Final = (ChannelClosed, PublishRefused, Unroutable)
 OperationStep: TypeAlias = tuple[str | Callable[..., Any], dict[str, Any]]
 T = TypeVar("T")
 Operation: TypeAlias = Generator[OperationStep, Any, T]
@@ -44,15 +50,18 @@ def run_steps(steps: Operation[T], channel: blocking.Channel) -> T:
             if method == SLEEP_STEP:
                 time.sleep(options["seconds"])
                 step_outcome = Value(None)
+            elif method == RECEIVE_STEP:
+                step_outcome = Value(next(options["deliveries"], None))
             else:
                 step_outcome = Value(_resolve_method(channel, method)(**options))
-        except ChannelClosed as error:
+        except _REFUSALS as error:
             step_outcome = Error(error)
 
 
 async def run_steps_async(steps: Operation[T], channel: Channel) -> T:
     """Run an operation on a trio channel, and return its result."""
     step_outcome: Outcome[Any] = Value(None)
+    receive_timeout_s = math.inf
     while True:
         try:
             method, options = step_outcome.send(steps)
@@ -63,9 +72,16 @@ async def run_steps_async(steps: Operation[T], channel: Channel) -> T:
             if method == SLEEP_STEP:
                 await trio.sleep(options["seconds"])
                 step_outcome = Value(None)
+            elif method == CONSUME_STEP:
+                receive_timeout_s = options.pop("timeout_s")
+                step_outcome = Value(await channel.consume(**options).__aenter__())
+            elif method == RECEIVE_STEP:
+                step_outcome = Value(None)
+                with trio.move_on_after(receive_timeout_s):
+                    step_outcome = Value(await anext(options["deliveries"], None))
             else:
                 step_outcome = Value(await _resolve_method(channel, method)(**options))
-        except ChannelClosed as error:
+        except _REFUSALS as error:
             step_outcome = Error(error)
 
 

@@ -74,7 +74,7 @@ class PublishPlanner:
         records the declaration as done.
         """
         for queue in batch.queues:
-            yield partial(_declare_without_recovery, queue)
+            yield partial(declare_once_steps, queue)
         batch.queues.clear()
         for outgoing in batch.messages:
             destination = outgoing.queue
@@ -184,16 +184,22 @@ def declare_exchange_steps(exchange: Exchange) -> Operation[None]:
 
 def declare_result_queue_steps(result_queue: ResultQueue) -> Operation[None]:
     """Declare the queue from which a process reads its results."""
-    try:
+    if result_queue.is_stream:
+        yield from declare_stream_steps(result_queue.queue)
+    else:
         yield from declare_queue_steps(result_queue.queue)
+
+
+def declare_stream_steps(stream: Queue) -> Operation[None]:
+    """Declare a stream that several apps share."""
+    try:
+        yield from declare_queue_steps(stream)
     except PreconditionFailed:
-        if not result_queue.is_stream:
-            raise
         # Another app has declared the stream with a different `result_expires`.
-        yield "declare_queue", {"name": result_queue.queue.name, "passive": True}
+        yield "declare_queue", {"name": stream.name, "passive": True}
 
 
-def _declare_without_recovery(queue: Queue) -> Operation[None]:
+def declare_once_steps(queue: Queue) -> Operation[None]:
     """Declare a queue that the client must not redeclare after a reconnect.
 
     Another process may have deleted the queue on purpose by then.

@@ -25,12 +25,15 @@ from leveret.tasks.protocol import serialization
 from leveret.tasks.protocol.ids import new_id, process_tag
 
 from .batch import OutgoingMessage
-from .result_queue import result_headers
+from .result_queue import STATE_HEADER, result_headers
 
 log = logging.getLogger("leveret.tasks.replies")
 
 EXTENDED_FIELDS: Final = ("name", "args", "kwargs", "worker", "retries", "queue")
 """The fields that describe the call in a result, if `result_extended` is on."""
+SAVED: Final = "SAVED"
+"""The pseudo-state under which a saved group is stored. It isn't final, so the group can be saved
+again."""
 TIMESTAMP_HEADER: Final = "told-at"
 """The header with the time at which a state was reported."""
 TASK_NAME_HEADER: Final = "told-task"
@@ -115,26 +118,47 @@ def state_message(
     """Return the message that reports a task's state.
 
     finished_attempt: the number of the attempt that this state ends, if any.
-    run_headers: further headers, such as `WORKER_HEADER`.
+    run_headers: further headers, from `describe_run`.
 
     Raises:
         TypeError, ValueError: the value can't be serialized.
     """
     content_type, encoding, body = serialization.encode(meta.to_wire(), serializer)
-    headers = {
-        **result_headers(meta.task_id, finished_attempt),
-        TIMESTAMP_HEADER: clock.now().isoformat(),
-        **(run_headers or {}),
-    }
-    properties = Properties(
+    properties = state_properties(
+        meta.task_id, meta.status, content_type, encoding, run_headers or {}, finished_attempt
+    )
+    properties.correlation_id = correlation_id
+    return OutgoingMessage("", reply_to, properties, body)
+
+
+def state_properties(
+    task_id: str,
+    state: str,
+    content_type: str,
+    encoding: str,
+    headers: Mapping[str, Any],
+    finished_attempt: int | None = None,
+) -> Properties:
+    """Return the properties of the message that reports a task's state."""
+    return Properties(
         content_type=content_type,
         content_encoding=encoding,
-        correlation_id=correlation_id,
+        correlation_id=task_id,
         delivery_mode=2,
-        headers=headers,
+        headers={
+            **result_headers(task_id, finished_attempt),
+            STATE_HEADER: str(state),
+            TIMESTAMP_HEADER: clock.now().isoformat(),
+            **headers,
+        },
         priority=0,
     )
-    return OutgoingMessage("", reply_to, properties, body)
+
+
+def describe_run(task: str | None, worker: str | None, runtime_s: float | None) -> dict[str, Any]:
+    """Return the result headers that describe a run, for tools that list results."""
+    headers = {TASK_NAME_HEADER: task, WORKER_HEADER: worker, RUNTIME_HEADER: runtime_s}
+    return {name: value for name, value in headers.items() if value is not None}
 
 
 def pending_state_message(task: Mapping[str, Any], serializer: str) -> OutgoingMessage:

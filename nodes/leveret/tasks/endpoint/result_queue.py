@@ -33,6 +33,10 @@ FINISHED_ATTEMPT_HEADER: Final = "x-ended-try"
 """The result header that holds the number of the task's finished attempt. That attempt must not run
 again."""
 FILTER_VALUE_HEADER: Final = "x-stream-filter-value"
+STATE_HEADER: Final = "told-state"
+"""The result header that holds the task's state. Results from older versions don't have it."""
+DELETE_HEADER: Final = "x-stream-delete"
+"""The header of a tombstone: an empty message that deletes the earlier messages of its key."""
 CLOCK_SKEW_MARGIN_S: Final = 60.0
 """How long before a task's call time a read of the result stream starts, to allow for clock skew.
 With more skew, the read is repeated from the start of the stream."""
@@ -77,10 +81,15 @@ def choose_result_queue(conf: Configuration, *, supports_result_stream: bool) ->
     if not supports_result_stream:
         name = f"celery.replies.{uuid4()}"
         return ResultQueue(Queue(name, queue_arguments={"x-expires": REPLY_QUEUE_EXPIRY_MS}))
-    age = f"{max(int(conf.result_expires), 1)}s"
-    queue = Queue(RESULT_STREAM, queue_arguments={"x-queue-type": "stream", "x-max-age": age})
+    queue = stream_queue(RESULT_STREAM, conf.result_expires)
     # Unfiltered messages match too, because Celery's workers set no filter value.
-    return ResultQueue(queue, {"offset": "next", "arguments": _filter_arguments(process_tag())})
+    return ResultQueue(queue, {"offset": "next", "arguments": filter_arguments(process_tag())})
+
+
+def stream_queue(name: str, retention_s: float | None) -> Queue:
+    """Return a stream. As in Celery, a retention of None or 0 keeps its messages forever."""
+    max_age = {"x-max-age": f"{max(int(retention_s), 1)}s"} if retention_s else {}
+    return Queue(name, queue_arguments={"x-queue-type": "stream", **max_age})
 
 
 def probe_properties() -> Properties:
@@ -93,7 +102,8 @@ def probe_properties() -> Properties:
     return Properties(headers={FILTER_VALUE_HEADER: process_tag()}, reply_to=DIRECT_REPLY_QUEUE)
 
 
-def _filter_arguments(*values: str) -> dict[str, Any]:
+def filter_arguments(*values: str) -> dict[str, Any]:
+    """Return the arguments of a consumer that reads the messages with these filter values."""
     return {FILTER_ARGUMENT: list(values), MATCH_UNFILTERED_ARGUMENT: True}
 
 
@@ -109,7 +119,7 @@ def result_headers(task_id: str, finished_attempt: int | None) -> dict[str, Any]
 
 
 class StreamReadMarkers:
-    """A start and an end marker that delimit one read of the result stream.
+    """A start and an end marker that delimit one scan of a stream that has no index.
 
     The reader publishes the start marker before it subscribes, and the end marker afterwards.
 
@@ -136,24 +146,16 @@ class StreamReadMarkers:
         if not self._saw_start:
             yield {
                 "offset": "first",
-                "arguments": _filter_arguments(*self._ids, self._filter_value),
+                "arguments": filter_arguments(*self._ids, self._filter_value),
             }
 
     def is_end(self, message: BaseMessage) -> bool:
-        """Return whether `message` is the end marker.
-
-        If it is the start marker, set `saw_start`.
-        """
+        """Return whether `message` is the end marker. Remember if it is the start marker."""
         if message.headers.get(FILTER_VALUE_HEADER) != self._filter_value:
             return False
         is_last = message.properties.correlation_id == _END_MARKER_ID
         self._saw_start |= not is_last
         return is_last
-
-    @property
-    def saw_start(self) -> bool:
-        """Whether the read saw the start marker, and therefore missed nothing."""
-        return self._saw_start
 
 
 def _consume_options_since(*ids: str) -> dict[str, Any]:
@@ -165,4 +167,4 @@ def _consume_options_since(*ids: str) -> dict[str, Any]:
         offset = datetime.fromtimestamp(min(known_times), UTC) - timedelta(
             seconds=CLOCK_SKEW_MARGIN_S
         )
-    return {"offset": offset, "arguments": _filter_arguments(*ids)}
+    return {"offset": offset, "arguments": filter_arguments(*ids)}

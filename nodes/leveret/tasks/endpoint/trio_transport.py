@@ -20,6 +20,7 @@ from leveret.client import (
     PublishRefused,
     connect,
 )
+from leveret.client.core import stream_keys
 from leveret.tasks.protocol.message import RESENT_HEADER
 
 from .background import background_nursery
@@ -170,7 +171,12 @@ class TrioTransport:
         if limit.cancelled_caught:
             raise publish_error(TimeoutError(), timeout_s)
 
-    async def run_operation(self, steps: KeyOperation) -> str | None:
+    @property
+    def has_stream_index(self) -> bool:
+        """Whether the node knows keyed streams."""
+        return stream_keys.SERVER_PROPERTY in self.connection.server_properties
+
+    async def run_operation(self, steps: Operation[T]) -> T:
         """Run a multi-step operation on a new channel, and return its result.
 
         Raises:

@@ -12,9 +12,7 @@ from leveret.tasks.exceptions import ImproperlyConfigured
 
 DEFAULT_BROKER_URL: Final = "amqp://guest:guest@localhost:5672//"
 _SCHEMES: Final = {"amqp": "amqp", "pyamqp": "amqp", "amqps": "amqps", "librabbitmq": "amqp"}
-_BROKER_BACKEND_SCHEMES: Final = frozenset(
-    {"rpc", "amqp", "amqps", "pyamqp", "leveret", "disabled"}
-)
+_BROKER_BACKEND_SCHEMES: Final = frozenset({"rpc", "amqp", "amqps", "pyamqp", "disabled"})
 """The `result_backend` schemes that don't name an external store."""
 _CELERY_BACKEND_SCHEMES: Final = frozenset(
     {
@@ -128,7 +126,7 @@ def external_backend(setting: object) -> str | None:
     if isinstance(setting, list | tuple):  # a stray trailing comma, which Celery tolerates
         setting = setting[0] if setting else None
     scheme = str(setting or "rpc").partition(":")[0].lower()
-    if scheme in _BROKER_BACKEND_SCHEMES:
+    if scheme in _BROKER_BACKEND_SCHEMES or is_shared_with_celery(scheme):
         return None
     if re.match(r"django_celery_results\..*\bDatabaseBackend$", str(setting)):
         return DJANGO_DB
@@ -140,6 +138,16 @@ def external_backend(setting: object) -> str | None:
             "results in the broker"
         )
     return scheme
+
+
+def is_shared_with_celery(setting: object) -> bool:
+    """Return whether `result_backend` names the backend that Leveret provides for Celery.
+
+    Examples:
+        >>> is_shared_with_celery("leveret://"), is_shared_with_celery("rpc://")
+        (True, False)
+    """
+    return re.match(r"leveret($|[:+])", str(setting), re.IGNORECASE) is not None
 
 
 def results_enabled(setting: object) -> bool:

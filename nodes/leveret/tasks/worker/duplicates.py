@@ -16,12 +16,10 @@ from uuid import UUID
 
 import trio
 
-from leveret.tasks.endpoint.result_queue import (
-    FINISHED_ATTEMPT_HEADER,
-    RESULT_PREFETCH,
-    RESULT_STREAM,
-    StreamReadMarkers,
-)
+from leveret.tasks.endpoint import Endpoint
+from leveret.tasks.endpoint.operations import Operation
+from leveret.tasks.endpoint.result_queue import FINISHED_ATTEMPT_HEADER, RESULT_STREAM
+from leveret.tasks.endpoint.result_store import StoredMessages, await_earlier_results, read_stored
 from leveret.tasks.endpoint.trio_transport import TrioTransport
 from leveret.tasks.protocol.message import Request
 
@@ -55,7 +53,8 @@ def is_generated_id(id_: str) -> bool:
 class DuplicateFilter:
     """Tracks which task attempts have finished."""
 
-    def __init__(self, transport: TrioTransport) -> None:
+    def __init__(self, app: Endpoint, transport: TrioTransport) -> None:
+        self._app = app
         self._transport = transport
         self._finished_attempts: OrderedDict[str, int] = OrderedDict()
         self._running: dict[str, list[trio.Event]] = {}
@@ -91,30 +90,22 @@ class DuplicateFilter:
         attempt = attempt_number(request)
         if self._finished_attempts.get(request.id, -1) >= attempt:
             return True
-        if request.reply_to != RESULT_STREAM:
+        if self._app.result_destination(request.reply_to) != RESULT_STREAM:
             return False
         last_attempt = await self._stored_attempts.get(request.id)
         return last_attempt is not None and last_attempt >= attempt
 
     async def _read_finished_attempts(self, ids: set[str]) -> dict[str, int]:
-        """Return the last finished attempt of each task, according to the result stream.
+        """Return the last finished attempt of each task, according to the result stream."""
+        transport = self._transport
 
-        The stream is read from the earliest of these calls up to our own end marker.
-        """
-        markers, finished = StreamReadMarkers(*ids), dict[str, int]()
-        async with self._transport.connection.channel() as channel:
-            await channel.publish(b"", RESULT_STREAM, properties=markers.start_properties)
-            for options in markers.read_attempts():
-                async with channel.consume(
-                    RESULT_STREAM, prefetch=RESULT_PREFETCH, **options
-                ) as deliveries:
-                    await channel.publish(b"", RESULT_STREAM, properties=markers.end_properties)
-                    async for message in deliveries:
-                        await message.ack()
-                        if markers.is_end(message):
-                            break
-                        last_attempt = message.headers.get(FINISHED_ATTEMPT_HEADER)
-                        id_ = message.properties.correlation_id or ""
-                        if isinstance(last_attempt, int) and id_ in ids:
-                            finished[id_] = max(last_attempt, finished.get(id_, -1))
+        def read() -> Operation[StoredMessages]:
+            if transport.has_stream_index:  # the previous worker may not have got its confirm
+                yield from await_earlier_results()
+            return (yield from read_stored(sorted(ids), has_index=transport.has_stream_index))
+
+        finished: dict[str, int] = {}
+        for id_, messages in (await transport.run_operation(read())).by_key.items():
+            attempts = (message.headers.get(FINISHED_ATTEMPT_HEADER) for message in messages)
+            finished[id_] = max((one for one in attempts if isinstance(one, int)), default=-1)
         return finished

@@ -104,7 +104,7 @@ class TaskExecutor:
         self._nursery = nursery
         self._trio_token = trio.lowlevel.current_trio_token()
         self._pools = pools
-        self._duplicates = DuplicateFilter(transport)
+        self._duplicates = DuplicateFilter(app, transport)
         self._leases = leases
         self._journal = journal
         self._poison_guard = (

@@ -21,6 +21,13 @@ from leveret.client import (
 from leveret.client.tracing import extracted
 from leveret.histories.records import is_history_queue
 from leveret.tasks import states
+from leveret.tasks.calls.chord_queue import (
+    TASK_ID_HEADER,
+    ChordQueue,
+    CompleteHeader,
+    Part,
+    make_part,
+)
 from leveret.tasks.calls.message_builder import (
     add_sent_events,
     after_publish_notifier,
@@ -37,24 +44,24 @@ from leveret.tasks.canvas import (
 )
 from leveret.tasks.config import clock
 from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
+from leveret.tasks.endpoint.operations import run_steps_async
 from leveret.tasks.endpoint.result_cache import (
-    RUNTIME_HEADER,
-    TASK_NAME_HEADER,
-    WORKER_HEADER,
     TaskMeta,
+    decoded_result,
+    describe_run,
     state_message,
 )
 from leveret.tasks.endpoint.result_queue import RESULT_STREAM
 from leveret.tasks.endpoint.unique_keys import KEY_HEADER
 from leveret.tasks.exceptions import ChordError, Retry
 from leveret.tasks.execution.runner import REPLACED, TaskOutcome, exception_to_dict
-from leveret.tasks.protocol import message
+from leveret.tasks.protocol import message, serialization
 from leveret.tasks.protocol.ids import new_id
 from leveret.tasks.runtime.runnable import RunnableTask
 from leveret.tasks.signature import Signature, signature
 from leveret.tasks.workflows.messages import convert_result_for_destination
 
-from . import chords, thread_pool
+from . import thread_pool
 from .duplicates import attempt_number
 from .held_messages import HeldMessages, RequeueMessage
 
@@ -221,10 +228,7 @@ class TaskFinalizer:
                     self._add_chord_parts, batch, request, outcome.value, inherited
                 )
             elif request.chord is not None and not request.chain:
-                send = partial(self._send_follow_ups, request)
-                await chords.submit_chord_result(
-                    self._app, self._transport, request, outcome.value, send
-                )
+                await self._submit_chord_part(request, outcome.value)
             sent_result = self._direct_replies.pop_sent(request)
             if sent_result is None:
                 add_final_state(outcome.state, outcome.value)
@@ -336,6 +340,36 @@ class TaskFinalizer:
             request.children += first_result_tuples(step)
             plan_messages(batch, step, self._app, (value,), {}, inherited, rest)
 
+    async def _submit_chord_part(self, request: Request, value: object) -> None:
+        """Submit a header task's value to its chord. If it is the last one, send the body."""
+        assert request.chord is not None
+        part = make_part(request, *serialization.encode(value, self._app.conf.result_serializer))
+        steps = ChordQueue(self._transport, str(request.group)).submit(
+            part, request.chord.get("chord_size"), partial(self._send_chord_body, request)
+        )
+        await run_steps_async(steps, self._transport.channel)
+
+    async def _send_chord_body(self, request: Request, header: CompleteHeader) -> None:
+        assert request.chord is not None
+        batch, body = OutgoingBatch(), signature(request.chord, app=self._app)
+        conf = self._app.conf
+        accept = serialization.content_types(conf.result_accept_content or conf.accept_content)
+
+        def decode(part: Part) -> Any:
+            return serialization.decode(part.properties.content_type, part.body, accept)
+
+        if (failed := header.failed_part) is not None:  # it has run on a Celery worker
+            meta = TaskMeta(failed.headers[TASK_ID_HEADER], states.FAILURE, decode(failed))
+            error = ChordError(f"Dependency {meta.task_id} raised {decoded_result(meta)!r}")
+            await self._fail_chord_body(batch, request, body, error, [])
+            return
+        args, inherited = (
+            (header.values(decode),),
+            {"root_id": request.root_id, "parent_id": request.id},
+        )
+        request.run_in_saved_context(plan_messages, batch, body, self._app, args, {}, inherited)
+        await self._send_follow_ups(request, batch)
+
     def _add_chord_parts(
         self, batch: OutgoingBatch, request: Request, value: object, inherited: Mapping[str, Any]
     ) -> None:
@@ -441,36 +475,37 @@ class TaskFinalizer:
         outcome: TaskOutcome,
         called_errbacks: list[Any],
     ) -> None:
-        """Fail a chord because a header task failed or won't run.
-
-        The body's errbacks are called as if the body had failed. Each is called only once, even if
-        enclosing chords have it too.
-        """
+        """Fail a chord because a header task failed or won't run."""
         reason, task = outcome.value, signature(body, app=self._app)
         # If the body is a group, its results have no link to the header, so give them the original
         # error.
         if not isinstance(reason, ChordError) and not isinstance(task, group):
             reason = ChordError(f"Dependency {request.id} raised {outcome.value!r}")
+        report = partial(self._fail_chord_body, batch, request, task, reason, called_errbacks)
+        await self._transport.run_operation(ChordQueue(self._transport, str(group_id)).fail(report))
+
+    async def _fail_chord_body(
+        self,
+        batch: OutgoingBatch,
+        request: Request,
+        body: Signature,
+        reason: BaseException,
+        called_errbacks: list[Any],
+    ) -> None:
+        """Report a chord's body as failed, and call its errbacks.
+
+        Each errback is called only once, even if enclosing chords have it too.
+        """
         failed = TaskOutcome(states.FAILURE, reason)
-
-        async def report_failure() -> None:
-            # Send the original failure first, because callers of the body look up the cause.
-            await self._send_follow_ups(request, batch)
-            for one in final_tasks(task):
-                errbacks = [
-                    errback for errback in errbacks_of(one) if errback not in called_errbacks
-                ]
-                body_request = message.Request(
-                    task=one.task, id=one.id or "", root_id=request.root_id
-                )
-                await self._call_errbacks(batch, body_request, errbacks, failed)
-            called_errbacks.extend(
-                errback for one in final_tasks(task) for errback in errbacks_of(one)
-            )
-            await self._fail_skipped_tasks(batch, request, task, failed, called_errbacks)
-            await self._send_follow_ups(request, batch)
-
-        await chords.fail_chord(self._transport, group_id, report_failure)
+        # Send the original failure first, because callers of the body look up the cause.
+        await self._send_follow_ups(request, batch)
+        for one in final_tasks(body):
+            errbacks = [errback for errback in errbacks_of(one) if errback not in called_errbacks]
+            body_request = message.Request(task=one.task, id=one.id or "", root_id=request.root_id)
+            await self._call_errbacks(batch, body_request, errbacks, failed)
+        called_errbacks.extend(errback for one in final_tasks(body) for errback in errbacks_of(one))
+        await self._fail_skipped_tasks(batch, request, body, failed, called_errbacks)
+        await self._send_follow_ups(request, batch)
 
     async def _call_errbacks(
         self, batch: OutgoingBatch, request: Request, errbacks: Sequence[Any], outcome: TaskOutcome
@@ -520,7 +555,8 @@ class TaskFinalizer:
         ends_attempt: this state ends the attempt, so a redelivery of the attempt is skipped.
         is_explicit: the task set it with `update_state`, so it is stored despite `ignore_result`.
         """
-        if request.reply_to is None or (
+        destination = self._app.result_destination(request.reply_to)
+        if destination is None or (
             not is_explicit
             and (task or _PLACEHOLDER_TASK).is_ignored(self._app.conf, request, state)
         ):
@@ -535,12 +571,8 @@ class TaskFinalizer:
                 "retries": request.retries,
                 "queue": request.delivery_info.get("routing_key"),
             }
-        run_headers: dict[str, Any] = {TASK_NAME_HEADER: request.task}
-        if request.hostname is not None:
-            run_headers[WORKER_HEADER] = request.hostname
-        if runtime_s is not None:
-            run_headers[RUNTIME_HEADER] = runtime_s
-        addressing = request.reply_to, request.correlation_id, self._app.conf.result_serializer
+        run_headers = describe_run(request.task, request.hostname, runtime_s)
+        addressing = destination, request.correlation_id, self._app.conf.result_serializer
         attempt = attempt_number(request) if ends_attempt else None
         try:
             outgoing = state_message(

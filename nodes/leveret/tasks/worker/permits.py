@@ -367,12 +367,9 @@ class ClusterLimiter:
     async def _permit_queue(self, pool: PermitPool) -> str:
         """Return the name of the permit queue, creating the queue if necessary."""
         if not pool.queue or trio.current_time() - pool.refreshed_at > REFRESH_INTERVAL_S:
-            pool.queue = (
-                await self._transport.run_operation(
-                    _find_or_create_permit_queue(pool.name, pool.limit)
-                )
-                or ""
-            )
+            steps = _find_or_create_permit_queue(pool.name, pool.limit)
+            found = await self._transport.run_operation(steps)
+            pool.queue = found or ""
             pool.refreshed_at = trio.current_time()
         return pool.queue
 

@@ -1,0 +1,425 @@
+"""A result backend for Celery itself: `result_backend = "leveret://"`.
+
+Celery finds it through an entry point. It stores results and chords as `leveret.tasks` does, so
+the processes of both libraries can be mixed.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from contextlib import closing, contextmanager
+from contextvars import ContextVar
+from functools import cache, partial
+from typing import Any, Final, TypeVar
+
+from celery import signals, states
+from celery.backends.base import KeyValueStoreBackend
+from celery.canvas import maybe_signature
+from celery.exceptions import ChordError, ImproperlyConfigured
+from celery.result import GroupResult, ResultSet, result_from_tuple
+from kombu import serialization
+from kombu.exceptions import OperationalError
+from kombu.utils.encoding import bytes_to_str, ensure_bytes
+
+from leveret.client import NotFound, Unroutable
+from leveret.client.core.message import BaseMessage
+from leveret.tasks import exceptions
+from leveret.tasks.calls.chord_queue import (
+    CHORD_STREAM,
+    CHORD_STREAM_RETENTION_S,
+    TASK_ID_HEADER,
+    ChordQueue,
+    CompleteHeader,
+    Part,
+    make_part,
+)
+from leveret.tasks.calls.planner import chord_parts_queue
+from leveret.tasks.endpoint.blocking_transport import BlockingTransport
+from leveret.tasks.endpoint.operations import Operation
+from leveret.tasks.endpoint.publish_planner import declare_once_steps, declare_stream_steps
+from leveret.tasks.endpoint.result_cache import (
+    SAVED,
+    TIMESTAMP_HEADER,
+    describe_run,
+    state_properties,
+)
+from leveret.tasks.endpoint.result_queue import RESULT_STREAM, stream_queue
+from leveret.tasks.endpoint.result_store import (
+    EXPIRY_HEADER,
+    StoredMessages,
+    delete_key,
+    read_stored,
+    start_index,
+)
+from leveret.tasks.endpoint.urls import add_url_parameters, broker_urls
+
+log = logging.getLogger("leveret.tasks.backend")
+
+T = TypeVar("T")
+REQUEST_TIMEOUT_S: Final = 30.0
+"""How long a request waits for the broker, for example while the cluster elects a leader."""
+INTERVAL_S: Final = 1.0
+"""The time between calls of `on_interval` while no state arrives, as with Redis."""
+CHORD_EXPIRY_MIN_S: Final = 86_400
+"""How long a chord waits for its next part, unless results are kept for longer."""
+
+_task_start: Final[ContextVar[tuple[str, float]]] = ContextVar("task_start", default=("", 0.0))
+"""The ID of the running task, and when it started."""
+
+
+def _record_start(task_id: str, **_: object) -> None:
+    _task_start.set((task_id, time.monotonic()))
+
+
+signals.task_prerun.connect(_record_start)
+
+
+@cache
+def _shared_transport(urls: tuple[str, ...]) -> BlockingTransport:
+    """Return one transport for all backends of this process, because each thread has a backend."""
+    return BlockingTransport(urls, name="celery results", timeout_s=REQUEST_TIMEOUT_S)
+
+
+@contextmanager
+def _celery_errors() -> Generator[None]:
+    """Raise the exception classes that Celery's programs catch."""
+    try:
+        yield
+    except exceptions.OperationalError as error:
+        cause = error.__cause__ or error
+        raise OperationalError(f"the result backend leveret:// failed: {cause}") from error
+    except exceptions.ImproperlyConfigured as error:
+        raise ImproperlyConfigured(
+            f"{error}. Or name the node in result_backend, as in leveret://guest:guest@localhost//"
+        ) from None
+
+
+class LeveretBackend(KeyValueStoreBackend):
+    """Stores Celery's results in a Leveret broker.
+
+    url: `leveret://` for the app's broker, or a broker URL with the scheme `leveret`.
+    """
+
+    task_keyprefix = ""
+    supports_autoexpire = True
+    supports_native_join = True
+
+    def __init__(self, *args: Any, **options: Any) -> None:
+        super().__init__(*args, **options)
+        self._urls: tuple[str, ...] = ()
+
+    def __reduce__(self, args: Any = (), kwargs: Any = None) -> Any:
+        return super().__reduce__(args, {**(kwargs or {}), "url": self.url})
+
+    def as_uri(self, include_password: bool = False) -> str:  # noqa: FBT001, FBT002 - as in Celery
+        if include_password:
+            return self.url or "leveret://"
+        first_url = (self.url or "").partition(";")[0]
+        scheme, _, address = first_url.partition("://")
+        return f"{scheme or 'leveret'}://{address.rpartition('@')[2]}"
+
+    def exception_safe_to_retry(self, exc: BaseException) -> bool:
+        return isinstance(exc, OperationalError)
+
+    def _add_global_keyprefix(self) -> None:
+        """Ignore Redis's option `global_keyprefix`, because a result's key is its task ID."""
+
+    # The connection
+
+    def _broker_urls(self) -> tuple[str, ...]:
+        conf = self.app.conf
+        if (self.url or "").partition("://")[2].strip("/ "):
+            return tuple(broker_urls(self.url.replace("leveret://", "amqp://")))
+        urls = broker_urls(conf.broker_write_url or conf.broker_url)
+        return tuple(add_url_parameters(url, conf.broker_use_ssl) for url in urls)
+
+    @property
+    def _transport(self) -> BlockingTransport:
+        if not self._urls:
+            with _celery_errors():
+                urls = self._broker_urls()
+                is_leveret = _shared_transport(urls).supports_result_stream
+            if not is_leveret:
+                raise ImproperlyConfigured(
+                    "the result backend leveret:// needs a Leveret broker, but this broker is "
+                    "another kind. Name a Leveret node in result_backend, as in "
+                    "leveret://guest:guest@localhost//"
+                )
+            self._urls = urls
+        return _shared_transport(self._urls)
+
+    def _run(self, steps: Callable[[], Operation[T]], stream: str = RESULT_STREAM) -> T:
+        """Run an operation that needs `stream`, and create the stream if it is missing."""
+        transport = self._transport
+
+        def with_stream() -> Operation[T]:
+            try:
+                return (yield from steps())
+            except (NotFound, Unroutable):
+                retention_s = self.expires if stream == RESULT_STREAM else CHORD_STREAM_RETENTION_S
+                yield from declare_stream_steps(stream_queue(stream, retention_s))
+            if transport.has_stream_index:
+                yield from start_index(stream)
+            return (yield from steps())
+
+        with _celery_errors():
+            return transport.run_on_idle_channel(with_stream)
+
+    # Storing
+
+    def _store_result(
+        self,
+        task_id: str,
+        result: Any,
+        state: str,
+        traceback: str | None = None,
+        request: Any = None,
+        **_: object,
+    ) -> Any:
+        task_id = str(bytes_to_str(task_id))
+        # The ID and the state come first, because the Tasks page reads only the start of a result.
+        meta = {"task_id": task_id, **self._get_result_meta(result, state, traceback, request)}
+        content_type, encoding, body = self._encode(meta)
+        running_id, started_at = _task_start.get()
+        has_run = running_id == task_id and state in states.READY_STATES
+        headers = describe_run(
+            getattr(request, "task", None),
+            getattr(request, "hostname", None),
+            time.monotonic() - started_at if has_run else None,
+        )
+        if self.expires:
+            headers[EXPIRY_HEADER] = time.time() + self.expires
+        properties = state_properties(task_id, state, content_type, encoding, headers)
+        message = {"body": ensure_bytes(body), "properties": properties, "mandatory": True}
+
+        def publish() -> Operation[None]:
+            yield "publish", {"routing_key": RESULT_STREAM, **message}
+
+        self._run(publish)
+        return result
+
+    def delete(self, key: bytes | str) -> None:
+        self._run(partial(delete_key, bytes_to_str(key)))
+
+    # Reading
+
+    def _read(self, ids: Sequence[str], *, newest: bool) -> StoredMessages:
+        has_index = self._transport.has_stream_index
+        return self._run(partial(read_stored, ids, has_index=has_index, newest=newest))
+
+    def _loads(self, message: BaseMessage | Part) -> Any:
+        properties = message.properties
+        return serialization.loads(
+            message.body, properties.content_type, properties.content_encoding, accept=self.accept
+        )
+
+    def _meta_of(self, message: BaseMessage) -> dict[str, Any]:
+        meta: dict[str, Any] = self._loads(message)
+        is_ready = meta["status"] in states.READY_STATES
+        meta.setdefault("date_done", message.headers.get(TIMESTAMP_HEADER) if is_ready else None)
+        return meta
+
+    def _current_metas(self, stored: StoredMessages) -> dict[str, dict[str, Any]]:
+        """Return each task's last state. As in Celery, a failure doesn't replace a success."""
+        metas = {id_: self._meta_of(messages[-1]) for id_, messages in stored.by_key.items()}
+        failed = [id_ for id_, meta in metas.items() if meta["status"] in states.PROPAGATE_STATES]
+        if failed:
+            for id_, messages in self._read(failed, newest=False).by_key.items():
+                earlier = map(self._meta_of, messages[:-1])
+                successes = (meta for meta in earlier if meta["status"] == states.SUCCESS)
+                metas[id_] = next(successes, metas[id_])
+        return metas
+
+    def _stored_meta(self, key: object) -> dict[str, Any] | None:
+        id_ = bytes_to_str(self.get_key_for_task(key))
+        return self._current_metas(self._read([id_], newest=True)).get(id_)
+
+    def _get_task_meta_for(self, task_id: str) -> dict[str, Any]:
+        meta = self._stored_meta(task_id) or {"status": states.PENDING, "result": None}
+        decoded: dict[str, Any] = self.meta_from_decoded(meta)
+        return decoded
+
+    def mget(self, keys: Iterable[bytes | str]) -> list[Any]:
+        """Return the serialized states of many tasks. Airflow calls this."""
+        ids = [bytes_to_str(key) for key in keys]
+        metas = self._current_metas(self._read(ids, newest=True))
+        return [self.encode(metas[id_]) if id_ in metas else None for id_ in ids]
+
+    def get(self, key: bytes | str) -> Any:
+        return self.mget([key])[0]
+
+    # Waiting
+
+    def _arriving_metas(
+        self, ids: Sequence[str], timeout: float | None, *, with_history: bool
+    ) -> Generator[dict[str, Any] | None]:
+        """Yield the tasks' stored states, then each new one, and None after each idle interval.
+
+        Raises:
+            TimeoutError: Celery's, when `timeout` seconds have passed.
+        """
+        deadline = time.monotonic() + (math.inf if timeout is None else timeout)
+        stored = self._read(ids, newest=not with_history)
+        for id_, current in self._current_metas(stored).items():
+            if with_history:
+                earlier = map(self._meta_of, stored.by_key[id_][:-1])
+                yield from (meta for meta in earlier if meta["status"] not in states.READY_STATES)
+            yield current
+        wanted = set(ids)
+        with _celery_errors(), self._transport.watch(stored) as receive:
+            while (remaining_s := deadline - time.monotonic()) > 0:
+                message = receive(min(remaining_s, INTERVAL_S))
+                if message is None:
+                    yield None
+                elif message.properties.correlation_id in wanted:
+                    yield self._meta_of(message)
+        raise self.TimeoutError("The operation timed out.")
+
+    def get_many(
+        self,
+        task_ids: Iterable[str],
+        timeout: float | None = None,
+        *_: object,
+        on_message: Callable[[dict[str, Any]], object] | None = None,
+        on_interval: Callable[[], object] | None = None,
+        max_iterations: int | None = None,
+        **__: object,
+    ) -> Iterator[tuple[str, dict[str, Any]]]:
+        """Yield each task's ID and final state, as the tasks finish.
+
+        max_iterations: if given, don't wait for unfinished tasks.
+        """
+        pending = {str(id_): id_ for id_ in task_ids}
+        if max_iterations:
+            for id_, found in self._current_metas(self._read(list(pending), newest=True)).items():
+                if found["status"] in states.READY_STATES:
+                    yield pending[id_], self.meta_from_decoded(found)
+            return
+        if not pending:
+            return
+        metas = self._arriving_metas(list(pending), timeout, with_history=on_message is not None)
+        with closing(metas):
+            for meta in metas:
+                is_wanted = meta is not None and meta["task_id"] in pending
+                if meta is not None and is_wanted:
+                    self.meta_from_decoded(meta)
+                    if on_message is not None:
+                        on_message(meta)
+                is_final = meta is not None and is_wanted and meta["status"] in states.READY_STATES
+                # After a final state, this raises the error of an earlier task in the chain.
+                if on_interval is not None and (meta is None or is_final):
+                    on_interval()
+                if meta is not None and is_final:
+                    yield pending.pop(meta["task_id"]), meta
+                    if not pending:
+                        return
+
+    def wait_for(self, task_id: str, timeout: float | None = None, **options: Any) -> Any:
+        self._ensure_not_eager()
+        [(_, meta)] = self.get_many([task_id], timeout, **options)
+        return meta
+
+    def wait_for_pending(
+        self, result: Any, callback: Any = None, *, propagate: bool = True, **options: Any
+    ) -> Any:
+        result._maybe_set_cache(self.wait_for(result.id, **options))
+        return result.maybe_throw(propagate=propagate, callback=callback)
+
+    def iter_native(self, result: Any, **options: Any) -> Iterator[tuple[str, Any]]:
+        self._ensure_not_eager()
+        waiting = {}
+        for member in result.results:
+            if isinstance(member, ResultSet):
+                yield member.id, member.results
+            elif member._cache:
+                yield member.id, member._cache
+            else:
+                waiting[member.id] = member
+        for id_, meta in self.get_many(waiting, **options):
+            yield id_, waiting[id_]._maybe_set_cache(meta)
+
+    @property
+    def is_async(self) -> bool:
+        """True, so that a group's `then` callbacks run once its results have been read."""
+        return True
+
+    # Groups
+
+    def _save_group(self, group_id: str, result: Any) -> Any:
+        self._store_result(group_id, result.as_tuple(), SAVED)
+        return result
+
+    def _restore_group(self, group_id: str) -> dict[str, Any] | None:
+        meta = self._stored_meta(group_id)
+        if meta is None or meta["status"] != SAVED or meta["result"] is None:
+            return None
+        return {"result": result_from_tuple(meta["result"], self.app)}
+
+    def _delete_group(self, group_id: str) -> None:
+        self.delete(group_id)
+
+    # Chords
+
+    def apply_chord(self, header_result_args: Any, body: Any, **_: object) -> None:
+        group_id, members = header_result_args
+        expires_s = self.expires and max(self.expires, CHORD_EXPIRY_MIN_S)
+        self._run(partial(declare_once_steps, chord_parts_queue(group_id, None, expires_s)))
+        # Don't read a generated header, because its tasks are sent while it is generated.
+        if type(members) is list and any(isinstance(one, GroupResult) for one in members):
+            self._store_layout(group_id, nesting=_nested_ids(members))
+
+    def set_chord_size(self, group_id: str, chord_size: int) -> None:
+        self._store_layout(group_id, size=chord_size)
+
+    def _store_layout(self, group_id: str, **layout: object) -> None:
+        queue = ChordQueue(self._transport, group_id)
+        self._run(partial(queue.store_layout, **layout), CHORD_STREAM)
+
+    def add_to_chord(self, chord_id: str, result: Any) -> None:
+        task = self.app.current_worker_task
+        if task is not None and (task.request.chord or {}).get("chord_size"):
+            raise NotImplementedError(
+                "Celery's workers cannot add tasks to a chord that leveret.tasks has started. Run "
+                "this task on a Leveret worker, or start the chord with Celery"
+            )
+        self._run(ChordQueue(self._transport, chord_id).add_part)
+
+    def on_chord_part_return(self, request: Any, state: str, result: Any, **_: object) -> None:
+        if not request.group or not request.id:
+            return
+        queue, size = ChordQueue(self._transport, request.group), request.chord.get("chord_size")
+        has_failed = state in states.PROPAGATE_STATES
+        if has_failed and size:  # as Leveret's workers do for the chords that Leveret starts
+            fail = partial(self._fail_body, request, request.id, result)
+            with _celery_errors():
+                self._transport.run_operation(queue.fail(fail))
+            return
+        content_type, encoding, body = self._encode(self.encode_result(result, state))
+        part = make_part(request, content_type, encoding, ensure_bytes(body), has_failed=has_failed)
+        self._run(partial(queue.submit, part, size, partial(self._send_body, request)))
+
+    def _send_body(self, request: Any, header: CompleteHeader) -> None:
+        if (failed := header.failed_part) is not None:
+            cause = self.exception_to_python(self._loads(failed))
+            self._fail_body(request, failed.headers[TASK_ID_HEADER], cause)
+            return
+        body = maybe_signature(request.chord, app=self.app)
+        try:
+            body.delay(header.values(self._loads))
+        except Exception as error:
+            log.exception("could not send the body of the chord %s", request.group)
+            self.chord_error_from_stack(body, ChordError(f"Callback error: {error!r}"))
+
+    def _fail_body(self, request: Any, failed_id: str, cause: BaseException) -> None:
+        try:  # Celery takes the traceback from the exception that is being handled
+            raise ChordError(f"Dependency {failed_id} raised {cause!r}") from cause  # noqa: TRY301
+        except ChordError as error:
+            log.exception("Chord %r raised: %r", request.group, error)  # noqa: TRY401 - as in Celery
+            self.chord_error_from_stack(maybe_signature(request.chord, app=self.app), error)
+
+
+def _nested_ids(results: Iterable[Any]) -> list[Any]:
+    return [_nested_ids(one.results) if isinstance(one, GroupResult) else one.id for one in results]

@@ -1,0 +1,311 @@
+"""Collects the results ("parts") of a chord's header. Leveret's and Celery's workers share this.
+
+Each worker publishes its part to the chord's queue. The worker with the last part consumes the
+others, sends the body and deletes the queue. It acknowledges its own task only afterwards, so if it
+dies, another worker reruns the task and reaches the same point.
+
+How a worker learns that its part is the last depends on the library that started the chord:
+
+- Leveret puts the size into the body. The queue has room for all parts but one, so the part that
+  the broker refuses is the last.
+- Celery knows the size only when it sends the last task, and tasks may add parts later. So the
+  size is stored in `CHORD_STREAM`, and each worker compares it with the queue's length.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from leveret.client import AccessRefused, NotFound, Properties, PublishRefused, Unroutable
+from leveret.tasks.endpoint.operations import CONSUME_STEP, RECEIVE_STEP, SLEEP_STEP, Operation
+from leveret.tasks.endpoint.result_store import delete_key, read_stored
+
+from .planner import CHORD_QUEUE_PREFIX, MULTI_PART_HEADER
+
+if TYPE_CHECKING:
+    from leveret.tasks.endpoint.blocking_transport import BlockingTransport
+    from leveret.tasks.endpoint.trio_transport import TrioTransport
+
+CHORD_STREAM: Final = "celery.chords"
+"""The stream with the layout of each chord that Celery has started. Its key is the group's ID."""
+CHORD_STREAM_RETENTION_S: Final = 30 * 86_400
+GROUP_INDEX_HEADER: Final = "index"
+TASK_ID_HEADER: Final = "task-id"
+FAILED_HEADER: Final = "failed"
+"""Marks a part whose value is an exception. Celery fails a chord only once all parts have ended."""
+ADDED_HEADER: Final = "added"
+"""Marks a message that is no part, but announces one from `add_to_chord`."""
+RETRY_DELAY_S: Final = 0.1
+"""The delay before retrying while another worker has exclusive use of the chord's queue, or while
+parts are missing."""
+PART_TIMEOUT_S: Final = 10.0
+"""How long to wait for a part that was in the queue a moment ago. Another worker may have dropped
+it as a duplicate."""
+REQUEUE_CHECKS_MAX: Final = 100
+"""How often a worker checks whether the parts that it has read are back in the queue."""
+
+
+class Part(NamedTuple):
+    """The serialized outcome of one header task."""
+
+    properties: Properties
+    body: bytes
+
+    @property
+    def headers(self) -> Mapping[str, Any]:
+        return self.properties.headers or {}
+
+    @property
+    def position(self) -> float:
+        """The part's index in the header. As in Celery, a part without one comes last."""
+        index = self.headers.get(GROUP_INDEX_HEADER)
+        return index if isinstance(index, int) else math.inf
+
+
+def make_part(
+    request: Any, content_type: str, encoding: str, body: bytes, *, has_failed: bool = False
+) -> Part:
+    """Return the part of the task `request`, which is a request of Leveret or of Celery."""
+    headers = {
+        GROUP_INDEX_HEADER: request.group_index,
+        MULTI_PART_HEADER: MULTI_PART_HEADER in (request.headers or {}),
+        TASK_ID_HEADER: request.id,
+        **({FAILED_HEADER: True} if has_failed else {}),
+    }
+    properties = Properties(
+        content_type=content_type, content_encoding=encoding, delivery_mode=2, headers=headers
+    )
+    return Part(properties, body)
+
+
+@dataclass(frozen=True)
+class CompleteHeader:
+    """All parts of a chord, in the order of the header.
+
+    nesting: the tasks' IDs, in nested lists, if the header contains groups.
+    """
+
+    parts: Sequence[Part]
+    nesting: list[Any] | None = None
+
+    @property
+    def failed_part(self) -> Part | None:
+        """The first part that has failed, if any."""
+        return next((part for part in self.parts if FAILED_HEADER in part.headers), None)
+
+    def values(self, decode: Callable[[Part], Any]) -> list[Any]:
+        """Return the list that the chord's body gets."""
+        decoded = [(part.headers, decode(part)) for part in self.parts]
+        if self.nesting is not None:
+            by_id = {headers.get(TASK_ID_HEADER): value for headers, value in decoded}
+            try:
+                return _nest(self.nesting, by_id)
+            except KeyError:
+                pass  # another task has submitted a part in its place
+        values: list[Any] = []
+        for headers, value in decoded:
+            values += value if headers.get(MULTI_PART_HEADER) else [value]
+        return values
+
+
+def _nest(ids: list[Any], values: Mapping[Any, Any]) -> list[Any]:
+    return [_nest(one, values) if isinstance(one, list) else values[one] for one in ids]
+
+
+@dataclass(frozen=True)
+class ChordQueue:
+    """The queue of one chord. Its methods return operations for `transport`."""
+
+    transport: BlockingTransport | TrioTransport
+    group_id: str
+
+    @property
+    def name(self) -> str:
+        return f"{CHORD_QUEUE_PREFIX}{self.group_id}"
+
+    def submit(
+        self, own: Part, size: int | None, on_complete: Callable[[CompleteHeader], object]
+    ) -> Operation[None]:
+        """Publish a part. If it is the last one, call `on_complete` and delete the queue.
+
+        size: the body's `chord_size`, which is None if Celery has started the chord.
+        """
+        while True:
+            try:
+                yield from self._publish(own)
+            except Unroutable:
+                return  # the body was sent, or a part has failed
+            except PublishRefused:
+                if size is not None:
+                    steps = self._complete_with(own, size, on_complete)
+                    if (yield self.transport.run_operation, {"steps": steps}):
+                        return
+                yield SLEEP_STEP, {"seconds": RETRY_DELAY_S}
+            else:
+                break
+        if size is None:
+            yield from self._complete_if_full(on_complete)
+
+    def fail(self, on_first_failure: Callable[[], object]) -> Operation[None]:
+        """Abort the chord after a part has failed, by deleting its queue.
+
+        on_first_failure: called only by the first part that fails.
+        """
+        while True:
+            try:
+                deliveries = yield from self._lock(prefetch=1)
+            except NotFound:
+                return  # another part has ended it
+            except AccessRefused:
+                yield SLEEP_STEP, {"seconds": RETRY_DELAY_S}
+            else:
+                break
+        yield on_first_failure, {}
+        yield "delete_queue", {"queue": self.name}  # while we still consume it exclusively
+        yield deliveries.cancel, {}
+
+    def _publish(self, part: Part) -> Operation[None]:
+        options = {"body": part.body, "properties": part.properties, "mandatory": True}
+        yield "publish", {"routing_key": self.name, **options}
+
+    def _length(self) -> Operation[int]:
+        queue = yield "declare_queue", {"name": self.name, "passive": True}
+        return int(queue.message_count)
+
+    def _lock(self, prefetch: int) -> Operation[Any]:
+        options = {"exclusive": True, "prefetch": prefetch, "timeout_s": PART_TIMEOUT_S}
+        return (yield CONSUME_STEP, {"queue": self.name, **options})
+
+    def _read_all(self) -> Operation[tuple[Any, list[Any]]]:
+        """Lock the queue, and return the consumer and the messages. They stay unacknowledged."""
+        length = yield from self._length()
+        deliveries, messages = (yield from self._lock(prefetch=0)), list[Any]()
+        while len(messages) < length:
+            message = yield RECEIVE_STEP, {"deliveries": deliveries}
+            if message is None:
+                break
+            messages.append(message)
+        return deliveries, messages
+
+    def _delete(self, deliveries: Any) -> Operation[None]:
+        yield deliveries.cancel, {}  # the parts stay unacknowledged, so nobody else gets them
+        yield "delete_queue", {"queue": self.name}
+
+    # Chords that Leveret has started
+
+    def _complete_with(
+        self, own: Part, size: int, on_complete: Callable[[CompleteHeader], object]
+    ) -> Operation[bool]:
+        """Complete the chord if the queue has all other parts. Return whether it is finished."""
+        try:
+            deliveries, messages = yield from self._read_all()
+        except NotFound:
+            return True
+        except AccessRefused:
+            return False
+        parts = {own.position: own}
+        duplicates = []
+        for message in reversed(messages):
+            part = Part(message.properties, message.body)
+            if parts.setdefault(part.position, part) is not part:
+                duplicates.append(message)
+        if len(parts) < size:
+            # A duplicate from a task that ran twice takes up the slot of a missing part, so drop
+            # it. If it is a redelivery after a reconnect, this ack has no effect.
+            for message in duplicates:
+                yield message.ack, {}
+            yield deliveries.cancel, {}
+            return False
+        yield on_complete, {"header": CompleteHeader([parts[index] for index in sorted(parts)])}
+        yield from self._delete(deliveries)
+        return True
+
+    # Chords that Celery has started
+
+    def store_layout(self, **layout: object) -> Operation[None]:
+        """Store the chord's `size`, or the `nesting` of its header."""
+        properties = Properties(correlation_id=self.group_id, delivery_mode=2)
+        options = {"body": json.dumps(layout).encode(), "properties": properties, "mandatory": True}
+        yield "publish", {"routing_key": CHORD_STREAM, **options}
+
+    def add_part(self) -> Operation[None]:
+        """Make the chord wait for one more part."""
+        try:
+            yield from self._publish(
+                Part(Properties(delivery_mode=2, headers={ADDED_HEADER: True}), b"")
+            )
+        except Unroutable:
+            return  # the chord has failed
+
+    def _read_layout(self) -> Operation[dict[str, Any]]:
+        layout: dict[str, Any] = {}
+        has_index = self.transport.has_stream_index
+        with suppress(NotFound):  # no layout has ever been stored
+            stored = yield from read_stored(
+                [self.group_id], has_index=has_index, stream=CHORD_STREAM
+            )
+            for message in stored.by_key.get(self.group_id, ()):
+                layout |= json.loads(message.body)
+        return layout
+
+    def _complete_if_full(self, on_complete: Callable[[CompleteHeader], object]) -> Operation[None]:
+        """Complete the chord if the queue has all its parts.
+
+        While a worker reads the parts, the queue looks shorter to the others, so they return. If
+        parts were missing, that worker must therefore check whether any have arrived meanwhile.
+        """
+        layout = yield from self._read_layout()
+        if "size" not in layout:
+            return  # the last task hasn't been sent yet
+        read_count = checks = 0
+        while checks < REQUEUE_CHECKS_MAX:
+            try:
+                length = yield from self._length()
+            except NotFound:
+                return
+            if length == read_count or (not read_count and length < layout["size"]):
+                return
+            if length > read_count:
+                steps = self._complete_from_queue(layout, on_complete)
+                count = yield self.transport.run_operation, {"steps": steps}
+                if count is None:
+                    return
+                if count > read_count:
+                    read_count, checks = count, 0
+                    continue
+            else:
+                checks += 1
+            yield SLEEP_STEP, {"seconds": RETRY_DELAY_S}
+
+    def _complete_from_queue(
+        self, layout: Mapping[str, Any], on_complete: Callable[[CompleteHeader], object]
+    ) -> Operation[int | None]:
+        """Complete the chord and return None, or else return how many messages were read."""
+        try:
+            deliveries, messages = yield from self._read_all()
+        except NotFound:
+            return None
+        except AccessRefused:
+            return 0
+        size, parts = layout["size"], dict[object, Part]()
+        for message in messages:
+            part = Part(message.properties, message.body)
+            if ADDED_HEADER in part.headers:
+                size += 1
+            elif part.headers.get(MULTI_PART_HEADER):  # its ID changes if its task runs again
+                parts[part.position] = part
+            else:
+                parts[part.headers.get(TASK_ID_HEADER)] = part
+        if len(parts) < size:
+            yield deliveries.cancel, {}
+            return len(messages)
+        in_order = sorted(parts.values(), key=lambda part: part.position)
+        yield on_complete, {"header": CompleteHeader(in_order, layout.get("nesting"))}
+        yield from self._delete(deliveries)
+        yield from delete_key(self.group_id, CHORD_STREAM)
+        return None

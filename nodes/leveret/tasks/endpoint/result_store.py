@@ -1,0 +1,186 @@
+"""Reads, watches and deletes stored results. Leveret's and Celery's processes share this code.
+
+A result's key is its task ID, and the broker finds it in the stream's index. Older nodes have no
+index, so the stream is scanned instead.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from leveret.amqp.fields import SHORTSTR_MAX
+from leveret.client import PreconditionFailed, Properties, TimedOut
+from leveret.client.core.message import BaseMessage
+from leveret.tasks import states
+from leveret.tasks.config import clock
+
+from .operations import CONSUME_STEP, RECEIVE_STEP, Operation
+from .result_queue import (
+    DELETE_HEADER,
+    FINISHED_ATTEMPT_HEADER,
+    RESULT_PREFETCH,
+    RESULT_STREAM,
+    STATE_HEADER,
+    StreamReadMarkers,
+    filter_arguments,
+    result_headers,
+)
+
+KEY_ARGUMENT: Final = "x-stream-key"
+NEWEST_ARGUMENT: Final = "x-stream-newest"
+EXPIRY_HEADER: Final = "told-expires"
+"""The header with the time at which a result expires, in seconds since 1970. The stream may keep
+the result for longer, because another app may have declared it."""
+KEYS_PER_CONSUMER_MAX: Final = 1000
+"""The broker's limit."""
+READ_TIMEOUT_S: Final = 60.0
+"""How long a read waits for its next message."""
+LATE_RESULT_TIMEOUT_S: Final = 2.0
+"""How long a deletion waits for a result that the worker has sent directly, but not yet stored."""
+
+
+@dataclass
+class StoredMessages:
+    """The outcome of a read: the messages of each key, oldest first."""
+
+    by_key: dict[str, list[BaseMessage]] = field(default_factory=dict)
+    watch_options: list[dict[str, Any]] = field(default_factory=list)
+    """The options of the consumers that receive all later messages of these keys."""
+
+    def add(self, key: str, message: BaseMessage) -> None:
+        """Add a message, or drop the key's earlier messages if it has expired or is a tombstone."""
+        expires_at = message.headers.get(EXPIRY_HEADER)
+        has_expired = isinstance(expires_at, float) and expires_at < clock.now().timestamp()
+        if has_expired or DELETE_HEADER in message.headers:
+            self.by_key.pop(key, None)
+        elif message.body:
+            self.by_key.setdefault(key, []).append(message)
+
+    def add_watch(self, end: BaseMessage, arguments: dict[str, Any]) -> None:
+        """Record how to continue after the end marker `end`."""
+        assert end.offset is not None, "it came from a stream"
+        self.watch_options.append(
+            {"offset": end.offset + 1, "arguments": arguments, "prefetch": RESULT_PREFETCH}
+        )
+
+
+def read_stored(
+    keys: Sequence[str], *, has_index: bool, newest: bool = False, stream: str = RESULT_STREAM
+) -> Operation[StoredMessages]:
+    """Read the messages that the broker has confirmed for these keys.
+
+    has_index: whether the node knows keyed streams. It refuses them until the whole cluster does.
+    newest: only the last message of each key is needed.
+
+    Raises:
+        NotFound: the stream doesn't exist.
+        TimedOut: the broker stopped sending.
+    """
+    stored, keys = StoredMessages(), list(filter(_is_valid_key, keys))
+    for start in range(0, len(keys), KEYS_PER_CONSUMER_MAX):
+        chunk = list(keys[start : start + KEYS_PER_CONSUMER_MAX])
+        if has_index:
+            try:
+                yield from _look_up(stored, stream, chunk, newest=newest)
+            except PreconditionFailed:  # the cluster still has older nodes
+                has_index = False
+        if not has_index:
+            yield from _scan(stored, stream, chunk)
+    return stored
+
+
+def _is_valid_key(key: str) -> bool:
+    return 0 < len(key.encode(errors="replace")) <= SHORTSTR_MAX
+
+
+def _look_up(
+    stored: StoredMessages, stream: str, keys: list[str], *, newest: bool
+) -> Operation[None]:
+    options = {"arguments": {KEY_ARGUMENT: keys, NEWEST_ARGUMENT: newest}}
+    deliveries = yield from _consume(stream, options)
+    while not (message := (yield from _receive(deliveries))).is_end_marker:
+        stored.add(message.properties.correlation_id or "", message)
+    yield deliveries.cancel, {}
+    stored.add_watch(message, {KEY_ARGUMENT: keys})
+
+
+def _scan(stored: StoredMessages, stream: str, keys: list[str]) -> Operation[None]:
+    markers, wanted = StreamReadMarkers(*keys), set(keys)
+    yield from _publish_empty(stream, markers.start_properties)
+    for options in markers.read_attempts():
+        for key in keys:
+            stored.by_key.pop(key, None)
+        deliveries = yield from _consume(stream, options)
+        yield from _publish_empty(stream, markers.end_properties)
+        while not markers.is_end(message := (yield from _receive(deliveries))):
+            if (found := message.properties.correlation_id) in wanted:
+                stored.add(found, message)
+        yield deliveries.cancel, {}
+    stored.add_watch(message, filter_arguments(*keys))
+
+
+def _consume(stream: str, options: dict[str, Any]) -> Operation[Any]:
+    defaults = {"queue": stream, "prefetch": RESULT_PREFETCH, "timeout_s": READ_TIMEOUT_S}
+    return (yield CONSUME_STEP, defaults | options)
+
+
+def _receive(deliveries: Any) -> Operation[BaseMessage]:
+    message: Any = yield RECEIVE_STEP, {"deliveries": deliveries}
+    if message is None:
+        yield deliveries.cancel, {}
+        raise TimedOut(f"the broker sent no results for {READ_TIMEOUT_S:g} s")
+    yield message.ack, {}
+    received: BaseMessage = message
+    return received
+
+
+def _publish_empty(stream: str, properties: Properties) -> Operation[None]:
+    yield "publish", {"body": b"", "routing_key": stream, "properties": properties}
+
+
+def start_index(stream: str = RESULT_STREAM) -> Operation[None]:
+    """Make the broker index a stream now, so that the first real lookup needn't wait for that."""
+    with suppress(PreconditionFailed):  # the cluster still has older nodes
+        yield from _look_up(StoredMessages(), stream, [stream], newest=True)
+
+
+def await_earlier_results() -> Operation[None]:
+    """Wait until the results that have already reached the broker can be read."""
+    yield from _publish_empty(RESULT_STREAM, StreamReadMarkers().start_properties)
+
+
+def delete_key(key: str, stream: str = RESULT_STREAM) -> Operation[None]:
+    """Delete a key's messages. The process that called the task also drops its cached result."""
+    if not _is_valid_key(key):
+        return
+    headers = {**result_headers(key, None), DELETE_HEADER: True}
+    yield from _publish_empty(
+        stream, Properties(correlation_id=key, delivery_mode=2, headers=headers)
+    )
+
+
+def delete_result(task_id: str, *, has_index: bool, may_be_late: bool) -> Operation[None]:
+    """Delete all stored states of a task.
+
+    may_be_late: the worker may have sent the result directly, and not have stored it yet.
+    """
+    if may_be_late:
+        stored = yield from read_stored([task_id], has_index=has_index, newest=True)
+        if not any(map(_is_final, stored.by_key.get(task_id, ()))):
+            options = stored.watch_options[0] | {"timeout_s": LATE_RESULT_TIMEOUT_S}
+            deliveries = yield from _consume(RESULT_STREAM, options)
+            while (message := (yield RECEIVE_STEP, {"deliveries": deliveries})) is not None:
+                yield message.ack, {}
+                if message.properties.correlation_id == task_id and _is_final(message):
+                    break
+            yield deliveries.cancel, {}
+    yield from delete_key(task_id)
+
+
+def _is_final(message: BaseMessage) -> bool:
+    if STATE_HEADER not in message.headers:  # from an older worker
+        return FINISHED_ATTEMPT_HEADER in message.headers
+    return message.headers[STATE_HEADER] in states.READY_STATES

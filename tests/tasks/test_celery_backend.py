@@ -1,0 +1,177 @@
+"""The result backend for Celery, called as Celery's programs and workers call it."""
+
+from __future__ import annotations
+
+import pickle
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+
+import pytest
+
+from leveret.client.blocking import connect
+from leveret.tasks.config import clock
+from leveret.tasks.endpoint.blocking_transport import BlockingTransport
+from leveret.testing.blocking import broker
+
+celery = pytest.importorskip("celery", reason="celery is not installed: pip install celery")
+
+from celery.app.task import Context  # noqa: E402
+from celery.exceptions import ChordError, ImproperlyConfigured  # noqa: E402
+
+from leveret.tasks.backends import celery_backend  # noqa: E402
+
+
+@pytest.fixture
+def url():
+    with broker() as running:
+        yield running.url
+
+
+@pytest.fixture
+def backend(url):
+    app = celery.Celery(broker=url, set_as_current=False)
+    app.conf.result_expires = 600
+    app.conf.result_backend_thread_safe = True  # all threads get the backend that is set below
+    app._backend = backend = celery_backend.LeveretBackend(app, url="leveret://")
+    yield backend
+    if backend._urls:
+        backend._transport.close()
+    celery_backend._shared_transport.cache_clear()
+
+
+@pytest.fixture
+def bodies(monkeypatch):
+    """The values with which chord bodies were called."""
+    called = []
+    monkeypatch.setattr(celery.Signature, "delay", lambda _, values: called.append(values))
+    return called
+
+
+def start_chord(backend, size: int | None) -> None:
+    backend.apply_chord(("group", []), None)
+    if size is not None:
+        backend.set_chord_size("group", size)
+
+
+def part(index: int, id_: str = "") -> Context:
+    body = dict(celery.signature("total", task_id="body"))
+    return Context(id=id_ or f"part-{index}", group="group", group_index=index, chord=body)
+
+
+def test_the_last_state_counts_but_a_success_stays(backend):
+    backend.mark_as_failure("again", KeyError("fox"))
+    backend.mark_as_done("again", 1)
+    backend.mark_as_done("revoked late", 2)
+    backend.mark_as_revoked("revoked late")
+    backend.mark_as_failure("failed", KeyError("fox"))
+    keys = [backend.get_key_for_task(id_) for id_ in ("again", "revoked late", "failed", "none")]
+
+    *found, missing = backend.mget(keys)
+
+    results = [backend.decode_result(one)["result"] for one in found]
+    assert ("[1, 2, KeyError('fox')]", None) == (repr(results), missing)
+
+
+def test_a_waiting_caller_gets_each_state_as_it_is_stored(backend):
+    seen = []
+
+    def on_message(meta) -> None:
+        seen.append(meta["status"])
+        if meta["status"] == "DIGGING":
+            backend.mark_as_done("task", "burrow")
+
+    backend.mark_as_started("task")
+    backend.store_result("task", {"depth": 1}, "DIGGING")
+
+    assert "burrow" == backend.app.AsyncResult("task").get(30, on_message=on_message)
+    assert ["STARTED", "DIGGING", "SUCCESS"] == seen
+    with pytest.raises(celery.exceptions.TimeoutError):
+        backend.app.AsyncResult("other").get(0.01)
+
+
+def test_a_group_with_more_tasks_than_one_lookup_takes_is_joined(backend, monkeypatch):
+    monkeypatch.setattr("leveret.tasks.endpoint.result_store.KEYS_PER_CONSUMER_MAX", 2)
+    results = backend.app.GroupResult("group", [backend.app.AsyncResult(id_) for id_ in "abcde"])
+    with ThreadPoolExecutor() as threads:
+        joined = threads.submit(results.get, 30)
+        for id_ in "edcba":
+            backend.mark_as_done(id_, id_.upper())
+
+        assert list("ABCDE") == joined.result()
+
+
+def test_the_stream_gets_the_apps_expiry_and_is_created_again_if_deleted(backend, url):
+    backend.mark_as_done("before", 1)
+    with connect(url) as connection, connection.channel() as channel:
+        channel.delete_queue("celery.results")
+        backend.mark_as_done("after", 2)
+        arguments = {"x-queue-type": "stream", "x-max-age": "600s"}
+        channel.declare_queue("celery.results", arguments=arguments)  # refused if they differ
+
+    assert ["PENDING", "SUCCESS"] == [backend.get_state(id_) for id_ in ("before", "after")]
+
+
+def test_a_result_expires_in_time_though_the_stream_keeps_it(backend, monkeypatch):
+    backend.mark_as_done("long", 1)
+    backend.expires = 60
+    backend.mark_as_done("short", 2)
+    later = clock.now() + timedelta(seconds=61)
+    monkeypatch.setattr(clock, "now", lambda: later)
+
+    assert ["SUCCESS", "PENDING"] == [backend.get_state(id_) for id_ in ("long", "short")]
+
+
+def test_a_chord_waits_for_its_size_and_for_added_parts_and_counts_a_rerun_once(backend, bodies):
+    start_chord(backend, None)
+    backend.mark_as_done("part-1", "b", part(1))
+    backend.set_chord_size("group", 3)
+    backend.mark_as_done("part-1", "b", part(1))
+    backend.add_to_chord("group", None)
+    for request, value in ((part(0), "a"), (part(2), "c")):
+        backend.mark_as_done(request.id, value, request)
+    assert [] == bodies
+
+    for _ in range(2):
+        backend.mark_as_done("added", "d", part(2, "added"))
+
+    assert [list("abcd")] == bodies
+
+
+def test_parts_that_end_together_call_the_body_once(backend, bodies):
+    start_chord(backend, 8)
+    with ThreadPoolExecutor(8) as threads:
+        twice = [*range(8), *range(4)]
+        list(threads.map(lambda n: backend.mark_as_done(f"part-{n}", n, part(n)), twice))
+
+    assert [list(range(8))] == bodies
+
+
+def test_a_chord_fails_once_all_parts_have_ended(backend, bodies):
+    start_chord(backend, 2)
+    backend.mark_as_failure("part-0", KeyError("fox"), request=part(0))
+    assert "PENDING" == backend.get_state("body")
+
+    backend.mark_as_done("part-1", 1, part(1))
+
+    error = backend.get_result("body")
+    assert (ChordError, []) == (type(error), bodies)
+    assert "Dependency part-0 raised KeyError('fox')" == str(error)
+
+
+def test_its_own_url_is_used_and_pickled_but_not_shown(backend, url):
+    app = celery.Celery(broker="redis://", set_as_current=False)
+    own = celery_backend.LeveretBackend(app, url=url.replace("amqp://", "leveret://"))
+    backend.mark_as_done("task", 4)
+
+    assert 4 == own.get_result("task")
+    assert own.url == pickle.loads(pickle.dumps(own)).url
+    assert "guest" not in own.as_uri()
+    with pytest.raises(ImproperlyConfigured, match="name the node in result_backend"):
+        celery_backend.LeveretBackend(app, url="leveret://").get_state("task")
+
+
+def test_another_kind_of_broker_is_refused(backend, monkeypatch):
+    monkeypatch.setattr(BlockingTransport, "supports_result_stream", False)
+
+    with pytest.raises(ImproperlyConfigured, match="needs a Leveret broker"):
+        backend.get_state("task")

@@ -1,0 +1,98 @@
+"""Results are found and deleted by their key, also where the broker has no index."""
+
+from __future__ import annotations
+
+import pytest
+import trio
+
+from leveret.client import Properties
+from leveret.client.blocking import connect
+from leveret.tasks import App, states
+from leveret.tasks.endpoint import result_store
+from leveret.tasks.endpoint.blocking_transport import BlockingTransport
+from leveret.tasks.endpoint.result_queue import RESULT_STREAM
+from leveret.testing.blocking import broker
+from leveret.testing.tasks import worker
+
+
+@pytest.fixture(params=["indexed", "older node", "cluster with older nodes"])
+def url(request, monkeypatch):
+    if request.param == "older node":
+        monkeypatch.setattr(BlockingTransport, "has_stream_index", False)
+    elif request.param != "indexed":  # an invalid argument gets the same refusal
+        monkeypatch.setattr(result_store, "NEWEST_ARGUMENT", "x-stream-headers")
+    with broker() as running:
+        yield running.url
+
+
+def another_process(url: str) -> App:
+    return App("other", broker=url, backend="rpc://", set_as_current=False)
+
+
+def stored_ids(url: str) -> list[str]:
+    with connect(url) as connection, connection.channel() as channel:
+        return [one.properties.correlation_id for one in channel.read_keys(RESULT_STREAM)]
+
+
+def test_a_forgotten_result_is_gone_for_everybody_and_its_id_can_be_used_again(url):
+    with another_process(url) as one, another_process(url) as two:
+        one.keep_result("order-7", {"done": 1}, "PROGRESS")
+        one.keep_result("order-7", "hay")
+        one.keep_result("order-8", "oats")
+        assert ["PROGRESS", "SUCCESS"] == [state for state, _ in one.AsyncResult("order-7").history]
+
+        one.AsyncResult("order-7").forget()
+
+        assert [states.PENDING] * 2 == [app.AsyncResult("order-7").state for app in (one, two)]
+        assert "order-7" not in stored_ids(url)
+        assert "oats" == two.AsyncResult("order-8").get(10)
+        one.keep_result("order-7", "clover")
+        assert "clover" == two.AsyncResult("order-7").get(10)
+
+
+def test_a_result_of_an_earlier_version_is_found(url):
+    body = b'{"task_id": "old", "status": "SUCCESS", "result": 4}'
+    properties = Properties(content_type="application/json", correlation_id="old")
+    with connect(url) as connection, connection.channel() as channel:
+        channel.declare_queue(RESULT_STREAM, arguments={"x-queue-type": "stream"})
+        channel.publish(body, RESULT_STREAM, properties=properties)
+
+    with another_process(url) as app:
+        assert 4 == app.AsyncResult("old").get(10)
+
+
+@pytest.mark.parametrize("id_", ["", "x" * 300])
+def test_an_id_that_no_message_can_have_is_pending(id_):
+    with broker() as running, another_process(running.url) as app:
+        app.AsyncResult(id_).forget()
+
+        assert states.PENDING == app.AsyncResult(id_).state
+
+
+def test_a_lookup_writes_nothing_and_keeps_its_channel():
+    with broker() as running, another_process(running.url) as app:
+        app.keep_result("order-7", "hay")
+        with app.link.channel() as channel:
+            before = channel.declare_queue(RESULT_STREAM, passive=True).message_count
+            found = [app.AsyncResult(f"order-{number}").state for number in range(10)]
+            after = channel.declare_queue(RESULT_STREAM, passive=True).message_count
+
+        assert (1, before, 1) == (found.count(states.SUCCESS), after, len(app.link._idle_channels))
+
+
+async def test_a_result_that_is_forgotten_before_it_is_stored_stays_forgotten(
+    app, leveret_broker, autojump_clock
+):
+    @app.task
+    async def add(x, y):
+        return x + y
+
+    async with worker(app, leveret_broker.url):
+        await trio.sleep(1)
+        result = await add.send(2, 2)
+        assert 4 == await result  # from the direct reply
+        result.forget()
+        await trio.sleep(10)
+
+        assert [] == await app._trio_transport.channel.read_keys(RESULT_STREAM, result.id)
+        assert not app.replies.has_final_state(result.id)
