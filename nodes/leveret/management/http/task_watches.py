@@ -11,15 +11,14 @@ import itertools
 import json
 import logging
 import math
-import re
-from collections.abc import Iterator, Mapping
-from contextlib import suppress
+from collections.abc import Mapping
 from datetime import UTC, datetime
-from typing import Any, Final, cast
+from typing import Any, Final
 
 import trio
 
 from leveret.amqp import Properties
+from leveret.broker.stream_keys import STREAM_KEYS_FORMAT
 from leveret.management.operations.direct_channel import DirectChannel, direct_channel
 from leveret.management.operations.http_call import ApiCall, HttpError
 from leveret.management.operations.queues.listing import list_queues
@@ -27,23 +26,24 @@ from leveret.management.operations.queues.messages import BODY_BYTES_MAX, Messag
 from leveret.management.operations.table import OperationError
 from leveret.tasks import states
 from leveret.tasks.control import REPLY_EXCHANGE, REQUEST_EXCHANGE
-from leveret.tasks.endpoint.result_cache import (
-    RUNTIME_HEADER,
-    TASK_NAME_HEADER,
-    TIMESTAMP_HEADER,
-    WORKER_HEADER,
-    TaskMeta,
-)
 from leveret.tasks.endpoint.result_queue import RESULT_STREAM
 from leveret.tasks.events import (
     EXCHANGE,
     MONITOR_QUEUE_OPTIONS,
     State,
-    Worker,
     monitor_queue_name,
     parse_events,
 )
 from leveret.tasks.protocol.ids import new_id
+
+from .result_scans import (
+    ResultScan,
+    TaskFilter,
+    add_result,
+    decode_result,
+    short_repr,
+    truncate_event,
+)
 
 log = logging.getLogger(__name__)
 
@@ -62,32 +62,14 @@ oldest."""
 EVENTS_BYTES_MAX: Final = 4 << 20
 """Larger event messages are skipped. One message holds events for up to 1,000 tasks."""
 RESULTS_PER_REQUEST_MAX: Final = 300
-"""The maximum number of task results to read per HTTP request. If more have arrived, the oldest are
-skipped."""
+"""The maximum number of task results to read per HTTP request. If more have arrived, only a
+`ResultScan` sees the oldest."""
 PEEK_BATCH_SIZE: Final = 100
 INSPECT_COMMANDS: Final = ("active", "reserved", "scheduled", "active_queues")
 INSPECT_TIMEOUT_S: Final = 0.5
 """The timeout for workers to report their current tasks when a `TaskWatch` starts."""
-TEXT_LENGTH_MAX: Final = 1000
-LONG_TEXT_LENGTH_MAX: Final = 8000
-"""The length limit for a traceback (whose end is kept) and for a task's progress data."""
-
-_EVENT_TYPES: Final = {
-    states.PENDING: "sent",
-    states.STARTED: "started",
-    states.SUCCESS: "succeeded",
-    states.FAILURE: "failed",
-    states.RETRY: "retried",
-    states.REVOKED: "revoked",
-    states.REJECTED: "rejected",
-}
-"""The event type for each task state."""
-
-
-_RESULT_PREFIX: Final = re.compile(
-    r'\s*\{"task_id":\s*"([^"]+)",\s*"status":\s*"(\w+)"(?:,\s*"result":\s*)?'
-)
-"""Matches the start of a result, as Leveret's and Celery's workers write it."""
+SCANS_MAX: Final = 4
+"""How many filters' scans a `TaskWatch` keeps, so that going back to a filter is quick."""
 
 
 class TaskWatch:
@@ -106,6 +88,10 @@ class TaskWatch:
         self._results_seen = -1
         """The results stream's total message count at the last read, or -1 before the first
         read."""
+        self._stream_counts: tuple[int, int] | None = None
+        """How many messages the results stream has lost, and how many it has. None if it can't be
+        scanned, because it is missing or the cluster has older nodes."""
+        self._scans: dict[TaskFilter, ResultScan] = {}
 
     def keep_alive(self) -> None:
         """Restart the idle timeout."""
@@ -153,7 +139,7 @@ class TaskWatch:
             message = await channel.next_message()
             if message.body_size <= EVENTS_BYTES_MAX:
                 for event in parse_events(message.body):
-                    self.state.event(_truncate_event(event))
+                    self.state.event(truncate_event(event))
             if not count % EVENT_MESSAGES_PER_S:
                 await trio.sleep(1)
 
@@ -181,12 +167,15 @@ class TaskWatch:
     async def read_results(self, call: ApiCall, vhost: str) -> None:
         """Read the results that have arrived in the results stream since the last call."""
         if call.context.catalog.model.queue(vhost, RESULT_STREAM) is None:
-            self.results_error = None
+            self.results_error = self._stream_counts = None
+            self._scans.clear()
             return
         try:
             listed = await call.invoke(list_queues, vhost=vhost, names=[RESULT_STREAM])
             [stream] = listed.rows
             arrived, stored = stream.arrived or 0, stream.messages or 0
+            if call.context.directory.supports_format(STREAM_KEYS_FORMAT):
+                self._stream_counts = arrived - stored, stored
             since = (
                 RESULTS_PER_REQUEST_MAX if self._results_seen < 0 else arrived - self._results_seen
             )
@@ -213,28 +202,30 @@ class TaskWatch:
 
     def _add_result(self, message: MessageInfo) -> None:
         """Record a result as if it were a task event. Pickled results aren't decoded."""
-        if not message.payload:
-            # An empty message is a marker that a reader of the stream has published, not a result.
-            return
+        meta = decode_result(message.payload)
+        if meta is not None:
+            known = self.state.tasks.get(meta.task_id)
+            if known is None or not (known.ready or meta.status == states.PENDING):
+                add_result(self.state, meta, message.headers)
+
+    async def scan_results(self, call: ApiCall, vhost: str, wanted: TaskFilter) -> ResultScan:
+        """Continue the scan of all stored results for a filter, and return it."""
+        scan = self._scans.pop(wanted, None)
+        if self._stream_counts is None or self.results_error is not None:
+            scan = ResultScan(wanted, 0)
+            scan.is_complete = True
+            return scan
+        if scan is None or scan.is_outdated(*self._stream_counts):
+            scan = ResultScan(wanted, self._stream_counts[0])
+        self._scans[wanted] = scan
+        if len(self._scans) > SCANS_MAX:
+            del self._scans[next(iter(self._scans))]
         try:
-            meta = TaskMeta.from_wire(json.loads(message.payload))
-        except (KeyError, TypeError, ValueError, RecursionError):
-            begun = _RESULT_PREFIX.match(message.payload)
-            if begun is None:
-                return
-            # The result is truncated (usually by a long traceback), but its state comes first.
-            start = message.payload[begun.end() :][: TEXT_LENGTH_MAX - 1]
-            meta = TaskMeta(begun[1], begun[2], result=f"{start}…")
-            with suppress(ValueError, RecursionError):
-                meta.result, _ = json.JSONDecoder().raw_decode(message.payload, begun.end())
-        known = self.state.tasks.get(meta.task_id)
-        if known is not None and (known.ready or meta.status == states.PENDING):
-            return
-        event = dict(_result_to_event(meta, message.headers))
-        self.state.event(event, is_fresh=False)
-        task = self.state.tasks[meta.task_id]
-        if task.worker is None and event["hostname"]:  # the worker has gone offline since
-            task.worker = Worker(str(event["hostname"]), is_online=False)
+            async with direct_channel(call.context, vhost, call.principal.user) as channel:
+                await scan.advance(channel)
+        except OperationError as error:
+            self.results_error = error
+        return scan
 
 
 class TaskWatches:
@@ -332,60 +323,3 @@ async def _inspect_workers(channel: DirectChannel) -> dict[str, dict[str, Any]]:
                 replies[asked] |= reply
     await channel.cancel()
     return replies
-
-
-def _result_to_event(meta: TaskMeta, headers: Mapping[str, object]) -> Iterator[tuple[str, object]]:
-    """Yield the fields of a task event that is equivalent to a stored result.
-
-    The task's arguments are never in the headers, because they may be private.
-    """
-    yield "type", f"task-{_EVENT_TYPES.get(meta.status, 'progress')}"
-    yield "uuid", meta.task_id
-    yield "hostname", meta.extended.get("worker") or headers.get(WORKER_HEADER)
-    with suppress(TypeError, ValueError):  # missing, or not a timestamp
-        yield (
-            "timestamp",
-            datetime.fromisoformat(cast("str", headers.get(TIMESTAMP_HEADER))).timestamp(),
-        )
-    yield "state", meta.status
-    yield "traceback", meta.traceback
-    yield "name", meta.extended.get("name") or headers.get(TASK_NAME_HEADER)
-    yield "runtime", headers.get(RUNTIME_HEADER)
-    yield "retries", meta.extended.get("retries")
-    for name in ("args", "kwargs"):
-        if name in meta.extended:
-            yield name, short_repr(meta.extended[name])
-    if meta.status == states.SUCCESS:
-        yield "result", short_repr(meta.result)
-    elif isinstance(meta.result, dict) and "exc_type" in meta.result:
-        exception_args = meta.result.get("exc_message")
-        words = (
-            ", ".join(map(str, exception_args))
-            if isinstance(exception_args, list)
-            else str(exception_args)
-        )
-        yield "exception", f"{meta.result['exc_type']}: {words}"
-    elif meta.status == states.FAILURE:
-        yield "exception", short_repr(meta.result)
-    else:
-        yield "meta", meta.result
-
-
-def _truncate_event(event: Mapping[str, Any]) -> dict[str, Any]:
-    """Truncate or drop an event's long values, to limit the memory used per task."""
-    kept: dict[str, Any] = {}
-    for name, value in event.items():
-        if isinstance(value, str):
-            kept[name] = (
-                value[-LONG_TEXT_LENGTH_MAX:] if name == "traceback" else value[:TEXT_LENGTH_MAX]
-            )
-        elif not isinstance(value, dict | list) or len(repr(value)) <= LONG_TEXT_LENGTH_MAX:
-            kept[name] = value
-    return kept
-
-
-def short_repr(value: object) -> str | None:
-    """Return a value's truncated repr, as workers put it in events. Strings are only truncated."""
-    if value is None or isinstance(value, str):
-        return value and value[:TEXT_LENGTH_MAX]
-    return repr(value)[:TEXT_LENGTH_MAX]

@@ -44,9 +44,9 @@ from leveret.tasks.execution.runner import exception_to_dict
 from leveret.tasks.protocol.ids import new_id
 from leveret.tasks.protocol.message import Request, encode
 
+from .result_scans import TASKS_SHOWN_MAX, TaskFilter, TaskTotals
 from .task_watches import TaskWatches, broadcast_command
 
-TASKS_SHOWN_MAX: Final = 100
 CHORDS_MAX: Final = 20
 COMMAND_EXPIRY_S: Final = 5.0
 """Workers ignore a remote-control command that is older than this."""
@@ -91,22 +91,30 @@ async def list_chords(context: NodeContext, vhost: str) -> list[JsonObject]:
 async def list_tasks(
     call: ApiCall, reply: list[JsonObject], vhost: str, state: str = "", text: str = ""
 ) -> JsonObject:
-    """Show the task workers, the latest tasks, and the unfinished chords.
+    """Show the task workers, the latest tasks, totals by task name, and the unfinished chords.
 
-    Use `state` to filter the tasks. Use `text` to search their names, arguments and IDs.
+    Use `state` to filter the tasks. Use `text` to search their names, arguments and IDs. Both
+    cover all stored results. While `is_complete` is false, repeat the request to search further.
     """
     watch = await call.app_state(TaskWatches).get_watch(call, vhost)
-    seen, text = watch.state, text.lower()
-    found = []
-    for _, task in seen.tasks_by_timestamp():
-        searchable = (task.uuid, task.name, task.args, task.kwargs, task.exception)
-        if state in {"", task.state} and any(text in str(one or "").lower() for one in searchable):
-            found.append(task)
+    seen, wanted = watch.state, TaskFilter(state, text.lower())
+    everything = matching = await watch.scan_results(call, vhost, TaskFilter())
+    if wanted != TaskFilter():
+        matching = await watch.scan_results(call, vhost, wanted)
+    # The watch has the latest tasks, also unfinished ones. The scans have all finished tasks.
+    found = [task for _, task in seen.tasks_by_timestamp() if wanted.matches(task)]
+    found_count = matching.found_count + sum(not task.ready for task in found)
+    found += (task for task in reversed(matching.latest.values()) if task.uuid not in seen.tasks)
+    stored_states = sum((one.by_state for one in everything.totals.values()), Counter[str]())
+    del stored_states[states.RETRY]
+    state_counts = stored_states | Counter(task.state for task in seen.tasks.values())
     result: JsonObject = {
         "workers": [_worker_json(one) for one in sorted(seen.workers.values(), key=_hostname)],
         "queues": sorted(watch.queues),
-        "states": dict(sorted(Counter(task.state for task in seen.tasks.values()).items())),
-        "found": len(found),
+        "states": dict(sorted(state_counts.items())),
+        "totals": [_totals_json(*one) for one in sorted(everything.totals.items())],
+        "is_complete": everything.is_complete and matching.is_complete,
+        "found": max(found_count, len(found)),
         "tasks": [_task_json(task) for task in found[:TASKS_SHOWN_MAX]],
         "chords": reply,
     }
@@ -205,6 +213,19 @@ def _worker_json(worker: Worker) -> JsonObject:
         "active": worker.active,
         "processed": worker.processed,
         "software": f"{worker.sw_ident or ''} {worker.sw_ver or ''}".strip(),
+    }
+
+
+def _totals_json(name: str, totals: TaskTotals) -> JsonObject:
+    is_timed = totals.timed_runs > 0
+    return {
+        "name": name or None,
+        "succeeded": totals.by_state[states.SUCCESS],
+        "failed": totals.by_state[states.FAILURE],
+        "revoked": totals.by_state[states.REVOKED],
+        "retries": totals.by_state[states.RETRY],
+        "runtime_mean": totals.runtime_sum_s / totals.timed_runs if is_timed else None,
+        "runtime_max": totals.runtime_max_s if is_timed else None,
     }
 
 

@@ -48,6 +48,8 @@ from .table import REQUEST_TIMEOUT_S, ErrorKind, OperationError, current_princip
 PublishOutcome = Literal["routed", "unroutable", "refused"]
 
 NOT_FOUND: Final = 404
+STREAM_PREFETCH: Final = 100
+"""Limits how many messages a stream's reader handles before other work gets a turn."""
 _ERROR_KINDS: Final[dict[int, ErrorKind]] = {403: "forbidden", NOT_FOUND: "not_found"}
 _TIMEOUT_MARGIN_S: Final = 0.1
 """A direct channel times out this much earlier than the operation that uses it, so that the channel
@@ -263,20 +265,39 @@ class DirectChannel(Actor[object]):
     async def next_message(self) -> Record:
         """Wait for the consumer's next message."""
         while not self._received_records:
+            self._received_records.extend(map(Record, (await self._next_batch()).records))
+        return self._received_records.popleft()
+
+    async def consume_stream(self, stream: str, arguments: Mapping[str, Any]) -> None:
+        """Start to read a stream by key. Read the messages with `next_stored_batch`."""
+        self._channel.prefetch = STREAM_PREFETCH
+        self._consumer_tag = await consumers.consume(self._channel, stream, "", arguments=arguments)
+        self._channel.delivery_handler.start_deliveries(self._consumer_tag)
+
+    async def next_stored_batch(self) -> list[tuple[int, Record]] | None:
+        """Return the stream's next messages with their offsets, or None after the stored ones."""
+        batch = await self._next_batch()
+        if batch.is_end_marker:
+            return None
+        self.settle_all("ack")
+        self._channel.ack_handler.flush_acks()
+        numbered = zip(batch.sequences, batch.records, strict=True)
+        return [(sequence - 1, Record(data)) for sequence, data in numbered]
+
+    async def _next_batch(self) -> Deliver:
+        while True:
             batch = await self._delivery_receiver.receive()
             if batch is None:
                 raise OperationError("not_found", "the broker has cancelled the consumer")
             if batch.consumer.tag == self._consumer_tag:
-                self._received_records.extend(map(Record, batch.records))
-                # The queue waits for this report before it sends more, which limits the number of
-                # buffered batches.
-                size_bytes = sum(map(len, batch.records))
-                report = DeliveriesWritten(
-                    batch.consumer, batch.attachment, len(batch.records), size_bytes
-                )
-                if (queue := self.services.directory.queue(batch.uid)) is not None:
-                    tell(queue, report)
-        return self._received_records.popleft()
+                break
+        # The queue waits for this report before it sends more, which limits the number of buffered
+        # batches.
+        size_bytes = sum(map(len, batch.records))
+        report = DeliveriesWritten(batch.consumer, batch.attachment, len(batch.records), size_bytes)
+        if (queue := self.services.directory.queue(batch.uid)) is not None:
+            tell(queue, report)
+        return batch
 
     async def cancel(self) -> None:
         """Stop the consumer."""

@@ -23,6 +23,18 @@ const CHORD_COLUMNS = [
   { name: "Finished parts", render: (chord) => html`<progress max=${chord.parts} value=${chord.done ?? 0} aria-label=${`Parts of ${chord.id}`} /> ${formatNumber(chord.done)} of ${formatNumber(chord.parts)}` },
 ];
 
+const formatRuntime = (seconds) => typeof seconds === "number" && (seconds < 1 ? `${Math.round(seconds * 1000)} ms` : formatDuration(seconds * 1000));
+
+const totalColumns = (vhost) => [
+  { name: "Task", render: (total) => (total.name ? html`<${Name} value=${total.name} />` : html`<span class="quiet">name not stored</span>`) },
+  { name: "Succeeded", isNumber: true, render: (total) => formatNumber(total.succeeded) },
+  { name: "Failed", isNumber: true, render: (total) => (total.failed ? html`<a href=${pageUrl(["tasks"], { vhost, state: "FAILURE", text: total.name ?? "" })}>${formatNumber(total.failed)}</a>` : "0") },
+  { name: "Revoked", isNumber: true, isWideOnly: true, render: (total) => formatNumber(total.revoked) },
+  { name: "Retries", isNumber: true, isWideOnly: true, render: (total) => formatNumber(total.retries) },
+  { name: "Mean runtime", isNumber: true, render: (total) => formatRuntime(total.runtime_mean) },
+  { name: "Longest runtime", isNumber: true, isWideOnly: true, render: (total) => formatRuntime(total.runtime_max) },
+];
+
 export function Tasks({ query: { vhost = "", state = "", text = "" } }) {
   const vhosts = useVhosts();
   const selectedVhost = vhost || vhosts[0];
@@ -52,6 +64,8 @@ function TaskOverview({ vhost, state, text, navigate }) {
         : html`<p class="quiet">No worker is online. Tasks wait in their queues until one starts.</p>`}</section>
       ${overview.chords.length > 0 && html`<section><h2>Unfinished chords</h2>
         <${Table} label="Chords" columns=${CHORD_COLUMNS} rows=${overview.chords} keyOf=${(item) => item.id} /></section>`}
+      ${overview.totals.length > 0 && html`<section><h2>Stored results</h2>
+        <${Table} label="Stored results" columns=${totalColumns(vhost)} rows=${overview.totals} keyOf=${(item) => item.name ?? ""} /></section>`}
       <section><h2>Latest tasks</h2>
         <div class="bar">
           <label class="filter">State <select onChange=${(event) => navigate({ state: event.target.value })}>
@@ -62,6 +76,7 @@ function TaskOverview({ vhost, state, text, navigate }) {
           ${overview.workers.length > 0 && html`<${EnableEvents} apiPath=${apiPath} />`}
           <${CallTask} label="Call a task" apiPath=${apiPath} queues=${overview.queues} />
         </div>
+        ${!overview.is_complete && html`<p class="quiet" role="status">The stored results are still being read, so some tasks are missing.</p>`}
         ${overview.tasks.length
           ? overview.tasks.map((item) => html`<${Task} key=${item.id} task=${item} apiPath=${apiPath} queues=${overview.queues} />`)
           : html`<p class="quiet">${total ? "No task matches the filter." : "There are no tasks yet. Workers report each task if they were started with -E, or when you press the button above."}</p>`}
@@ -83,8 +98,6 @@ function EnableEvents({ apiPath }) {
   };
   return html`<button type="button" onClick=${run}>Report all tasks</button>`;
 }
-
-const formatRuntime = (seconds) => typeof seconds === "number" && (seconds < 1 ? `${Math.round(seconds * 1000)} ms` : formatDuration(seconds * 1000));
 
 function Task({ task, apiPath, queues }) {
   const argumentsText = [task.args, task.kwargs !== "{}" && task.kwargs].filter(Boolean).map(toText).join(" ");

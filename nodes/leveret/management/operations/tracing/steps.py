@@ -4,13 +4,23 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Collection, Iterable, Sequence
+from datetime import datetime
 from typing import Final
+from zlib import crc32
 
 import msgspec
 
+from leveret.amqp.delivery import Record
 from leveret.broker.tracing.archive import EventGroup
-from leveret.broker.tracing.fingerprints import TASK_OUTCOMES_ROUTING_KEY, ParsedFingerprint
+from leveret.broker.tracing.fingerprints import (
+    TASK_OUTCOMES_ROUTING_KEY,
+    ParsedFingerprint,
+    full_fingerprint,
+    parse_fingerprint,
+)
 from leveret.histories import records
+from leveret.tasks.endpoint.result_cache import TASK_NAME_HEADER, TIMESTAMP_HEADER
+from leveret.tasks.endpoint.result_queue import RESULT_STREAM, STATE_HEADER
 
 _DEAD_LETTER_REASONS: Final = {
     "rejected": "a consumer rejected it",
@@ -165,6 +175,33 @@ def to_timeline_step(
         state=state,
         parent_id=parent_id_of(fingerprint),
         is_child=is_child,
+    )
+
+
+def stored_state_step(vhost: str, offset: int, record: Record) -> TimelineStep | None:
+    """Convert a stored result to a timeline step, or return None if it lacks a state or time."""
+    fingerprint = parse_fingerprint(full_fingerprint(record.octets))
+    state = fingerprint.header_text(STATE_HEADER) or (fingerprint.state or "").partition(" ")[0]
+    try:
+        reported_at = datetime.fromisoformat(fingerprint.header_text(TIMESTAMP_HEADER))
+    except ValueError:
+        return None
+    if not state:
+        return None
+    task = fingerprint.header_text(TASK_NAME_HEADER)
+    return TimelineStep(
+        at_ms=int(reported_at.timestamp() * 1000),
+        kind="state",
+        text=_state_text(f"The task {task}".rstrip(), fingerprint, state),
+        vhost=vhost,
+        queue=RESULT_STREAM,
+        node="",
+        user="",
+        client="",
+        id=fingerprint.correlation_id,
+        task=task,
+        state=state,
+        serial=(-1, crc32(vhost.encode()), 0, offset),
     )
 
 

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import re
 import zlib
+from collections import deque
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from datetime import UTC, datetime
 from itertools import compress
 from typing import Annotated, Final, NamedTuple
@@ -13,11 +15,13 @@ import msgspec
 import trio
 
 from leveret.broker.access import AccessRight, ResourceKind, ResourceRefused
+from leveret.broker.stream_keys import KEY_ARGUMENT, STREAM_KEYS_FORMAT
 from leveret.broker.tracing.archive import TracePageKey, unpack_event_groups
 from leveret.broker.tracing.fingerprints import parse_fingerprint
 from leveret.management.operations.access_rules import VhostAccess, has_tag
 from leveret.management.operations.cluster_wide import call_all_nodes
 from leveret.management.operations.context import NodeContext
+from leveret.management.operations.direct_channel import direct_channel
 from leveret.management.operations.operation import CommandTarget, Option, operation
 from leveret.management.operations.table import (
     SUPERUSER,
@@ -25,6 +29,8 @@ from leveret.management.operations.table import (
     Principal,
     current_principal,
 )
+from leveret.tasks.endpoint.result_queue import RESULT_STREAM
+from leveret.tasks.states import READY_STATES
 from leveret.transport import NodeId
 
 from .steps import (
@@ -34,6 +40,7 @@ from .steps import (
     parent_id_of,
     run_id_of,
     sort_steps,
+    stored_state_step,
     summarize_timeline,
     to_timeline_step,
 )
@@ -185,6 +192,11 @@ async def trace(
                 steps.append(step)
             elif step.state in {"SUCCESS", "FAILURE", "REVOKED"} or step.kind == "dead_lettered":
                 steps.append(_replace(step, is_child=True))
+    if not any(step.state in READY_STATES and not step.is_child for step in steps):
+        # Events are kept only in memory, but a task's result may still be stored.
+        recorded = {(step.vhost, step.id, step.state) for step in steps}
+        stored = await _stored_states(scope, values)
+        steps += (step for step in stored if (step.vhost, step.id, step.state) not in recorded)
     steps = sort_steps(scope.filter_readable(steps))
     return Timeline(
         summary=summarize_timeline(steps),
@@ -195,6 +207,24 @@ async def trace(
         forgotten_ms=max((one.forgotten_ms for one in found), default=0),
         silent=silent,
     )
+
+
+async def _stored_states(scope: _SearchScope, ids: list[str]) -> list[TimelineStep]:
+    """Return the stored states of the tasks with these IDs, as far as they are found in time."""
+    model, steps = scope.context.catalog.model, deque[TimelineStep](maxlen=TIMELINE_STEPS_MAX)
+    if scope.user is None or not scope.context.directory.supports_format(STREAM_KEYS_FORMAT):
+        return []  # reading a stream needs a user
+    vhosts = [one.name for one in model.vhosts() if model.queue(one.name, RESULT_STREAM)]
+    with trio.move_on_after(SCAN_TIMEOUT_S):
+        for vhost in vhosts:
+            if not scope.can_read_queue(vhost, RESULT_STREAM):
+                continue
+            with suppress(OperationError):
+                async with direct_channel(scope.context, vhost, scope.user) as channel:
+                    await channel.consume_stream(RESULT_STREAM, {KEY_ARGUMENT: ids})
+                    while (batch := await channel.next_stored_batch()) is not None:
+                        steps += filter(None, (stored_state_step(vhost, *one) for one in batch))
+    return list(steps)
 
 
 def _id_variants(value: str) -> list[str]:

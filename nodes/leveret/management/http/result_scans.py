@@ -1,0 +1,259 @@
+"""Searches and counts all stored task results, for the Tasks page.
+
+A stream may hold millions of results, so each HTTP request continues a scan for a limited time.
+Once a scan has reached the end, later requests read only the new results.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+from collections import Counter, OrderedDict, defaultdict
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from datetime import datetime
+from typing import Any, Final, NamedTuple, cast
+
+import trio
+
+from leveret.amqp import Properties
+from leveret.amqp.delivery import Record
+from leveret.amqp.errors import AmqpError
+from leveret.broker.stream_keys import PREFIX_ARGUMENT
+from leveret.management.operations.direct_channel import DirectChannel
+from leveret.tasks import states
+from leveret.tasks.endpoint.result_cache import (
+    RUNTIME_HEADER,
+    TASK_NAME_HEADER,
+    TIMESTAMP_HEADER,
+    WORKER_HEADER,
+    TaskMeta,
+)
+from leveret.tasks.endpoint.result_queue import RESULT_STREAM, STATE_HEADER
+from leveret.tasks.events import State, Task, Worker
+
+TASKS_SHOWN_MAX: Final = 100
+SCAN_TIME_S: Final = 1.5
+"""How long one HTTP request continues one scan."""
+RESULT_BYTES_MAX: Final = 1 << 16
+"""Only this much of a result is decoded."""
+RECENT_IDS_MAX: Final = 10_000
+"""How many finished tasks a scan remembers, because a final state may be stored twice."""
+TASK_NAMES_MAX: Final = 1000
+"""The maximum number of task names with totals. Further names are counted as unknown."""
+RESCAN_CHEAP_MAX: Final = 2000
+"""A stream with up to this many results is scanned again whenever some have been removed. A longer
+one is scanned again once a tenth has been removed."""
+TEXT_LENGTH_MAX: Final = 1000
+LONG_TEXT_LENGTH_MAX: Final = 8000
+"""The length limit for a traceback (whose end is kept) and for a task's progress data."""
+
+_EVENT_TYPES: Final = {
+    states.PENDING: "sent",
+    states.STARTED: "started",
+    states.SUCCESS: "succeeded",
+    states.FAILURE: "failed",
+    states.RETRY: "retried",
+    states.REVOKED: "revoked",
+    states.REJECTED: "rejected",
+}
+"""The event type for each task state."""
+_RESULT_PREFIX: Final = re.compile(
+    r'\s*\{"task_id":\s*"([^"]+)",\s*"status":\s*"(\w+)"(?:,\s*"result":\s*)?'
+)
+"""Matches the start of a result, as Leveret's and Celery's workers write it."""
+
+
+class TaskFilter(NamedTuple):
+    """The tasks that the page should list. An empty field matches all tasks.
+
+    text: in lower case.
+    """
+
+    state: str = ""
+    text: str = ""
+
+    def matches(self, task: Task) -> bool:
+        searchable = (task.uuid, task.name, task.args, task.kwargs, task.exception)
+        return self.state in {"", task.state} and any(
+            self.text in str(one or "").lower() for one in searchable
+        )
+
+
+@dataclass
+class TaskTotals:
+    """The stored results of one task name."""
+
+    by_state: Counter[str] = field(default_factory=Counter)
+    timed_runs: int = 0
+    runtime_sum_s: float = 0.0
+    runtime_max_s: float = 0.0
+
+    def add(self, state: str, runtime_s: object) -> None:
+        self.by_state[state] += 1
+        if isinstance(runtime_s, float) and 0 <= runtime_s < math.inf:
+            self.timed_runs += 1
+            self.runtime_sum_s += runtime_s
+            self.runtime_max_s = max(self.runtime_max_s, runtime_s)
+
+
+class ResultScan:
+    """Reads all stored results. It counts them by task name, or it finds those that match a filter.
+
+    removed_count: how many messages the stream has lost so far, by expiry or deletion.
+    """
+
+    def __init__(self, wanted: TaskFilter, removed_count: int) -> None:
+        self.totals: defaultdict[str, TaskTotals] = defaultdict(TaskTotals)
+        """The totals of each task name, if there is no filter. Unknown names are empty."""
+        self.found_count = 0
+        """The number of finished tasks that match the filter."""
+        self.latest: OrderedDict[str, Task] = OrderedDict()
+        """The latest of these tasks, oldest first, if there is a filter."""
+        self.is_complete = False
+        self._wanted = wanted
+        self._removed_count = removed_count
+        self._next_offset = 0
+        self._finished_ids: OrderedDict[str, None] = OrderedDict()
+        self._lock = trio.Lock()
+
+    def is_outdated(self, removed_count: int, stored_count: int) -> bool:
+        """Return whether the scan has counted too many results that no longer exist."""
+        tolerance = 0 if stored_count <= RESCAN_CHEAP_MAX else stored_count // 10
+        return abs(removed_count - self._removed_count) > tolerance
+
+    async def advance(self, channel: DirectChannel) -> None:
+        """Read further results, until the stream or the time ends."""
+        with trio.move_on_after(SCAN_TIME_S):
+            async with self._lock:
+                self.is_complete = False
+                arguments = {PREFIX_ARGUMENT: "", "x-stream-offset": self._next_offset}
+                await channel.consume_stream(RESULT_STREAM, arguments)
+                while (batch := await channel.next_stored_batch()) is not None:
+                    for offset, record in batch:
+                        self._add(record)
+                        self._next_offset = offset + 1
+                self.is_complete = True
+
+    def _add(self, record: Record) -> None:
+        if not record.body_size:
+            return  # a reader's marker
+        try:
+            properties = Properties.decode(record.header)
+        except AmqpError:
+            return
+        id_, headers = properties.correlation_id or "", properties.headers or {}
+        meta, state = None, headers.get(STATE_HEADER)
+        if not isinstance(state, str):  # from an older worker, or from Celery's rpc://
+            meta = _decode_record(record)
+            state = "" if meta is None else meta.status
+        is_final = state in states.READY_STATES
+        if id_ in self._finished_ids or not (is_final or state == states.RETRY):
+            return
+        if is_final:
+            self._finished_ids[id_] = None
+            if len(self._finished_ids) > RECENT_IDS_MAX:
+                self._finished_ids.popitem(last=False)
+        if self._wanted == TaskFilter():
+            name = str(headers.get(TASK_NAME_HEADER) or "")[:TEXT_LENGTH_MAX]
+            if name not in self.totals and len(self.totals) >= TASK_NAMES_MAX:
+                name = ""
+            self.totals[name].add(state, headers.get(RUNTIME_HEADER))
+            self.found_count += is_final
+        elif is_final and self._wanted.state in {"", state}:
+            meta = meta or _decode_record(record) or TaskMeta(id_, state)
+            task = add_result(State(), meta, headers)
+            if task is not None and self._wanted.matches(task):
+                self.found_count += 1
+                self.latest[task.uuid] = task
+                if len(self.latest) > TASKS_SHOWN_MAX:
+                    self.latest.popitem(last=False)
+
+
+def _decode_record(record: Record) -> TaskMeta | None:
+    return decode_result(record.body_start(RESULT_BYTES_MAX).decode(errors="replace"))
+
+
+def decode_result(payload: str) -> TaskMeta | None:
+    """Decode a JSON result, which may be truncated. Return None for anything else."""
+    try:
+        return TaskMeta.from_wire(json.loads(payload))
+    except (KeyError, TypeError, ValueError, RecursionError):
+        begun = _RESULT_PREFIX.match(payload)
+    if begun is None:
+        return None
+    # The result is truncated (usually by a long traceback), but its state comes first.
+    start = payload[begun.end() :][: TEXT_LENGTH_MAX - 1]
+    meta = TaskMeta(begun[1], begun[2], result=f"{start}…")
+    with suppress(ValueError, RecursionError):
+        meta.result, _ = json.JSONDecoder().raw_decode(payload, begun.end())
+    return meta
+
+
+def add_result(state: State, meta: TaskMeta, headers: Mapping[str, object]) -> Task | None:
+    """Record a stored result as if it were a task event, and return the task."""
+    event = truncate_event(dict(_result_to_event(meta, headers)))
+    state.event(event, is_fresh=False)
+    task = state.tasks.get(meta.task_id)
+    if task is not None and task.worker is None and event.get("hostname"):
+        task.worker = Worker(str(event["hostname"]), is_online=False)  # it has gone offline since
+    return task
+
+
+def _result_to_event(meta: TaskMeta, headers: Mapping[str, object]) -> Iterator[tuple[str, object]]:
+    """Yield the fields of a task event that is equivalent to a stored result.
+
+    The task's arguments are never in the headers, because they may be private.
+    """
+    yield "type", f"task-{_EVENT_TYPES.get(meta.status, 'progress')}"
+    yield "uuid", meta.task_id
+    yield "hostname", meta.extended.get("worker") or headers.get(WORKER_HEADER)
+    with suppress(TypeError, ValueError):  # missing, or not a timestamp
+        yield (
+            "timestamp",
+            datetime.fromisoformat(cast("str", headers.get(TIMESTAMP_HEADER))).timestamp(),
+        )
+    yield "state", meta.status
+    yield "traceback", meta.traceback
+    yield "name", meta.extended.get("name") or headers.get(TASK_NAME_HEADER)
+    yield "runtime", headers.get(RUNTIME_HEADER)
+    yield "retries", meta.extended.get("retries")
+    for name in ("args", "kwargs"):
+        if name in meta.extended:
+            yield name, short_repr(meta.extended[name])
+    if meta.status == states.SUCCESS:
+        yield "result", short_repr(meta.result)
+    elif isinstance(meta.result, dict) and "exc_type" in meta.result:
+        exception_args = meta.result.get("exc_message")
+        words = (
+            ", ".join(map(str, exception_args))
+            if isinstance(exception_args, list)
+            else str(exception_args)
+        )
+        yield "exception", f"{meta.result['exc_type']}: {words}"
+    elif meta.status == states.FAILURE:
+        yield "exception", short_repr(meta.result)
+    else:
+        yield "meta", meta.result
+
+
+def truncate_event(event: Mapping[str, Any]) -> dict[str, Any]:
+    """Truncate or drop an event's long values, to limit the memory used per task."""
+    kept: dict[str, Any] = {}
+    for name, value in event.items():
+        if isinstance(value, str):
+            kept[name] = (
+                value[-LONG_TEXT_LENGTH_MAX:] if name == "traceback" else value[:TEXT_LENGTH_MAX]
+            )
+        elif not isinstance(value, dict | list) or len(repr(value)) <= LONG_TEXT_LENGTH_MAX:
+            kept[name] = value
+    return kept
+
+
+def short_repr(value: object) -> str | None:
+    """Return a value's truncated repr, as workers put it in events. Strings are only truncated."""
+    if value is None or isinstance(value, str):
+        return value and value[:TEXT_LENGTH_MAX]
+    return repr(value)[:TEXT_LENGTH_MAX]

@@ -1,0 +1,90 @@
+"""The Tasks page and "Find by ID" know all results that are stored."""
+
+from __future__ import annotations
+
+import json
+
+import trio
+
+from leveret.client import Channel, Properties, connect
+from leveret.management.http import result_scans, task_watches
+from leveret.tasks.endpoint.result_cache import TaskMeta, describe_run, state_message
+from leveret.tasks.endpoint.result_queue import RESULT_STREAM
+from tests.support.http_api import managed
+
+PLACE = "/api/tasks/%2F"
+FOX = {"exc_type": "ValueError", "exc_message": ["a fox"]}
+
+
+async def store(channel: Channel, meta: TaskMeta, name: str, runtime_s: float) -> None:
+    await channel.declare_queue(RESULT_STREAM, arguments={"x-queue-type": "stream"})
+    headers = describe_run(name, "w1", runtime_s)
+    message = state_message(meta, RESULT_STREAM, meta.task_id, "json", run_headers=headers)
+    await channel.publish(message.body, RESULT_STREAM, properties=message.properties)
+
+
+async def test_old_failures_are_found_and_counted_until_they_are_forgotten(
+    autojump_clock, monkeypatch
+) -> None:
+    monkeypatch.setattr(task_watches, "RESULTS_PER_REQUEST_MAX", 3)
+    old = json.dumps({"task_id": "old", "status": "FAILURE", "result": None}).encode()
+    async with managed() as here, connect(here.cluster.url) as link, link.channel() as channel:
+        await store(channel, TaskMeta("fled", "RETRY", FOX), "flee", 1.0)
+        for _ in range(2):  # as when the failure is also sent before the errbacks
+            await store(channel, TaskMeta("fled", "FAILURE", FOX), "flee", 3.0)
+        await channel.publish(old, RESULT_STREAM, properties=Properties(correlation_id="old"))
+        for number in range(150):
+            await store(channel, TaskMeta(str(number), "SUCCESS", number), "eat", 0.5)
+        failures = await here.api.get(PLACE, state="FAILURE")
+        by_text = await here.api.get(PLACE, text="FOX")
+        await store(channel, TaskMeta("new", "FAILURE", FOX), "eat", 0.5)
+        later = await here.api.get(PLACE, state="FAILURE")
+        await channel.delete_key(RESULT_STREAM, "fled")
+        await trio.sleep(5)
+        forgotten = await here.api.get(PLACE, state="FAILURE")
+
+    assert ({"FAILURE": 2, "SUCCESS": 150}, True) == (failures["states"], failures["is_complete"])
+    assert [
+        [None, 0, 1, 0, 0, None, None],
+        ["eat", 150, 0, 0, 0, 0.5, 0.5],
+        ["flee", 0, 1, 0, 1, 2.0, 3.0],
+    ] == [list(one.values()) for one in failures["totals"]]
+    assert ["ValueError: a fox"] == [task["exception"] for task in by_text["tasks"]]
+    assert [(2, ["old", "fled"]), (3, ["new", "old", "fled"]), (2, ["new", "old"])] == [
+        (seen["found"], [task["id"] for task in seen["tasks"]])
+        for seen in (failures, later, forgotten)
+    ]
+
+
+async def test_a_scan_that_runs_out_of_time_says_so_and_continues(
+    autojump_clock, monkeypatch
+) -> None:
+    async with managed() as here, connect(here.cluster.url) as link, link.channel() as channel:
+        await store(channel, TaskMeta("1", "SUCCESS"), "eat", 0.5)
+        with monkeypatch.context() as patched:
+            patched.setattr(result_scans, "SCAN_TIME_S", 0)
+            answers = [await here.api.get(PLACE)]
+        answers += [await here.api.get(PLACE) for _ in range(2)]
+
+    assert [(False, []), (True, [1]), (True, [1])] == [
+        (seen["is_complete"], [one["succeeded"] for one in seen["totals"]]) for seen in answers
+    ]
+
+
+async def test_a_stored_result_is_found_by_id_if_its_events_are_lost(
+    autojump_clock, monkeypatch
+) -> None:
+    async with managed() as here, connect(here.cluster.url) as link, link.channel() as channel:
+        await store(channel, TaskMeta("fled", "FAILURE", FOX), "flee", 3.0)
+        await here.api.call("PUT", "/api/users/ada", {"password": "ada", "tags": "management"})
+        rights = {"configure": "", "write": "", "read": "^orders$"}
+        await here.api.call("PUT", "/api/permissions/%2F/ada", rights)
+        recorded = await here.api.get("/api/trace/fled")
+        monkeypatch.setattr(
+            "leveret.management.operations.tracing.timeline._search_patterns", lambda _: []
+        )
+        stored = await here.api.get("/api/trace/fled")
+        hidden = await here.api.as_user("ada").get("/api/trace/fled")
+
+    assert "The task flee failed with ValueError on w1 after 3.0 s." == stored["summary"]
+    assert [1, 1, 0] == [len(one["steps"]) for one in (recorded, stored, hidden)]
