@@ -24,7 +24,7 @@ MILL = """
 import os
 if os.environ.get("PATCH"):
     from gevent import monkey; monkey.patch_all()
-import logging, multiprocessing, signal, threading, time
+import atexit, logging, multiprocessing, signal, threading, time
 from celery import Celery, bootsteps, signals
 
 app = Celery("mill", backend="rpc://")
@@ -37,6 +37,7 @@ def note(word):
         file.write(word + "\\n")
 
 note("imported")
+atexit.register(note, "worker_exit")
 
 @signals.worker_init.connect
 def on_init(**_):
@@ -47,6 +48,7 @@ def on_init(**_):
 @signals.worker_process_init.connect
 def on_process_init(**_):
     made.append("process_init")
+    atexit.register(note, "process_exit")
 
 class Step(bootsteps.StartStopStep):
     def start(self, worker):
@@ -97,6 +99,10 @@ def call():
 @app.task
 def echo(value):
     return value
+
+@app.task
+def wait_for_echo():
+    return echo.delay(1).get(timeout=60)
 
 @app.task
 def die():
@@ -197,6 +203,7 @@ def mill(leveret_blocking_broker, tmp_path, monkeypatch):
 def test_children_are_forked_after_the_initialisation_and_keep_no_connection(mill):
     with mill.worker("-c", "1", "--max-tasks-per-child", "1"):
         first, second = mill.run("look"), mill.run("look")
+        wait_until(lambda: "process_exit" in notes())
 
     assert ["worker_init", "step", "process_init"] == first["made"] == second["made"]
     assert first["pid"] != second["pid"]
@@ -204,6 +211,7 @@ def test_children_are_forked_after_the_initialisation_and_keep_no_connection(mil
     assert second["name"].startswith("ForkPoolWorker-")
     assert ["socket"] == second["channels"]  # only the pipe to the worker
     assert (1, 2) == (notes().count("imported"), notes().count("looked"))
+    assert 1 == notes().count("worker_exit")
 
 
 def test_tasks_in_a_forked_child_can_do_what_they_do_in_celery(mill):
@@ -304,6 +312,7 @@ def test_gevent_runs_tasks_side_by_side_and_can_end_them(mill):
         wait_until(lambda: notes().count("waiting_for") == 20)
         mill.run("call")
         assert 1 == len({result.get(timeout=TIMEOUT_S) for result in waiting})
+        assert 1 == mill.run("wait_for_echo")
         with pytest.raises(TimeLimitExceeded):
             mill.run("wait", 500, time_limit=0.5)
         wait_until(lambda: "left500" in notes())

@@ -7,14 +7,16 @@ import trio
 
 from leveret.protocols.amqp091 import confirmed_acks, handshake
 from leveret.tasks import App
+from leveret.tasks.config.settings import DEFAULTS
+from leveret.tasks.worker.pools import ExecutionPools
 from leveret.testing import broker, cluster
 from leveret.testing.tasks import worker
 
 
-def farm(starts, *, seconds, on_start=lambda: None):
+def farm(starts, *, seconds, on_start=lambda: None, acks_late=False):
     app = App("farm", set_as_current=False)
 
-    @app.task(name="charge", acks_late=False)
+    @app.task(name="charge", acks_late=acks_late)
     async def charge(number):
         starts[number] += 1
         on_start()
@@ -28,12 +30,19 @@ async def call(app, count):
         await app.call_async(app.tasks["charge"].s(number))
 
 
+@pytest.mark.parametrize("is_celery_default", [False, True])
 @pytest.mark.parametrize("node", [1, 2, 3])
-async def test_not_even_if_its_node_fails_as_it_starts(autojump_clock, node):
+async def test_not_even_if_its_node_fails_as_it_starts(
+    autojump_clock, monkeypatch, node, is_celery_default
+):
+    if is_celery_default:  # the task starts before the broker has the acknowledgement
+        monkeypatch.setitem(DEFAULTS, "task_acks_late", value=False)
+        monkeypatch.setattr(ExecutionPools, "runs_in_child", lambda *_: True)
+    acks_late = None if is_celery_default else False
     starts = Counter()
     async with cluster(3) as group:
-        first = farm(starts, seconds=1, on_start=group._nodes[node].crash)
-        second = farm(starts, seconds=1)
+        first = farm(starts, seconds=1, on_start=group._nodes[node].crash, acks_late=acks_late)
+        second = farm(starts, seconds=1, acks_late=acks_late)
         async with worker(first, group.urls[node - 1]):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(call, first, 1)

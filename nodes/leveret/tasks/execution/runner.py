@@ -10,6 +10,7 @@ import logging
 import time
 import traceback
 from collections.abc import Callable
+from contextvars import ContextVar
 from dataclasses import dataclass
 from types import CoroutineType
 from typing import Any, Final, NoReturn
@@ -36,6 +37,8 @@ log = logging.getLogger("leveret.tasks.worker")
 
 AnyTask = Any
 REPLACED: Final = "REPLACED"
+may_wait_for_tasks: Final = ContextVar("may_wait_for_tasks", default=False)
+"""Whether the pool lets tasks call `result.get()`, as Celery's gevent pool does."""
 
 
 class Replaced(TaskPredicate):
@@ -106,7 +109,8 @@ class _CurrentTaskScope:
 
     def __enter__(self) -> None:
         self._call_token = current_call.set((self._task, self._request))
-        self._join_guard_token = within_task.set(not self._request.is_eager)
+        may_wait = self._request.is_eager or may_wait_for_tasks.get()
+        self._join_guard_token = within_task.set(not may_wait)
 
     def __exit__(self, *_: object) -> None:
         current_call.reset(self._call_token)

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import atexit
 import logging
 import multiprocessing
 import os
 import pickle
 import resource
 import signal
+import sys
+import time
 from contextlib import suppress
 from dataclasses import fields
 from logging.handlers import QueueHandler
@@ -58,7 +61,11 @@ def ignore_stop_signals() -> None:
 
 def run_forked_child(app: App, fd: int) -> None:
     """Run tasks in a forked process, which has inherited the app and the log handlers."""
+    atexit._clear()  # those handlers belong to the worker
     _TaskLoop(fd).run(app)
+    atexit._run_exitfuncs()
+    if "sentry_sdk" in sys.modules:  # in Celery, Sentry's own patch of billiard does this
+        sys.modules["sentry_sdk"].flush()
 
 
 def run_spawned_child(app_name: str, connection: Connection, log_level: int) -> None:
@@ -104,10 +111,10 @@ class _TaskLoop:
         with suppress(EOFError, ConnectionError, TaskKilled):
             self._send(pickle.dumps((READY_MESSAGE, None)))
             while True:
-                values, soft_s = self._pipe.receive()
+                values, soft_s, sent_at = self._pipe.receive()
                 request = Request.__new__(Request)
                 request.update(zip(_SENT_FIELDS, values, strict=True))
-                outcome = self._run_task(app, request, soft_s)
+                outcome = self._run_task(app, request, soft_s, sent_at)
                 self._send(_pickle_outcome(request, outcome))
         signals.worker_process_shutdown.send(None, pid=os.getpid(), exitcode=0)
 
@@ -116,7 +123,9 @@ class _TaskLoop:
         with suppress(OSError):  # the worker has retired this process
             self._send(pickle.dumps((LOG_MESSAGE, record)))
 
-    def _run_task(self, app: App, request: Request, soft_s: float | None) -> TaskOutcome:
+    def _run_task(
+        self, app: App, request: Request, soft_s: float | None, sent_at: float
+    ) -> TaskOutcome:
         task = app.tasks[request.task]
         request.report_state = self._report_state
         try:
@@ -124,6 +133,8 @@ class _TaskLoop:
                 return trio.run(run_with_time_limits, task, request, (None, soft_s))
             try:
                 self._is_interruptible = True
+                if soft_s is not None and time.monotonic() >= sent_at + soft_s:
+                    self._on_soft_limit()  # the signal may have come too early to be noticed
                 return run_task(task, request)
             finally:
                 self._is_interruptible = False

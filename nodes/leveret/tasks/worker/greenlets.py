@@ -20,7 +20,7 @@ from typing import Any, Final, TypeVar
 import trio
 from outcome import Outcome, capture
 
-from leveret.tasks.execution.runner import TaskKilled
+from leveret.tasks.execution.runner import TaskKilled, may_wait_for_tasks
 
 T = TypeVar("T")
 
@@ -115,6 +115,7 @@ async def run_in_greenlet(function: Callable[[], T]) -> T:
     token, has_finished = trio.lowlevel.current_trio_token(), trio.Event()
 
     def run() -> Outcome[T]:
+        may_wait_for_tasks.set(True)
         try:
             return capture(function)
         finally:

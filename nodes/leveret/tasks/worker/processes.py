@@ -185,7 +185,6 @@ class ProcessPool:
 
         terminate_signals: the signal to try before that, by task ID.
         """
-        pickled = pickle.dumps((request_fields(request), limits[1]))
         while True:
             was_idle = bool(self._idle_children)
             try:
@@ -194,7 +193,8 @@ class ProcessPool:
                 return error
             outcome, has_started = None, False
             try:
-                await child.pipe.send_async(pickled)
+                message = request_fields(request), limits[1], time.monotonic()
+                await child.pipe.send_async(pickle.dumps(message))
                 has_started = True
                 outcome = await child.wait_for_outcome(request, limits)
             except (EOFError, OSError):
