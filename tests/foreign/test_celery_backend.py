@@ -137,3 +137,19 @@ def test_both_libraries_share_results_groups_and_chords(cluster, tmp_path, monke
                 ]
                 assert ([], set(EXPECTED)) == (wrong, {name for name, _ in outcomes}), caller
                 assert "[1, 2] ['PENDING', 'PENDING']\n" == read
+
+
+PLAIN_KEYS = """
+import sys
+from celery import Celery
+
+backend = Celery(broker=sys.argv[1], backend="leveret://").backend
+backend.set("health", "good")
+print(backend.get("health"))
+backend.delete("health")
+print(backend.get("health"))
+"""
+
+
+def test_the_backend_stores_plain_keys(cluster, tmp_path):
+    assert "b'good'\nNone\n" == run(["-c", PLAIN_KEYS, cluster.urls[0]], tmp_path)

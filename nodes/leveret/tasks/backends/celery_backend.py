@@ -201,6 +201,10 @@ class LeveretBackend(KeyValueStoreBackend):
         self._run(publish)
         return result
 
+    def set(self, key: bytes | str, value: bytes | str) -> None:
+        """Store a text under a plain key. Health checks use this."""
+        self._store_result(bytes_to_str(key), bytes_to_str(value), SAVED)
+
     def delete(self, key: bytes | str) -> None:
         self._run(partial(delete_key, bytes_to_str(key)))
 
@@ -246,7 +250,11 @@ class LeveretBackend(KeyValueStoreBackend):
         """Return the serialized states of many tasks. Airflow calls this."""
         ids = [bytes_to_str(key) for key in keys]
         metas = self._current_metas(self._read(ids, newest=True))
-        return [self.encode(metas[id_]) if id_ in metas else None for id_ in ids]
+        return [self._stored_value(metas[id_]) if id_ in metas else None for id_ in ids]
+
+    def _stored_value(self, meta: dict[str, Any]) -> Any:
+        is_plain = meta["status"] == SAVED and isinstance(meta["result"], str)
+        return meta["result"].encode() if is_plain else self.encode(meta)
 
     def get(self, key: bytes | str) -> Any:
         return self.mget([key])[0]

@@ -99,6 +99,8 @@ class _ResultTableWriter:
             signal.connect(handler, weak=False, dispatch_uid=f"leveret.tasks.django {signal.name}")
 
     def _delete_expired(self) -> None:
+        if not self._app.conf.result_expires:
+            return  # None and 0 mean that results never expire
         for model in ("TaskResult", "GroupResult"):
             manager = apps.get_model(RESULTS_APP, model).objects
             manager.delete_expired(timedelta(seconds=self._app.conf.result_expires))
