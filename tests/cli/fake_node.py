@@ -33,7 +33,7 @@ FRAME_OF_A_METHOD = b"\x01"
 
 
 async def run_node(
-    config: NodeConfig, *, on_ready: Callable[[Endpoints], None], outside: object = None
+    config: NodeConfig, *, on_ready: Callable[[Endpoints], None], environment: object = None
 ) -> None:
     """Listen on the configured addresses and do as FAKE_NODE says."""
     behaviour = os.environ.get("FAKE_NODE", "")

@@ -37,7 +37,7 @@ class Process:
     def cut(self):
         """End its connections without a goodbye, as if it were killed."""
         for connection in self.connections:
-            connection._scope.cancel()
+            connection._background_scope.cancel()
             connection._core.close_with_error(ConnectionClosed("killed"))
 
 

@@ -52,7 +52,7 @@ MISTAKES = {
     "the last wake-up is acknowledged early": (
         "points",
         SourceEdit(
-            f"{HERE}.activation:WorkflowActivation._follow",
+            f"{HERE}.activation:WorkflowActivation._step_loop",
             "await self._ack_spare_wakeups()",
             "[await one.ack() for one in list(self._wakeups)]",
         ),
@@ -60,34 +60,35 @@ MISTAKES = {
     "a step that has begun counts as sent": (
         "points",
         SourceEdit(
-            f"{HERE}.steps:Steps._next_action",
+            f"{HERE}.steps:StepExecutor._next_action",
             "if not step.is_sent:",
-            "if step.begun.number > self._inherited and not step.is_sent:",
+            "if step.begun_record.position > self._last_inherited_number and not step.is_sent:",
         ),
     ),
     "a timer lives only in the worker": (
         "none",
-        SourceEdit(f"{HERE}.steps:Steps._set_timer", "await self._writer.wake_at(", "("),
+        SourceEdit(f"{HERE}.steps:StepExecutor._set_timer", "await self._writer.wake_at(", "("),
     ),
     "a restart drops unread signals": (
         "none",
-        SourceEdit("leveret.histories.history:History.consumed_ids_at", "unread | ", ""),
+        SourceEdit("leveret.histories.history:History.consumed_ids_at", "unread_ids | ", ""),
     ),
     "an end is reported only by the worker that recorded it": (
         "points",
         SourceEdit(
-            f"{HERE}.activation:WorkflowActivation._after_end",
-            "if self.reader.marks or is_start_unsettled:",
-            "if self.reader.marks:\n    pass\nelif is_start_unsettled:",
+            f"{HERE}.activation:WorkflowActivation._handle_finished_run",
+            "if self.reader.other_workers_markers or is_start_unsettled:",
+            "if self.reader.other_workers_markers:\n    pass\nelif is_start_unsettled:",
         ),
     ),
     "the last outcome of a step counts": (
         "cuts",
         SourceEdit(
             "leveret.histories.history:History._add_step",
-            "place = record.place",
-            "place = record.place\nif place in self.outcomes and record.kind == records.DONE:\n"
-            "    self.outcomes[place].body = record.body",
+            "step_id = record.place",
+            "step_id = record.place\n"
+            "if step_id in self.outcomes and record.kind == records.STEP_DONE:\n"
+            "    self.outcomes[step_id].body = record.body",
         ),
     ),
 }

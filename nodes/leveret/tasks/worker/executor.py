@@ -1,7 +1,7 @@
-"""Takes a message through a worker: decode, check, run, report and acknowledge.
+"""Processes a task message: decodes it, runs the task, sends the result, and acknowledges it.
 
-A worker can die at any point without losing the task. The message is acknowledged only after the
-broker has the result and all follow-ups, so otherwise the task runs again.
+The message is acknowledged only after the broker has confirmed the result and any tasks that
+follow, such as callbacks. If the worker dies earlier, the broker redelivers the message.
 """
 
 from __future__ import annotations

@@ -139,7 +139,8 @@ class TaskFinalizer:
         if (
             outcome.state == states.SUCCESS
             and not (request.callbacks or request.chain or request.chord or request.added_to_chord)
-            and KEY_HEADER not in request.headers  # a unique key must be released first
+            # A task with a `unique_key` must release the key before its caller sees the result.
+            and KEY_HEADER not in request.headers
         ):
             batch = OutgoingBatch()
             details = outcome.state, outcome.value
