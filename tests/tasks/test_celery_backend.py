@@ -89,6 +89,24 @@ def test_a_waiting_caller_gets_each_state_as_it_is_stored(backend):
         backend.app.AsyncResult("other").get(0.01)
 
 
+def test_waiting_for_a_chain_does_not_poll_its_earlier_tasks(backend, monkeypatch):
+    monkeypatch.setattr(celery_backend, "INTERVAL_S", 0.001)
+    reads, read = [], backend._read
+    monkeypatch.setattr(backend, "_read", lambda ids, **how: reads.append(ids) or read(ids, **how))
+    last = backend.app.AsyncResult("last", parent=backend.app.AsyncResult("first"))
+    read_counts = []
+
+    def on_interval() -> None:
+        last.parent.maybe_throw()  # as Celery does
+        read_counts.append(len(reads))
+        if len(read_counts) == 5:
+            backend.mark_as_failure("first", KeyError("fox"))
+
+    with pytest.raises(KeyError, match="fox"):
+        backend.wait_for_pending(last, 30, on_interval=on_interval)
+    assert [1] * 5 == read_counts[:5]
+
+
 def test_a_group_with_more_tasks_than_one_lookup_takes_is_joined(backend, monkeypatch):
     monkeypatch.setattr("leveret.tasks.endpoint.result_store.KEYS_PER_CONSUMER_MAX", 2)
     results = backend.app.GroupResult("group", [backend.app.AsyncResult(id_) for id_ in "abcde"])

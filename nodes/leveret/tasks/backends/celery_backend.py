@@ -68,6 +68,10 @@ CHORD_EXPIRY_MIN_S: Final = 86_400
 
 _task_start: Final[ContextVar[tuple[str, float]]] = ContextVar("task_start", default=("", 0.0))
 """The ID of the running task, and when it started."""
+_watched_metas: Final[ContextVar[dict[str, dict[str, Any] | None] | None]] = ContextVar(
+    "watched_metas", default=None
+)
+"""While `get` waits: the last state of each task that it watches, or None if there is none."""
 
 
 def _record_start(task_id: str, **_: object) -> None:
@@ -242,8 +246,10 @@ class LeveretBackend(KeyValueStoreBackend):
         return self._current_metas(self._read([id_], newest=True)).get(id_)
 
     def _get_task_meta_for(self, task_id: str) -> dict[str, Any]:
-        meta = self._stored_meta(task_id) or {"status": states.PENDING, "result": None}
-        decoded: dict[str, Any] = self.meta_from_decoded(meta)
+        watched = _watched_metas.get() or {}
+        meta = watched[task_id] if task_id in watched else self._stored_meta(task_id)
+        pending = {"status": states.PENDING, "result": None}
+        decoded: dict[str, Any] = self.meta_from_decoded(dict(meta or pending))
         return decoded
 
     def mget(self, keys: Iterable[bytes | str]) -> list[Any]:
@@ -311,19 +317,16 @@ class LeveretBackend(KeyValueStoreBackend):
         metas = self._arriving_metas(list(pending), timeout, with_history=on_message is not None)
         with closing(metas):
             for meta in metas:
-                is_wanted = meta is not None and meta["task_id"] in pending
-                if meta is not None and is_wanted:
+                if meta is not None and meta["task_id"] in pending:
                     self.meta_from_decoded(meta)
                     if on_message is not None:
                         on_message(meta)
-                is_final = meta is not None and is_wanted and meta["status"] in states.READY_STATES
-                # After a final state, this raises the error of an earlier task in the chain.
-                if on_interval is not None and (meta is None or is_final):
-                    on_interval()
-                if meta is not None and is_final:
-                    yield pending.pop(meta["task_id"]), meta
+                    if meta["status"] in states.READY_STATES:
+                        yield pending.pop(meta["task_id"]), meta
                     if not pending:
                         return
+                if on_interval is not None:
+                    on_interval()
 
     def wait_for(self, task_id: str, timeout: float | None = None, **options: Any) -> Any:
         self._ensure_not_eager()
@@ -331,9 +334,45 @@ class LeveretBackend(KeyValueStoreBackend):
         return meta
 
     def wait_for_pending(
-        self, result: Any, callback: Any = None, *, propagate: bool = True, **options: Any
+        self,
+        result: Any,
+        timeout: float | None = None,
+        *,
+        callback: Any = None,
+        propagate: bool = True,
+        on_message: Callable[[dict[str, Any]], object] | None = None,
+        on_interval: Callable[[], object] | None = None,
+        **_: object,
     ) -> Any:
-        result._maybe_set_cache(self.wait_for(result.id, **options))
+        """Wait for one task.
+
+        Celery's `on_interval` asks for the states of all earlier tasks in the chain, to raise their
+        errors. So watch these tasks too, instead of looking each one up again and again.
+        """
+        self._ensure_not_eager()
+        own_id = str(result.id)
+        watched: dict[str, dict[str, Any] | None] = dict.fromkeys(
+            [*(_unfinished_ids(result._parents()) if propagate else ()), own_id]
+        )
+        metas = self._arriving_metas(list(watched), timeout, with_history=on_message is not None)
+        with closing(metas):
+            for meta in metas:
+                is_own = meta is not None and meta["task_id"] == own_id
+                if meta is not None:
+                    watched[meta["task_id"]] = self.meta_from_decoded(meta)
+                    if is_own and on_message is not None:
+                        on_message(meta)
+                    if not is_own and meta["status"] not in states.PROPAGATE_STATES:
+                        continue
+                if on_interval is not None:
+                    token = _watched_metas.set(watched)
+                    try:
+                        on_interval()
+                    finally:
+                        _watched_metas.reset(token)
+                if meta is not None and is_own and meta["status"] in states.READY_STATES:
+                    result._maybe_set_cache(meta)
+                    break
         return result.maybe_throw(propagate=propagate, callback=callback)
 
     def iter_native(self, result: Any, **options: Any) -> Iterator[tuple[str, Any]]:
@@ -427,6 +466,14 @@ class LeveretBackend(KeyValueStoreBackend):
         except ChordError as error:
             log.exception("Chord %r raised: %r", request.group, error)  # noqa: TRY401 - as in Celery
             self.chord_error_from_stack(maybe_signature(request.chord, app=self.app), error)
+
+
+def _unfinished_ids(results: Iterable[Any]) -> Iterator[str]:
+    for one in results:
+        if isinstance(one, ResultSet):
+            yield from _unfinished_ids(one.results)
+        elif not one._cache:
+            yield str(one.id)
 
 
 def _nested_ids(results: Iterable[Any]) -> list[Any]:
