@@ -17,7 +17,9 @@ from leveret.management.operations.http_call import ApiCall
 from leveret.management.operations.operation import Operation
 from leveret.management.operations.table import OperationError
 from leveret.tasks.calls.planner import chord_parts_queue
+from leveret.tasks.endpoint.result_cache import TaskMeta
 from leveret.tasks.events import EXCHANGE
+from tests.management.test_result_scans import FOX, store
 from tests.support.browser import Visitor, needs_browser, visited
 
 pytestmark = needs_browser
@@ -577,3 +579,22 @@ async def test_no_page_has_what_axe_calls_a_barrier(driver, scheme: str) -> None
             await channel.publish(b"one", "work")
             await here.does(steps)
     assert not found
+
+
+async def test_the_total_of_failures_leads_to_the_failed_tasks(driver) -> None:
+    def follow(visitor: Visitor) -> None:
+        visitor.log_in()
+        visitor.go("/tasks")
+        visitor.see("500 ms", "//tr[contains(., 'eat')]")
+        visitor.find("//tr[contains(., 'flee')]//a").click()
+        visitor.find("//select/option[@value='FAILURE']")
+        visitor.see("ValueError: a fox", "//details[1]")
+
+    async with (
+        visited(driver) as here,
+        connect(here.broker.url) as connection,
+        connection.channel() as channel,
+    ):
+        await store(channel, TaskMeta("1", "FAILURE", FOX), "flee", 3.0)
+        await store(channel, TaskMeta("2", "SUCCESS"), "eat", 0.5)
+        await here.does(follow)
