@@ -92,16 +92,16 @@ def test_half_a_handshake_is_closed_after_its_time(hasty: LeveretProcess) -> Non
             assert 0.3 < time.monotonic() - began_s < 3, sent
 
 
-def test_half_open_sockets_hinder_nobody(hasty: LeveretProcess, connect: Opener) -> None:
-    url = hasty.urls[0]
+def test_half_open_sockets_hinder_nobody(single: LeveretProcess, connect: Opener) -> None:
+    url = single.urls[0]
     channel = connect(url).channel()
     channel.queue_declare("q", durable=True)
     channel.confirm_delivery()
     with ExitStack() as stack:
         for number in range(200):
-            half = stack.enter_context(wire_to(hasty))
+            half = stack.enter_context(wire_to(single))
             half.send(PROTOCOL_HEADER[: number % 9])
-        assert round_trip_s(hasty, channel) < 2
+        assert round_trip_s(single, channel) < 2
         connect(url).channel()
 
 
