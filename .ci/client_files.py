@@ -12,9 +12,10 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 PACKAGES = ("amqp", "cli/tasks", "client", "histories", "tasks")
 # The parts of other packages that the task commands need.
 MODULES = (
-    *(f"cli/{name}.py" for name in ("__init__", "exits", "figures", "main", "reloading", "say")),
+    *(f"cli/{name}.py" for name in ("__init__", "autoreload", "exits", "formatting")),
+    *(f"cli/{name}.py" for name in ("main", "output")),
     *(f"cli/local/{name}.py" for name in ("__init__", "terminal")),
-    *(f"node/{name}.py" for name in ("__init__", "logs", "version", "visible")),
+    *(f"node/{name}.py" for name in ("__init__", "escaping", "logs", "version")),
     "testing/__init__.py",  # to say what is missing
 )
 
