@@ -135,7 +135,7 @@ async def live(url: str, book: Book, name: str, rng: Random, *, dies: bool) -> N
                 scope.cancel()
                 for connection in connections.made:
                     # The socket closes without a goodbye, and nothing waits for an answer.
-                    connection._scope.cancel()
+                    connection._background_scope.cancel()
                     connection._core.close_with_error(ConnectionClosed("killed"))
         await trio.sleep(AWAY_S)
 
