@@ -16,6 +16,8 @@ A worker is started by `leveret worker -A proj`.
 import os
 from typing import Final
 
+from leveret.client import eventlet_support as _eventlet_support  # noqa: F401 - before trio
+
 # `log` is left out of `__all__`, because `import *` would replace a program's own `log`.
 from . import canvas, execute, local, log, messaging, registry, stamps  # noqa: F401
 from .app import App, bugreport, periodic_task, shared_task
