@@ -13,11 +13,9 @@ from contextlib import asynccontextmanager, closing
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, Self
 
-import trio
-
 from leveret.client import connect
 from leveret.tasks import states
-from leveret.tasks.exceptions import ImproperlyConfigured, OperationalError
+from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.protocol import serialization
 from leveret.tasks.protocol.ids import is_celery_address, process_tag
 from leveret.tasks.routing import Routes
@@ -36,6 +34,8 @@ from .urls import add_url_parameters, broker_urls, is_shared_with_celery, result
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Iterable
     from types import TracebackType
+
+    import trio
 
     from leveret.client.core.message import BaseMessage
     from leveret.tasks.config.configuration import Configuration
@@ -170,26 +170,14 @@ class Endpoint:
                 await nursery.start(transport.consume_results, result_queue, self.take_reply)
                 self._result_queue = os.getpid(), result_queue
                 if transport.has_stream_index:
-                    nursery.start_soon(self._run_in_background, transport, start_index())
+                    nursery.start_soon(
+                        transport.run_unattended, start_index(), self.conf.task_publish_timeout
+                    )
             try:
                 yield transport
             finally:
                 self._trio_transport, self._result_queue, self._nursery = previous
                 nursery.cancel_scope.cancel()
-
-    async def _run_in_background(
-        self, transport: TrioTransport, steps: KeyOperation, *, must_finish: bool = False
-    ) -> None:
-        """Run an operation whose outcome nobody waits for.
-
-        must_finish: the end of the `open` block waits for it.
-        """
-        with trio.CancelScope(shield=must_finish):
-            try:
-                await transport.run_operation_with_timeout(steps, self.conf.task_publish_timeout)
-            except OperationalError as error:
-                level = logging.WARNING if must_finish else logging.DEBUG
-                log.log(level, "a request about stored results failed: %s", error.__cause__)
 
     # Results
 
@@ -308,9 +296,10 @@ class Endpoint:
                 self.link.run_on_idle_channel(partial(steps, has_index=self.link.has_stream_index))
             elif transport.is_in_loop_thread:
                 assert self._nursery is not None
-                run = partial(self._run_in_background, must_finish=True)
                 self._nursery.start_soon(
-                    run, transport, steps(has_index=transport.has_stream_index)
+                    partial(transport.run_unattended, must_finish=True),
+                    steps(has_index=transport.has_stream_index),
+                    self.conf.task_publish_timeout,
                 )
             else:
                 self._run_operation(steps(has_index=transport.has_stream_index))

@@ -21,6 +21,7 @@ from leveret.client import (
     connect,
 )
 from leveret.client.core import stream_keys
+from leveret.tasks.exceptions import OperationalError
 from leveret.tasks.protocol.message import RESENT_HEADER
 
 from .background import background_nursery
@@ -194,6 +195,20 @@ class TrioTransport:
         with self._publish_timeout(timeout_s):
             return await self.run_operation(steps)
         return None
+
+    async def run_unattended(
+        self, steps: KeyOperation, timeout_s: float, *, must_finish: bool = False
+    ) -> None:
+        """Run an operation whose outcome nobody waits for, and log its failure.
+
+        must_finish: it continues if it is cancelled, and its failure is a warning.
+        """
+        with trio.CancelScope(shield=must_finish):
+            try:
+                await self.run_operation_with_timeout(steps, timeout_s)
+            except OperationalError as error:
+                level = logging.WARNING if must_finish else logging.DEBUG
+                log.log(level, "a request about stored results failed: %s", error.__cause__)
 
     def run_operation_from_thread(self, steps: KeyOperation, timeout_s: float) -> str | None:
         """Run a multi-step operation in the event loop, blocking the calling thread."""
