@@ -74,16 +74,16 @@ def record_offsets(record: bytes | memoryview) -> tuple[int, int]:
 class Record:
     """A view of one stored message. Its parts are copied only on demand."""
 
-    __slots__ = ("_body_at", "_header_at", "data")
+    __slots__ = ("_body_at", "_header_at", "octets")
 
-    def __init__(self, data: bytes | memoryview) -> None:
-        self.data = data
-        self._header_at, self._body_at = record_offsets(data)
+    def __init__(self, octets: bytes | memoryview) -> None:
+        self.octets = octets
+        self._header_at, self._body_at = record_offsets(octets)
 
     @property
     def route(self) -> bytes:
         """The exchange and the routing key, encoded as two AMQP short strings."""
-        return bytes(self.data[2 : self._header_at - 4])
+        return bytes(self.octets[2 : self._header_at - 4])
 
     @property
     def is_dead_letter(self) -> bool:
@@ -91,7 +91,7 @@ class Record:
 
         Only then can its `x-death` header be trusted.
         """
-        return bool(self.data[1] & 0x80)
+        return bool(self.octets[1] & 0x80)
 
     def with_other(self, header: bytes) -> bytes:
         """Return the stored message with its content header payload replaced by `header`."""
@@ -110,26 +110,26 @@ class Record:
     @property
     def header(self) -> bytes:
         """The content header payload, for `Properties.decode`."""
-        return bytes(self.data[self._header_at : self._body_at])
+        return bytes(self.octets[self._header_at : self._body_at])
 
     @property
     def body_size(self) -> int:
         """The size of the body, in bytes."""
-        return len(self.data) - self._body_at
+        return len(self.octets) - self._body_at
 
     @property
     def body(self) -> bytes:
         """A copy of the message body."""
-        return bytes(self.data[self._body_at :])
+        return bytes(self.octets[self._body_at :])
 
     def body_start(self, size_max: int) -> bytes:
         """Return the first `size_max` bytes of the body."""
-        return bytes(self.data[self._body_at : self._body_at + size_max])
+        return bytes(self.octets[self._body_at : self._body_at + size_max])
 
     @property
     def body_view(self) -> memoryview:
         """A view of the message body, without copying it."""
-        return memoryview(self.data)[self._body_at :]
+        return memoryview(self.octets)[self._body_at :]
 
 
 def with_header(data: bytes | memoryview, name: str, value: int) -> bytes:

@@ -180,7 +180,7 @@ def to_timeline_step(
 
 def stored_state_step(vhost: str, offset: int, record: Record) -> TimelineStep | None:
     """Convert a stored result to a timeline step, or return None if it lacks a state or time."""
-    fingerprint = parse_fingerprint(full_fingerprint(record.data))
+    fingerprint = parse_fingerprint(full_fingerprint(record.octets))
     state = fingerprint.header_text(STATE_HEADER) or (fingerprint.state or "").partition(" ")[0]
     try:
         reported_at = datetime.fromisoformat(fingerprint.header_text(TIMESTAMP_HEADER))
