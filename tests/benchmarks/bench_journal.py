@@ -48,7 +48,7 @@ def cpu_s() -> float:
 class InLine:
     """Syncs in the loop's own thread: what the others are compared with."""
 
-    async def sync(self, fd: int, *, whole: bool = False) -> None:
+    async def sync(self, fd: int, *, with_metadata: bool = False) -> None:
         os.fdatasync(fd)
         await trio.lowlevel.checkpoint()
 

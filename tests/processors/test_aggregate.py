@@ -136,11 +136,11 @@ async def test_a_node_that_led_no_more_for_a_moment_takes_the_parts_again(
         await publish(here, b"1")
         planned = AggregateActor._on_plan_written
 
-        def not_leading(actor, *, is_taken):
+        def not_leading(actor, *, is_stored):
             monkeypatch.setattr(AggregateActor, "_on_plan_written", planned)
             with monkeypatch.context() as moment:
                 moment.setattr(QueueLogs, "is_leader_of", lambda *_: False)
-                planned(actor, is_taken=is_taken)
+                planned(actor, is_stored=is_stored)
 
         monkeypatch.setattr(AggregateActor, "_on_plan_written", not_leading)
         await publish(here, b"2")
