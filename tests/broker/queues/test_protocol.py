@@ -14,6 +14,7 @@ from leveret.broker.queues.protocol import (
     encode_reply,
     parse_peer_message,
 )
+from leveret.broker.stream_keys import KeyQuery
 from tests.support.links import carried
 
 RELEASED: list[tuple[Message, tuple[object, ...]]] = [
@@ -42,6 +43,12 @@ RELEASED: list[tuple[Message, tuple[object, ...]]] = [
     (
         protocol.AttachToStream(1, 4, True, 10, ("offset", 7), [5]),
         ("follow", 1, 4, True, 10, ("offset", 7), (5,)),
+    ),
+    (
+        protocol.AttachByKey(
+            1, 4, True, 10, ("offset", 7), [5], KeyQuery([b"k"], b"p", b"h", only_newest=True)
+        ),
+        ("keys", 1, 4, True, 10, ("offset", 7), (5,), ((b"k",), b"p", b"h", True)),
     ),
     (protocol.SeenByClient(4, []), ("seen", 4, ())),
     (protocol.Detach(4), ("detach", 4)),
