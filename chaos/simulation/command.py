@@ -222,7 +222,7 @@ def _is_detected(
     if clean_run is None:
         return False
     problem = mutated_run.problems[0]
-    if any(word in problem for word in ("NameError", "DoesNotFit")):
+    if any(word in problem for word in ("NameError", "StaleEditError")):
         raise click.ClickException(f"{name} is not a mistake but nonsense: {problem}")
     if clean_run.problems:
         print(
