@@ -54,7 +54,7 @@ def append_frame(out: bytearray, channel: str, payload: object, *, frame_max_byt
     """Append the frame of one message to `out`; on an error, `out` is unchanged.
 
     Raises:
-        EnvelopeError: MessagePack cannot hold the payload, or it exceeds `frame_max_bytes`.
+        FrameError: MessagePack cannot hold the payload, or it exceeds `frame_max_bytes`.
     """
     start = len(out)
     out += KEEPALIVE_FRAME  # room for the length
@@ -95,7 +95,7 @@ def decode_body(body: bytes | bytearray | memoryview) -> ChannelMessage:
     """Decode a frame's body into its channel and payload. Byte strings are copied.
 
     Raises:
-        EnvelopeError: the body isn't a valid MessagePack `[channel, payload]`, or exceeds a limit.
+        FrameError: the body isn't a valid MessagePack `[channel, payload]`, or exceeds a limit.
     """
     size = len(body)
     items_max = min(CONTAINER_ITEMS_MAX, size)
@@ -144,7 +144,7 @@ class FrameDecoder:
         """Return the messages that `chunk` completes, oldest first.
 
         Raises:
-            EnvelopeError: a frame is malformed or too large, or too many frames are incomplete. The
+            FrameError: a frame is malformed or too large, or too many frames are incomplete. The
                 chunk's messages are then lost.
         """
         messages: list[ChannelMessage] = []
@@ -176,7 +176,7 @@ class FrameDecoder:
         """Return the total size of the frame or fragment that starts with `head`.
 
         Raises:
-            EnvelopeError: it is above `frame_max_bytes`.
+            FrameError: it is above `frame_max_bytes`.
         """
         size: int = LENGTH_PREFIX.unpack_from(head)[0]
         if not size & FRAGMENT_FLAG:

@@ -113,7 +113,7 @@ async def send_frame(wire: Wire, channel: str, payload: object) -> bytes:
     """Send one frame, and return its body, which the authentication HMACs cover.
 
     Raises:
-        EnvelopeError: the payload is too large.
+        FrameError: the payload is too large.
         OSError: the connection broke.
     """
     data = encode_frame(channel, payload)

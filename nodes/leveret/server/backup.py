@@ -62,7 +62,7 @@ async def back_up(
     on_progress: called with the numbers of finished groups, total groups and bytes copied.
 
     Raises:
-        NoCopy: a group had no leader for too long.
+        GroupBackupFailed: a group had no leader for too long.
         OSError: the disk is full.
         SyncFailed: the data couldn't be synced to disk.
         Exception: any error raised by `node`.

@@ -126,7 +126,7 @@ async def load_or_create_membership(
 
     Raises:
         MembershipError: the configuration and folder disagree, or a join setting is missing.
-        NotReached: the member to join didn't respond for a minute.
+        JoinUnreachable: the member to join didn't respond for a minute.
         Refused: the cluster rejected this node.
         StorageError, OSError: the folder can't be used.
     """

@@ -167,7 +167,7 @@ async def _attach_consumer(
 
     Raises:
         AmqpError: 404 if no leader answers.
-        ExclusiveUse: the queue is in exclusive use.
+        ExclusiveUseConflict: the queue is in exclusive use.
         QueueGone: the queue was deleted.
     """
     can_wait_for_leader = queue.shard != 0 and (not consumer.exclusive or is_reconnecting)
