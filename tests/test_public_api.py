@@ -12,7 +12,9 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
+from leveret.client import Retry
 from leveret.tasks import App, EagerResult, signature
+from leveret.tasks.protocol import serialization
 from tests.support import public_api, released
 
 MODULES = [
@@ -103,6 +105,26 @@ def test_a_changed_signature_is_noticed(now, problem):
     before = public_api.parameters(lambda a, b=1: None)
 
     assert [problem] == list(problems(before, public_api.parameters(now)))
+
+
+PICKLES = """
+import pickle, sys
+from leveret.client import Retry
+from leveret.tasks.message import Request
+from leveret.tasks.schedules import ParseException
+values = Request("farm.add", "7"), Retry, ParseException("hare")
+sys.stdout.buffer.write(pickle.dumps(values))
+"""
+
+
+def test_a_task_body_that_the_last_release_pickled_is_read(tmp_path):
+    environment = released.environment(tmp_path, released.COMMITS[4])
+    body = subprocess.check_output([sys.executable, "-P", "-c", PICKLES], env=environment)
+    content_type = "application/x-python-serialize"
+
+    request, retry, error = serialization.decode(content_type, body, frozenset({content_type}))
+
+    assert ("farm.add", "7", Retry, "hare") == (request.task, request.id, retry, str(error))
 
 
 def test_parameters_are_known_by_their_earlier_names():

@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from datetime import date, datetime, time
 from decimal import Decimal
+from io import BytesIO
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
@@ -175,6 +176,30 @@ def _import_pickle() -> Any:
     return pickle
 
 
+_MOVED_MODULES: Final = {
+    "leveret.client.handling": "leveret.client.base_consumer",
+    "leveret.client.outgoing": "leveret.client.base_publisher",
+    "leveret.tasks.crontabs": "leveret.tasks.config.crontab_fields",
+    "leveret.tasks.message": "leveret.tasks.protocol.message",
+}
+"""Pickles from earlier releases name public classes by the modules that defined them then."""
+
+
+def _pickle_decode(body: bytes) -> object:
+    pickle = _import_pickle()
+    try:
+        return pickle.loads(body)
+    except ModuleNotFoundError as error:
+        if error.name not in _MOVED_MODULES:
+            raise
+
+    class Unpickler(pickle.Unpickler):  # type: ignore[misc,name-defined]
+        def find_class(self, module: str, name: str) -> object:
+            return super().find_class(_MOVED_MODULES.get(module, module), name)
+
+    return Unpickler(BytesIO(body)).load()
+
+
 def _text_encode(value: object) -> bytes:
     if isinstance(value, str):
         return value.encode()
@@ -219,7 +244,7 @@ for _known in (
         "application/x-python-serialize",
         "binary",
         lambda value: _import_pickle().dumps(value, protocol=4),
-        lambda body: _import_pickle().loads(body),
+        _pickle_decode,
     ),
     Serializer("text", "text/plain", "utf-8", _text_encode, lambda body: body.decode()),
     Serializer("raw", "application/data", "binary", _raw_encode, bytes),
