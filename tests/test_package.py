@@ -51,12 +51,12 @@ class Environment:
         install = ["install", "--quiet", "--no-index", "--no-deps", str(wheel)]
         subprocess.run([*self._pip, *install], check=True)
 
-    def check_access(self) -> str:
+    def check(self) -> str:
         """Return which requirements pip misses, a line each."""
         command = [*self._pip, "check"]
         return subprocess.run(command, capture_output=True, text=True, check=False).stdout
 
-    def handler(
+    def run(
         self, *command: str, folder: Path, code: int = 0, **environment: str
     ) -> subprocess.CompletedProcess[str]:
         done = subprocess.run(
@@ -163,9 +163,7 @@ def run_examples(
         if "App(" in source:
             worker.launch()
         try:
-            assert (
-                output == installed.handler("python", *python, f"{name}.py", folder=folder).stdout
-            )
+            assert output == installed.run("python", *python, f"{name}.py", folder=folder).stdout
         finally:
             worker.stop()
 
@@ -180,7 +178,7 @@ def test_the_wheel_with_its_dependencies_is_a_broker_and_runs_the_readme(
     broker.arguments[:3] = [str(installed.bin / "leveret")]
     broker.environment = _without_ours()
 
-    assert "No broken requirements found.\n" == installed.check_access()
+    assert "No broken requirements found.\n" == installed.check()
     broker.start()
     try:
         run_examples(installed, broker, tmp_path)
@@ -188,7 +186,7 @@ def test_the_wheel_with_its_dependencies_is_a_broker_and_runs_the_readme(
             assert b"<title>" in page.read()
     finally:
         assert 0 == broker.stop()
-    installed.handler("python", "-c", "import leveret.tasks, leveret.testing", folder=tmp_path)
+    installed.run("python", "-c", "import leveret.tasks, leveret.testing", folder=tmp_path)
 
 
 def test_the_client_package_runs_the_readme_and_sends_without_the_modules_of_unix(
@@ -198,20 +196,20 @@ def test_the_client_package_runs_the_readme_and_sends_without_the_modules_of_uni
     installed = Environment(tmp_path / "part", client_wheel, requires)
     broker = nodes.node(tmp_path)
 
-    assert "No broken requirements found.\n" == installed.check_access()
+    assert "No broken requirements found.\n" == installed.check()
     broker.start()
     try:
         run_examples(installed, broker, tmp_path, "-c", WITHOUT_UNIX + RUN_FILE)
     finally:
         broker.stop()
     for command in COMMANDS["Run tasks"].keys() - {"events", "check-workflows"}:
-        installed.handler("leveret", command, "--help", folder=tmp_path)
-    refused = installed.handler("leveret", "node", folder=tmp_path, code=2).stderr
+        installed.run("leveret", command, "--help", folder=tmp_path)
+    refused = installed.run("leveret", "node", folder=tmp_path, code=2).stderr
     assert refused.startswith("leveret: `leveret node` needs the broker, which is missing.")
-    refused = installed.handler("python", "-c", "import leveret.testing", folder=tmp_path, code=1)
+    refused = installed.run("python", "-c", "import leveret.testing", folder=tmp_path, code=1)
     assert "Install the full package" in refused.stderr
     worker = WITHOUT_UNIX + "from leveret.cli.main import main; main()"
-    refused = installed.handler("python", "-c", worker, "worker", folder=tmp_path, code=2).stderr
+    refused = installed.run("python", "-c", worker, "worker", folder=tmp_path, code=2).stderr
     assert "On Windows, run it in WSL" in refused
 
 

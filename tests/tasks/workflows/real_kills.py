@@ -206,7 +206,7 @@ def deploy(folder: Path, runs: int) -> None:
         assert (0, True) == (code, "Waiting in step 2: wait for approved until" in said), said
         assert 0 == leveret("ctl", "signal_run", "order", "0", "approved", *here)[0]
         for run in (*opened[1:], later):
-            run.deliver_signal("approved")
+            run.signal("approved")
         assert [["charged", "packed"]] * runs == [run.result(WITHIN_S) for run in opened]
         assert ["checked", "charged", "packed"] == later.result(WITHIN_S)
 

@@ -51,7 +51,7 @@ class Run:
         record.epoch = epoch or self.history.epoch
         self.add(messages.set_record_value(record, meta.to_wire(), "json"))
 
-    def deliver_signal(self, name, payload=None):
+    def signal(self, name, payload=None):
         self.add(messages.set_record_value(Record(records.SIGNAL, name=name), payload, "json"))
 
     def cancel(self, name=""):
@@ -199,9 +199,9 @@ def test_signals_are_kept_until_the_code_waits_for_them():
 
     run = Run(main)
     for word in ("a", "b"):
-        run.deliver_signal("word", word)
+        run.signal("word", word)
     run.complete_step("1")
-    run.deliver_signal("word", "c")
+    run.signal("word", "c")
 
     assert ["a", "b", "c"] == run.outcome.unwrap()
 
@@ -299,7 +299,7 @@ async def new(flow):
 
 def test_a_run_that_has_passed_a_change_keeps_the_old_code():
     run = Run(old)
-    run.deliver_signal("go")
+    run.signal("go")
     run.complete_step("2")
 
     assert "step" == Run(new, run.stored).open_steps["3"].name
@@ -307,7 +307,7 @@ def test_a_run_that_has_passed_a_change_keeps_the_old_code():
 
 def test_a_run_that_has_not_reached_a_change_uses_the_new_code_in_every_replay():
     run = Run(old)
-    run.deliver_signal("go")
+    run.signal("go")
     run = Run(new, run.stored)
     run.complete_step("2", name="sleep")
     run.complete_step("3")
@@ -317,7 +317,7 @@ def test_a_run_that_has_not_reached_a_change_uses_the_new_code_in_every_replay()
 
 def test_old_code_does_not_continue_a_run_that_has_chosen_the_new_code():
     run = Run(new)
-    run.deliver_signal("go")
+    run.signal("go")
 
     with pytest.raises(Mismatch, match=r"no longer calls flow.version\('nap'\)"):
         Run(old, run.stored)
