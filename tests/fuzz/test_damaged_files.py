@@ -10,7 +10,7 @@ import functools
 from typing import NamedTuple
 
 import trio
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 from trio.testing import MockClock
 
@@ -142,6 +142,7 @@ def damaged(whole: Files, damages: list[Damage]) -> Files:
 
 @LASTING
 @given(DAMAGES)
+@example([Damage("cut", 1, 0, 1, b"\0"), Damage("octets", 2, 1104, 1, b"\0")])  # two gaps
 def test_a_damaged_journal_has_what_was_written_or_is_refused(damages: list[Damage]) -> None:
     files = damaged(journal_files(), damages)
 

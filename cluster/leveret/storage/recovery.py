@@ -50,9 +50,10 @@ class RecoveredGroup:
         """Whether an unreadable range was passed, and no later record has shown yet where the log
         ends."""
         self._is_first_after_gap = False
-        self._unconfirmed_terms: dict[int, int] = {}
-        """The terms of the entries that can't be trusted yet, by index. A new leader may have
-        replaced these entries in an unreadable part of the journal."""
+        self._gap_count = 0
+        self._unconfirmed_terms: dict[int, tuple[int, int]] = {}
+        """The entries that a new leader may have replaced in an unreadable part of the journal.
+        Maps each index to the number of the first such gap, and to the entry's term."""
 
     def replay(self, record: ParsedRecord, segment: int) -> None:
         """Apply one record to the group's state."""
@@ -133,22 +134,25 @@ class RecoveredGroup:
         self._is_first_after_gap = False
         table = self.table
         start = bisect_left(table.indexes, self.written_state.commit_index + 1)
-        self._unconfirmed_terms.update(zip(table.indexes[start:], table.terms[start:], strict=True))
+        self._gap_count += 1
+        for index, term in zip(table.indexes[start:], table.terms[start:], strict=True):
+            self._unconfirmed_terms.setdefault(index, (self._gap_count, term))
 
     def _confirm_term(self, term: int) -> None:
         """Trust the unconfirmed entries up to the last one of `term`.
 
         That term was still current after the gap, and only a later leader could have replaced them.
+        Each gap is judged separately: an entry written after a gap says nothing about those before.
         """
-        last = max(
-            (index for index, entry_term in self._unconfirmed_terms.items() if entry_term == term),
-            default=0,
-        )
-        if last:
+        last_by_gap: dict[int, int] = {}
+        for index, (gap, entry_term) in self._unconfirmed_terms.items():
+            if entry_term == term:
+                last_by_gap[gap] = max(index, last_by_gap.get(gap, 0))
+        if last_by_gap:
             self._unconfirmed_terms = {
-                index: entry_term
-                for index, entry_term in self._unconfirmed_terms.items()
-                if index > last
+                index: (gap, entry_term)
+                for index, (gap, entry_term) in self._unconfirmed_terms.items()
+                if index > last_by_gap.get(gap, 0)
             }
 
     def _resume_after_gap(self, record: ParsedRecord, segment: int) -> None:
