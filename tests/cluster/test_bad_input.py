@@ -169,6 +169,7 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LeveretProcess
 def test_a_client_that_never_reads_costs_bounded_memory_and_hinders_nobody(
     single: LeveretProcess, connect: Opener, publish: Callable[..., Publisher]
 ) -> None:
+    idle_bytes = single.rss_bytes()
     with logged_in(single) as deaf, logged_in(single) as sender:
         deaf.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 16)
         sender.declare_queue("deaf", bits=0b00010)
@@ -194,5 +195,5 @@ def test_a_client_that_never_reads_costs_bounded_memory_and_hinders_nobody(
         left = channel.queue_declare("deaf", passive=True).method.message_count
 
         assert left > 1500
-        assert single.rss_bytes() < 48 * MIB + 64 * MIB + 64 * MIB
+        assert single.rss_bytes() < idle_bytes + 64 * MIB + 64 * MIB
         publish(single.urls[0], "q", count=1000).wait_all_confirmed(within_s=15)
