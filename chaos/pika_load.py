@@ -101,7 +101,7 @@ class PikaClient:
     def _run(self) -> None:
         try:
             self._connection.ioloop.start()
-        except Exception as error:  # noqa: BLE001 - whatever ends the thread is told to who waits
+        except Exception as error:  # noqa: BLE001 - the waiting thread gets every error
             self._on_closed(repr(error))
         self._connection.ioloop.close()
 

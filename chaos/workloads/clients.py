@@ -21,7 +21,7 @@ BACKLOG_QUEUE: Final = "kept"
 
 Each message must be stored in it exactly once, even if the message was resent."""
 SINGLE_ACTIVE_QUEUE: Final = "single"
-"""A queue with two consumers, of which only one is active at a time."""
+"""A queue with two consumers; only one is active at a time."""
 QUEUES: Final = (ORDERS_QUEUE, WORK_QUEUE, BACKLOG_QUEUE, SINGLE_ACTIVE_QUEUE)
 SINGLE_CONSUMER_QUEUES: Final = (ORDERS_QUEUE, BACKLOG_QUEUE)
 FANOUT_EXCHANGE: Final = "both"

@@ -54,7 +54,7 @@ def decompress_bits(data: bytes) -> int:
 
 
 class SentReport(msgspec.Struct, frozen=True):
-    """A report of which messages one producer has sent."""
+    """A report of the messages that one producer has sent."""
 
     producer: int
     attempted: int
@@ -68,7 +68,7 @@ class SentReport(msgspec.Struct, frozen=True):
 
 
 class ReceivedReport(msgspec.Struct, frozen=True):
-    """A report of which messages a process received from one producer through one queue."""
+    """A report of the messages that a process received from one producer through one queue."""
 
     queue: int
     producer: int

@@ -97,7 +97,7 @@ class _RetryStoringGroups:
 
 
 class PlannedGroup(msgspec.Struct, array_like=True, frozen=True):
-    """The stored record of which source messages form one group."""
+    """The stored list of the source messages in one group."""
 
     queue_uid: int
     """The source queue's UID. It is needed because a recreated queue reuses sequence numbers."""

@@ -1,4 +1,4 @@
-"""Splits a node into several processes, each of which is a member of the cluster.
+"""Splits a node into several processes. Each one is a member of the cluster.
 
 The first process uses the data folder itself, and the others use subfolders. All processes listen
 on the same client addresses, and the kernel distributes connections among them. Their peer ports

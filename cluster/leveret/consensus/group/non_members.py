@@ -1,4 +1,4 @@
-"""Lets a node use a Raft group of which it has no replica.
+"""Lets a node use a Raft group without having a replica.
 
 A member learns the results of its commands by applying them. A non-member gets them from the leader
 instead. Every member keeps the replies to each node's latest batches, so a new leader can answer

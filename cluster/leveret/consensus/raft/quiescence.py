@@ -46,7 +46,7 @@ peer echoes the new session."""
 
 
 class _LinkClaims:
-    """The Raft groups that the node-to-node heartbeats on one link stand in for.
+    """The Raft groups that share the node-to-node heartbeats of one link.
 
     A node *claims* a group by stating that it leads or follows the group in a given term.
 

@@ -49,7 +49,7 @@ class StreamPosition:
         self.filter = stream_filter
         """The consumer's filter, or None to receive all messages."""
         self.key_query = key_query
-        """What the consumer looks for, or None if it doesn't read by key."""
+        """The consumer's key query, or None if it doesn't read by key."""
         self.has_end_marker = False
         """Whether the consumer has got its end marker. Each new leader sends another one."""
 

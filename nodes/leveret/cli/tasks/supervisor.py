@@ -43,7 +43,7 @@ restarts are delayed by one second, doubling each time."""
 
 @dataclass
 class SupervisedProcess:
-    """What a worker process gets from its supervising parent: crash information and signals."""
+    """The crash information and signals that a worker process gets from its parent."""
 
     crash_journal: CrashJournal
     crash_report: CrashReport

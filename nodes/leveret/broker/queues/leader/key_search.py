@@ -61,7 +61,7 @@ class KeySearch:
         ]
         """Every matching message has one of these in its encoded properties."""
         self._missing_keys = set(self._keys)
-        """The named keys of which no message has been seen yet."""
+        """The requested keys that have no matching message yet."""
         self._is_idle = False
         self.required_end: int | None = None
         """The stream's end when the consumer arrived, or None until the log has confirmed it."""

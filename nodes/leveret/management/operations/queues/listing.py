@@ -505,7 +505,7 @@ async def remove_queue(call: ApiCall, vhost: str, queue: str) -> None:
 
 
 class _SortedQueues(Rows[QueueKey]):
-    """A sorted list of queues, of which only the requested page is described in full."""
+    """A sorted list of queues. Only the requested page is described in full."""
 
     is_sorted = True
 
