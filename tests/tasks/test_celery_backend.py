@@ -9,6 +9,7 @@ from datetime import timedelta
 import pytest
 
 from leveret.client.blocking import connect
+from leveret.tasks.calls.chord_queue import ChordQueue
 from leveret.tasks.config import clock
 from leveret.tasks.endpoint.blocking_transport import BlockingTransport
 from leveret.testing.blocking import broker
@@ -162,6 +163,24 @@ def test_parts_that_end_together_call_the_body_once(backend, bodies):
         list(threads.map(lambda n: backend.mark_as_done(f"part-{n}", n, part(n)), twice))
 
     assert [list(range(8))] == bodies
+
+
+def test_a_part_is_stored_though_another_worker_ends_the_chord_meanwhile(backend, url, monkeypatch):
+    lock = ChordQueue._lock
+
+    def lock_too_late(queue, prefetch):
+        with connect(url) as connection, connection.channel() as other_worker:
+            other_worker.purge_queue(queue.name)
+            deliveries = yield from lock(queue, prefetch)
+            other_worker.delete_queue(queue.name)
+        return deliveries
+
+    monkeypatch.setattr(ChordQueue, "_lock", lock_too_late)
+    start_chord(backend, 1)
+
+    backend.mark_as_done("part-0", "a", part(0))
+
+    assert "a" == backend.get_result("part-0")
 
 
 def test_a_chord_fails_once_all_parts_have_ended(backend, bodies):

@@ -21,7 +21,14 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from leveret.client import AccessRefused, NotFound, Properties, PublishRefused, Unroutable
+from leveret.client import (
+    AccessRefused,
+    ConsumerCancelled,
+    NotFound,
+    Properties,
+    PublishRefused,
+    Unroutable,
+)
 from leveret.tasks.endpoint.operations import CONSUME_STEP, RECEIVE_STEP, SLEEP_STEP, Operation
 from leveret.tasks.endpoint.result_store import delete_key, read_stored
 
@@ -48,6 +55,8 @@ PART_TIMEOUT_S: Final = 10.0
 it as a duplicate."""
 REQUEUE_CHECKS_MAX: Final = 100
 """How often a worker checks whether the parts that it has read are back in the queue."""
+_LOCK_ERRORS: Final = (AccessRefused, ConsumerCancelled)
+"""Another worker consumes the chord's queue, or has deleted it while this one was reading."""
 
 
 class Part(NamedTuple):
@@ -206,7 +215,7 @@ class ChordQueue:
             deliveries, messages = yield from self._read_all()
         except NotFound:
             return True
-        except AccessRefused:
+        except _LOCK_ERRORS:
             return False
         parts = {own.position: own}
         duplicates = []
@@ -290,7 +299,7 @@ class ChordQueue:
             deliveries, messages = yield from self._read_all()
         except NotFound:
             return None
-        except AccessRefused:
+        except _LOCK_ERRORS:
             return 0
         size, parts = layout["size"], dict[object, Part]()
         for message in messages:

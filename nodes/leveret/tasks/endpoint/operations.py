@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 import trio
 from outcome import Error, Outcome, Value
 
-from leveret.client import ChannelClosed, PublishRefused, Unroutable
+from leveret.client import ChannelClosed, ConsumerCancelled, PublishRefused, Unroutable
 
 if TYPE_CHECKING:
     from leveret.client import Channel, blocking
@@ -26,7 +26,7 @@ CONSUME_STEP: Final = "consume"
 """Starts a consumer. The argument `timeout_s` applies to each `RECEIVE_STEP` that follows."""
 RECEIVE_STEP: Final = "receive"
 """Waits for the next message of the consumer `deliveries`. The result is None after the timeout."""
-_REFUSALS: Final = (ChannelClosed, PublishRefused, Unroutable)
+_REFUSALS: Final = (ChannelClosed, ConsumerCancelled, PublishRefused, Unroutable)
 OperationStep: TypeAlias = tuple[str | Callable[..., Any], dict[str, Any]]
 T = TypeVar("T")
 Operation: TypeAlias = Generator[OperationStep, Any, T]
