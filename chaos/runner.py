@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import traceback
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
@@ -12,6 +13,7 @@ import trio
 
 from chaos.history import Event
 from chaos.judge import LivenessLimits, Verdict, check_history
+from chaos.machine.hosts import CommandFailed
 from chaos.nemesis.nemesis import Nemesis
 from chaos.plan import OVERLAP_PROBABILITY, PAUSE_RANGE_S, FaultStep, generate_steps
 from chaos.process_cluster import ProcessCluster
@@ -136,6 +138,10 @@ class ChaosRun:
             )
             try:
                 await self._run_phases(cluster)
+            except CommandFailed:
+                raise
+            except Exception:  # noqa: BLE001 - the run fails, and its history and logs are kept
+                self.failures.append(f"the run crashed:\n{traceback.format_exc()}")
             finally:
                 cluster.close()
                 self.failures += cluster.failures

@@ -191,7 +191,7 @@ async def sample_resource_usage(clients: ClientContext) -> None:
     """Record each running node's resource usage periodically, until cancelled."""
     while True:
         for node in clients.cluster.nodes:
-            if node.is_running:
+            if node.is_expected_up and node.is_running:  # another thread may be stopping it
                 with suppress(OSError, ValueError):  # the node has just exited
                     clients.history.add(_resource_usage(clients.now(), node))
         await trio.sleep(SAMPLE_INTERVAL_S)

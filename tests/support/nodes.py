@@ -161,9 +161,9 @@ class LeveretProcess:
         self._process.send_signal(number)
 
     def rss_bytes(self) -> int:
-        """Return the resident memory of the running process, in bytes."""
-        status = Path(f"/proc/{self.pid}/status").read_text()
-        return int(status.partition("VmRSS:")[2].split()[0]) * 1024
+        """Return the resident memory of the process in bytes, which is 0 while it exits."""
+        resident_pages = Path(f"/proc/{self.pid}/statm").read_text().split()[1]
+        return int(resident_pages) * os.sysconf("SC_PAGE_SIZE")
 
     def log_text(self) -> str:
         """Return all that the process wrote, over its restarts."""
