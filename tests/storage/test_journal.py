@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from functools import partial
+from random import Random
+
 import pytest
 import trio
 import trio.testing
@@ -289,6 +292,30 @@ async def test_groups_get_only_a_few_megabytes_ahead_of_the_disk(autojump_clock:
         assert 1 + 8 == log.durable_index
         await settle(journal)
         assert 13 == log.durable_index
+
+
+@pytest.mark.parametrize("seed", range(10))
+async def test_writes_and_waiters_may_meet_the_end_of_a_sync_in_any_order(
+    seed: int, autojump_clock: MockClock
+) -> None:
+    rng = Random(seed)
+    async with running(new_disk(), JournalConfig(segment_bytes=64 << 10)) as journal:
+        barrier, log = journal.sync_barrier, journal.log(1)
+        barrier.applies_before_sync = True
+        waited, released = [], []
+        for turn in range(300):
+            with current_turn():
+                for action in rng.choices(("append", "wait"), k=rng.randint(1, 3)):
+                    if action == "append":
+                        log.append(bytes(rng.choice((10, 9_000))), log.last_index + 1, 1)
+                    elif barrier.is_closed:
+                        waited.append(turn)
+                        barrier.call_when_durable(partial(released.append, turn))
+            await trio.sleep(rng.choice((0, 0, 0.001, 0.1)))
+        await settle(journal)
+
+        assert log.last_index == log.durable_index
+        assert waited == released != []
 
 
 def test_a_segment_size_that_offsets_cannot_hold_is_refused() -> None:

@@ -371,6 +371,7 @@ class Journal:
         active, is_syncing = self._active_segment, self._syncing_count > self.durable_count
         if is_syncing and (
             active is None
+            or not self._buffered_changes
             or not self.sync_barrier.applies_before_sync
             or active.unsynced_bytes >= _UNSYNCED_BYTES_MAX
             or not self._next_change_fits(active)
