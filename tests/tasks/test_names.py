@@ -18,6 +18,7 @@ from leveret.tasks.contrib.abortable import AbortableTask
 from leveret.tasks.contrib.testing.worker import start_worker
 from leveret.tasks.endpoint.result_cache import TaskMeta
 from leveret.tasks.kombu import Connection, Exchange, Queue
+from tests.support.nodes import free_port
 
 NAMES = """
 celery:
@@ -331,7 +332,8 @@ def test_a_tool_may_wrap_each_run_of_a_task(app, monkeypatch):
 
 
 def test_a_debugger_lets_somebody_look_into_a_task(monkeypatch):
-    monkeypatch.setenv("CELERY_RDB_PORT", "46900")
+    port = free_port()  # not an ephemeral one, where the visitor could connect to itself
+    monkeypatch.setenv("CELERY_RDB_PORT", str(port))
     seen = {}
 
     def task():
@@ -343,7 +345,7 @@ def test_a_debugger_lets_somebody_look_into_a_task(monkeypatch):
     thread.start()
     while True:
         with suppress(ConnectionRefusedError):
-            visitor = socket.create_connection(("127.0.0.1", 46900))
+            visitor = socket.create_connection(("127.0.0.1", port), timeout=60)
             break
     with visitor, visitor.makefile("rw") as file:
         file.write("hares + 1\nc\n")
