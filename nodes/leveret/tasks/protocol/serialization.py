@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from datetime import date, datetime, time
 from decimal import Decimal
+from functools import cache
 from io import BytesIO
 from typing import Any, Final, NamedTuple
 from uuid import UUID
@@ -185,19 +186,17 @@ _MOVED_MODULES: Final = {
 """Pickles from earlier releases name public classes by the modules that defined them then."""
 
 
-def _pickle_decode(body: bytes) -> object:
-    pickle = _import_pickle()
-    try:
-        return pickle.loads(body)
-    except ModuleNotFoundError as error:
-        if error.name not in _MOVED_MODULES:
-            raise
-
-    class Unpickler(pickle.Unpickler):  # type: ignore[misc,name-defined]
+@cache
+def _unpickler_class() -> Any:
+    class Unpickler(_import_pickle().Unpickler):  # type: ignore[misc]
         def find_class(self, module: str, name: str) -> object:
             return super().find_class(_MOVED_MODULES.get(module, module), name)
 
-    return Unpickler(BytesIO(body)).load()
+    return Unpickler
+
+
+def _pickle_decode(body: bytes) -> object:
+    return _unpickler_class()(BytesIO(body)).load()
 
 
 def _text_encode(value: object) -> bytes:
