@@ -13,7 +13,6 @@ import trio
 
 from chaos.history import Event
 from chaos.judge import LivenessLimits, Verdict, check_history
-from chaos.machine.hosts import CommandFailed
 from chaos.nemesis.nemesis import Nemesis
 from chaos.plan import OVERLAP_PROBABILITY, PAUSE_RANGE_S, FaultStep, generate_steps
 from chaos.process_cluster import ProcessCluster
@@ -138,8 +137,6 @@ class ChaosRun:
             )
             try:
                 await self._run_phases(cluster)
-            except CommandFailed:
-                raise
             except Exception:  # noqa: BLE001 - the run fails, and its history and logs are kept
                 self.failures.append(f"the run crashed:\n{traceback.format_exc()}")
             finally:
