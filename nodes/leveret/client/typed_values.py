@@ -1,0 +1,341 @@
+"""Converts typed values to plain data, and plain data to the type that an annotation names.
+
+Typed values are pydantic models, dataclasses, msgspec structs, enums, dates and times, UUIDs and
+decimals. Plain data is what JSON can hold. pydantic converts its own models, and msgspec converts
+the rest. Both are imported on first use.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import inspect
+import sys
+import typing
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
+from datetime import date, time, timedelta
+from decimal import Decimal
+from enum import Enum
+from functools import lru_cache, partial
+from types import SimpleNamespace, UnionType
+from typing import Annotated, Any, Final, Literal, TypeVar, Union, get_args, get_origin, overload
+from uuid import UUID
+
+T = TypeVar("T")
+Converter = Callable[[object], Any]
+SCALAR_TYPES: Final = (date, time, timedelta, UUID, Decimal)
+
+
+class ValidationError(ValueError):
+    """A value doesn't fit its annotation.
+
+    `field` is the path to the wrong part, such as `items[0].price`. It is empty if the whole value
+    is wrong.
+    """
+
+    def __init__(self, reason: str, field: str = "") -> None:
+        super().__init__(f"{field}: {reason}" if field else reason)
+        self.reason = reason
+        self.field = field
+
+    def inside(self, parent: str) -> ValidationError:
+        """Return the same error, with `parent` at the start of its path."""
+        separator = "." if parent and self.field and not self.field.startswith("[") else ""
+        return ValidationError(self.reason, f"{parent}{separator}{self.field}")
+
+
+def to_plain(value: object) -> object:
+    """Return `value` as plain data. It also works as the `default` of `json` and `msgpack`.
+
+    Raises:
+        TypeError: the value contains an unsupported type.
+
+    Examples:
+        >>> to_plain({UUID(int=1): [Decimal("1.50"), date(2030, 1, 2)]})
+        {'00000000-0000-0000-0000-000000000001': ['1.50', '2030-01-02']}
+    """
+    if _is_pydantic_class(type(value)):
+        return _dump_model(value)
+    import msgspec  # noqa: PLC0415 - most programs send only plain data
+
+    return msgspec.to_builtins(value, enc_hook=_dump_model)
+
+
+@overload
+def convert(data: object, annotation: type[T]) -> T: ...
+@overload
+def convert(data: object, annotation: object) -> Any: ...  # noqa: ANN401
+def convert(data: object, annotation: object) -> Any:
+    """Return `data` as the type that `annotation` names. A value of that type stays as it is.
+
+    Raises:
+        ValidationError: the data doesn't fit.
+
+    Examples:
+        >>> convert(["2030-01-02"], list[date])
+        [datetime.date(2030, 1, 2)]
+    """
+    return converter(annotation)(data)
+
+
+def converter(annotation: object) -> Converter:
+    """Return a function that does `convert` for one annotation, to call it many times."""
+    try:
+        hash(annotation)
+    except TypeError:
+        return _build_converter(annotation)
+    return _cached_converter(annotation, repr(annotation))
+
+
+def is_typed(annotation: object) -> bool:
+    """Return whether an annotation mentions the class of a typed value.
+
+    Examples:
+        >>> is_typed(list[UUID] | None), is_typed(dict[str, int])
+        (True, False)
+    """
+    return any(is_typed_class(one) for one in classes_in(annotation))
+
+
+def is_typed_class(kind: type) -> bool:
+    """Return whether the instances of a class are typed values."""
+    return (
+        issubclass(kind, (Enum, *SCALAR_TYPES))
+        or dataclasses.is_dataclass(kind)
+        or hasattr(kind, "__struct_fields__")
+        or _is_pydantic_class(kind)
+    )
+
+
+def classes_in(annotation: object, _parents: tuple[object, ...] = ()) -> Iterator[type]:
+    """Yield the classes of the values that an annotation allows, and of their items.
+
+    It looks into `TypedDict` and `NamedTuple`, but not into the fields of other classes.
+    """
+    if annotation in _parents:  # a recursive type
+        return
+    bare = _unwrap(annotation)
+    origin, parts = get_origin(bare) or bare, get_args(bare)
+    if origin is Literal:
+        yield from map(type, parts)
+        return
+    if origin in (type, Callable):
+        return
+    if isinstance(origin, type) and origin is not UnionType:
+        yield origin
+        if issubclass(origin, dict | tuple) and not parts:
+            parts = tuple(annotations_of(origin).values())
+    for part in parts:
+        yield from classes_in(part, (*_parents, annotation))
+
+
+def annotations_of(target: Callable[..., object]) -> dict[str, Any]:
+    """Return the annotations of a callable's parameters and "return", or of a class's fields.
+
+    An annotation that can't be resolved is left out, for example if its class is imported only for
+    type checkers.
+    """
+    while isinstance(target, partial):
+        target = target.func
+    target = inspect.unwrap(target)
+    if not (inspect.isroutine(target) or inspect.isclass(target)):
+        target = inspect.unwrap(type(target).__call__)
+    with suppress(Exception):  # an annotation is arbitrary code
+        return typing.get_type_hints(target, include_extras=True)
+    if sys.version_info >= (3, 14):
+        from annotationlib import Format, get_annotations  # noqa: PLC0415 - only there
+
+        written = get_annotations(target, format=Format.FORWARDREF)
+    else:
+        written = getattr(target, "__annotations__", {})
+    module = sys.modules.get(getattr(target, "__module__", ""))
+    names = getattr(target, "__globals__", None) or getattr(module, "__dict__", {})
+    resolved: dict[str, Any] = {}
+    for name, annotation in written.items():
+        with suppress(Exception):
+            holder = SimpleNamespace(__annotations__={name: annotation})
+            resolved |= typing.get_type_hints(holder, names, include_extras=True)
+    return resolved
+
+
+def _unwrap(annotation: object) -> object:
+    """Return the type inside `Annotated`, `NewType` and the aliases of a `type` statement."""
+    while True:
+        if get_origin(annotation) is Annotated:
+            annotation = get_args(annotation)[0]
+        elif isinstance(annotation, typing.NewType):
+            annotation = annotation.__supertype__
+        elif type(annotation).__name__ == "TypeAliasType":
+            annotation = annotation.__value__  # type: ignore[attr-defined]
+        else:
+            return annotation
+
+
+@lru_cache(maxsize=1024)
+def _cached_converter(annotation: object, _text: str) -> Converter:
+    """Cache by the annotation's text too, because unions are equal in any order of members."""
+    return _build_converter(annotation)
+
+
+def _build_converter(annotation: object) -> Converter:
+    if annotation in (Any, object, inspect.Parameter.empty):
+        return _unchanged
+    classes = list(classes_in(annotation))
+    if any(map(_is_pydantic_class, classes)):
+        with suppress(Exception):  # pydantic doesn't know one of the other classes
+            return partial(_convert_with_pydantic, _pydantic_adapter(annotation))
+    import msgspec.json  # noqa: PLC0415 - most programs receive only plain data
+
+    try:
+        msgspec.json.Decoder(annotation)
+    except (TypeError, NameError):
+        return partial(_convert_parts, _unwrap(annotation))
+    return partial(_convert_with_msgspec, annotation)
+
+
+def _unchanged(data: object) -> object:
+    return data
+
+
+# pydantic
+
+
+def _is_pydantic_class(kind: object) -> bool:
+    return hasattr(kind, "__pydantic_validator__")
+
+
+@lru_cache(maxsize=1024)
+def _model_adapter(model: type) -> Any:  # noqa: ANN401
+    return _pydantic_adapter(model)
+
+
+def _pydantic_adapter(annotation: object) -> Any:  # noqa: ANN401
+    from pydantic import TypeAdapter  # noqa: PLC0415 - the program has imported it already
+
+    return TypeAdapter(annotation)
+
+
+def _dump_model(value: object) -> object:
+    kind: type = type(value)
+    if not _is_pydantic_class(kind):
+        raise TypeError(
+            f"{kind.__name__} cannot be serialized. Use plain data, a dataclass, a pydantic model "
+            "or a msgspec struct"
+        )
+    return _model_adapter(kind).dump_python(value, mode="json", by_alias=True, round_trip=True)
+
+
+def _convert_with_pydantic(adapter: Any, data: object) -> object:  # noqa: ANN401
+    import pydantic  # noqa: PLC0415 - the program has imported it already
+
+    try:
+        return adapter.validate_python(data)
+    except pydantic.ValidationError as error:
+        problems = error.errors()
+    if any(one["type"].endswith(("_type", "is_instance_of")) for one in problems):
+        # A strict model accepts a string for a date, for example, only if it reads JSON.
+        with suppress(TypeError, ValueError):
+            return adapter.validate_json(_model_adapter(object).dump_json(data))
+    first, *others = (ValidationError(one["msg"], _format_path(one["loc"])) for one in problems[:5])
+    raise ValidationError("; ".join([first.reason, *map(str, others)]), first.field)
+
+
+def _format_path(keys: Iterable[object]) -> str:
+    return "".join(f"[{key}]" if isinstance(key, int) else f".{key}" for key in keys).lstrip(".")
+
+
+# msgspec
+
+
+def _convert_with_msgspec(annotation: object, data: object) -> object:
+    import msgspec  # noqa: PLC0415 - most programs receive only plain data
+
+    try:
+        return msgspec.convert(data, annotation, str_keys=True, dec_hook=_convert_other_class)
+    except msgspec.ValidationError as error:
+        reason, _, path = str(error).partition(" - at ")
+        field = path.rpartition("`$")[2].strip("`.")
+        cause = error.__cause__
+        if isinstance(cause, ValidationError):
+            raise cause.inside(field) from None
+        raise ValidationError(reason, field) from None
+
+
+def _convert_other_class(kind: type, data: object) -> object:
+    """Convert to a class that msgspec doesn't know. msgspec checks the result's type."""
+    if _is_pydantic_class(kind):
+        return _convert_with_pydantic(_model_adapter(kind), data)
+    return data
+
+
+def _convert_parts(annotation: object, data: object) -> object:
+    """Convert to a type that msgspec refuses, mostly because it has a union such as `Cat | Dog`."""
+    origin, parts = get_origin(annotation) or annotation, get_args(annotation)
+    if origin in (Union, UnionType):
+        return _convert_union(parts, data)
+    if origin is Literal:
+        for choice in parts:
+            if data in (choice, to_plain(choice)):
+                return choice
+        raise ValidationError(f"Invalid value {data!r}")
+    if not isinstance(origin, type):
+        return data
+    if dataclasses.is_dataclass(origin) or hasattr(origin, "__struct_fields__"):
+        return data if isinstance(data, origin) else _convert_fields(origin, data)
+    if issubclass(origin, Mapping) and len(parts) == 2:
+        items = convert(data, dict[parts[0], Any]).items()  # type: ignore[valid-type]
+        return {key: _convert_part(f"[{key!r}]", value, parts[1]) for key, value in items}
+    if issubclass(origin, Iterable) and parts:
+        values = convert(data, list)
+        if origin is not tuple or parts[-1] is ...:
+            parts = parts[:1] * len(values)
+        if len(parts) != len(values):
+            raise ValidationError(f"Expected `array` of length {len(parts)}, got {len(values)}")
+        values = [_convert_part(f"[{i}]", value, parts[i]) for i, value in enumerate(values)]
+        return origin(values) if origin in (tuple, set, frozenset) else values
+    return data
+
+
+def _convert_union(members: Iterable[object], data: object) -> object:
+    """Convert to the first member that fits. A dataclass that drops some data is a last resort."""
+    errors: list[str] = []
+    incomplete: list[object] = []
+    for member in sorted(members, key=lambda member: member is not type(data)):
+        try:
+            value = convert(data, member)
+        except ValidationError as error:
+            errors.append(f"{getattr(member, '__name__', member)} ({error})")
+            continue
+        if not (
+            dataclasses.is_dataclass(value)
+            and isinstance(data, dict)
+            and data.keys() - {field.name for field in dataclasses.fields(value)}
+        ):
+            return value
+        incomplete.append(value)
+    if incomplete:
+        return incomplete[0]
+    raise ValidationError(f"Fits none of {', '.join(errors)}")
+
+
+def _convert_fields(kind: type, data: object) -> object:
+    given, annotations = convert(data, dict), annotations_of(kind)
+    names = getattr(kind, "__struct_fields__", None) or [
+        field.name for field in dataclasses.fields(kind) if field.init
+    ]
+    values = {
+        name: _convert_part(key, given[key], annotations.get(name, Any))
+        for name, key in zip(names, getattr(kind, "__struct_encode_fields__", names), strict=True)
+        if key in given
+    }
+    try:
+        return kind(**values)
+    except (TypeError, ValueError) as error:  # a field is missing, or `__post_init__` objects
+        raise ValidationError(str(error)) from None
+
+
+def _convert_part(field: str, data: object, annotation: object) -> object:
+    try:
+        return convert(data, annotation)
+    except ValidationError as error:
+        raise error.inside(field) from None
