@@ -10,6 +10,25 @@ PROGRAM = """
 from typing import Any, assert_type
 
 from leveret.tasks import App, AsyncResult, EagerResult, GroupResult, Signature, Task, group
+from leveret.tasks import shared_task
+
+farm = App()
+
+@shared_task
+def plain(x: int) -> str: return ""
+@shared_task(bind=True, max_retries=1)
+async def bound(self: Task[..., Any, Any], x: int) -> str: return ""
+@farm.task(max_retries=1)
+async def with_options(x: int) -> str: return ""
+
+async def of_decorated_tasks() -> None:
+    assert_type(plain.delay(1).get(), str)
+    assert_type(await (await bound.send(1)), str)
+    assert_type(await (await with_options.send(1)), str)
+    # An ignore that isn't needed is an error too.
+    plain.delay("1")  # type: ignore[arg-type]
+    await bound.send()  # type: ignore[call-arg]
+    await with_options.send("1")  # type: ignore[arg-type]
 
 def of_a_task(task: Task[[int], int, int]) -> None:
     assert_type(task.app, App)

@@ -42,6 +42,7 @@ if TYPE_CHECKING:
     from leveret.tasks import App
 
     from .endpoint import Endpoint
+    from .runtime.runnable import RunnableTask
 
 log = logging.getLogger(__name__)
 
@@ -58,6 +59,8 @@ class AsyncResult(ResultBase, Generic[T]):
 
     ignored = False
     """Whether the task has `ignore_result` set, in which case no result will arrive."""
+    _task: RunnableTask[..., Any, Any] | None = None
+    """The task, if it is known. Its return annotation gives the value its type."""
 
     def __init__(
         self,
@@ -145,7 +148,7 @@ class AsyncResult(ResultBase, Generic[T]):
     @property
     def result(self) -> T | BaseException | None:
         """The return value, the exception, the `meta` of `update_state`, or None."""
-        return cast("T | BaseException | None", decoded_result(self._meta))
+        return cast("T | BaseException | None", self._decode(self._meta))
 
     info = result
 
@@ -269,10 +272,15 @@ class AsyncResult(ResultBase, Generic[T]):
                 "this app stores no results: create it with backend='rpc://', or set result_backend"
             )
 
+    def _decode(self, meta: TaskMeta) -> object:
+        if self._task is not None and meta.status == states.SUCCESS:
+            return self._task._convert_result(meta.result)
+        return decoded_result(meta)
+
     def _value_or_raise(self, meta: TaskMeta, *, propagate: bool) -> T:
         if propagate and self.parent is not None:
             self.parent.maybe_throw()
-        value = decoded_result(meta)
+        value = self._decode(meta)
         if propagate and meta.status in states.PROPAGATE_STATES:
             assert isinstance(value, BaseException)
             if meta.traceback:
@@ -289,7 +297,7 @@ class AsyncResult(ResultBase, Generic[T]):
         meta = self._meta
         if propagate and meta.status in states.PROPAGATE_STATES:
             self._value_or_raise(meta, propagate=True)
-        value = decoded_result(meta)
+        value = self._decode(meta)
         if callback is not None:
             callback(self.id, value)
         return value

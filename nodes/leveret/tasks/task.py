@@ -8,17 +8,27 @@ check the arguments of all three forms.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from functools import cached_property, partial
 from types import MethodType
-from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, TypeVar, cast
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Concatenate,
+    Final,
+    ParamSpec,
+    Protocol,
+    TypeVar,
+    cast,
+    overload,
+)
 
 from .canvas import chain, chunks, ends_in_group, xmap, xstarmap
 from .exceptions import ImproperlyConfigured
 from .execution.eager import round_trip_arguments, run_eagerly
 from .execution.runner import Replaced
 from .runtime.context import Context, RequestStack
-from .runtime.current import current_app
+from .runtime.current import current_app, current_task
 from .runtime.runnable import RunnableTask
 from .runtime.validation import with_pydantic_validation
 from .signature import Signature
@@ -269,7 +279,9 @@ class Task(RunnableTask[P, R, T]):
 
     def AsyncResult(self, task_id: str) -> Any:  # noqa: N802 - Celery's name
         """Return the result of a call of this task."""
-        return self.app.AsyncResult(task_id)
+        result = self.app.AsyncResult(task_id)
+        result._task = self
+        return result
 
     def update_state(
         self,
@@ -365,6 +377,28 @@ class Task(RunnableTask[P, R, T]):
 _ORIGINAL_APPLY_ASYNC: Final = Task.apply_async
 
 
+class TaskDecorator(Protocol):
+    """The type of `app.task(…)`. The result of an `async def` task is the awaited value."""
+
+    @overload
+    def __call__(
+        self, function: Callable[P, Coroutine[Any, Any, T]], /
+    ) -> Task[P, Coroutine[Any, Any, T], T]: ...
+    @overload
+    def __call__(self, function: Callable[P, T], /) -> Task[P, T, T]: ...
+
+
+class BoundTaskDecorator(Protocol):
+    """The type of `app.task(bind=True)`. Callers don't pass the first argument."""
+
+    @overload
+    def __call__(
+        self, function: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]], /
+    ) -> Task[P, Coroutine[Any, Any, T], T]: ...
+    @overload
+    def __call__(self, function: Callable[Concatenate[Any, P], T], /) -> Task[P, T, T]: ...
+
+
 def make_task_class(
     function: Callable[..., Any], base: type[Task[..., Any, Any]], options: Mapping[str, Any]
 ) -> type[Task[..., Any, Any]]:
@@ -388,7 +422,7 @@ def task_from_function(
     """
     options = dict(options)
     if options.get("pydantic"):
-        function = with_pydantic_validation(function, options)
+        function = with_pydantic_validation(function, options, current_task)
     base: type[Task[..., Any, Any]] = options.pop("base")
     task_class = make_task_class(function, base, {n: v for n, v in options.items() if n != "bind"})
     task = task_class.__new__(task_class)

@@ -56,7 +56,13 @@ from leveret.tasks.stamps import stamp
 from leveret.tasks.support import discovery
 from leveret.tasks.support.keyword_aliases import keyword_aliases
 from leveret.tasks.support.version import version
-from leveret.tasks.task import Task, make_task_class, task_from_function
+from leveret.tasks.task import (
+    BoundTaskDecorator,
+    Task,
+    TaskDecorator,
+    make_task_class,
+    task_from_function,
+)
 from leveret.tasks.utils.imports import symbol_by_name
 from leveret.tasks.workflows import Flow, Workflow
 
@@ -478,11 +484,9 @@ class App(Producer):
         @overload
         def task(self, function: Callable[P, T], /) -> Task[P, T, T]: ...
         @overload
-        def task(
-            self, /, *, bind: Literal[True], **options: Any
-        ) -> Callable[[Callable[Concatenate[Any, P], T]], Task[P, T, T]]: ...
+        def task(self, /, *, bind: Literal[True], **options: Any) -> BoundTaskDecorator: ...
         @overload
-        def task(self, /, **options: Any) -> Callable[[Callable[P, T]], Task[P, T, T]]: ...
+        def task(self, /, **options: Any) -> TaskDecorator: ...
 
     def task(self, function: Any = None, /, **options: Any) -> Any:
         """Turn a function into a task: `@app.task`, or `@app.task(bind=True, max_retries=5)`.
@@ -660,6 +664,16 @@ class AppPickler:
         return kind(main, set_as_current=False, **changes)
 
 
+@overload
+def shared_task(
+    function: Callable[P, Coroutine[Any, Any, T]], /, **options: Any
+) -> Task[P, Coroutine[Any, Any, T], T]: ...
+@overload
+def shared_task(function: Callable[P, T], /, **options: Any) -> Task[P, T, T]: ...
+@overload
+def shared_task(*, bind: Literal[True], **options: Any) -> BoundTaskDecorator: ...
+@overload
+def shared_task(**options: Any) -> TaskDecorator: ...
 def shared_task(function: Any = None, /, **options: Any) -> Any:
     """Turn a function into a task of the current app, for packages without an app."""
     if function is None:

@@ -122,6 +122,7 @@ def freeze_single_task(task: Signature, app: SignatureApp) -> AnyResult:
     if "task_id" not in options:
         options["task_id"] = new_id()
     result = app.AsyncResult(options["task_id"])
+    result._task = registered_task
     is_ignored = registered_task is not None and registered_task.ignores_result(app.conf)
     result.ignored = options.setdefault("ignore_result", is_ignored)
     return result

@@ -129,6 +129,7 @@ def handle_duplicate(
     if key.raise_on_duplicate:
         raise DuplicateTaskError(holder)
     holder_result: AsyncResult[Any] = app.AsyncResult(holder)
+    holder_result._task = getattr(duplicate, "_task", None)
     if call is not None:
         call[1].children.append(holder_result.as_tuple())
     return holder_result

@@ -14,9 +14,10 @@ if TYPE_CHECKING:
 
 def call_blocking(task: RunnableTask[..., Any, Any], *args: Any, **kwargs: Any) -> Any:
     """Call a task from a worker thread. An `async def` task runs in the worker's loop."""
+    values, keywords = task._convert_arguments(args, kwargs)
     if not task.is_async:
-        return task(*args, **kwargs)
-    return trio.from_thread.run(partial(task.run, *args, **kwargs))
+        return task(*values, **keywords)
+    return trio.from_thread.run(partial(task.run, *values, **keywords))
 
 
 def _map(self: Any, task: Any, it: Iterable[Any]) -> list[Any]:

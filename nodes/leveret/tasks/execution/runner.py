@@ -143,7 +143,8 @@ def run_untraced(task: RunnableTask[..., Any, Any], request: Request) -> TaskOut
             _before_run(task, request)
             entry = task.entry
             request.is_called_by_worker = entry is task
-            value = entry(*request.args, **request.kwargs)
+            args, kwargs = task._convert_arguments(request.args, request.kwargs)
+            value = entry(*args, **kwargs)
             if type(value) is CoroutineType and not request.is_eager:
                 _refuse_coroutine(value)
         except BaseException as error:
@@ -177,7 +178,8 @@ async def run_async_task(task: RunnableTask[..., Any, Any], request: Request) ->
             _before_run(task, request)
             entry = task.entry
             request.is_called_by_worker = entry is task
-            value = await entry(*request.args, **request.kwargs)
+            args, kwargs = task._convert_arguments(request.args, request.kwargs)
+            value = await entry(*args, **kwargs)
         except BaseException as error:
             if _should_propagate(request, error):
                 raise

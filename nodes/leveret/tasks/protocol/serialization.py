@@ -1,8 +1,9 @@
 """Serialization and compression of message bodies.
 
 The formats are Celery's: JSON, MessagePack, YAML and pickle, each identified by its content type.
-In JSON, unsupported types are encoded as `{"__type__": …, "__value__": …}`. A body whose content
-type isn't accepted is never decoded, because unpickling can run code.
+In JSON, unsupported types are encoded as `{"__type__": …, "__value__": …}`, and models
+become plain data. A body whose content type isn't accepted is never decoded, because unpickling can
+run code.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from uuid import UUID
 import msgpack
 
 from leveret.client import Properties
+from leveret.client.typed_values import is_typed_class, to_plain
 from leveret.tasks.exceptions import ContentDisallowed, ImproperlyConfigured, InvalidTaskError
 
 
@@ -101,10 +103,12 @@ def json_default(value: object) -> object:
         if marker is None:
             return encoder(value)
         type_name, encoded = marker, encoder(value)
+    elif is_typed_class(type(value)):
+        return to_plain(value)
     else:
         raise TypeError(
             f"{type(value).__name__} cannot be written as JSON. Pass only numbers, strings, "
-            "lists, dictionaries and times, or choose another serializer"
+            "lists, dictionaries, times, dataclasses and models, or choose another serializer"
         )
     return {"__type__": type_name, "__value__": encoded}
 
@@ -136,7 +140,20 @@ _from_json: Final = json.JSONDecoder().raw_decode
 
 
 def _json_encode(value: object) -> bytes:
-    return _to_json(value).encode()
+    try:
+        return _to_json(value).encode()
+    except TypeError:
+        return _to_json(_with_plain_keys(value)).encode()
+
+
+def _with_plain_keys(value: object) -> object:
+    """Replace dictionary keys such as UUIDs and enums, for which `json` doesn't call `default`."""
+    if isinstance(value, dict):
+        return {
+            to_plain(key) if is_typed_class(type(key)) else key: _with_plain_keys(item)
+            for key, item in value.items()
+        }
+    return list(map(_with_plain_keys, value)) if isinstance(value, list | tuple) else value
 
 
 def from_json(body: bytes) -> object:
@@ -158,7 +175,8 @@ def _msgpack_encode(value: object) -> bytes:
 
 
 def _msgpack_decode(body: bytes) -> object:
-    return msgpack.unpackb(body, raw=False, strict_map_key=False)
+    hook = _json_object_hook if b"__type__" in body else None
+    return msgpack.unpackb(body, raw=False, strict_map_key=False, object_hook=hook)
 
 
 def _import_yaml() -> Any:

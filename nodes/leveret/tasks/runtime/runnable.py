@@ -14,6 +14,7 @@ from functools import cached_property, lru_cache, partial
 from random import Random
 from typing import Any, ClassVar, Final, Generic, ParamSpec, Protocol, TypeVar, cast
 
+from leveret.client.typed_values import ValidationError
 from leveret.tasks import signals, states
 from leveret.tasks.config import clock
 from leveret.tasks.exceptions import (
@@ -27,6 +28,8 @@ from leveret.tasks.exceptions import (
 from leveret.tasks.protocol import message
 from leveret.tasks.protocol.message import CustomEvent, parse_time_option, to_utc
 from leveret.tasks.support.introspection import signature_of
+
+from .validation import TypeConverter
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -106,6 +109,11 @@ class RunnableTask(Generic[P, R, T]):
     pool: str | None = None
     """Where the task runs: "threads" or "processes". None means the worker's pool."""
 
+    convert_values: bool | None = None
+    """Whether the arguments and the result are converted to their annotated types.
+
+    None converts models, dataclasses, structs and enums. True also checks all other annotations.
+    """
     pydantic: bool = False
     """Validate arguments that are annotated with a model, and serialize a returned model.
 
@@ -157,6 +165,36 @@ class RunnableTask(Generic[P, R, T]):
         """Whether the task's function is an `async def`."""
         function = self.run.func if isinstance(self.run, partial) else self.run
         return _is_async(getattr(function, "__func__", function))
+
+    @cached_property
+    def _type_converter(self) -> TypeConverter | None:
+        """The converter, created on first use, when the annotations' names are defined."""
+        if self.pydantic or self.convert_values is False or not hasattr(self, "run"):
+            return None
+        return TypeConverter(self.run, strict=bool(self.convert_values))
+
+    def _convert_arguments(
+        self, args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> tuple[Sequence[Any], Mapping[str, Any]]:
+        """Return the arguments as their annotated types.
+
+        Raises:
+            ValidationError: an argument doesn't fit.
+        """
+        converter = self._type_converter
+        if converter is None or not converter.converts_arguments:
+            return args, kwargs
+        try:
+            return converter.arguments(args, kwargs)
+        except ValidationError:
+            is_decorated = hasattr(getattr(self, "__wrapped__", None), "__wrapped__")
+            if is_decorated and not self.convert_values:
+                return args, kwargs  # the decorator may turn an ID into the object, for example
+            raise
+
+    def _convert_result(self, value: object) -> Any:
+        """Return a stored result as its annotated type."""
+        return value if self._type_converter is None else self._type_converter.result(value)
 
     @property
     def calls_itself(self) -> bool:
@@ -344,7 +382,7 @@ class RunnableTask(Generic[P, R, T]):
         Return the `Retry` exception, or the error if the call isn't retried.
         """
         if (
-            isinstance(error, TaskPredicate | TimeLimitExceeded | WorkerLostError)
+            isinstance(error, TaskPredicate | TimeLimitExceeded | WorkerLostError | ValidationError)
             or not isinstance(error, tuple(self.autoretry_for))
             or isinstance(error, tuple(self.dont_autoretry_for))
         ):

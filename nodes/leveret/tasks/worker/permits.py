@@ -231,7 +231,10 @@ class ClusterLimiter:
             InvalidTaskError: `limit_by` failed to compute a key.
         """
         try:
-            key = key_value(task.limit_by, task.run, request.args, request.kwargs)
+            call = request.args, request.kwargs
+            if callable(task.limit_by):
+                call = task._convert_arguments(*call)
+            key = key_value(task.limit_by, task.run, *call)
             pools = [
                 PermitPool(
                     key_queue_name(

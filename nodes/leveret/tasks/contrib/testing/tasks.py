@@ -5,7 +5,7 @@ from __future__ import annotations
 from leveret.tasks.app import shared_task
 
 
-@shared_task(name="celery.ping")  # type: ignore[untyped-decorator]
+@shared_task(name="celery.ping")
 def ping() -> str:
     """Return "pong"."""
     return "pong"
