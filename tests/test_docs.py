@@ -370,6 +370,8 @@ def test_a_guide_has_tests_that_pass_and_programs_that_print_what_it_says(
             assert behind.text == run_program(block, tmp_path, {})
     # pika.Connection leaves the sockets of its loop to the garbage collector.
     warnings = "filterwarnings =\n  error\n  ignore:unclosed:ResourceWarning\n"
+    # pytest-asyncio warns about its own settings.
+    warnings += "  ignore:The configuration option:pytest.PytestDeprecationWarning\n"
     (tmp_path / "pytest.ini").write_text(f"[pytest]\n{warnings}")
     # By its module: the entry points of an older environment do not have it.
     plugin = ["-p", "no:leveret", "-p", "leveret.pytest_plugin"]

@@ -196,11 +196,12 @@ def test_no_module_outside_consensus_imports_pickle_or_pysyncobj() -> None:
     assert guilty == []
 
 
-def test_the_product_runs_on_trio_alone() -> None:
-    # But for programs on asyncio that call tasks: they wait in their own loop.
-    callers = {"nodes/leveret/tasks/endpoint/async_bridge.py"}
+def test_the_broker_runs_on_trio_only() -> None:
+    # Only the libraries that run inside users' programs support asyncio, too.
+    libraries = ("nodes/leveret/client/", "nodes/leveret/tasks/", "nodes/leveret/testing/")
+    users = [name(path) for path in PRODUCT if "asyncio" in top_level(path)]
 
-    assert callers == {name(path) for path in PRODUCT if "asyncio" in top_level(path)}
+    assert [] == [user for user in users if not user.startswith(libraries)]
 
 
 def test_pysyncobj_is_the_text_that_the_guard_was_proved_on() -> None:

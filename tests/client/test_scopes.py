@@ -378,7 +378,7 @@ async def test_two_tasks_cannot_share_a_consumer(autojump_clock: MockClock) -> N
         async with channel.consume("q") as deliveries, trio.open_nursery() as nursery:
             nursery.start_soon(anext, deliveries)
             await wait_all_tasks_blocked()
-            with pytest.raises(Misuse, match="two trio tasks are reading"):
+            with pytest.raises(Misuse, match="two tasks are reading"):
                 await anext(deliveries)
             nursery.cancel_scope.cancel()
 

@@ -108,7 +108,7 @@ def test_a_projects_tests_use_the_fixtures(pytester: pytest.Pytester, mode: str)
     warnings = "filterwarnings =\n  error\n  ignore:BlockingConnection:DeprecationWarning"
     pytester.makeini(f"[pytest]\n{mode}\n{warnings}")
 
-    result = pytester.runpytest_subprocess(*PLUGIN)
+    result = pytester.runpytest_subprocess(*PLUGIN, "-p", "no:asyncio")
 
     result.assert_outcomes(passed=6)
 

@@ -1,4 +1,4 @@
-"""The AMQP client for trio. `leveret.client.blocking` has the version for threads.
+"""The AMQP client for asyncio and trio. `leveret.client.blocking` has the version for threads.
 
 It works with every broker that speaks AMQP 0-9-1 as RabbitMQ does, and hides the failures of a
 cluster: see docs/guides/client.md.

@@ -1,4 +1,4 @@
-"""The status properties and timeouts that the trio and blocking connections share."""
+"""The status properties and timeouts that the async and blocking connections share."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The retry logic, headers and counters that the trio and blocking consumers share.
+"""The retry logic, headers and counters that the async and blocking consumers share.
 
 A failed message stays unacknowledged with its consumer during the retry delay. Then a copy with a
 higher attempt count is published to the end of the queue, and after the confirm, the original is
@@ -208,4 +208,4 @@ class BaseConsumer(Generic[C, H]):
         self._set_up()
 
     def _set_up(self) -> None:
-        """Initialize the state that is specific to the trio or the blocking subclass."""
+        """Initialize the state that is specific to the async or the blocking subclass."""

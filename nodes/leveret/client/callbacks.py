@@ -9,10 +9,7 @@ from typing import Final
 from .errors import Misuse
 
 USE_BLOCKING_ADVICE: Final = "Write it with async def, or use leveret.client.blocking.Consumer"
-USE_TRIO_ADVICE: Final = (
-    "Write it with def, or use leveret.client.Consumer on trio. In an asyncio program, wait for "
-    "the coroutine in the handler: asyncio.run_coroutine_threadsafe(coroutine, loop).result()"
-)
+USE_ASYNC_ADVICE: Final = "Write it with def, or use leveret.client.Consumer on asyncio or trio"
 USE_DEF_ADVICE: Final = "Write it with def"
 
 

@@ -1,4 +1,4 @@
-"""`Channel` for trio: publishing, consuming, transactions and request-reply.
+"""`Channel` for asyncio and trio: publishing, consuming, transactions and request-reply.
 
 Every method that sends a request to the broker is a checkpoint. Cancelling it doesn't undo the
 request. Several tasks may share a channel.
@@ -11,8 +11,6 @@ from contextlib import asynccontextmanager, suppress
 from datetime import datetime
 from functools import partial
 from typing import Self
-
-import trio
 
 from leveret.amqp import Properties
 from leveret.amqp.fields import Value
@@ -31,7 +29,6 @@ from .errors import ClientError, Misuse, ReplyLost, copy_error
 from .message import Message
 from .publisher import Publisher
 from .results import Queue, declared_name
-from .waiting import wait_for
 
 
 class Channel(ChannelDeclarations):
@@ -73,7 +70,7 @@ class Channel(ChannelDeclarations):
             publisher=self._publisher_identity,
         )
         try:
-            await wait_for(self._open_core.opened)
+            await self._loop.wait_for(self._open_core.opened)
         except BaseException:
             await self.close()
             raise
@@ -85,8 +82,8 @@ class Channel(ChannelDeclarations):
     async def close(self) -> None:
         """Close the channel, cancel its consumers, and requeue their unacknowledged messages.
 
-        `async with` calls this for you. It is shielded from cancellation for up to
-        `CLOSE_TIMEOUT_S`.
+        `async with` calls this for you. It waits up to `CLOSE_TIMEOUT_S` for the broker's reply,
+        and takes effect even if it is cancelled.
 
         Examples:
             >>> async def main() -> None:
@@ -102,9 +99,11 @@ class Channel(ChannelDeclarations):
         core = self._core
         if core.error is not None:
             return
-        with trio.move_on_after(CLOSE_TIMEOUT_S, shield=True), suppress(ClientError):
-            await wait_for(core.close())
-        core.close_locally()
+        try:
+            with self._loop.cleanup_scope(CLOSE_TIMEOUT_S), suppress(ClientError):
+                await self._loop.wait_for(core.close())
+        finally:
+            core.close_locally()
 
     # Publishing
 
@@ -166,7 +165,7 @@ class Channel(ChannelDeclarations):
             def abandon() -> None:
                 pending.is_abandoned = True
 
-            await wait_for(pending, abandon)
+            await self._loop.wait_for(pending, abandon)
             return
         if mandatory:
             raise Misuse(
@@ -176,7 +175,7 @@ class Channel(ChannelDeclarations):
         await connection._wait_ready()
         while self._core.transaction.pending_commit is not None:
             with suppress(ClientError):
-                await wait_for(self._core.transaction.pending_commit)
+                await self._loop.wait_for(self._core.transaction.pending_commit)
             await connection._wait_ready()
         self._core.transaction.check_not_lost()
         self._core.publish(exchange, routing_key, template.encode(len(data)), data, mandatory=False)
@@ -258,7 +257,7 @@ class Channel(ChannelDeclarations):
         try:
             for pending in sent:
                 try:
-                    await wait_for(pending)
+                    await self._loop.wait_for(pending)
                 except ClientError as error:
                     errors.append(error)
                 else:
@@ -430,7 +429,9 @@ class Channel(ChannelDeclarations):
                     sent = confirmed_acks.send_acks(
                         core, list(unsettled.values()), is_supported=is_supported
                     )
-                    outcomes = confirmed_acks.parse_reply(await wait_for(sent), len(unsettled))
+                    outcomes = confirmed_acks.parse_reply(
+                        await self._loop.wait_for(sent), len(unsettled)
+                    )
                     results.update(zip(unsettled, outcomes, strict=True))
         return [results.pop(id(message), False) for message in messages]
 
@@ -523,7 +524,7 @@ class Channel(ChannelDeclarations):
         try:
             yield
         except BaseException:
-            with trio.move_on_after(CLOSE_TIMEOUT_S, shield=True):
+            with self._loop.cleanup_scope(CLOSE_TIMEOUT_S):
                 if self._core.error is None:
                     await self.rollback()
             raise
@@ -540,7 +541,7 @@ class Channel(ChannelDeclarations):
         properties: Properties | None = None,
         resend: bool = False,
     ) -> Message:
-        """Send a request, and wait for its reply. Use `trio.fail_after` to limit the wait.
+        """Send a request, and wait for its reply. Put a timeout around the call to limit the wait.
 
         Replies use direct reply-to if the broker has it, and a private queue otherwise. With
         `resend`, the request is sent again if the connection breaks, so it may be served twice.
@@ -577,7 +578,7 @@ class Channel(ChannelDeclarations):
                     properties=request_properties,
                     mandatory=True,
                 )
-                answer = await wait_for(reply)
+                answer = await self._loop.wait_for(reply)
             except ReplyLost as error:
                 if not resend:
                     raise copy_error(error) from None
@@ -624,4 +625,4 @@ class Channel(ChannelDeclarations):
                 reply_to = queue.declared_as
             core.consume_replies(reply_to)
         assert core.reply_consumer is not None
-        await wait_for(core.reply_consumer.started)
+        await self._loop.wait_for(core.reply_consumer.started)

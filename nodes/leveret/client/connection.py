@@ -1,8 +1,8 @@
-"""`Connection` for trio: its socket, its background tasks, and closing.
+"""`Connection` for asyncio and trio: its socket, its background tasks, and closing.
 
 One task connects, does the handshake and reads. A second task writes buffered output, and a third
-sends heartbeats. They run in a nursery that `async with` opens. The nursery is shielded from the
-program's cancellations, so the connection can always close cleanly.
+sends heartbeats. They start and end with `async with`, and are shielded from the program's
+cancellations, so the connection can always close cleanly.
 """
 
 from __future__ import annotations
@@ -10,12 +10,10 @@ from __future__ import annotations
 import secrets
 import ssl
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AbstractAsyncContextManager, suppress
+from contextlib import suppress
 from dataclasses import replace
 from random import Random
 from typing import Final, Self
-
-import trio
 
 from leveret.amqp import HEARTBEAT
 
@@ -26,13 +24,13 @@ from .channel import Channel
 from .connection_io import ConnectionIO
 from .core.connection import ConnectionCore, State, closed_by_program_error
 from .core.outcome import Outcome
-from .errors import ClientError, ConnectionLost, Misuse
+from .errors import ClientError, ConnectionClosed, ConnectionLost, Misuse
+from .loops import BackgroundTask, CancelScope, current_loop
 from .message import Message
-from .reconnect import ReconnectPolicy, log_connection_lost
+from .reconnect import ReconnectPolicy, log, log_connection_lost
 from .results import ConnectionStatistics, connection_statistics
 from .sockets import Stream
 from .transport_errors import describe_transport_error
-from .waiting import wait_for
 
 FINAL_READ_TIMEOUT_S: Final = 0.5
 """Time to keep reading after a write has failed, in case the broker sent a close reason."""
@@ -85,7 +83,7 @@ def connect(
 
 
 class Connection(ConnectionIO):
-    """A connection; make it with `connect`. All tasks of the same `trio.run` may share it.
+    """A connection; make it with `connect`. All tasks of the same event loop may share it.
 
     Examples:
         >>> async def main() -> None:
@@ -111,40 +109,31 @@ class Connection(ConnectionIO):
         self._target = target
         self._login = target.login
         self._dial = dial
-        self._background_scope = trio.CancelScope(shield=True)
-        self._nursery: AbstractAsyncContextManager[trio.Nursery] | None = None
+        self._background: BackgroundTask | None = None
         self._has_sent = False
         self._has_received = False
 
     async def __aenter__(self) -> Self:
-        if self._nursery is not None:
+        if self._background is not None:
             raise Misuse("this connection was already opened once; call connect() to get a new one")
+        self._bind_to_loop(current_loop())
+        self._background = await self._loop.start_background(self._run_in_background)
+        self._background_scope = self._background.cancel_scope
         try:
-            self._trio_token = trio.lowlevel.current_trio_token()
-        except RuntimeError:
-            raise Misuse(
-                "this connection works only inside trio.run(). If your program does not use "
-                "trio, use leveret.client.blocking instead"
-            ) from None
-        self._nursery = trio.open_nursery()
-        nursery = await self._nursery.__aenter__()
-        nursery.start_soon(self._run_in_background)
-        try:
-            await wait_for(self._core.ready)
+            await self._loop.wait_for(self._core.ready)
         except BaseException:
             self._background_scope.cancel()
-            await self._nursery.__aexit__(None, None, None)
+            await self._background.join()
             raise
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        assert self._nursery is not None
+        assert self._background is not None
         try:
             await self.close()
         finally:
             self._background_scope.cancel()
-            # Don't wrap the program's exception in a group. Our own tasks never raise.
-            await self._nursery.__aexit__(None, None, None)
+            await self._background.join()
 
     async def close(self) -> None:
         """Close the connection for good.
@@ -164,14 +153,19 @@ class Connection(ConnectionIO):
             the connection was closed by the program: open another one
         """
         core = self._core
-        if core.state is not State.CLOSED:
-            with trio.move_on_after(CLOSE_TIMEOUT_S, shield=True):
+        if self._background is None:
+            core.close()
+            return
+        self._loop.check_thread()
+        try:
+            if core.state is not State.CLOSED:
                 closed: Outcome[None] = Outcome()
                 core.close_waiters.append(closed)
                 core.close()
-                await wait_for(closed)
-        self._background_scope.cancel()
-        core.close_with_error(closed_by_program_error())
+                await self._loop.wait_shielded(closed, CLOSE_TIMEOUT_S)
+        finally:
+            self._background_scope.cancel()
+            core.close_with_error(closed_by_program_error())
 
     def channel(
         self,
@@ -198,7 +192,7 @@ class Connection(ConnectionIO):
             >>> trio.run(main)
             hello
         """
-        if self._trio_token is None:
+        if self._background is None:
             raise Misuse(
                 "the connection is not open yet: open it with "
                 "`async with connect(…) as connection:`"
@@ -214,7 +208,7 @@ class Connection(ConnectionIO):
     async def update_secret(self, secret: str, reason: str = "") -> None:
         """Give the broker a new password or token before the old one expires.
 
-        A robust connection also uses the new secret when it reconnects. This is a trio checkpoint.
+        A robust connection also uses the new secret when it reconnects.
 
         Raises:
             ConnectionClosed: the connection is closed.
@@ -226,7 +220,7 @@ class Connection(ConnectionIO):
             >>> trio.run(main)
         """
         self._login = replace(self._login, password=secret)
-        await wait_for(self._core.update_secret(secret, reason))
+        await current_loop().wait_for(self._core.update_secret(secret, reason))
 
     async def wait_interrupted(self) -> None:
         """Wait until the next time that the connection breaks and starts to reconnect.
@@ -237,7 +231,7 @@ class Connection(ConnectionIO):
             ...         await connection.wait_interrupted()
             ...         print("unacknowledged messages will be delivered again")
         """
-        await wait_for(self._core.interrupted)
+        await current_loop().wait_for(self._core.interrupted)
 
     def statistics(self) -> ConnectionStatistics:
         """Return the connection's counters and its current state.
@@ -254,28 +248,39 @@ class Connection(ConnectionIO):
     # Background tasks
 
     async def _run_in_background(self) -> None:
-        with self._background_scope:
+        try:
             await self._connect_loop()
+        except Exception:
+            log.exception("the connection was closed because of an error in a callback")
+            raise
+        finally:
+            # Nobody may wait forever. For example, `asyncio.run` cancels all tasks at its end.
+            if self._drained is not None:
+                self._drained.fail(self._core.error or closed_by_program_error())
+            if self._core.state is not State.CLOSED:
+                self._core.close_with_error(
+                    ConnectionClosed("the connection's background task has ended: open another one")
+                )
 
     async def _connect_loop(self) -> None:
         """Connect, and in robust mode keep reconnecting, until the connection is closed."""
         core, policy = self._core, self._reconnect_policy
-        policy.reset(trio.current_time())
+        policy.reset(self._loop.now())
         while True:
-            address = policy.next_address(trio.current_time())
+            address = policy.next_address(self._loop.now())
             ready, error = await self._connect_once(address)
             if ready:
-                policy.on_session_ended(trio.current_time())
+                policy.on_session_ended(self._loop.now())
             if core.state is State.CLOSED:
                 return
             if ready:
                 log_connection_lost(address, error)
             else:
-                final_error = policy.on_attempt_failed(address, error, trio.current_time())
+                final_error = policy.on_attempt_failed(address, error, self._loop.now())
                 if final_error is not None:
                     core.close_with_error(final_error)
                     return
-            await trio.sleep(policy.next_delay_s())
+            await self._loop.sleep(policy.next_delay_s())
 
     async def _connect_once(self, address: Address) -> tuple[bool, ClientError]:
         """Connect to one address, and run the session until it ends.
@@ -284,14 +289,15 @@ class Connection(ConnectionIO):
         """
         core = self._core
         timeout_s = self._target.connect_timeout_s
-        deadline = trio.current_time() + timeout_s
+        deadline = self._loop.now() + timeout_s
+        stream = None
         try:
-            with trio.fail_at(deadline):
+            with self._loop.cancel_scope(deadline):
                 stream = await self._dial(address, self._target.tls, self._target.server_hostname)
-        except trio.TooSlowError:
-            return False, ConnectionLost(f"no answer within {timeout_s:g} s")
         except sockets.DISCONNECT_ERRORS as stream_error:
             return False, ConnectionLost(describe_transport_error(stream_error))
+        if stream is None:
+            return False, ConnectionLost(f"no answer within {timeout_s:g} s")
         if core.state is State.CLOSED:
             stream.close()
             return False, ConnectionLost("the connection was closed by the program")
@@ -310,8 +316,8 @@ class Connection(ConnectionIO):
     async def _run_session(self, stream: Stream, deadline: float, timeout_s: float) -> ClientError:
         """Read and write until the transport fails or closes, and return the reason."""
         errors: list[ClientError] = []
-        async with trio.open_nursery() as nursery:
-            handshake = trio.CancelScope(deadline=deadline)
+        async with self._loop.open_nursery() as nursery:
+            handshake = self._loop.cancel_scope(deadline)
 
             def stop(error: ClientError) -> None:
                 errors.append(error)
@@ -322,13 +328,13 @@ class Connection(ConnectionIO):
             with handshake:
                 await self._read_loop(stream, stop, handshake)
             if handshake.cancelled_caught and self._core.is_cut_off:
-                stop(self._fail_over(trio.current_time()))
+                stop(self._fail_over(self._loop.now()))
             elif handshake.cancelled_caught:
                 stop(self._core.handshake_timeout_error(timeout_s))
         return errors[0]
 
     async def _read_loop(
-        self, stream: Stream, stop: Callable[[ClientError], None], handshake: trio.CancelScope
+        self, stream: Stream, stop: Callable[[ClientError], None], handshake: CancelScope
     ) -> None:
         core = self._core
         size, deadline = RECEIVE_BYTES_MIN, handshake.deadline
@@ -343,7 +349,7 @@ class Connection(ConnectionIO):
                     size = min(size * 2, RECEIVE_BYTES_MAX)
                 elif len(data) * 4 < size:
                     size = max(size // 2, RECEIVE_BYTES_MIN)
-                before, deadline = deadline, self._session_deadline(deadline, trio.current_time)
+                before, deadline = deadline, self._session_deadline(deadline, self._loop.now)
                 if deadline != before:
                     handshake.deadline = deadline
                 while core.is_buffer_full:
@@ -358,7 +364,7 @@ class Connection(ConnectionIO):
         """Send the final close-ok, if the broker has closed the connection."""
         last = self._core.wire.take_output()
         if last and self._core.wire.failure is not None:
-            with trio.move_on_after(1):
+            with self._loop.cancel_scope(self._loop.now() + 1):
                 await stream.send_all(last)
 
     async def _write_loop(self, stream: Stream, stop: Callable[[ClientError], None]) -> None:
@@ -376,26 +382,25 @@ class Connection(ConnectionIO):
                             self._has_sent = True
                         await stream.send_all(data)
                 if not data:
-                    if self._drain_waiters:
-                        waiters, self._drain_waiters = self._drain_waiters, []
-                        for outcome in waiters:
-                            outcome.succeed(None)
+                    if self._drained is not None:
+                        drained, self._drained = self._drained, None
+                        drained.succeed(None)
                     await self._writer_wakeup.wait()
         except sockets.DISCONNECT_ERRORS as error:
             # Give the reader time to receive the broker's `connection.close`, which explains the
             # failure better than the socket error does.
-            await trio.sleep(FINAL_READ_TIMEOUT_S)
+            await self._loop.sleep(FINAL_READ_TIMEOUT_S)
             stop(ConnectionLost(describe_transport_error(error)))
 
     async def _heartbeat_loop(self, stop: Callable[[ClientError], None]) -> None:
         """Send heartbeats while idle, and stop the session if the broker stays silent."""
         core = self._core
         with suppress(ClientError):
-            await wait_for(core.ready)  # until then, the handshake's deadline applies
+            await self._loop.wait_for(core.ready)  # until then, the handshake's deadline applies
         interval_s = core.heartbeat_s
         silent_half_intervals = 0
         while interval_s:
-            await trio.sleep(interval_s / 2)
+            await self._loop.sleep(interval_s / 2)
             if not self._has_sent:
                 core.send_heartbeat()
             self._has_sent = False

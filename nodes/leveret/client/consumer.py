@@ -7,8 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
-import trio
-
 from . import tracing
 from .base_consumer import (
     BaseConsumer,
@@ -25,6 +23,7 @@ from .callbacks import USE_BLOCKING_ADVICE, check_callable, check_handler_result
 from .channel import Channel
 from .connection import Connection
 from .errors import ClientError, Misuse, NotFound
+from .loops import Nursery, Semaphore
 from .message import Message
 
 Handler = Callable[[object, Message], Awaitable[object]]
@@ -56,9 +55,7 @@ class Consumer(BaseConsumer[Connection, Handler]):
     def _set_up(self) -> None:
         check_callable(self._handler, "the handler")
         self._misuse_error: Misuse | None = None
-        self._consume_scope = trio.CancelScope()
-        self._concurrency_slots = trio.Semaphore(self._concurrency)
-        self._stopping = trio.Event()
+        self._running_count = 0
 
     async def run(self) -> None:
         """Handle messages until this call is cancelled.
@@ -82,14 +79,13 @@ class Consumer(BaseConsumer[Connection, Handler]):
             >>> trio.run(main)
             404
         """
-        self._stopping = trio.Event()
-        self._misuse_error, self._consume_scope = None, trio.CancelScope()
         failure: ClientError | None = None
         async with self._connection.channel() as channel:
+            loop = channel._loop
+            self._stopping = loop.event()
+            self._misuse_error, self._consume_scope = None, loop.cancel_scope()
             await self._ensure_dead_letter_queue(channel)
-            shield = trio.CancelScope(shield=True)
-            async with trio.open_nursery() as nursery:
-                handler_nursery = await nursery.start(self._run_shielded_nursery, shield)
+            async with loop.open_shielded_nursery() as handler_nursery:
                 try:
                     with self._consume_scope:
                         await self._consume(channel, handler_nursery)
@@ -98,7 +94,7 @@ class Consumer(BaseConsumer[Connection, Handler]):
                     failure = error
                 finally:
                     self._stopping.set()
-                    shield.deadline = trio.current_time() + self._drain_timeout_s
+                    handler_nursery.cancel_scope.deadline = loop.now() + self._drain_timeout_s
         if failure := failure or self._misuse_error:
             raise failure
 
@@ -113,22 +109,15 @@ class Consumer(BaseConsumer[Connection, Handler]):
             except NotFound:
                 await channel.declare_queue(self._dead_letter_queue)
 
-    async def _run_shielded_nursery(
-        self, scope: trio.CancelScope, task_status: trio.TaskStatus[trio.Nursery]
-    ) -> None:
-        """Provide a nursery for handlers that is shielded from the cancellation of `run`."""
-        with scope:
-            async with trio.open_nursery() as handler_nursery:
-                task_status.started(handler_nursery)
-                await self._stopping.wait()
-
-    async def _consume(self, channel: Channel, handler_nursery: trio.Nursery) -> None:
+    async def _consume(self, channel: Channel, handler_nursery: Nursery) -> None:
         prefetch = self._concurrency + self._held_max
+        slots = channel._loop.semaphore(self._concurrency)
         async with channel.consume(self._queue, prefetch=prefetch) as deliveries:
             async for message in deliveries:
                 self._received += 1
-                await self._concurrency_slots.acquire()
-                handler_nursery.start_soon(self._handle_message, channel, message)
+                await slots.acquire()
+                self._running_count += 1
+                handler_nursery.start_soon(self._handle_message, channel, message, slots)
 
     def statistics(self) -> ConsumerStatistics:
         """Return how many messages were handled, and with which outcome.
@@ -148,11 +137,11 @@ class Consumer(BaseConsumer[Connection, Handler]):
             failed=self._failed,
             retried=self._retried,
             dead=self._dead_lettered,
-            running=self._concurrency - self._concurrency_slots.value,
+            running=self._running_count,
             held=self._awaiting_retry_count,
         )
 
-    async def _handle_message(self, channel: Channel, message: Message) -> None:
+    async def _handle_message(self, channel: Channel, message: Message, slots: Semaphore) -> None:
         """Call the handler for one message, then acknowledge, retry or dead-letter the message."""
         try:
             if self._misuse_error is not None:
@@ -164,7 +153,8 @@ class Consumer(BaseConsumer[Connection, Handler]):
             self._consume_scope.cancel()
             return
         finally:
-            self._concurrency_slots.release()
+            self._running_count -= 1
+            slots.release()
         try:
             if error is None:
                 self._succeeded += 1
@@ -210,7 +200,8 @@ class Consumer(BaseConsumer[Connection, Handler]):
 
     async def _retry_later(self, channel: Channel, message: Message, failures: int) -> None:
         self._awaiting_retry_count += 1
-        with trio.move_on_after(self._retry.delay(failures, self._rng)):
+        loop = channel._loop
+        with loop.cancel_scope(loop.now() + self._retry.delay(failures, self._rng)):
             await self._stopping.wait()
         self._awaiting_retry_count -= 1
         if self._stopping.is_set():

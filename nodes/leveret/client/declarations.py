@@ -1,4 +1,4 @@
-"""The methods of a trio channel that manage queues, exchanges and bindings.
+"""The methods of an async channel that manage queues, exchanges and bindings.
 
 The blocking client reuses these methods and runs them without an event loop. For that reason, they
 must await nothing but `_request` and `_run_call`.
@@ -10,15 +10,12 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
-import trio
-
 from leveret.amqp import spec
 from leveret.amqp.fields import Long, Value
 
 from .errors import Misuse
 from .results import Queue, declared_name
 from .super_streams import SuperStream
-from .waiting import wait_for
 
 if TYPE_CHECKING:
     from leveret.amqp import Method
@@ -34,11 +31,12 @@ M = TypeVar("M", bound="Method")
 class ChannelRequests:
     """A base class of `Channel`, with the methods that send a request and wait for the reply.
 
-    Each of these methods is a trio checkpoint. Cancelling a call doesn't undo its request.
+    Each of these methods can be cancelled. That doesn't undo its request.
     """
 
     def __init__(self, connection: ConnectionIO) -> None:
         self._connection = connection
+        self._loop = connection._loop
         self._open_core: ChannelCore | None = None
 
     @property
@@ -48,7 +46,7 @@ class ChannelRequests:
                 "the channel is not open yet: open it with "
                 "`async with connection.channel() as channel:`"
             )
-        self._connection._check_thread()
+        self._loop.check_thread()
         return self._open_core
 
     async def _request(self, method: Method, reply_type: type[M]) -> M:
@@ -59,8 +57,8 @@ class ChannelRequests:
     async def _run_call(self, start_call: Callable[[], MethodCall]) -> object:
         call = start_call()
         try:
-            return await wait_for(call)
-        except trio.Cancelled:
+            return await self._loop.wait_for(call)
+        except self._loop.cancelled_error:
             self._core.abandon_call(call)
             raise
 

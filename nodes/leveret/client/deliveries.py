@@ -6,8 +6,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, Self
 
-import trio
-
 from leveret.amqp.fields import Table
 
 from .base_connection import CLOSE_TIMEOUT_S
@@ -16,7 +14,6 @@ from .core.consumer import NO_ACK_BUFFER_MAX, ConsumerCore
 from .declarations import ChannelRequests
 from .errors import ClientError, Misuse, copy_error
 from .message import Message
-from .waiting import ParkingSpot, wait_for
 
 _RESUME_READING_THRESHOLD: Final = NO_ACK_BUFFER_MAX // 2
 
@@ -53,6 +50,7 @@ class Deliveries:
         tag: str,
     ) -> None:
         self._channel = channel
+        self._loop = channel._loop
         self._queue = queue
         self._prefetch = prefetch
         self._no_ack = no_ack
@@ -60,7 +58,7 @@ class Deliveries:
         self._arguments = arguments
         self._tag = tag
         self._consumer: ConsumerCore | None = None
-        self._message_wakeup = ParkingSpot()
+        self._message_wakeup = self._loop.parking_spot()
         self._is_in_with_block = False
 
     @property
@@ -79,8 +77,8 @@ class Deliveries:
     async def cancel(self) -> None:
         """Cancel the consumer, and requeue the messages that the program hasn't taken.
 
-        `async with` calls this for you. It is shielded from cancellation for up to
-        `CLOSE_TIMEOUT_S`.
+        `async with` calls this for you. It waits up to `CLOSE_TIMEOUT_S` for the broker's reply,
+        and takes effect even if it is cancelled.
 
         Examples:
             >>> async def main() -> None:
@@ -94,10 +92,9 @@ class Deliveries:
         """
         consumer = self._consumer
         if consumer is not None and not consumer.is_finished:
-            with trio.move_on_after(CLOSE_TIMEOUT_S, shield=True):
-                # A closed channel or connection has already ended the consumer.
-                with suppress(ClientError):
-                    await wait_for(self._channel._core.consumers.cancel(consumer))
+            # A closed channel or connection has already ended the consumer.
+            with self._loop.cleanup_scope(CLOSE_TIMEOUT_S), suppress(ClientError):
+                await self._loop.wait_for(self._channel._core.consumers.cancel(consumer))
 
     async def _start_consumer(self) -> ConsumerCore:
         if self._consumer is not None:
@@ -114,7 +111,7 @@ class Deliveries:
             tag=self._tag,
         )
         try:
-            await wait_for(consumer.started)
+            await self._loop.wait_for(consumer.started)
         except BaseException:
             self._cancel_nowait()
             raise
@@ -135,7 +132,7 @@ class Deliveries:
         ready = consumer.ready
         try:
             if ready:
-                await trio.lowlevel.checkpoint_if_cancelled()
+                await self._loop.checkpoint_if_cancelled()
             while not ready:
                 if consumer.is_finished:
                     if consumer.error is None:
@@ -143,12 +140,12 @@ class Deliveries:
                     raise copy_error(consumer.error) from None
                 if self._message_wakeup.has_waiter:
                     raise Misuse(
-                        "two trio tasks are reading from this consumer at the same time. Give "
+                        "two tasks are reading from this consumer at the same time. Give "
                         "each task its own consumer"
                     )
                 consumer.notify = self._message_wakeup.wake
                 await self._message_wakeup.wait()
-        except trio.Cancelled:
+        except self._loop.cancelled_error:
             if not self._is_in_with_block:
                 # Without `async with`, this is the only sign that the loop has ended.
                 self._cancel_nowait()

@@ -1,4 +1,4 @@
-"""The trio client's `Message` class."""
+"""The async client's `Message` class."""
 
 from __future__ import annotations
 

@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import AsyncIterable, Iterable, Mapping
 from typing import Self
 
-import trio
-
 from leveret.amqp import Properties
 from leveret.amqp.fields import Value
 
@@ -80,7 +78,8 @@ class Producer(BaseProducer[Connection, Publisher]):
         """
         body = self._message_format.encode(value)
         if self._rate_limiter.is_limited:
-            await trio.sleep_until(self._rate_limiter.reserve(trio.current_time()))
+            loop = self._publisher._loop
+            await loop.sleep_until(self._rate_limiter.reserve(loop.now()))
         self._sent += 1
         await self._publisher.send(
             body, routing_key, properties=properties or self._message_format.properties(headers)

@@ -1,10 +1,8 @@
-"""`Publisher` for trio, which keeps a window of unconfirmed messages in flight."""
+"""The async `Publisher`, which keeps a window of unconfirmed messages in flight."""
 
 from __future__ import annotations
 
 from typing import Self
-
-import trio
 
 from leveret.amqp import Properties
 
@@ -33,8 +31,9 @@ class Publisher(BasePublisher[ChannelRequests]):
 
     def _set_up(self) -> None:
         self._connection = self._channel._connection
-        self._waiting_senders = trio.lowlevel.ParkingLot()
-        self._waiting_flushers = trio.lowlevel.ParkingLot()
+        self._loop = self._channel._loop
+        self._waiting_senders = self._loop.parking_lot()
+        self._waiting_flushers = self._loop.parking_lot()
         self._confirm_callback = self._on_confirm
 
     async def __aenter__(self) -> Self:
@@ -106,7 +105,7 @@ class Publisher(BasePublisher[ChannelRequests]):
         blocked = self._connection._core.blocked is not None
         if blocked:
             await self._connection._wait_unblocked()
-        await trio.lowlevel.checkpoint_if_cancelled()
+        await self._loop.checkpoint_if_cancelled()
         while self.in_flight >= self._window:
             await self._waiting_senders.park()
 
@@ -132,7 +131,7 @@ class Publisher(BasePublisher[ChannelRequests]):
             await self._waiting_flushers.park()
         if len(self.failed) > self._reported_failure_count:
             self._raise_new_failures()
-        await trio.lowlevel.checkpoint_if_cancelled()
+        await self._loop.checkpoint_if_cancelled()
 
     def _on_confirm(self, pending: Outcome[None]) -> None:
         """Handle the confirm or failure of one message."""

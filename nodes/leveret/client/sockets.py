@@ -1,4 +1,4 @@
-"""The trio client's plain and TLS sockets.
+"""Streams to a broker, and their plain and TLS implementations on trio.
 
 Plain sockets bypass trio's `SocketStream`, because its locks and checkpoints account for half of
 the time spent on a small message.
@@ -33,9 +33,6 @@ class Stream(Protocol):
 
     def close(self) -> None:
         """Close the stream at once."""
-
-
-Dial = "Callable[[Address, ssl.SSLContext | None, str | None], Awaitable[Stream]]"
 
 
 class TcpStream:
@@ -111,6 +108,10 @@ async def dial(
     Raises:
         OSError: the connection failed, or the certificate isn't trusted.
     """
+    if not trio.lowlevel.in_trio_task():
+        from . import asyncio_sockets  # noqa: PLC0415 - other programs start faster
+
+        return await asyncio_sockets.dial(address, context, server_hostname)
     stream = await _open_tcp_stream(address)
     if context is None:
         return TcpStream(stream.socket)

@@ -28,7 +28,7 @@ from leveret.client.base_consumer import (
     log_unsettled,
     retry_properties,
 )
-from leveret.client.callbacks import USE_TRIO_ADVICE, check_handler_result, check_sync
+from leveret.client.callbacks import USE_ASYNC_ADVICE, check_handler_result, check_sync
 from leveret.client.errors import ClientError, NotFound
 
 from .channel import Channel
@@ -62,7 +62,7 @@ class Consumer(BaseConsumer[Connection, Handler]):
     """
 
     def _set_up(self) -> None:
-        check_sync(self._handler, "the handler", USE_TRIO_ADVICE)
+        check_sync(self._handler, "the handler", USE_ASYNC_ADVICE)
         self._stop_reasons: SimpleQueue[BaseException | None] = SimpleQueue()
         """The queue on which `run` waits: it gets the exception to raise, or None from `stop`."""
         self._counter_lock = threading.Lock()
@@ -186,7 +186,7 @@ class Consumer(BaseConsumer[Connection, Handler]):
         except Exception as error:  # noqa: BLE001 - a handler may raise anything, it is retried
             return error
         if result is not None:
-            check_handler_result(result, USE_TRIO_ADVICE)
+            check_handler_result(result, USE_ASYNC_ADVICE)
         return None
 
     def _settle(

@@ -1,4 +1,4 @@
-"""A minimal future: a slot for a value or an error, with one callback."""
+"""A minimal future: a slot for a value or an error, with callbacks."""
 
 from __future__ import annotations
 
@@ -34,6 +34,24 @@ class Outcome(Generic[T]):
             self.error = error
             self._finish()
 
+    def add_callback(self, callback: Callable[[Outcome[T]], None]) -> None:
+        """Call `callback` when the outcome is done, after the callbacks that it already has."""
+        notify = self.notify
+        if notify is None:
+            self.notify = callback
+        elif isinstance(notify, _Callbacks):
+            notify[callback] = None
+        else:
+            self.notify = _Callbacks({notify: None, callback: None})
+
+    def remove_callback(self, callback: Callable[[Outcome[T]], None]) -> None:
+        """Undo `add_callback`."""
+        notify = self.notify
+        if notify is callback:
+            self.notify = None
+        elif isinstance(notify, _Callbacks):
+            notify.pop(callback, None)
+
     def result(self) -> T:
         """Return the value of a completed outcome.
 
@@ -51,3 +69,11 @@ class Outcome(Generic[T]):
         if notify is not None:
             self.notify = None
             notify(self)
+
+
+class _Callbacks(dict[Callable[[Outcome[T]], None], None]):
+    """An ordered set of callbacks. Thousands of requests may wait for one reconnect."""
+
+    def __call__(self, outcome: Outcome[T]) -> None:
+        for callback in list(self):
+            callback(outcome)
