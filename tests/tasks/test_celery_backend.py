@@ -9,6 +9,7 @@ from datetime import timedelta
 import pytest
 
 from leveret.client.blocking import connect
+from leveret.client.url_parameters import UrlParameters
 from leveret.tasks.calls.chord_queue import ChordQueue
 from leveret.tasks.config import clock
 from leveret.tasks.endpoint.blocking_transport import BlockingTransport
@@ -212,3 +213,24 @@ def test_another_kind_of_broker_is_refused(backend, monkeypatch):
 
     with pytest.raises(ImproperlyConfigured, match="needs a Leveret broker"):
         backend.get_state("task")
+
+
+def test_a_waiting_caller_outlasts_the_deletion_of_the_stream(backend, url, monkeypatch):
+    monkeypatch.setattr(celery_backend, "INTERVAL_S", 0.001)
+    reads, read = [], backend._read
+    monkeypatch.setattr(backend, "_read", lambda ids, **how: reads.append(ids) or read(ids, **how))
+    with connect(url) as connection, connection.channel() as channel:
+
+        def on_interval() -> None:
+            if len(reads) == 1:
+                channel.delete_queue("celery.results")
+            else:
+                backend.mark_as_done("task", 1)
+
+        assert 1 == backend.wait_for("task", 60, on_interval=on_interval)["result"]
+
+
+def test_a_frozen_node_is_noticed_before_a_request_times_out(backend):
+    [url] = backend._broker_urls()
+
+    assert 2 * UrlParameters(url.partition("?")[2]).heartbeat_s < celery_backend.REQUEST_TIMEOUT_S

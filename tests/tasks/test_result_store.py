@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
+from leveret import client
 from leveret.client import Properties
 from leveret.client.blocking import connect
 from leveret.tasks import App, states
@@ -96,3 +97,18 @@ async def test_a_result_that_is_forgotten_before_it_is_stored_stays_forgotten(
 
         assert [] == await app._trio_transport.channel.read_keys(RESULT_STREAM, result.id)
         assert not app.replies.has_final_state(result.id)
+
+
+async def test_a_worker_outlasts_the_deletion_of_the_stream(leveret_broker, autojump_clock, app):
+    @app.task
+    async def add(a, b):
+        return a + b
+
+    async with worker(app, leveret_broker.url), client.connect(leveret_broker.url) as connection:
+        assert 3 == await (await add.send(1, 2))
+        async with connection.channel() as channel:
+            await channel.delete_queue(RESULT_STREAM)
+        await trio.sleep(5)
+
+        with trio.fail_after(60):
+            assert 7 == await (await add.send(3, 4))

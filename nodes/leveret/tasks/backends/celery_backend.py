@@ -10,7 +10,7 @@ import logging
 import math
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from contextvars import ContextVar
 from functools import cache, partial
 from typing import Any, Final, TypeVar
@@ -61,6 +61,9 @@ log = logging.getLogger("leveret.tasks.backend")
 T = TypeVar("T")
 REQUEST_TIMEOUT_S: Final = 30.0
 """How long a request waits for the broker, for example while the cluster elects a leader."""
+HEARTBEAT_S: Final = 10
+"""Short enough to leave a frozen node before a request times out. `broker_heartbeat` isn't used,
+because Celery's default is far longer."""
 INTERVAL_S: Final = 1.0
 """The time between calls of `on_interval` while no state arrives, as with Redis."""
 CHORD_EXPIRY_MIN_S: Final = 86_400
@@ -136,9 +139,10 @@ class LeveretBackend(KeyValueStoreBackend):
     def _broker_urls(self) -> tuple[str, ...]:
         conf = self.app.conf
         if (self.url or "").partition("://")[2].strip("/ "):
-            return tuple(broker_urls(self.url.replace("leveret://", "amqp://")))
-        urls = broker_urls(conf.broker_write_url or conf.broker_url)
-        return tuple(add_url_parameters(url, conf.broker_use_ssl) for url in urls)
+            urls, tls = broker_urls(self.url.replace("leveret://", "amqp://")), None
+        else:
+            urls, tls = broker_urls(conf.broker_write_url or conf.broker_url), conf.broker_use_ssl
+        return tuple(add_url_parameters(url, tls, heartbeat=HEARTBEAT_S) for url in urls)
 
     @property
     def _transport(self) -> BlockingTransport:
@@ -276,21 +280,25 @@ class LeveretBackend(KeyValueStoreBackend):
             TimeoutError: Celery's, when `timeout` seconds have passed.
         """
         deadline = time.monotonic() + (math.inf if timeout is None else timeout)
-        stored = self._read(ids, newest=not with_history)
-        for id_, current in self._current_metas(stored).items():
-            if with_history:
-                earlier = map(self._meta_of, stored.by_key[id_][:-1])
-                yield from (meta for meta in earlier if meta["status"] not in states.READY_STATES)
-            yield current
         wanted = set(ids)
-        with _celery_errors(), self._transport.watch(stored) as receive:
-            while (remaining_s := deadline - time.monotonic()) > 0:
-                message = receive(min(remaining_s, INTERVAL_S))
-                if message is None:
-                    yield None
-                elif message.properties.correlation_id in wanted:
-                    yield self._meta_of(message)
-        raise self.TimeoutError("The operation timed out.")
+        while True:
+            stored = self._read(ids, newest=not with_history)
+            for id_, current in self._current_metas(stored).items():
+                if with_history:
+                    earlier = map(self._meta_of, stored.by_key[id_][:-1])
+                    yield from (one for one in earlier if one["status"] not in states.READY_STATES)
+                yield current
+            # If the stream is deleted, start again. If the broker is unreachable, that read fails.
+            with suppress(exceptions.OperationalError), self._transport.watch(stored) as receive:
+                while (remaining_s := deadline - time.monotonic()) > 0:
+                    message = receive(min(remaining_s, INTERVAL_S))
+                    if message is None:
+                        yield None
+                    elif message.properties.correlation_id in wanted:
+                        yield self._meta_of(message)
+            if time.monotonic() >= deadline:
+                raise self.TimeoutError("The operation timed out.")
+            with_history = False
 
     def get_many(
         self,

@@ -17,6 +17,7 @@ from leveret.client import (
     ClientError,
     ConnectFailed,
     ConnectionClosed,
+    ConsumerCancelled,
     PublishRefused,
     connect,
 )
@@ -305,7 +306,14 @@ class TrioTransport:
                             await message.ack(multiple=True)
                     nursery.cancel_scope.cancel()
 
-        await retry_until_quorum(self.connection, consume)
+        while True:
+            try:
+                return await retry_until_quorum(self.connection, consume)
+            except ConsumerCancelled:
+                name = result_queue.queue.name
+                log.warning("queue %s was deleted, so the app declares it again", name)
+                if result_queue.is_stream:
+                    options["offset"] = "first"
 
 
 async def _send_probe(channel: Channel) -> None:
