@@ -121,6 +121,20 @@ def end_chain(self):
 def replace(self):
     raise self.replace(echo.s("replaced"))
 
+@app.task
+def fail():
+    raise KeyError("fox")
+
+@app.task
+def on_error(request, error, traceback):
+    note(f"{error.args[0]}{os.getpid()}")
+
+@app.task(bind=True, track_started=True)
+def started_pid(self):
+    while self.AsyncResult(self.request.id).state != "STARTED":
+        time.sleep(0.02)
+    return self.AsyncResult(self.request.id).info["pid"], os.getpid()
+
 class Odd(Exception):
     def __init__(self, *, code):
         super().__init__(code)
@@ -226,7 +240,17 @@ def test_tasks_in_a_forked_child_can_do_what_they_do_in_celery(mill):
         )()
         ended.parent.get(timeout=TIMEOUT_S)
         mill.app.AsyncResult(mill.run("call")).get(timeout=TIMEOUT_S)
+        reported_pid, pid = mill.run("started_pid")
+        errbacks = [
+            mill.app.signature("mill.on_error"),
+            mill.app.signature("mill.say", ["errback_task"], immutable=True),
+        ]
+        with pytest.raises(KeyError):
+            mill.run("fail", link_error=errbacks)
+        wait_until(lambda: "errback_task" in notes())
 
+    assert pid == reported_pid
+    assert [f"fox{pid}"] == [one for one in notes() if one.startswith("fox")]
     assert "called" in notes()
     assert "continued" not in notes()
 

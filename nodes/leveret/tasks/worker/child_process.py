@@ -31,6 +31,7 @@ from leveret.tasks.execution.runner import (
     run_with_time_limits,
 )
 from leveret.tasks.protocol.message import Request
+from leveret.tasks.signature import signature
 
 from .child_pipe import ChildPipe
 
@@ -38,6 +39,8 @@ if TYPE_CHECKING:
     from multiprocessing.connection import Connection
 
     from leveret.tasks.app import App
+
+log = logging.getLogger("leveret.tasks.worker")
 
 READY_MESSAGE: Final = "ready"
 LOG_MESSAGE: Final = "log"
@@ -62,7 +65,7 @@ def ignore_stop_signals() -> None:
 def run_forked_child(app: App, fd: int) -> None:
     """Run tasks in a forked process, which has inherited the app and the log handlers."""
     atexit._clear()  # those handlers belong to the worker
-    _TaskLoop(fd).run(app)
+    _TaskLoop(fd, calls_errbacks=True).run(app)
     atexit._run_exitfuncs()
     if "sentry_sdk" in sys.modules:  # in Celery, Sentry's own patch of billiard does this
         sys.modules["sentry_sdk"].flush()
@@ -70,7 +73,7 @@ def run_forked_child(app: App, fd: int) -> None:
 
 def run_spawned_child(app_name: str, connection: Connection, log_level: int) -> None:
     """Run tasks in a new interpreter, which imports the app and logs through the worker."""
-    loop = _TaskLoop(os.dup(connection.fileno()))
+    loop = _TaskLoop(os.dup(connection.fileno()), calls_errbacks=False)
     connection.close()
     logging.getLogger().addHandler(QueueHandler(loop))  # type: ignore[arg-type]  # it only puts
     logging.getLogger().setLevel(log_level)
@@ -89,9 +92,13 @@ def _exit_with_parent() -> None:
 
 
 class _TaskLoop:
-    """Runs the tasks that the worker sends, and reports their states and outcomes."""
+    """Runs the tasks that the worker sends, and reports their states and outcomes.
 
-    def __init__(self, fd: int) -> None:
+    calls_errbacks: call a failed task's errbacks here, as Celery's prefork pool does.
+    """
+
+    def __init__(self, fd: int, *, calls_errbacks: bool) -> None:
+        self._calls_errbacks = calls_errbacks
         self._pipe = ChildPipe(fd, is_blocking=True)
         self._send_lock = RLock()
         """Taken to send a message, because a task's threads may log or report states."""
@@ -115,6 +122,8 @@ class _TaskLoop:
                 request = Request.__new__(Request)
                 request.update(zip(_SENT_FIELDS, values, strict=True))
                 outcome = self._run_task(app, request, soft_s, sent_at)
+                if outcome.is_failure and request.errbacks and self._calls_errbacks:
+                    _call_errbacks(app, request, outcome)
                 self._send(_pickle_outcome(request, outcome))
         signals.worker_process_shutdown.send(None, pid=os.getpid(), exitcode=0)
 
@@ -173,6 +182,22 @@ class _TaskLoop:
         for number in (*_STOP_SIGNALS, SOFT_LIMIT_SIGNAL):
             if signal.getsignal(number) in (self._on_stop_signal, self._on_soft_limit):
                 signal.signal(number, signal.SIG_DFL)
+
+
+def _call_errbacks(app: App, request: Request, outcome: TaskOutcome) -> None:
+    """Call the plain functions among the errbacks that take the error. The worker gets the rest."""
+    remaining = []
+    for errback in request.errbacks or ():
+        try:
+            call = signature(errback, app=app)
+            task = app.tasks.find(call.task)
+            if task is None or task.is_async or not task.takes_failure(call):
+                remaining.append(errback)
+            else:
+                task(request, outcome.value, outcome.traceback, *call.args, **call.kwargs)
+        except (Exception, SystemExit):
+            log.exception("an errback of task %s raised an exception", request.id)
+    request.errbacks = remaining
 
 
 class _UnpicklableError(Exception):

@@ -7,7 +7,6 @@ follow, such as callbacks. If the worker dies earlier, the broker redelivers the
 from __future__ import annotations
 
 import logging
-import os
 import pickle
 import time
 from contextlib import nullcontext, suppress
@@ -413,7 +412,12 @@ class TaskExecutor:
                     self._journal.task_finished(request)
                 if KEY_HEADER in request.headers:
                     self._unique_keys.stop_renewing(id_)
-                for held in (registry.reserved, registry.active, registry.cancel_scopes):
+                for held in (
+                    registry.reserved,
+                    registry.active,
+                    registry.pids,
+                    registry.cancel_scopes,
+                ):
                     held.pop(id_, None)
         if self._direct_replies.was_sent(request):
             return TaskOutcome(
@@ -499,17 +503,25 @@ class TaskExecutor:
                     wait_for_confirm = self._early_acks.ack(delivery)
                 elif acks_early:
                     await self._ack_early(request, delivery)
-                if reports_start:
-                    await self._report_start(task, request)
                 requeue_if_lost = not acks_early and self._requeues_on_worker_lost(task)
-                hooks = task.Request and await thread_pool.run_sync_in_thread(
-                    start_request_hooks, task, request
-                )
+                hooks = None
+
+                async def on_start(pid: int) -> None:
+                    nonlocal hooks
+                    self._registry.pids[request.id] = pid
+                    if reports_start:
+                        await self._report_start(task, request, pid)
+                    if task.Request and not hooks:
+                        hooks = await thread_pool.run_sync_in_thread(
+                            start_request_hooks, task, request, pid
+                        )
+
                 outcome = await self._pools.run(
                     task,
                     request,
                     limits,
                     terminate_signals=self._registry.terminate_signals,
+                    on_start=on_start,
                     requeue_if_lost=requeue_if_lost,
                     is_isolated=is_isolated,
                 )
@@ -621,11 +633,11 @@ class TaskExecutor:
         """Return whether the task's start must be reported, as an event or a state."""
         return self._events.task_events_enabled or self._tracks_start(task)
 
-    async def _report_start(self, task: Task[..., Any, Any], request: Request) -> None:
-        self._events.add_task_event("started", request)
+    async def _report_start(self, task: Task[..., Any, Any], request: Request, pid: int) -> None:
+        self._events.add_task_event("started", request, pid=pid)
         if self._tracks_start(task):
             request.direct_reply_to = None  # a direct reply could overtake this state
-            origin = {"pid": os.getpid(), "hostname": self._hostname}
+            origin = {"pid": pid, "hostname": self._hostname}
             await self._finalizer.report_state(request, task, states.STARTED, origin)
 
     def _attach_state_reporter(self, task: Task[..., Any, Any], request: Request) -> None:

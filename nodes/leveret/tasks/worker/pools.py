@@ -38,7 +38,7 @@ from leveret.tasks.task import Task
 
 from . import greenlets, thread_pool
 from .autoscale import CONCURRENCY_MAX
-from .processes import ProcessPool, TimeLimits
+from .processes import OnStart, ProcessPool, TimeLimits
 from .solo import MainThreadRunner
 
 __all__ = [
@@ -195,6 +195,7 @@ class ExecutionPools:
         limits: TimeLimits,
         *,
         terminate_signals: Mapping[str, int],
+        on_start: OnStart,
         requeue_if_lost: bool = False,
         is_isolated: bool = False,
     ) -> TaskOutcome:
@@ -205,7 +206,7 @@ class ExecutionPools:
         is_isolated: run it in a child process, regardless of its options.
         """
         if self._processes is not None and (is_isolated or self.runs_in_child(task, limits)):
-            outcome = await self._processes.run(request, limits, terminate_signals)
+            outcome = await self._processes.run(request, limits, terminate_signals, on_start)
             if requeue_if_lost and isinstance(outcome, WorkerLostError):
                 return TaskOutcome(states.REJECTED, Reject(outcome, requeue=True))
             return (
@@ -213,6 +214,7 @@ class ExecutionPools:
                 if isinstance(outcome, TaskOutcome)
                 else await fail_abandoned_task(task, request, outcome)
             )
+        await on_start(os.getpid())
         if task.is_async:
             return await run_with_time_limits(task, request, limits)
         if self._run_function is None:

@@ -14,7 +14,7 @@ import pickle
 import signal
 import time
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from functools import partial
 from multiprocessing.process import BaseProcess
@@ -42,6 +42,8 @@ from .fork_server import ForkedProcess, ForkServer
 
 TimeLimits = tuple[float | None, float | None]
 """The hard and the soft time limit, in seconds."""
+OnStart = Callable[[int], Awaitable[None]]
+"""Called before a task starts, with the ID of the process that will run it."""
 EXIT_TIMEOUT_S: Final = 2.0
 """How long children may take to exit, including the program's shutdown handlers."""
 TERMINATE_TIMEOUT_S: Final = 1.0
@@ -177,7 +179,11 @@ class ProcessPool:
                 nursery.start_soon(start_one)
 
     async def run(
-        self, request: Request, limits: TimeLimits, terminate_signals: Mapping[str, int]
+        self,
+        request: Request,
+        limits: TimeLimits,
+        terminate_signals: Mapping[str, int],
+        on_start: OnStart,
     ) -> TaskOutcome | Exception:
         """Run a task in a child. Return its outcome, or an error if the child died or was killed.
 
@@ -193,6 +199,7 @@ class ProcessPool:
                 return error
             outcome, has_started = None, False
             try:
+                await on_start(child.process.pid or 0)
                 message = request_fields(request), limits[1], time.monotonic()
                 await child.pipe.send_async(pickle.dumps(message))
                 has_started = True

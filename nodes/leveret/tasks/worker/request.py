@@ -7,7 +7,6 @@ and assign the subclass to the task's `Request` attribute.
 from __future__ import annotations
 
 import logging
-import os
 import socket
 import time
 from typing import Any, cast
@@ -74,7 +73,7 @@ def _request_from_message(message: Any) -> Call:
     return Context(values, hostname=socket.gethostname())
 
 
-def start_request_hooks(task: Any, request: Call) -> Request | None:
+def start_request_hooks(task: Any, request: Call, pid: int) -> Request | None:
     """Instantiate the task's custom `Request` class, and call its `on_accepted` hook.
 
     Return the instance, or None if either step raises.
@@ -84,7 +83,7 @@ def start_request_hooks(task: Any, request: Call) -> Request | None:
             import_by_name(task.Request) if isinstance(task.Request, str) else task.Request
         )
         hooks: Request = request_class(request, task=task, app=task.app, hostname=request.hostname)
-        hooks.on_accepted(os.getpid(), time.monotonic())
+        hooks.on_accepted(pid, time.monotonic())
     except Exception:
         log.exception(
             "the custom Request class of task %s failed in its constructor or in on_accepted()",

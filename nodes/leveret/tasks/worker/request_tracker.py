@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import time
 from collections import Counter, OrderedDict
@@ -33,6 +34,8 @@ class RequestTracker:
         """Requests that are waiting for their ETA."""
         self.active: dict[str, tuple[Request, float]] = {}
         """Running requests, each with its start time."""
+        self.pids: dict[str, int] = {}
+        """The process of each running request, unless it runs in the shared thread pool."""
         self.cancel_scopes: dict[str, trio.CancelScope] = {}
         self.terminate_signals: dict[str, int] = {}
         """The signal that was requested for each task that is being terminated."""
@@ -104,5 +107,5 @@ class RequestTracker:
             "delivery_info": {
                 name: request.delivery_info.get(name) for name in _DELIVERY_INFO_FIELDS
             },
-            "worker_pid": None,
+            "worker_pid": active_entry and self.pids.get(request.id, os.getpid()),
         }
