@@ -96,6 +96,3 @@ __all__ = [
     "xmap",
     "xstarmap",
 ]
-
-# Celery exports `StampingVisitor` from `canvas`. It is added from here to avoid an import cycle.
-vars(canvas)["StampingVisitor"] = stamps.StampingVisitor

@@ -12,68 +12,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
-from .canvas import Chain, Chord, Group, group
+from .canvas import Chain, Chord, Group, StampingVisitor
 from .signature import Signature, as_list, signature
 
 STAMP_NAMES_OPTION: Final = "stamped_headers"
 Stamps = dict[str, Any]
-
-
-class StampingVisitor:
-    """Chooses the stamps of each task. Override `on_signature`, and other methods as needed.
-
-    Each method gets the stamps so far, and returns further ones. If the result has the key
-    `stamped_headers`, only the keys listed there are stamps, and the rest are options of the call.
-
-    Examples:
-        >>> class Numbered(StampingVisitor):
-        ...     count = 0
-        ...     def on_signature(self, sig, **headers):
-        ...         self.count += 1
-        ...         return {"number": self.count}
-        >>> both = signature("add", (1, 1)) | signature("mul", (2,))
-        >>> both.stamp(Numbered())
-        >>> [task.options["number"] for task in both.tasks]
-        [1, 2]
-    """
-
-    def on_signature(self, sig: Signature, **headers: Any) -> Stamps:
-        """Return the stamps of one task."""
-        return {}
-
-    def on_chain_start(self, chain: Chain, **headers: Any) -> Stamps:
-        """Return stamps for all tasks of a chain."""
-        return {}
-
-    def on_chain_end(self, chain: Chain, **headers: Any) -> None:
-        """Called after all tasks of a chain have been stamped."""
-
-    def on_group_start(self, group: Group, **headers: Any) -> Stamps:
-        """Return stamps for all tasks of a group."""
-        return {}
-
-    def on_group_end(self, group: Group, **headers: Any) -> None:
-        """Called after all tasks of a group have been stamped."""
-
-    def on_chord_header_start(self, sig: Chord, **header: Any) -> Stamps:
-        """Return stamps for a chord's header. By default, it is treated as a group."""
-        return self.on_group_start(group(sig.tasks), **header)
-
-    def on_chord_header_end(self, sig: Chord, **header: Any) -> None:
-        """Called after a chord's header has been stamped."""
-        self.on_group_end(group(sig.tasks), **header)
-
-    def on_chord_body(self, sig: Chord, **header: Any) -> Stamps:
-        """Return stamps for the body of a chord."""
-        return {}
-
-    def on_callback(self, callback: Signature, **header: Any) -> Stamps:
-        """Return stamps for a success callback."""
-        return {}
-
-    def on_errback(self, errback: Signature, **header: Any) -> Stamps:
-        """Return stamps for a task that is called when another one fails."""
-        return {}
 
 
 def _with_stamp_names(stamps: Mapping[str, Any]) -> Stamps:
