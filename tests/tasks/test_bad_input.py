@@ -47,7 +47,7 @@ from leveret.tasks.worker import Worker
         ("delivery_mode", 7, "delivery_mode must be 'persistent' or 'transient', not 7"),
         ("serializer", "jsn", "there is no serializer 'jsn': choose one of json"),
         ("cuntdown", 5, "there is no option 'cuntdown': did you mean 'countdown'?"),
-        ("compression", "zap", "there is no compression method 'zap': choose one of bzip2"),
+        ("compression", "zap", "there is no compression method 'zap': choose one of brotli"),
     ],
 )
 async def test_a_wrong_option_is_told_to_who_calls(app, leveret_worker, option, wrong, told):

@@ -1,6 +1,6 @@
 import ssl
 import sys
-from datetime import timedelta
+from datetime import timedelta, timezone
 from types import ModuleType, SimpleNamespace
 
 import pytest
@@ -232,3 +232,17 @@ def test_a_periodic_task_is_among_the_settings_of_its_app_alone(app):
         app.conf.beat_schedule["often"][name] for name in ("task", "schedule")
     )
     assert {} == other.conf.beat_schedule
+
+
+@pytest.mark.parametrize("name", [(), ("CET",)])
+def test_the_time_zone_may_be_a_fixed_offset(app, name):
+    app.conf.timezone = timezone(timedelta(hours=5, minutes=45), *name)
+
+    assert timedelta(hours=5, minutes=45) == app.now().utcoffset()
+
+
+def test_later_defaults_win_over_earlier_ones(app):
+    app.add_defaults({"task_default_queue": "early"})
+    app.add_defaults({"task_default_queue": "late"})
+
+    assert "late" == app.conf.task_default_queue

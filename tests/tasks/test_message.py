@@ -2,15 +2,17 @@
 
 import json
 import pickle
+import sys
 from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 
+import kombu.compression
 import pytest
 
 from leveret.client import Properties
 from leveret.tasks.calls.message_builder import build_message
-from leveret.tasks.exceptions import ContentDisallowed, InvalidTaskError
-from leveret.tasks.protocol import message
+from leveret.tasks.exceptions import ContentDisallowed, ImproperlyConfigured, InvalidTaskError
+from leveret.tasks.protocol import message, serialization
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.worker import strategy
 
@@ -85,6 +87,39 @@ def test_a_call_is_read_as_it_was_written(serializer, compression):
     for name in ("task", "id", "args", "kwargs", "retries", "chain", "headers", "priority"):
         assert getattr(request, name) == getattr(found, name), name
     assert (10, 5) == found.timelimit
+
+
+@pytest.mark.parametrize(
+    ("method", "module"),
+    [
+        ("brotli", "brotli"),
+        ("zstd", "compression.zstd" if sys.version_info >= (3, 14) else "backports.zstd"),
+    ],
+)
+def test_an_optional_compression_works_as_in_kombu(monkeypatch, method, module):
+    pytest.importorskip(module)
+    data = b"hay " * 1_000_000
+    compressed, header = kombu.compression.compress(data, method)
+
+    assert data == serialization.decompress(compressed, header)
+    assert data == kombu.compression.decompress(*serialization.compress(data, method)[::-1])
+    for broken in (b"", compressed[:-2], b"not compressed"):
+        with pytest.raises(InvalidTaskError, match="cannot be decompressed"):
+            serialization.decompress(broken, header)
+    monkeypatch.setattr(serialization, "DECOMPRESSED_BYTES_MAX", 1000)
+    with pytest.raises(InvalidTaskError, match="more than 1000 bytes"):
+        serialization.decompress(compressed, header)
+    monkeypatch.setitem(sys.modules, module, None)
+    with pytest.raises(ImproperlyConfigured, match=f"pip install {module}"):
+        serialization.compress(data, method)
+    with pytest.raises(InvalidTaskError, match=f"pip install {module}"):
+        serialization.decompress(compressed, header)
+
+
+def test_json_carries_a_file_name_that_is_not_utf_8():
+    name = "é\\" + b"\xff".decode(errors="surrogateescape")
+
+    assert [name] == json.loads(serialization.encode([name], "json").body)
 
 
 def test_protocol_1_is_read():

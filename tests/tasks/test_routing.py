@@ -5,6 +5,7 @@ import pytest
 import trio
 
 import leveret.tasks
+from leveret.client.blocking import connect
 from leveret.tasks import App, Exchange, Queue
 from leveret.tasks.exceptions import ImproperlyConfigured, QueueNotFound
 from leveret.testing.tasks import worker
@@ -119,3 +120,27 @@ def test_the_default_exchange_may_be_an_object(app):
         app.routes.default.exchange.name,
         app.routes.queue("x").exchange.name,
     )
+
+
+def test_the_settings_choose_the_types_of_new_queues_only(leveret_blocking_broker, app, caplog):
+    app.conf.update(
+        broker_url=leveret_blocking_broker.url,
+        task_default_queue_type="quorum",
+        task_create_missing_queue_type=" Quorum",
+        task_create_missing_queue_exchange_type="topic",
+    )
+    with app, connect(leveret_blocking_broker.url) as connection, connection.channel() as channel:
+        channel.declare_queue("old")
+        channel.declare_exchange("old")
+        for queue in (None, "new", "old"):
+            app.send_task("add", queue=queue)
+
+        # The broker would refuse each of these if the type differed.
+        channel.declare_exchange("new", type="topic")
+        for name in ("celery", "new"):
+            declared = channel.declare_queue(name, arguments={"x-queue-type": "quorum"})
+            assert 1 == declared.message_count
+        assert 1 == channel.declare_queue("old").message_count
+    assert "cannot change the type of the queue 'old'" in caplog.text
+    with pytest.raises(ImproperlyConfigured, match="'classic' or 'quorum'"):
+        app.conf.task_default_queue_type = "stream"

@@ -12,7 +12,7 @@ import importlib
 import inspect
 import re
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import wraps
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Self, TypeVar
 from uuid import uuid4
@@ -161,6 +161,8 @@ class Queue(_Entity):
     """Accepted for compatibility with kombu. Workers ignore it and always acknowledge tasks."""
     no_declare: bool = False
     """Accepted for compatibility with kombu. Workers ignore it and always declare their queues."""
+    fallback: Queue | None = field(default=None, repr=False, compare=False)
+    """What to declare instead if the queue or its exchange already exists with another type."""
 
     attrs: ClassVar[tuple[tuple[str, None], ...]] = ()
     """Empty. The installed `kombu.common` extends it when it is imported."""
@@ -265,6 +267,16 @@ class Queues(dict[str, Queue]):
         self.added += (queue,)
 
 
+def _with_types(queue: Queue, queue_type: str | None, exchange_type: str | None = None) -> Queue:
+    """Return `queue` with the types that the settings choose for new queues and exchanges."""
+    typed = replace(queue, fallback=queue)
+    if queue_type == "quorum":
+        typed.queue_arguments = {"x-queue-type": queue_type}
+    if exchange_type:
+        typed.exchange = Exchange(queue.name, type=exchange_type)
+    return queue if typed == queue else typed
+
+
 class Routes:
     """An app's queues, and the rules that route tasks to them."""
 
@@ -276,6 +288,10 @@ class Routes:
             exchange_type=conf.task_default_exchange_type,
             routing_key=conf.task_default_routing_key,
         )
+        if not conf.task_queues:
+            self.default = _with_types(self.default, conf.task_default_queue_type)
+        else:
+            self.default = _with_types(self.default, conf.task_create_missing_queue_type)
         configured = self._parse_queues(conf.task_queues)
         by_name = {queue.alias or queue.name: queue for queue in configured}
         self.queues = Queues(by_name or {self.default.name: self.default})
@@ -358,6 +374,7 @@ class Routes:
             bindings=tuple(queue.bindings),
             binding_arguments=queue.binding_arguments,
             consumer_arguments=queue.consumer_arguments,
+            fallback=getattr(queue, "fallback", None),
         )
 
     def queue(self, name: str | Queue) -> Queue:
@@ -374,7 +391,11 @@ class Routes:
                 raise QueueNotFound(
                     f"queue {name!r} is not in task_queues, and task_create_missing_queues is off"
                 )
-            found = self.queues[name] = self._make_queue(name)
+            found = self.queues[name] = _with_types(
+                self._make_queue(name),
+                self._conf.task_create_missing_queue_type,
+                self._conf.task_create_missing_queue_exchange_type,
+            )
         return found
 
     def options(

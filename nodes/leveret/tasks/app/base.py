@@ -14,7 +14,7 @@ import sys
 from collections import defaultdict
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import nullcontext
-from datetime import datetime
+from datetime import datetime, tzinfo
 from functools import cached_property, partial
 from types import SimpleNamespace
 from typing import (
@@ -28,7 +28,6 @@ from typing import (
     overload,
 )
 from weakref import WeakSet
-from zoneinfo import ZoneInfo
 
 from leveret.tasks import signals
 from leveret.tasks.backends.base import Backend
@@ -465,7 +464,7 @@ class App(Producer):
         self.finalize()
 
     @property
-    def timezone(self) -> ZoneInfo:
+    def timezone(self) -> tzinfo:
         """The app's time zone."""
         return clock.app_timezone(self.conf)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timezone, tzinfo
 from pathlib import Path
 from typing import TYPE_CHECKING
 from zoneinfo import ZoneInfo, available_timezones
@@ -38,16 +38,20 @@ def local_timezone_name() -> str:
     )
 
 
-def app_timezone(conf: Configuration) -> ZoneInfo:
+def app_timezone(conf: Configuration) -> tzinfo:
     """Return the time zone in which the app interprets naive datetimes.
 
     Raises:
         ImproperlyConfigured: the setting `timezone` is invalid.
     """
     name = conf.timezone or ("UTC" if conf.enable_utc else local_timezone_name())
+    if isinstance(name, timezone) and name is not UTC:  # a fixed offset, whatever it is called
+        return name
     try:
         return ZoneInfo(str(name))
     except (KeyError, ValueError, OSError):
+        if isinstance(name, tzinfo):  # one without a name, such as those of dateutil
+            return name
         wanted = str(name).strip().lower()
         for known in available_timezones():
             if known.lower() == wanted:

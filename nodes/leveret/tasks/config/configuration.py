@@ -162,7 +162,8 @@ class Configuration(MutableMapping[str, Any]):
         """Add default settings from `source`, or from the source that it returns if callable."""
         is_factory = callable(source) and not isinstance(source, type)
         get_source: Any = source if is_factory else lambda: source
-        self.before_next_read(lambda: self._defaults.append(SettingsSource(get_source())))
+        # As in Celery, later defaults win over earlier ones.
+        self.before_next_read(lambda: self._defaults.insert(0, SettingsSource(get_source())))
 
     def _lookup_in_sources(self, name: str) -> object:
         found = self._source.get(name)

@@ -32,6 +32,13 @@ def parse_bool(value: object) -> bool:
     return bool(value)
 
 
+def _parse_queue_type(value: object) -> str:
+    queue_type = str(value).strip().lower()
+    if queue_type not in {"classic", "quorum"}:
+        raise ValueError("write 'classic' or 'quorum'")
+    return queue_type
+
+
 def _parse_tls(value: object) -> object:
     return dict(value) if isinstance(value, Mapping) else parse_bool(value)
 
@@ -135,12 +142,15 @@ SETTINGS: Final[dict[str, Setting]] = {
     "task_always_eager": Setting(default=False, parser=parse_bool),
     "task_annotations": Setting(),
     "task_compression": Setting(),
+    "task_create_missing_queue_exchange_type": Setting(),
+    "task_create_missing_queue_type": Setting("classic", _parse_queue_type),
     "task_create_missing_queues": Setting(default=True, parser=parse_bool),
     "task_default_delivery_mode": Setting(2),
     "task_default_exchange": Setting(),
     "task_default_exchange_type": Setting("direct"),
     "task_default_priority": Setting(None, _parse_int),
     "task_default_queue": Setting("celery"),
+    "task_default_queue_type": Setting("classic", _parse_queue_type),
     "task_default_rate_limit": Setting(),
     "task_default_routing_key": Setting(),
     "task_eager_propagates": Setting(default=False, parser=parse_bool),
@@ -279,9 +289,6 @@ _IGNORED_SETTINGS: Final = [
     "s3_endpoint_url",
     "s3_region",
     "s3_secret_access_key",
-    "task_create_missing_queue_exchange_type",
-    "task_create_missing_queue_type",
-    "task_default_queue_type",
     "task_protocol",
     "task_publish_retry",
     "task_publish_retry_policy",
@@ -375,8 +382,6 @@ CELERY_DEFAULTS: Final[dict[str, object]] = {
     "result_exchange_type": "direct",
     "result_expires": Seconds(86_400),
     "task_acks_late": False,
-    "task_create_missing_queue_type": "classic",
-    "task_default_queue_type": "classic",
     "task_protocol": 2,
     "task_publish_retry": True,
     "task_publish_retry_policy": {

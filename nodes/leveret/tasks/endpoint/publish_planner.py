@@ -5,6 +5,7 @@ There is no I/O here, so the transports for threads and for trio follow the same
 
 from __future__ import annotations
 
+import logging
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -21,6 +22,8 @@ if TYPE_CHECKING:
     from .batch import OutgoingBatch, OutgoingMessage
     from .operations import Operation
     from .result_queue import ResultQueue
+
+log = logging.getLogger("leveret.tasks")
 
 PUBLISH_ATTEMPTS_MAX: Final = 2
 """The maximum number of attempts to publish a message. The second attempt follows redeclaring a
@@ -149,6 +152,16 @@ def publish_error(error: ClientError | TimeoutError, timeout_s: float) -> Operat
 
 def declare_queue_steps(queue: Queue) -> Operation[DeclaredQueue]:
     """Declare a queue with its exchanges and bindings, as Celery does."""
+    try:
+        return (yield from _declare_and_bind_steps(queue))
+    except PreconditionFailed as error:
+        if queue.fallback is None:
+            raise
+        log.warning("the settings cannot change the type of the queue %r: %s", queue.name, error)
+    return (yield from _declare_and_bind_steps(queue.fallback))
+
+
+def _declare_and_bind_steps(queue: Queue) -> Operation[DeclaredQueue]:
     options = {
         "name": queue.name,
         "durable": queue.durable,

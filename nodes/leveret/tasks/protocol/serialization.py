@@ -12,12 +12,14 @@ import base64
 import bz2
 import json
 import lzma
+import sys
 import zlib
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from datetime import date, datetime, time
 from decimal import Decimal
 from functools import cache
+from importlib import import_module
 from io import BytesIO
 from typing import Any, Final, NamedTuple
 from uuid import UUID
@@ -141,9 +143,11 @@ _from_json: Final = json.JSONDecoder().raw_decode
 
 def _json_encode(value: object) -> bytes:
     try:
-        return _to_json(value).encode()
+        text = _to_json(value)
     except TypeError:
-        return _to_json(_with_plain_keys(value)).encode()
+        text = _to_json(_with_plain_keys(value))
+    # A lone surrogate, as in a file name that isn't UTF-8, becomes its JSON escape.
+    return text.encode(errors="backslashreplace")
 
 
 def _with_plain_keys(value: object) -> object:
@@ -338,17 +342,65 @@ def decode(content_type: str | None, body: bytes, accept: frozenset[str]) -> Any
 DECOMPRESSED_BYTES_MAX: Final = 512 * 1024 * 1024
 """The size limit of a decompressed body. Without it, a tiny message could fill the memory."""
 
+
+def _import_compression(module: str, method: str) -> Any:
+    try:
+        return import_module(module)
+    except ImportError:
+        raise ImproperlyConfigured(
+            f"the compression method {method!r} needs a package: pip install {module}"
+        ) from None
+
+
+def _import_zstd() -> Any:
+    package = "compression" if sys.version_info >= (3, 14) else "backports"
+    return _import_compression(f"{package}.zstd", "zstd")
+
+
+def _import_brotli() -> Any:
+    return _import_compression("brotli", "brotli")
+
+
+class _BrotliDecompressor:
+    """Gives brotli's decompressor the interface of those in the standard library."""
+
+    def __init__(self) -> None:
+        self._decompressor = _import_brotli().Decompressor()
+        if not hasattr(self._decompressor, "can_accept_more_data"):
+            raise ImproperlyConfigured(
+                "brotli before 1.2 cannot limit the size of its output: pip install -U brotli"
+            )
+
+    def decompress(self, data: bytes, max_length: int) -> bytes:
+        return bytes(self._decompressor.process(data, output_buffer_limit=max_length))
+
+    @property
+    def eof(self) -> bool:
+        return bool(self._decompressor.is_finished())
+
+
 _COMPRESSIONS: Final[dict[str, tuple[str, Callable[[bytes], bytes], Callable[[], Any]]]] = {
     # Celery's "gzip" is really a zlib stream, not the gzip file format.
     "gzip": ("application/x-gzip", zlib.compress, zlib.decompressobj),
     "bzip2": ("application/x-bz2", bz2.compress, bz2.BZ2Decompressor),
     "lzma": ("application/x-lzma", lzma.compress, lzma.LZMADecompressor),
+    "brotli": (
+        "application/x-brotli",
+        lambda body: _import_brotli().compress(body),
+        _BrotliDecompressor,
+    ),
+    "zstd": (
+        "application/zstd",
+        lambda body: _import_zstd().compress(body),
+        lambda: _import_zstd().ZstdDecompressor(),
+    ),
 }
 _COMPRESSION_ALIASES: Final = {
     "zlib": "gzip",
     "bzip": "bzip2",
     "bz2": "bzip2",
     "xz": "lzma",
+    "zstandard": "zstd",
     **{header: name for name, (header, _, _) in _COMPRESSIONS.items()},
 }
 
@@ -357,7 +409,7 @@ def compress(body: bytes, name: str) -> tuple[str, bytes]:
     """Compress `body`. Return the value of the `compression` header and the new body.
 
     Raises:
-        ImproperlyConfigured: the method is unknown.
+        ImproperlyConfigured: the method is unknown, or its package is missing.
     """
     plain = str(name).strip().lower()
     found = _COMPRESSIONS.get(_COMPRESSION_ALIASES.get(plain, plain))
@@ -373,12 +425,12 @@ def decompress(body: bytes, header: str) -> bytes:
     """Decompress `body` with the method that the `compression` header names.
 
     Raises:
-        InvalidTaskError: the method is unknown, or the data is invalid or too large.
+        InvalidTaskError: the method is unavailable, or the data is invalid or too large.
     """
     for kind, _, make_decompressor in _COMPRESSIONS.values():
         if kind == header:
-            decompressor = make_decompressor()
             try:
+                decompressor = make_decompressor()
                 data: bytes = decompressor.decompress(body, DECOMPRESSED_BYTES_MAX + 1)
             except Exception as error:  # each library has errors of its own
                 raise InvalidTaskError(
