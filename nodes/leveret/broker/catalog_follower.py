@@ -44,6 +44,7 @@ class CatalogFollower:
         shard.drop_deleted_queues(self._catalog.model)
 
     def _on_catalog_changed(self, event: Event) -> None:
+        self._update_system_queues(event)
         match event:
             case Created(Binding() as binding) | Deleted(Binding() as binding) if is_expiry_binding(
                 binding
@@ -77,6 +78,22 @@ class CatalogFollower:
                     # This node may have become a shard's leader before it learned about the shard's
                     # queues.
                     self._on_role_changed(number, shard)
+
+    def _update_system_queues(self, event: Event) -> None:
+        system_queues, changed = self._policies.system_queues, []
+        match event:
+            case Created(entity):
+                changed = system_queues.on_created(entity)
+            case Deleted(Queue() as queue):
+                system_queues.kinds.pop(queue.uid, None)
+            case Restored():
+                before = set(system_queues.kinds)
+                system_queues.rebuild()
+                uids = (before ^ system_queues.kinds.keys()) & self._directory.queue_actors.keys()
+                changed = list(filter(None, map(self._catalog.model.queue_by_uid, sorted(uids))))
+        for queue in changed:
+            if queue.uid in self._directory.queue_actors:
+                self._directory.update_policy(queue, self._policies.queue_definition(queue))
 
     def _apply_policy_changes(self) -> None:
         """Update the queues whose effective policy has changed."""

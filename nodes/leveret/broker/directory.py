@@ -22,6 +22,7 @@ from .arguments import decode_arguments
 from .connection_counts import ConnectionCounts
 from .direct_reply_to import ReplyRouter
 from .exchange import ExchangeActor, RoutingState, headers_of
+from .policies.system_queues import KINDS_WITHOUT_EXPIRY
 from .queues.expiry_override import effective_arguments
 from .queues.features import resolve_features
 from .queues.idle_reaper import IdleQueueReaper
@@ -113,6 +114,8 @@ class ActorDirectory:
         self._routers = routers
         catalog.on_change(routers.on_catalog_event, include_bindings=True)
         self.policies = policies
+        self.system_queues = policies.system_queues.kinds
+        """The kind of each system queue, by uid."""
         self._effective_policies: dict[int, Mapping[str, object]] = {}
         """For each queue uid, the policy definition that was last sent to the queue's actor."""
         self.reply_router = ReplyRouter(node=node, links=links)
@@ -358,11 +361,13 @@ class ActorDirectory:
     def message_counts(self) -> tuple[int, int]:
         """Return the total numbers of ready and of unacknowledged messages.
 
-        Only queues that this node leads are counted. The cost is linear in the number of queues.
+        Only queues that this node leads are counted, and no system queues. The cost is linear in
+        the number of queues.
         """
-        unacked = sum(actor_state.unacked for actor_state in self._actor_states.values())
+        system = self.system_queues
+        unacked = sum(one.unacked for uid, one in self._actor_states.items() if uid not in system)
         # Approximate: the two counts are taken at different times, and omit messages being settled.
-        return max(self.logs.message_count() - unacked, 0), unacked
+        return max(self.logs.message_count(without=system) - unacked, 0), unacked
 
     def actor_counts(self) -> tuple[int, int]:
         """Return how many exchange and queue actors there are."""
@@ -480,6 +485,7 @@ class ActorDirectory:
             name=queue.name,
             auto_delete=queue.auto_delete,
             durability=self._durability,
+            ignores_deadlines=self.system_queues.get(queue.uid) in KINDS_WITHOUT_EXPIRY,
         )
 
     def update_policy(self, queue: Queue, definition: Mapping[str, object]) -> None:

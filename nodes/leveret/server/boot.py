@@ -45,6 +45,8 @@ from leveret.management.operations.queue_history import QueueStatsHistory
 from leveret.management.operations.rates import NodeRateMeter, RateTracker
 from leveret.management.operations.registry import OPERATIONS
 from leveret.management.operations.table import OperationTable
+from leveret.management.operations.task_index import StepTaskIndex
+from leveret.management.operations.workflows.watchdog import RunWatchdog
 from leveret.node.alarms import Alarms
 from leveret.node.configuration.sections import NodeConfig
 from leveret.node.endpoints import Endpoints
@@ -326,6 +328,7 @@ async def _run_broker(
                 directory.events.start(stack.leads_catalog)
                 await listeners.serve(nursery)
                 nursery.start_soon(context.processors.run)
+                nursery.start_soon(RunWatchdog(context).run)
                 context.phase = "serving"
                 has_guest = stack.catalog.model.user(GUEST) is not None
                 on_ready(replace(context.endpoints, has_guest=has_guest))
@@ -489,6 +492,7 @@ def _build_context(
         exchange_rates=RateTracker(),
         client_rates=RateTracker(),
         queue_history=QueueStatsHistory(services.directory, services.counters),
+        step_tasks=StepTaskIndex(services.directory),
         endpoints=endpoints,
     )
     return context

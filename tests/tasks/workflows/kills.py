@@ -16,13 +16,14 @@ from contextvars import ContextVar
 from datetime import datetime, timedelta
 from itertools import count
 from random import Random
-from unittest.mock import patch
+from unittest.mock import AsyncMock, patch
 
 import trio
 from trio._core._run import _r
 from trio.testing import MockClock
 
 from chaos.simulation.mutations import SourceEdit, source_edits_applied
+from leveret.management.operations.workflows.watchdog import RunWatchdog
 from leveret.testing import cluster
 from tests.tasks.kills import EPOCH, kill_nodes
 from tests.tasks.workflows.lives import Life
@@ -191,6 +192,8 @@ def run(seed: int, fault: str) -> Scenario:
         scenario = Scenario(seed, fault, stack.enter_context(closing(Payments())))
         stack.enter_context(patch("leveret.tasks.config.clock.now", now))
         stack.enter_context(patch("leveret.tasks.protocol.ids._counter", count()))
+        # The nodes would replace lost wake-ups, and so hide the workers' mistakes.
+        stack.enter_context(patch.object(RunWatchdog, "run", AsyncMock()))
         if fault == "points":
             stack.enter_context(dying_at_each_write(scenario.is_new, scenario.die))
         trio.run(scenario.run, clock=passes)

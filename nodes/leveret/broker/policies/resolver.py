@@ -3,6 +3,7 @@
 Among the policies that match its name and kind, the highest priority wins, and ties go to the
 alphabetically first policy name.
 As in RabbitMQ, a policy is skipped for a queue whose type doesn't support one of its settings.
+A system queue ignores the settings that could destroy its contents.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from leveret.broker.patterns import Pattern
 from leveret.catalog.model import CatalogModel, Exchange, Policy, Queue
 
 from .merge import EMPTY_DEFINITION, merge_policies
+from .system_queues import SystemQueues, without_harmful_settings
 
 CACHED_ALTERNATES_MAX: Final = 16_384
 """The maximum number of cached alternate exchange lookups. The cache is cleared when it is full."""
@@ -104,6 +106,7 @@ class _CompiledPolicy:
         self.definition: Mapping[str, object] = msgspec.json.decode(
             policy.definition, type=dict[str, object]
         )
+        self.affects_system_queues = bool(without_harmful_settings(self.definition))
         self.pattern: Pattern | None
         try:
             self.pattern = Pattern(policy.pattern)
@@ -134,6 +137,7 @@ class PolicyResolver:
 
     def __init__(self, model: CatalogModel) -> None:
         self._model = model
+        self.system_queues = SystemQueues(model)
         self._cached_version = model.policy_version
         self._compiled_policies: dict[Policy, _CompiledPolicy] = {}
         """Compiled policies, kept so that a change to one policy doesn't recompile the others."""
@@ -147,8 +151,8 @@ class PolicyResolver:
         if not rules.user_policies and not rules.operator_policies:
             return NO_POLICIES
         return EffectivePolicies(
-            _first_match_for_queue(rules.user_policies, queue),
-            _first_match_for_queue(rules.operator_policies, queue),
+            self._first_match_for_queue(rules.user_policies, queue),
+            self._first_match_for_queue(rules.operator_policies, queue),
         )
 
     def queue_definition(self, queue: Queue) -> Mapping[str, object]:
@@ -161,7 +165,7 @@ class PolicyResolver:
             merged = self._merged_definitions[in_force] = merge_policies(
                 self._definition(in_force.policy), self._definition(in_force.operator_policy)
             )
-        return merged
+        return without_harmful_settings(merged) if queue.uid in self.system_queues.kinds else merged
 
     def for_exchange(self, exchange: Exchange) -> Policy | None:
         """Return the policy that is in force for `exchange`."""
@@ -191,8 +195,8 @@ class PolicyResolver:
                 return _first_match_for_exchange(ordered, entity) if is_matched else None
             return (
                 None
-                if _first_match_for_queue([candidate], entity) is None
-                else _first_match_for_queue(ordered, entity)
+                if self._first_match_for_queue([candidate], entity) is None
+                else self._first_match_for_queue(ordered, entity)
             )
 
         return find
@@ -209,6 +213,20 @@ class PolicyResolver:
             self._alternate_exchanges.clear()
         self._alternate_exchanges[exchange] = answer = name if isinstance(name, str) else None
         return answer
+
+    def _first_match_for_queue(self, rules: list[_CompiledPolicy], queue: Queue) -> Policy | None:
+        kind, is_system = "", queue.uid in self.system_queues.kinds
+        for rule in rules:
+            if is_system and not rule.affects_system_queues:
+                continue
+            if rule.kinds.isdisjoint(QUEUE_KINDS) or not rule.matches(queue.name):
+                continue
+            if not rule.kinds >= QUEUE_KINDS:
+                kind = kind or str(decode_arguments(queue.arguments).get("x-queue-type", "classic"))
+                if kind not in rule.kinds:
+                    continue
+            return rule.policy
+        return None
 
     def _definition(self, policy: Policy | None) -> Mapping[str, object]:
         return EMPTY_DEFINITION if policy is None else self._compile(policy).definition
@@ -246,17 +264,4 @@ def _first_match_for_exchange(rules: list[_CompiledPolicy], exchange: Exchange) 
     for rule in rules:
         if EXCHANGE in rule.kinds and rule.matches(exchange.name):
             return rule.policy
-    return None
-
-
-def _first_match_for_queue(rules: list[_CompiledPolicy], queue: Queue) -> Policy | None:
-    kind = ""
-    for rule in rules:
-        if rule.kinds.isdisjoint(QUEUE_KINDS) or not rule.matches(queue.name):
-            continue
-        if not rule.kinds >= QUEUE_KINDS:
-            kind = kind or str(decode_arguments(queue.arguments).get("x-queue-type", "classic"))
-            if kind not in rule.kinds:
-                continue
-        return rule.policy
     return None

@@ -83,6 +83,9 @@ class QueueFeatures:
     durability: Durability = Durability.SYNCED
     consumer_timeout_ms: int | None = None
     """The ack timeout for consumers that don't set their own."""
+    ignores_deadlines: bool = False
+    """Whether messages stay after their expiry time. Earlier versions let policies give such a
+    time to the messages of system queues."""
     stream: Retention | None = None
     """The retention limits if the queue is a stream, otherwise None.
 
@@ -135,6 +138,7 @@ def resolve_features(
     name: str,
     auto_delete: bool,
     durability: str = "synced",
+    ignores_deadlines: bool = False,
 ) -> QueueFeatures:
     """Return the features of a queue that was declared with the validated `arguments`.
 
@@ -142,7 +146,13 @@ def resolve_features(
     durability: the default if neither the arguments nor the policies set one.
     """
     if not definition and (not arguments or arguments == _CLASSIC):
-        return QueueFeatures(vhost, name, auto_delete, durability=Durability.parse(durability))
+        return QueueFeatures(
+            vhost,
+            name,
+            auto_delete,
+            durability=Durability.parse(durability),
+            ignores_deadlines=ignores_deadlines,
+        )
 
     def number(key: str) -> int | None:
         return effective_number(arguments, definition, key)
@@ -192,6 +202,7 @@ def resolve_features(
         ),
         durability=Durability.parse(text("x-durability") or durability),
         consumer_timeout_ms=number("x-consumer-timeout"),
+        ignores_deadlines=ignores_deadlines,
     )
 
 

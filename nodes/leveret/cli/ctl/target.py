@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial, wraps
 from pathlib import Path
@@ -12,6 +13,7 @@ import msgspec
 
 from leveret.cli.control_client import call_node_blocking
 from leveret.cli.ctl.tables import new_console, new_table
+from leveret.cli.exits import OperationFailed
 from leveret.cli.node_discovery import find_node
 from leveret.cli.output import echo_escaped
 from leveret.management.click_commands import build_handler_command
@@ -133,6 +135,12 @@ class CtlTarget:
     def warn(self, text: str) -> None:
         """Print a warning on the standard error."""
         echo_escaped(f"leveret: {text}", err=True)
+
+    def confirm(self, warning: str) -> None:
+        """Print a warning. At a terminal, end the command unless the user agrees to continue."""
+        self.warn(f"warning: {escape_invisible(warning)}")
+        if self.is_table_output and sys.stdin.isatty() and not click.confirm("Continue?", err=True):
+            raise OperationFailed("nothing was changed")
 
     def warn_unresponsive(self, nodes: Sequence[str], consequence: str) -> None:
         """Warn on stderr that `nodes` didn't reply, and explain the `consequence`."""

@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from .queue_history import QueueStatsHistory
     from .rates import NodeRateMeter, RateTracker
     from .replies import NodePhase
+    from .task_index import StepTaskIndex
 
 
 @dataclass(kw_only=True)
@@ -71,6 +72,7 @@ class NodeContext:
     exchange_rates: RateTracker
     client_rates: RateTracker
     queue_history: QueueStatsHistory
+    step_tasks: StepTaskIndex
     endpoints: Endpoints
     phase: NodePhase = "starting"
 

@@ -52,8 +52,8 @@ async def export_definitions(context: NodeContext, vhost: str | None = None) -> 
     """Save users, queues and all other definitions to FILE.
 
     The file is JSON in RabbitMQ's format. It contains the hashes of all passwords, so only you
-    can read it. Messages and exclusive queues are not included. If FILE is -, the definitions
-    go to the standard output.
+    can read it. Messages, exclusive queues and system queues are not included. If FILE is -,
+    the definitions go to the standard output.
 
     Examples:
       leveret ctl export_definitions definitions.json
@@ -62,11 +62,12 @@ async def export_definitions(context: NodeContext, vhost: str | None = None) -> 
     """
     model = await read_catalog(context)
     versions = {"rabbitmq_version": context.config.amqp.server_version, "version": version()}
+    system_queues = context.directory.system_queues
     if vhost is None:
-        return await export_catalog(model, **versions)
+        return await export_catalog(model, system_queues=system_queues, **versions)
     if model.vhost(vhost) is None:
         raise vhost_not_found(vhost)
-    return await export_vhost(model, vhost, **versions)
+    return await export_vhost(model, vhost, system_queues=system_queues, **versions)
 
 
 @export_definitions.route(

@@ -115,6 +115,9 @@ class CommandTarget(Protocol):
     def warn(self, text: str) -> None:
         """Print a warning on the standard error."""
 
+    def confirm(self, warning: str) -> None:
+        """Print a warning. At a terminal, end the command unless the user agrees to continue."""
+
     def warn_unresponsive(self, nodes: Sequence[str], consequence: str) -> None:
         """Warn that these nodes didn't answer, if there are any."""
 

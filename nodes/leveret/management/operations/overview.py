@@ -127,6 +127,8 @@ class Overview(msgspec.Struct, frozen=True, kw_only=True):
     vhosts: int
     exchanges: int
     queues: int
+    system_queues: int = 0
+    """The number of system queues, which `queues` includes."""
 
 
 @operation(access=MONITORING)
@@ -153,6 +155,7 @@ async def overview(context: NodeContext) -> Overview:
         vhosts=len(vhosts),
         exchanges=sum(len(model.exchanges(vhost)) for vhost in vhosts),
         queues=sum(len(model.queues(vhost)) for vhost in vhosts),
+        system_queues=len(context.directory.system_queues),
     )
 
 
@@ -229,6 +232,7 @@ async def show_overview(call: ApiCall) -> JsonObject:
     """Show the totals of your virtual hosts.
 
     If you have the tag `monitoring` or `administrator`, the totals cover the whole cluster.
+    System queues and their messages are not counted.
     """
     config = call.context.config
     result: JsonObject = {
@@ -274,7 +278,7 @@ async def show_overview(call: ApiCall) -> JsonObject:
             "connections": sum(status.connections for status in statuses),
             "consumers": sum(status.consumers for status in statuses),
             "exchanges": summary.exchanges,
-            "queues": summary.queues,
+            "queues": summary.queues - summary.system_queues,
         },
         "listeners": [listener for node in summary.nodes for listener in listeners_of(node)],
         "contexts": [context for node in summary.nodes for context in http_contexts_of(node)],
@@ -343,7 +347,7 @@ async def _user_totals(call: ApiCall) -> JsonObject:
 
     This is the overview for users without the tag `monitoring`.
     """
-    queues = (await call.invoke(list_queues)).rows
+    queues = [one for one in (await call.invoke(list_queues)).rows if one.system is None]
     traffic = await call.invoke(list_traffic)
     clients = (await call.invoke(list_clients)).rows
     ready = sum(queue.messages_ready or 0 for queue in queues)

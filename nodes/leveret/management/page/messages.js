@@ -3,7 +3,7 @@
 import { html, useEffect, useState } from "./html.js";
 import { encodePath, get, request } from "./api.js";
 import { Badge, DetailList, DialogButton, ErrorMessage, Name, pageUrl, withNames } from "./components.js";
-import { isEmpty } from "./queues.js";
+import { isEmpty, systemWarning } from "./queues.js";
 import { formatAgo, formatDateTime, formatNumber, formatSize, pluralize } from "./format.js";
 import { TraceLink } from "./trace.js";
 import { toJson, toText } from "./values.js";
@@ -104,7 +104,8 @@ export function Messages({ queue, apiPath }) {
 const originOf = (message) => message.headers["x-first-death-queue"] && toText(message.headers["x-first-death-queue"]);
 
 /** The buttons that act on the selected messages. */
-function SelectionActions({ queue: { name }, apiPath, messages, onDone }) {
+function SelectionActions({ queue, apiPath, messages, onDone }) {
+  const { name } = queue;
   const countText = pluralize(messages.length, "message");
   const withRefresh = (run) => async (values) => {
     try {
@@ -131,10 +132,10 @@ function SelectionActions({ queue: { name }, apiPath, messages, onDone }) {
   };
   return html`<div class="bar" role="group" aria-label="Selected messages">
     <span>${countText} selected:</span>
-    <${DialogButton} label="Move" title=${`Move ${countText}`} fields=${[{ name: "destination", label: "To queue", isRequired: true }]} action=${withRefresh((values) => move(values.destination))} />
+    <${DialogButton} label="Move" title=${`Move ${countText}`} text=${systemWarning(queue)} fields=${[{ name: "destination", label: "To queue", isRequired: true }]} action=${withRefresh((values) => move(values.destination))} />
     ${messages.every(originOf) && html`<${DialogButton} label="Send back" title=${`Send ${countText} back`} action=${withRefresh(sendBack)} text="Each message goes back to the queue that it came from, and is delivered again." />`}
     <${DialogButton} label="Requeue" title=${`Requeue ${countText}`} action=${withRefresh(() => move(name))} text="They go to the end of this queue. Delayed messages are delivered now." />
-    <${DialogButton} label="Delete" title=${`Delete ${countText}?`} submitLabel=${`Delete ${countText}`} isDangerous action=${withRefresh(remove)} text=${`${countText} will be deleted permanently.`} />
+    <${DialogButton} label="Delete" title=${`Delete ${countText}?`} submitLabel=${`Delete ${countText}`} isDangerous action=${withRefresh(remove)} text=${[systemWarning(queue), `${countText} will be deleted permanently.`]} />
   </div>`;
 }
 

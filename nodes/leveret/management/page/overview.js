@@ -8,7 +8,7 @@ import { Badge, Empty, Link, Loaded, Name, Table, withNames } from "./components
 import { useVhosts } from "./queues.js";
 import { formatDuration, formatNumber, formatRate, formatSize, pluralize } from "./format.js";
 
-const FULLEST_QUEUES_PATH = "/queues?page=1&page_size=20&sort=messages&sort_reverse=true";
+const FULLEST_QUEUES_PATH = "/queues?page=1&page_size=20&sort=messages&sort_reverse=true&system=false";
 const DROPPING_EXCHANGES_PATH = "/exchanges?page=1&page_size=5&sort=message_stats.drop_unroutable_details.rate&sort_reverse=true";
 /** A backlog up to this size is normal while consumers are busy. */
 const BACKLOG_THRESHOLD = 1000;

@@ -8,7 +8,7 @@ import { recordSample, seedHistory, useLive } from "./live.js";
 import { Messages, moveAll } from "./messages.js";
 import { DetailList, DialogButton, Empty, Form, Link, Loaded, Name, pageUrl, showToast, Table, withNames } from "./components.js";
 import { publish, publishFields, TemplateSelect } from "./publish.js";
-import { DeadLetterTarget, FeatureBadges, isEmpty, StateBadge } from "./queues.js";
+import { DeadLetterTarget, FeatureBadges, isEmpty, StateBadge, systemWarning } from "./queues.js";
 import { ClientsOfStream } from "./streams.js";
 import { clientLabel, formatNumber, formatRate, formatSize, pluralize } from "./format.js";
 import { toText } from "./values.js";
@@ -24,12 +24,13 @@ export function Queue({ names: [, vhost, name] }) {
   return html`${heading}
     <${Loaded} response=${queue}>${(details) => html`
       <p><${StateBadge} state=${details.state} /><${FeatureBadges} queue=${details} /></p>
+      ${details.system && html`<p class="quiet">This is a system queue. ${details.system.warning}</p>`}
       ${details.exclusive
         ? html`<p class="quiet">Only the connection that declared this queue can read or change it.</p>`
         : html`<${QueueActions} queue=${details} apiPath=${apiPath} bindingCount=${explicitBindings.length} />`}
       <${QueueStats} queue=${details} apiPath=${apiPath} />
       ${details.type === "stream" && html`<${ClientsOfStream} stream=${details} />`}
-      <${Diagnosis} apiPath=${apiPath} />
+      ${!details.system && html`<${Diagnosis} apiPath=${apiPath} />`}
       ${!details.exclusive && html`<${Messages} queue=${details} apiPath=${apiPath} />`}
       <section><h2>Publish to this queue</h2>
         <${Form} fields=${publishFields} submitLabel="Publish" action=${(values) => publish(vhost, "", name, values)}><${TemplateSelect} /></${Form}>
@@ -65,16 +66,16 @@ function QueueActions({ queue, apiPath, bindingCount }) {
   return html`<div class="bar">
     <button type="button" onClick=${togglePause}>${isPaused ? "Resume" : "Pause"}</button>
     ${queue.type !== "stream" && html`<${DialogButton} label="Move messages" title=${withNames`Move messages from ${name}`} submitLabel="Move"
-      text=${`This queue has ${pluralize(queue.messages_ready, "message")} to move. They keep their order, and none is lost or doubled if something fails on the way.`}
+      text=${[systemWarning(queue), `This queue has ${pluralize(queue.messages_ready, "message")} to move. They keep their order, and none is lost or doubled if something fails on the way.`]}
       fields=${[
         { name: "destination", label: "To queue", isRequired: true },
         { name: "count", label: "Maximum number of messages", type: "number", value: queue.messages_ready },
       ]}
       action=${(values) => moveAll(vhost, name, values.destination, Number(values.count))} />`}
     <${DialogButton} label="Purge" title=${withNames`Purge ${name}?`} submitLabel=${`Delete ${pluralize(queue.messages_ready, "message")}`} isDangerous action=${purge}
-      text=${`${pluralize(queue.messages_ready, "message")} will be deleted permanently.${unacked ? ` Consumers keep the ${formatNumber(unacked)} that they have not acknowledged yet.` : ""}`} />
+      text=${[systemWarning(queue), `${pluralize(queue.messages_ready, "message")} will be deleted permanently.${unacked ? ` Consumers keep the ${formatNumber(unacked)} that they have not acknowledged yet.` : ""}`]} />
     <${DialogButton} label="Delete" title=${withNames`Delete queue ${name}?`} submitLabel="Delete the queue" isDangerous action=${remove}
-      text=${`${isEmpty(queue) ? "The queue is empty. It will be deleted permanently" : `The queue will be deleted permanently, with ${messagesText}`}${bindingCount ? `, and with ${pluralize(bindingCount, "binding")}` : ""}.${queue.consumers ? ` ${pluralize(queue.consumers, "consumer")} will be cancelled.` : ""}`} />
+      text=${[systemWarning(queue), `${isEmpty(queue) ? "The queue is empty. It will be deleted permanently" : `The queue will be deleted permanently, with ${messagesText}`}${bindingCount ? `, and with ${pluralize(bindingCount, "binding")}` : ""}.${queue.consumers ? ` ${pluralize(queue.consumers, "consumer")} will be cancelled.` : ""}`]} />
   </div>`;
 }
 

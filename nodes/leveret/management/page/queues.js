@@ -28,6 +28,7 @@ export function listFeatures(queue) {
   const setting = settingGetter(queue);
   const target = setting("dead-letter-exchange") === "" ? `queue “${toText(setting("dead-letter-routing-key") ?? queue.name)}”` : `exchange “${toText(setting("dead-letter-exchange"))}”`;
   return [
+    [queue.system && "system", queue.system?.warning],
     [queue.type !== "classic" && queue.type, "The type of the queue"],
     [!queue.durable && "transient", "The queue and its messages are lost when its node stops"],
     [queue.exclusive && "exclusive", "Only one connection can use the queue, which is deleted when this connection closes"],
@@ -41,6 +42,9 @@ export function listFeatures(queue) {
     [queue.policy && "policy", `The policy “${queue.policy}” applies`],
   ].filter(([name]) => name);
 }
+
+/** The warning in a dialog that removes a system queue or its messages. */
+export const systemWarning = (queue) => queue.system && html`<strong class="warning">This is a system queue. ${queue.system.warning}</strong><br />`;
 
 export const FeatureBadges = ({ queue }) =>
   html`<span class="badges">${listFeatures(queue).map(([name, title]) => html`<${Badge} key=${name} title=${title}>${name}</${Badge}>`)}</span>`;
@@ -73,17 +77,19 @@ const COLUMNS = [
 ];
 
 export function Queues({ query }) {
-  const { name = "", vhost = "", sort = "", down = "", page = "1" } = query;
-  const params = new URLSearchParams({ page, name, sort, sort_reverse: down === "1" });
+  const { name = "", vhost = "", sort = "", down = "", system = "", page = "1" } = query;
+  const params = new URLSearchParams({ page, name, sort, sort_reverse: down === "1", system: system === "1" });
   const [queues] = useLive(`/queues${vhost && encodePath(vhost)}?${params}`);
   const vhosts = useVhosts();
   const navigate = (changes) => {
-    location.hash = pageUrl(["queues"], { name, vhost, sort, down, ...changes });
+    location.hash = pageUrl(["queues"], { name, vhost, sort, down, system, ...changes });
   };
   return html`<h1>Queues</h1>
     <div class="bar">
       <${Filter} label="Filter by name" value=${name} onChange=${(input) => navigate({ name: input })} />
       ${vhosts.length > 1 && vhostFilter(vhosts, vhost, (selected) => navigate({ vhost: selected }))}
+      <label class="switch" title="The queues in which tasks and workflows keep histories, timers, results and locks">
+        <input type="checkbox" checked=${system === "1"} onChange=${(event) => navigate({ system: event.target.checked ? "1" : "" })} /> Show system queues</label>
       <${AddQueue} vhosts=${vhosts} />
     </div>
     <${Loaded} response=${queues}>${(data) =>

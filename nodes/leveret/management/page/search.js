@@ -4,6 +4,7 @@ import { html, useEffect, useRef, useState } from "./html.js";
 import { encodePath, get, request } from "./api.js";
 import { Message } from "./messages.js";
 import { DialogButton, ErrorMessage, Form, Link, withNames } from "./components.js";
+import { systemWarning } from "./queues.js";
 import { formatNumber, pluralize } from "./format.js";
 
 const SHOWN_MATCHES_MAX = 20;
@@ -37,7 +38,7 @@ export function Search({ query }) {
     const searchId = ++latestSearch.current;
     const { queue: queueName, ...criteria } = values;
     if (!Object.values(criteria).some((value) => value.trim())) throw new Error("Please fill in at least one criterion.");
-    const allQueues = await get("/queues?columns=name,vhost,type,exclusive,messages");
+    const allQueues = await get(`/queues?columns=name,vhost,type,exclusive,messages,system&system=${Boolean(queueName.trim())}`);
     const queues = allQueues.filter((item) => (queueName.trim() ? item.name === queueName.trim() : item.messages !== 0 && !item.exclusive));
     if (queueName.trim() && !queues.length) throw new Error(`There is no queue “${queueName.trim()}”.`);
     const results = [];
@@ -62,7 +63,7 @@ export function Search({ query }) {
     setState({ ...state, isStopped: true });
   };
   const sum = (key) => state.results.reduce((total, item) => total + item[key], 0);
-  const fields = [{ name: "queue", label: "Queue", value: query.queue, hint: "Leave it empty to search all queues and streams" }, ...CRITERIA];
+  const fields = [{ name: "queue", label: "Queue", value: query.queue, hint: "Leave it empty to search all queues and streams, except system queues" }, ...CRITERIA];
   return html`<h1>Search in queues</h1>
     <section class="criteria"><${Form} fields=${fields} submitLabel="Search" action=${run} /></section>
     ${state && html`<p role="status">${pluralize(sum("matched"), "message matches", "messages match")}, of ${formatNumber(sum("scanned"))} in ${pluralize(state.results.length, "queue")}${state.isDone ? "." : " so far."}
@@ -87,9 +88,9 @@ function Matches({ result: { queue, messages = [], matched, until, is_done, erro
     ${matched > messages.length && html`<p class="quiet">And ${formatNumber(matched - messages.length)} more.</p>`}
     ${is_done && queue.type !== "stream" && html`<div class="bar" role="group" aria-label="Matching messages">
       <span>All ${countText}:</span>
-      <${DialogButton} label="Move" title=${`Move ${countText}`} fields=${[{ name: "destination", label: "To queue", isRequired: true }]} action=${makeAction((values) => values, "moved")} />
+      <${DialogButton} label="Move" title=${`Move ${countText}`} text=${systemWarning(queue)} fields=${[{ name: "destination", label: "To queue", isRequired: true }]} action=${makeAction((values) => values, "moved")} />
       <${DialogButton} label="Requeue" title=${`Requeue ${countText}`} action=${makeAction(() => ({ destination: queue.name }), "requeued")} text="They go to the end of this queue. Delayed messages are delivered now." />
-      <${DialogButton} label="Delete" title=${`Delete ${countText}?`} submitLabel=${`Delete ${countText}`} isDangerous action=${makeAction(() => ({ delete: true }), "deleted")} text=${`${countText} will be deleted permanently.`} />
+      <${DialogButton} label="Delete" title=${`Delete ${countText}?`} submitLabel=${`Delete ${countText}`} isDangerous action=${makeAction(() => ({ delete: true }), "deleted")} text=${[systemWarning(queue), `${countText} will be deleted permanently.`]} />
     </div>`}
   </section>`;
 }

@@ -1,12 +1,12 @@
 """Exports the catalog as definitions in RabbitMQ's format.
 
-Exclusive queues are left out. So are the objects that every virtual host has automatically: the
-predeclared exchanges, and the bindings of the default exchange.
+Exclusive queues and system queues are left out. So are the objects that every virtual host has
+automatically: the predeclared exchanges, and the bindings of the default exchange.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from operator import attrgetter
 from typing import Any, Final
 
@@ -15,6 +15,7 @@ from msgspec.structs import asdict
 from leveret.actors import paced
 from leveret.broker.announcements.event_exchange import EVENT_EXCHANGE
 from leveret.broker.passwords import export_password_hash
+from leveret.broker.policies.system_queues import is_listing_exchange
 from leveret.catalog.model import PREDECLARED_NAMES, Binding, CatalogModel, User, VirtualHost
 
 from .global_parameters import export_global_parameters
@@ -27,7 +28,7 @@ _get_name: Final = attrgetter("name")
 
 
 async def export_catalog(
-    model: CatalogModel, *, rabbitmq_version: str, version: str
+    model: CatalogModel, *, rabbitmq_version: str, version: str, system_queues: Container[int] = ()
 ) -> dict[str, Any]:
     """Return all definitions in the catalog, with each list sorted by name.
 
@@ -36,12 +37,18 @@ async def export_catalog(
 
     rabbitmq_version: the RabbitMQ version whose format the export uses.
     version: Leveret's version.
+    system_queues: the uids of the system queues.
     """
     vhosts = sorted(vhost.name for vhost in model.vhosts())
     exchanges = [one for vhost in vhosts for one in sorted(model.exchanges(vhost), key=_get_name)]
     queues = [one for vhost in vhosts for one in sorted(model.queues(vhost), key=_get_name)]
     bindings = list(model.bindings())
-    exclusive = {(queue.vhost, queue.name) for queue in queues if queue.exclusive}
+    omitted = {("queue", q.vhost, q.name) for q in queues if q.exclusive or q.uid in system_queues}
+    omitted |= {
+        ("exchange", x.vhost, x.name)
+        for x in exchanges
+        if is_listing_exchange(x.name, is_internal=x.internal)
+    }
     return {
         "rabbit_version": rabbitmq_version,
         "rabbitmq_version": rabbitmq_version,
@@ -71,7 +78,9 @@ async def export_catalog(
                 "arguments": export_table(exchange.arguments),
             }
             async for exchange in paced(exchanges)
-            if exchange.name not in PREDECLARED_NAMES and exchange.name != EVENT_EXCHANGE
+            if exchange.name not in PREDECLARED_NAMES
+            and exchange.name != EVENT_EXCHANGE
+            and ("exchange", exchange.vhost, exchange.name) not in omitted
         ],
         "queues": [
             {
@@ -83,7 +92,7 @@ async def export_catalog(
                 "type": arguments.get("x-queue-type", "classic"),
             }
             async for queue in paced(queues)
-            if not queue.exclusive
+            if ("queue", queue.vhost, queue.name) not in omitted
         ],
         "bindings": [
             {
@@ -95,7 +104,8 @@ async def export_catalog(
                 "arguments": export_table(b.arguments),
             }
             async for b in paced(await _sort_bindings(bindings))
-            if b.kind == "exchange" or (b.vhost, b.destination) not in exclusive
+            if (b.kind, b.vhost, b.destination) not in omitted
+            and ("exchange", b.vhost, b.source) not in omitted
         ],
     }
 
@@ -116,10 +126,17 @@ def export_users(model: CatalogModel) -> list[dict[str, object]]:
 
 
 async def export_vhost(
-    model: CatalogModel, vhost: str, *, rabbitmq_version: str, version: str
+    model: CatalogModel,
+    vhost: str,
+    *,
+    rabbitmq_version: str,
+    version: str,
+    system_queues: Container[int],
 ) -> dict[str, object]:
     """Export one virtual host, without its name, so that it can be imported into another."""
-    full_export = await export_catalog(model, rabbitmq_version=rabbitmq_version, version=version)
+    full_export = await export_catalog(
+        model, rabbitmq_version=rabbitmq_version, version=version, system_queues=system_queues
+    )
     return {
         **{about: text for about, text in full_export.items() if not isinstance(text, list)},
         **{

@@ -89,7 +89,10 @@ def decode_definitions(
         if "missing required field `vhost`" in str(error):
             remedy = "; to import definitions of a single virtual host, use --vhost"
         raise DefinitionsError(f"{name} is not a valid definitions file: {error}{remedy}") from None
-    supported, skipped = definitions.split_supported()
+    own = definitions.without_system_queues()
+    supported, skipped = own.split_supported()
+    if count_skipped := len(definitions.queues) - len(own.queues):
+        skipped.append(f"system queues ({count_skipped}), which Leveret declares itself")
     known = FILE_METADATA_KEYS | VHOST_METADATA_KEYS | set(Definitions.__struct_fields__)
     for section in sorted(sections.keys() - known):
         content = msgspec.json.decode(sections[section])

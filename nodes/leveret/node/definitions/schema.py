@@ -34,6 +34,11 @@ from leveret.amqp.fields import Value, encode_table
 from leveret.broker.access import validate_permission_pattern
 from leveret.broker.arguments import QUEUE_TYPES, check_exchange_declaration, check_queue_arguments
 from leveret.broker.passwords import hash_password, hasher_for, import_password_hash, is_known_hash
+from leveret.broker.policies.system_queues import (
+    SCHEDULER_PREFIXES,
+    is_listing_exchange,
+    kind_by_declaration,
+)
 from leveret.broker.routing.exchange_types import DELAYED_MESSAGE, EXCHANGE_TYPES
 from leveret.broker.routing.headers import check_arguments as check_header_arguments
 from leveret.catalog.commands import (
@@ -389,6 +394,42 @@ class Definitions(msgspec.Struct, omit_defaults=True):
             DefinitionsError: a definition is invalid; the message names it.
         """
         return [definition_to_command(definition, context) for definition in self]
+
+    def without_system_queues(self) -> Definitions:
+        """Remove the system queues, which exports of earlier versions contain.
+
+        Without their messages, they would be runs that never start and locks that nobody holds.
+        """
+        listings = {
+            (x.vhost, x.name)
+            for x in self.exchanges
+            if is_listing_exchange(x.name, is_internal=x.internal)
+        }
+        kinds = {(q.vhost, q.name): kind_by_declaration(q.name, q.arguments) for q in self.queues}
+        workflows = {(vhost, name.partition("/")[0]) for vhost, name in listings} | {
+            timers
+            for (vhost, name), kind in kinds.items()
+            if kind == "history" and kinds.get(timers := (vhost, name.partition("/")[0]))
+        }
+        bound = {(b.vhost, b.destination) for b in self.bindings}
+        system = {
+            (vhost, name)
+            for (vhost, name), kind in kinds.items()
+            if kind is not None
+            and (kind not in {"history", "timers"} or (vhost, name.partition("/")[0]) in workflows)
+            and not (name.startswith(SCHEDULER_PREFIXES) and (vhost, name) in bound)
+        }
+        return msgspec.structs.replace(
+            self,
+            exchanges=[x for x in self.exchanges if (x.vhost, x.name) not in listings],
+            queues=[q for q in self.queues if (q.vhost, q.name) not in system],
+            bindings=[
+                b
+                for b in self.bindings
+                if (b.vhost, b.source) not in listings
+                and (b.destination_type != "queue" or (b.vhost, b.destination) not in system)
+            ],
+        )
 
     def split_supported(self) -> tuple[Definitions, list[str]]:
         """Return the supported definitions, and descriptions of everything that is skipped."""

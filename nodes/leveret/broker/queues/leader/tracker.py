@@ -193,7 +193,7 @@ class MessageTracker:
         ):
             has_due, has_deadline = (
                 "due" in state.attribute_names,
-                "deadline" in state.attribute_names,
+                "deadline" in state.attribute_names and not features.ignores_deadlines,
             )
             for count, (sequence, _) in enumerate(state.live_from(self._scanned_until)):
                 if count == STEP_MESSAGES_MAX:
@@ -599,8 +599,10 @@ class MessageTracker:
 
     def _make_ready(self, sequence: int, *, delivered: bool) -> None:
         """Make a message that nobody holds ready again, at its original position."""
-        if "deadline" in self.state.attribute_names and (
-            deadline := self.state.attribute("deadline", sequence)
+        if (
+            "deadline" in self.state.attribute_names
+            and not self.features.ignores_deadlines
+            and (deadline := self.state.attribute("deadline", sequence))
         ):
             heappush(self._timers, (deadline, sequence, True))
         if sequence >= self.cursor:

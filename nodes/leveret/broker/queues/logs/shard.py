@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Container, Iterable
 from typing import Protocol
 
 from leveret.broker.queues.replicated import machine
@@ -147,10 +147,10 @@ class Shard:
         """Return this node's replica of a queue's state, or None before its first message."""
         return self._machine.queues.get(uid)
 
-    @property
-    def message_count(self) -> int:
-        """The number of messages in the shard. The cost is linear in the number of queues."""
-        return sum(state.live_count for state in self._machine.queues.values())
+    def message_count(self, without: Container[int]) -> int:
+        """Return the number of messages in the shard, except in the queues with these uids."""
+        queues = self._machine.queues
+        return sum(state.live_count for uid, state in queues.items() if uid not in without)
 
     def barrier(self, done: Callable[[], None]) -> None:
         """Call `done` once this node has applied all entries committed before this call."""

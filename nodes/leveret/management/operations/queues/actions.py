@@ -34,6 +34,7 @@ from leveret.management.operations.table import OperationError
 from leveret.node.definitions.json_tables import arguments_as_json
 
 from .leaders import call_queue_leader, find_queue, run_as_leader
+from .listing import confirm_if_system_queue
 
 SUBJECT: Final = "Messages"
 MOVE_TIME_LIMIT_S: Final = 4.0
@@ -181,6 +182,7 @@ def _cancel_delayed_command(
 ) -> None:
     if is_all == (sequence is not None):
         raise click.UsageError("give either the SEQUENCE number of one message, or --all")
+    confirm_if_system_queue(target, vhost, queue)
     reply = target.invoke(cancel_delayed, vhost=vhost, queue=queue, sequence=sequence)
     target.print_result(reply, f'{reply.messages} delayed messages of queue "{queue}" were deleted')
 
@@ -352,6 +354,7 @@ async def move(
 def _move_in_batches(
     target: CommandTarget, vhost: str, source: str, destination: str, count: int | None
 ) -> None:
+    confirm_if_system_queue(target, vhost, source)
     total = 0
     while True:
         left = MOVE_PER_REQUEST_MAX if count is None else min(count - total, MOVE_PER_REQUEST_MAX)

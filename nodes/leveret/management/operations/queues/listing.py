@@ -11,8 +11,10 @@ from functools import partial
 from operator import attrgetter
 from typing import Annotated, Any, Final, Literal, NamedTuple
 
+import click
 import msgspec
 
+from leveret.broker.policies.system_queues import LOSS_BY_KIND, SystemKind
 from leveret.broker.queues.messages import GetCounts, Purge
 from leveret.catalog.commands import DeleteQueue
 from leveret.catalog.model import Exchange, Policy, Queue
@@ -46,7 +48,6 @@ from leveret.management.operations.queues.counts import (
     QueueSortKey,
     count_local_messages,
     count_local_queues,
-    entities_in_vhosts,
     select_queues,
     sum_counts_by_vhost,
 )
@@ -152,6 +153,8 @@ class QueueInfo(msgspec.Struct, frozen=True, kw_only=True):
     """The recent rate of incoming messages per second. `leaving` is the rate of outgoing
     messages."""
     leaving: float | None = None
+    system: SystemKind | None = None
+    """What a system queue holds. None for all other queues."""
 
 
 class QueueKey(NamedTuple):
@@ -196,11 +199,12 @@ async def list_queues(
 
     Columns: name type messages messages_ready messages_unacknowledged consumers message_bytes
     state leader members online group durable auto_delete exclusive arguments policy
-    operator_policy effective_policy_definition vhost arrived arriving leaving
+    operator_policy effective_policy_definition vhost arrived arriving leaving system
 
     The state is running, paused, crashed or down. Counts are empty while the queue has no leader.
-    The members are the nodes with a replica of the queue. The last three columns are the number of
-    messages since the queue was declared, and the messages per second that arrive and leave.
+    The members are the nodes with a replica of the queue. The column arrived counts the messages
+    since the queue was declared, and arriving and leaving are messages per second. The column
+    system says what tasks or workflows keep in a system queue.
 
     Examples:
       leveret ctl list_queues
@@ -235,12 +239,20 @@ def _print_queues(target: CommandTarget, vhost: str, columns: tuple[str, ...]) -
 
 @operation(access=VHOST_CONTENTS_ACCESS)
 async def rank_queues(
-    context: NodeContext, by: QueueSortKey, vhost: str | None = None, *, is_reversed: bool = False
+    context: NodeContext,
+    by: QueueSortKey,
+    vhost: str | None = None,
+    *,
+    is_reversed: bool = False,
+    system: bool = True,
 ) -> list[QueueKey]:
     """Return the queues sorted by `by`, with ties always in order of name."""
-    queues = select_queues(await read_catalog_requiring(context, vhost=vhost), vhost, None)
+    queues = await _listed_queues(context, vhost, system=system)
     is_rough = by != "consumers" and len(queues) > EXACT_COUNT_QUEUES_MAX
-    counts_by_uid, _ = await _fetch_queue_counts(context, vhost, None, is_rough=is_rough)
+    # Don't count the messages of all workflow runs only to rank a few other queues.
+    is_few = not system and len(queues) <= EXACT_COUNT_QUEUES_MAX
+    names = sorted({queue.name for queue in queues}) if is_few else None
+    counts_by_uid, _ = await _fetch_queue_counts(context, vhost, names, is_rough=is_rough)
     sign = -1 if is_reversed else 1
 
     def rank(queue: Queue) -> tuple[float, QueueKey]:
@@ -260,6 +272,13 @@ async def rank_queues(
         return sign * count, key
 
     return [key for _, key in sorted(await map_cooperatively(queues, rank))]
+
+
+async def _listed_queues(context: NodeContext, vhost: str | None, *, system: bool) -> list[Queue]:
+    """Return the queues of one or all virtual hosts. system: whether to include system queues."""
+    queues = select_queues(await read_catalog_requiring(context, vhost=vhost), vhost, None)
+    hidden = context.directory.system_queues
+    return queues if system else [queue for queue in queues if queue.uid not in hidden]
 
 
 async def _fetch_queue_counts(
@@ -353,6 +372,7 @@ def _queue_info(context: NodeContext, queue: Queue, voters: Sequence[int] | None
         operator_policy=policy_name(in_force.operator_policy),
         effective_policy_definition=dict(context.directory.policies.queue_definition(queue)),
         vhost=queue.vhost,
+        system=context.directory.system_queues.get(queue.uid),
     )
 
 
@@ -393,10 +413,11 @@ async def count_messages(
 
 
 @operation(name="name_queues", access=VHOST_CONTENTS_ACCESS)
-async def list_queue_keys(context: NodeContext, vhost: str | None = None) -> list[QueueKey]:
+async def list_queue_keys(
+    context: NodeContext, vhost: str | None = None, *, system: bool = True
+) -> list[QueueKey]:
     """Return the names of the queues, in order."""
-    model = await read_catalog_requiring(context, vhost=vhost)
-    queues = entities_in_vhosts(model, vhost, model.queues)
+    queues = await _listed_queues(context, vhost, system=system)
     return sorted(QueueKey(queue.vhost, queue.name) for queue in queues)
 
 
@@ -429,7 +450,6 @@ async def declare_queue(
 @operation(
     access=AmqpQueueAccess("read", "queue.purge"),
     http="DELETE /api/queues/{vhost}/{queue}/contents",
-    success_message='{messages} messages of queue "{queue}" were deleted',
 )
 async def purge_queue(context: NodeContext, vhost: VhostArgument, queue: str) -> PurgeResult:
     """Delete all ready messages of QUEUE.
@@ -443,7 +463,25 @@ async def purge_queue(context: NodeContext, vhost: VhostArgument, queue: str) ->
     return PurgeResult(messages=await ask_queue_actor(context, found, Purge()))
 
 
-@operation(access=AmqpQueueAccess("configure"), success_message='queue "{queue}" is deleted')
+def confirm_if_system_queue(target: CommandTarget, vhost: str, queue: str) -> None:
+    """Warn before a command removes a system queue or its messages, and ask at a terminal."""
+    try:
+        rows = target.invoke(list_queues, vhost=vhost, names=[queue], counts=False).rows
+    except click.ClickException:
+        return  # The command itself reports the problem.
+    for row in rows:
+        if row.system is not None:
+            target.confirm(f'"{queue}" is a system queue. {LOSS_BY_KIND[row.system]}')
+
+
+@purge_queue.command()
+def _purge_command(target: CommandTarget, vhost: str, queue: str) -> None:
+    confirm_if_system_queue(target, vhost, queue)
+    reply = target.invoke(purge_queue, vhost=vhost, queue=queue)
+    target.print_result(reply, f'{reply.messages} messages of queue "{queue}" were deleted')
+
+
+@operation(access=AmqpQueueAccess("configure"))
 async def delete_queue(
     context: NodeContext,
     vhost: VhostArgument,
@@ -484,6 +522,13 @@ async def delete_queue(
     return ChangeOutcome(outcome="deleted")
 
 
+@delete_queue.command()
+def _delete_command(target: CommandTarget, vhost: str, queue: str, **conditions: bool) -> None:
+    confirm_if_system_queue(target, vhost, queue)
+    reply = target.invoke(delete_queue, vhost=vhost, queue=queue, **conditions)
+    target.print_result(reply, f'queue "{queue}" is deleted')
+
+
 @delete_queue.route("DELETE /api/queues/{vhost}/{queue}")
 async def remove_queue(call: ApiCall, vhost: str, queue: str) -> None:
     """Delete a queue.
@@ -519,23 +564,25 @@ class _SortedQueues(Rows[QueueKey]):
 
 @list_queues.route("GET /api/queues", "GET /api/queues/detailed", "GET /api/queues/{vhost}")
 async def show_queues(call: ApiCall, vhost: str | None = None) -> object:
-    """List queues."""
+    """List queues. With `system=false`, the list has no system queues."""
     query = call.query
+    system = query.get("system", "").strip().lower() != "false"
     order, is_reversed = query.get("sort") or "name", query.get("sort_reverse") == "true"
     if "page" in query and order in SORT_KEY_BY_FIELD:
         by = SORT_KEY_BY_FIELD[order]
-        keys = await call.invoke(rank_queues, vhost=vhost, by=by, is_reversed=is_reversed)
+        keys = await call.invoke(
+            rank_queues, vhost=vhost, by=by, is_reversed=is_reversed, system=system
+        )
         return _SortedQueues(call, keys)
     if "page" in query and order == "name":
-        keys = await call.invoke(list_queue_keys, vhost=vhost)
+        keys = await call.invoke(list_queue_keys, vhost=vhost, system=system)
         if query.get("sort"):
             keys.sort(key=attrgetter("name"))
         return _SortedQueues(call, keys[::-1] if is_reversed else keys)
     has_counts = query.get("disable_stats") != "true" or query.get("enable_queue_totals") == "true"
     queues = await call.invoke(list_queues, vhost=vhost, counts=has_counts)
-    return Rows(
-        queues.rows, await _queue_renderer(call) if has_counts else partial(_queue_json, None)
-    )
+    rows = [row for row in queues.rows if system or row.system is None]
+    return Rows(rows, await _queue_renderer(call) if has_counts else partial(_queue_json, None))
 
 
 @list_queues.route("GET /api/queues/{vhost}/{queue}")
@@ -617,6 +664,8 @@ def _queue_json(traffic: QueueTraffic | None, queue: QueueInfo) -> JsonObject:
     result = pick_fields(queue, *CATALOG_FIELDS)
     if queue.messages is not None:
         result |= _counts_json(queue, traffic)
+    if queue.system is not None:
+        result["system"] = {"kind": queue.system, "warning": LOSS_BY_KIND[queue.system]}
     if queue.leader is not None:
         result |= {"node": queue.leader, "leader": queue.leader}
     if queue.group is not None:

@@ -22,7 +22,7 @@ from leveret.management.operations.queues.leaders import (
     find_queue,
     run_as_leader,
 )
-from leveret.management.operations.queues.listing import list_queues
+from leveret.management.operations.queues.listing import confirm_if_system_queue, list_queues
 from leveret.management.operations.queues.messages import (
     BODY_BYTES_MAX,
     MessageInfo,
@@ -167,6 +167,8 @@ def _search_queues(
         raise click.UsageError("use only one of the options --move-to, --requeue and --delete")
     if changes and not queues:
         raise click.UsageError("the argument QUEUE is missing")
+    for queue in queues if changes else ():
+        confirm_if_system_queue(target, asked["vhost"], queue)
     if not queues:
         listed = target.invoke(list_queues, vhost=asked["vhost"])
         queues = tuple(row.name for row in listed.rows if row.messages != 0)

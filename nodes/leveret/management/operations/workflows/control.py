@@ -12,9 +12,6 @@ from typing import Annotated, Any, Final
 import msgspec
 import trio
 
-from leveret.actors import Actor, supervise, tell
-from leveret.amqp.delivery import encode_record, encode_route
-from leveret.broker.publishing.batch import PublishBatch
 from leveret.catalog.model import Queue
 from leveret.histories import records
 from leveret.histories.records import Record
@@ -31,6 +28,7 @@ from leveret.management.operations.operation import (
 from leveret.management.operations.table import OperationError
 
 from .history import PREVIEW_BYTES, find_run, load_history, read_history_messages
+from .publishing import publish_records
 from .runs import listed_run_state
 
 SUBJECT: Final = "Workflows"
@@ -283,46 +281,8 @@ def _decode_reply(record: Record) -> RunReply:
         ) from None
 
 
-class _ConfirmReceiver(Actor[object]):
-    """A stand-in for a publisher connection that waits for the publish to complete."""
-
-    def __init__(self, completed: trio.Event) -> None:
-        self._completed = completed
-
-    def receive(self, message: object) -> None:
-        """Signal that the batch has completed."""
-        self._completed.set()
-
-
 async def _publish_record(context: NodeContext, queue: Queue, record: Record) -> None:
     """Append a record to a workflow run's history, and wake the run."""
-    if context.alarms.reason is not None:
-        raise OperationError(
-            "unavailable",
-            "the request cannot be sent, because an alarm is blocking all publishers: "
-            f"{context.alarms.reason}",
-        )
-    record.id = context.random_bytes(16).hex()
+    record.id, record.run = context.random_bytes(16).hex(), queue.name
     wakeups = records.wakeup_queue_name(records.split_history_queue_name(queue.name)[0])
-    header = record.properties(context.directory.now_ms(), run=queue.name).encode(len(record.body))
-    completed, exchange = trio.Event(), context.directory.exchange(queue.vhost, "")
-    async with supervise() as supervisor:
-        batch = PublishBatch(
-            connection=supervisor.spawn(lambda: _ConfirmReceiver(completed), "a message for a run"),
-            channel=0,
-            epoch=0,
-            exchange="",
-            routing_key=queue.name,
-            mandatory=False,
-            first_confirm=1,
-        )
-        batch.records.append(encode_record(encode_route("", queue.name), header, record.body))
-        batch.size_bytes, batch.cc_keys, batch.is_sent = len(batch.records[0]), (wakeups,), True
-        if exchange is None or not tell(exchange, batch):
-            batch.reject()
-        await completed.wait()
-    if batch.is_refused or batch.is_dropped:
-        raise OperationError(
-            "unavailable",
-            "the broker could not store your request for this workflow run; try again",
-        )
+    await publish_records(context, queue.vhost, [record], queue.name, wakeups)

@@ -106,6 +106,11 @@ async def read_history(
     return await call_queue_leader(context, queue, read_local_history, first=first, is_whole=True)
 
 
+def is_run(context: NodeContext, queue: Queue) -> bool:
+    """Return whether a queue is the history of a run, and not a user's queue with such a name."""
+    return context.directory.system_queues.get(queue.uid) == "history"
+
+
 async def find_run(context: NodeContext, vhost: str, workflow: str, run: str) -> Queue:
     """Return the queue with the history of a run.
 
@@ -114,7 +119,7 @@ async def find_run(context: NodeContext, vhost: str, workflow: str, run: str) ->
     """
     model = await read_catalog_requiring(context, vhost=vhost)
     queue = model.queue(vhost, records.history_queue_name(workflow, run))
-    if queue is None or not queue.shard:
+    if queue is None or not is_run(context, queue):
         raise OperationError(
             "not_found",
             f'workflow "{workflow}" has no run "{run}", or this run has expired',

@@ -29,7 +29,7 @@ from leveret.management.operations.queues.leaders import ask_queue_actor
 from leveret.management.operations.rows import ROWS_PER_STEP
 from leveret.management.operations.table import OperationError
 
-from .history import find_run, load_history, read_history_messages
+from .history import find_run, is_run, load_history, read_history_messages
 
 SUBJECT: Final = "Workflows"
 OPEN_STATE: Final = "open"
@@ -97,7 +97,7 @@ async def list_workflows(context: NodeContext, vhost: VhostArgument) -> list[Wor
     totals = Counter(dict.fromkeys((name for name, _, _ in run_counts_by_state(model, vhost)), 0))
     totals.update(
         records.split_history_queue_name(queue.name)[0]
-        for queue in await _history_queues(model, vhost, "")
+        for queue in await _history_queues(context, vhost, "")
     )
     rows = []
     for name, total in sorted(totals.items()):
@@ -153,7 +153,7 @@ async def list_runs(
     )
     model = await read_catalog_requiring(context, vhost=vhost)
     found: list[tuple[Queue, RunSummary]] = []
-    for index, queue in enumerate(reversed(await _history_queues(model, vhost, workflow or ""))):
+    for index, queue in enumerate(reversed(await _history_queues(context, vhost, workflow or ""))):
         if not index % ROWS_PER_STEP:
             await trio.lowlevel.checkpoint()
         name, run = records.split_history_queue_name(queue.name)
@@ -237,14 +237,14 @@ def listed_run_state(model: CatalogModel, queue: Queue) -> str:
     return records.STATE_RUNNING
 
 
-async def _history_queues(model: CatalogModel, vhost: str, workflow: str) -> list[Queue]:
+async def _history_queues(context: NodeContext, vhost: str, workflow: str) -> list[Queue]:
     """Return the history queues of one workflow or of all, oldest first."""
     prefix = records.history_queue_name(workflow, "") if workflow else records.QUEUE_PREFIX
     found = []
-    for index, queue in enumerate(list(model.queues(vhost))):
+    for index, queue in enumerate(list(context.catalog.model.queues(vhost))):
         if not index % (10 * ROWS_PER_STEP):
             await trio.lowlevel.checkpoint()
-        if queue.name.startswith(prefix) and "/" in queue.name and queue.shard:
+        if queue.name.startswith(prefix) and is_run(context, queue):
             found.append(queue)
     return found
 

@@ -1,0 +1,152 @@
+"""Recognizes system queues: the queues in which tasks and workflows keep their state. No I/O.
+
+Nothing is stored about them. Each node recognizes them by their names, their arguments and related
+objects, so the queues that earlier versions have declared are recognized, too. The replicas of a
+queue stay identical even if nodes disagree, because only its leader decides to drop messages.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Final, Literal
+
+from leveret.broker.arguments import decode_arguments
+from leveret.catalog.model import Binding, CatalogModel, Exchange, Queue
+from leveret.histories import records
+
+SystemKind = Literal["history", "timers", "results", "lock", "permits", "chord", "schedule"]
+
+LOSS_BY_KIND: Final[Mapping[SystemKind, str]] = {
+    "history": "It holds the history of a workflow run. Without it, the run cannot continue, and "
+    "a new start with the same ID repeats all steps. To stop the run, cancel it instead.",
+    "timers": "It holds the timers and wake-ups of a workflow. Without them, open runs continue "
+    "late, and finished runs are never deleted.",
+    "results": "It holds the states of tasks. Without them, callers wait in vain for results, and "
+    "finished or revoked tasks may run again.",
+    "lock": "It is a lock. Without it, work that must happen only once may happen twice.",
+    "permits": "It holds the permits of a task's rate or concurrency limit. Without them, the "
+    "task may stop running.",
+    "chord": "It holds the state of chords. Without it, their callbacks never run.",
+    "schedule": "It holds the periodic tasks that programs have added. Without it, they stop.",
+}
+"""For each kind of system queue, what it holds and what happens if that is deleted."""
+KINDS_WITHOUT_EXPIRY: Final = frozenset({"history", "timers", "permits", "chord"})
+"""The kinds of system queues whose messages never have a time to live of their own."""
+
+_HARMFUL_SETTINGS: Final = frozenset(
+    {
+        *("message-ttl", "expires", "max-age", "max-length", "max-length-bytes", "overflow"),
+        *("delivery-limit", "delayed-retry-type", "delayed-retry-min", "delayed-retry-max"),
+        *("dead-letter-exchange", "dead-letter-routing-key", "dead-letter-strategy"),
+    }
+)
+_STREAM_KINDS: Final[Mapping[str, SystemKind]] = {
+    "celery.results": "results",
+    "celery.revoked": "results",
+    "celery.chords": "chord",
+}
+_WORKFLOW_ARGUMENTS: Final = {"x-queue-type": "classic"}
+_LOCK_EXCHANGE: Final = "celery.unique."
+_CHORD_ARGUMENTS: Final = frozenset({"x-max-length", "x-overflow", "x-expires"})
+_UUID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+_PREFIXES: Final = (records.QUEUE_PREFIX, "celery.")
+SCHEDULER_PREFIXES: Final = ("celery.beat.", "celery.periodic.")
+"""The prefixes of the scheduler's queues. Unlike task queues, they never have bindings."""
+
+
+def without_harmful_settings(definition: Mapping[str, object]) -> dict[str, object]:
+    """Remove the settings that would drop, refuse or reorder messages, or delete the queue."""
+    return {key: value for key, value in definition.items() if key not in _HARMFUL_SETTINGS}
+
+
+def is_listing_exchange(name: str, *, is_internal: bool) -> bool:
+    """Return whether an exchange lists the runs of a workflow that are in one state."""
+    return is_internal and records.is_history_queue(name)
+
+
+def kind_by_declaration(name: str, arguments: Mapping[str, object]) -> SystemKind | None:
+    """Return the kind of system queue that is declared with this name and these arguments.
+
+    A user's queue may look like a queue of a workflow or of the scheduler, so callers must also
+    check the related objects.
+    """
+    if name.startswith(records.QUEUE_PREFIX):
+        if arguments != _WORKFLOW_ARGUMENTS:
+            return None
+        return "history" if records.is_history_queue(name) else "timers"
+    if arguments.get("x-queue-type") == "stream":
+        return _STREAM_KINDS.get(name)
+    prefix, _, rest = name.removeprefix("celery.").partition(".")
+    keys = arguments.keys() - {"x-queue-type"}
+    kind: SystemKind | None = None
+    match prefix if rest and name.startswith("celery.") else None:
+        case "unique" | "limit" if arguments.get("x-dead-letter-exchange") == _LOCK_EXCHANGE:
+            kind = "lock"
+        case "limit" if keys == {"x-expires", "x-max-length"}:
+            kind = "permits"
+        case "chord" if keys <= _CHORD_ARGUMENTS and (keys or _UUID.fullmatch(rest)):
+            kind = "chord"
+        case "worker" if keys == {"x-expires"} and _UUID.fullmatch(rest):
+            kind = "lock"
+        case "beat" | "periodic" if not keys:
+            kind = "lock" if prefix == "beat" else "schedule"
+    return kind
+
+
+class SystemQueues:
+    """The system queues in this node's catalog."""
+
+    def __init__(self, model: CatalogModel) -> None:
+        self._model = model
+        self.kinds: dict[int, SystemKind] = {}
+        """The kind of each system queue, by uid."""
+        self.rebuild()
+
+    def rebuild(self) -> None:
+        """Examine all queues again."""
+        self.kinds.clear()
+        for vhost in self._model.vhosts():
+            for queue in self._model.queues(vhost.name):
+                self._examine(queue)
+
+    def on_created(self, entity: object) -> list[Queue]:
+        """Examine a new object. Return the queues that became or ceased to be system queues."""
+        model, queue = self._model, None
+        match entity:
+            case Queue():
+                return self._examine(entity)
+            case Exchange() if is_listing_exchange(entity.name, is_internal=entity.internal):
+                queue = model.queue(entity.vhost, entity.name.partition("/")[0])
+            case Binding() if entity.destination.startswith(SCHEDULER_PREFIXES):
+                queue = model.queue(entity.vhost, entity.destination)
+        return [] if queue is None else self._examine(queue)
+
+    def _examine(self, queue: Queue) -> list[Queue]:
+        kind, model = _declared_kind(queue), self._model
+        if kind is None:
+            return []
+        if queue.name.startswith(SCHEDULER_PREFIXES) and model.bindings_to(
+            queue.vhost, "queue", queue.name
+        ):
+            return [queue] if self.kinds.pop(queue.uid, None) else []
+        found = [(queue, kind)]
+        if kind in {"history", "timers"}:
+            # A workflow is genuine if it has both kinds of queues, or a worker has declared its
+            # exchanges.
+            workflow = records.split_history_queue_name(queue.name)[0]
+            timers = model.queue(queue.vhost, records.wakeup_queue_name(workflow))
+            paused = records.listing_exchange_name(workflow, records.STATE_PAUSED)
+            if kind == "history" and timers is not None and _declared_kind(timers):
+                found.append((timers, "timers"))
+            elif model.exchange(queue.vhost, paused) is None:
+                return []
+        changed = [one for one, _ in found if one.uid not in self.kinds]
+        self.kinds.update((one.uid, its_kind) for one, its_kind in found)
+        return changed
+
+
+def _declared_kind(queue: Queue) -> SystemKind | None:
+    if not queue.shard or not queue.name.startswith(_PREFIXES):
+        return None
+    return kind_by_declaration(queue.name, decode_arguments(queue.arguments))

@@ -1,0 +1,113 @@
+"""An index of the waiting tasks that workflow runs have sent, in the queues that a node leads.
+
+It is built on demand, and reads each message only once.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from leveret.actors import paced
+from leveret.amqp.delivery import Record
+from leveret.amqp.editing import HeaderEditor
+from leveret.amqp.errors import AmqpError
+from leveret.broker.queues.interfaces import read_record
+from leveret.broker.stream_arguments import is_stream
+from leveret.histories.records import QUEUE_PREFIX
+
+if TYPE_CHECKING:
+    from leveret.broker.directory import ActorDirectory
+    from leveret.catalog.model import Queue
+
+FRESH_S: Final = 2.0
+"""How long the index counts as up to date."""
+KEEP_S: Final = 120.0
+"""How long an unused index stays in memory."""
+READ_BYTES_MAX: Final = 1 << 20
+_TASK: Final = re.compile(rb'\x04taskS|"task"')
+_UUID: Final = re.compile(rb"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+
+
+def task_queues(directory: ActorDirectory) -> Iterator[Queue]:
+    """Yield the queues that this node leads, and whose first message is a task."""
+    model, logs = directory.catalog.model, directory.logs
+    for queue in [one for vhost in model.vhosts() for one in model.queues(vhost.name)]:
+        if queue.uid in directory.system_queues or not logs.is_leader_of(queue):
+            continue
+        state = logs.state(queue)
+        if state is not None and state.live_count and not is_stream(queue):
+            _, location = next(state.live_from(1))
+            if _TASK.search(read_record(logs.log_for(queue), location), 0, READ_BYTES_MAX):
+                yield queue
+
+
+class StepTaskIndex:
+    """Maps task IDs to the messages that contain them."""
+
+    def __init__(self, directory: ActorDirectory) -> None:
+        self._directory = directory
+        self._places: dict[str, list[tuple[int, int]]] = {}
+        """For each ID, the queue's uid and the sequence number of each message."""
+        self._next_sequences: dict[int, int] = {}
+        self._updated_s = -math.inf
+        self._lock = trio.Lock()
+
+    def has_task(self, id_: str) -> bool:
+        """Return whether a message with this task ID is still in its queue."""
+        for uid, sequence in self._places.get(id_, ()):
+            state = self._directory.queue_state(uid)
+            if state is not None and state.is_live(sequence):
+                return True
+        return False
+
+    async def update(self) -> None:
+        """Read the new messages. After a cancellation, the next call continues from there."""
+        async with self._lock:
+            if trio.current_time() < self._updated_s + FRESH_S:
+                return
+            async for id_ in paced(list(self._places)):
+                if not self.has_task(id_):
+                    del self._places[id_]
+            async for queue in paced(task_queues(self._directory)):
+                state = self._directory.queue_state(queue.uid)
+                first = self._next_sequences.get(queue.uid, 1)
+                async for _ in paced(range(0 if state is None else state.live_count_from(first))):
+                    self._read_next(queue)
+            self._updated_s = trio.current_time()
+
+    def drop_if_unused(self) -> None:
+        """Free the memory, unless the index was used recently."""
+        if trio.current_time() > self._updated_s + KEEP_S > -math.inf and not self._lock.locked():
+            self._places, self._next_sequences, self._updated_s = {}, {}, -math.inf
+
+    def _read_next(self, queue: Queue) -> None:
+        state, first = (
+            self._directory.queue_state(queue.uid),
+            self._next_sequences.get(queue.uid, 1),
+        )
+        if state is None or (found := next(state.live_from(first), None)) is None:
+            return
+        sequence, location = found
+        record = Record(read_record(self._directory.logs.log_for(queue), location))
+        self._next_sequences[queue.uid] = sequence + 1
+        octets = bytes(record.octets[:READ_BYTES_MAX])
+        if QUEUE_PREFIX.encode() in octets and not _is_parked(record, queue):
+            # The step's ID may be in the body, for example if the step is the end of a chain.
+            for id_ in set(_UUID.findall(octets)):
+                self._places.setdefault(id_.decode(), []).append((queue.uid, sequence))
+
+
+def _is_parked(record: Record, queue: Queue) -> bool:
+    """Return whether a message is a dead letter that hasn't returned to its own queue."""
+    try:
+        return (
+            record.is_dead_letter
+            and HeaderEditor(record.header).get("x-first-death-queue") != queue.name
+        )
+    except AmqpError:
+        return True

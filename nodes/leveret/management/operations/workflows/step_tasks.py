@@ -1,0 +1,60 @@
+"""Finds out whether the tasks that workflow runs wait for still exist."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Final
+
+import msgspec
+import trio
+
+from leveret.actors import paced
+from leveret.management.operations.cluster_wide import call_all_nodes
+from leveret.management.operations.context import NodeContext
+from leveret.management.operations.operation import operation
+from leveret.tasks.worker.leases import LEASE_EXCHANGE
+
+RPC_TIMEOUT_S: Final = 5.0
+SCAN_TIMEOUT_S: Final = 3.0
+IDS_PER_REQUEST: Final = 10_000
+
+
+class QueuedTasks(msgspec.Struct, frozen=True):
+    """The IDs that a node has found in the queues that it leads."""
+
+    found: list[str]
+    groups: list[int]
+    """The Raft groups whose queues it has searched completely."""
+
+
+@operation(name="node find_step_tasks")
+async def find_local_step_tasks(context: NodeContext, ids: list[str]) -> QueuedTasks:
+    """Return those of the task IDs that a message in a queue of this node contains."""
+    index, groups = context.step_tasks, []
+    with trio.move_on_after(SCAN_TIMEOUT_S):
+        led = [number for number, one in context.directory.logs.shards.items() if one.is_leader]
+        await index.update()
+        groups = led
+    return QueuedTasks([id_ async for id_ in paced(ids) if index.has_task(id_)], groups)
+
+
+async def missing_tasks(context: NodeContext, ids: Collection[str]) -> set[str]:
+    """Return the tasks that are neither in a queue nor running. If in doubt, a task exists."""
+    model, missing = context.catalog.model, set(ids)
+    for vhost in model.vhosts():
+        # A task that was acknowledged before it started has no message, but it has a lease.
+        leases = model.bindings_from(vhost.name, LEASE_EXCHANGE)
+        missing -= {lease.routing_key.rpartition(".")[0] for lease in leases}
+    groups = {group.group_id for group in context.groups if group.group_id}
+    unleased = sorted(missing)
+    for start in range(0, len(unleased), IDS_PER_REQUEST):
+        replies, _ = await call_all_nodes(
+            context,
+            find_local_step_tasks,
+            timeout_s=RPC_TIMEOUT_S,
+            ids=unleased[start : start + IDS_PER_REQUEST],
+        )
+        if not groups <= {group for reply in replies.values() for group in reply.groups}:
+            return set()
+        missing.difference_update(*(reply.found for reply in replies.values()))
+    return missing

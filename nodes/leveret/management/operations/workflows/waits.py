@@ -1,0 +1,62 @@
+"""Works out from a run's history what must happen for the run to continue. No I/O."""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from leveret.histories import records
+from leveret.histories.history import History
+from leveret.histories.records import Record
+
+_KINDS_BEFORE_IDLE: Final = frozenset(
+    {records.STEP_STARTED, records.STEP_SENT, records.ATTEMPT_FAILED, records.PAUSED}
+)
+"""The kinds of records after which a worker may have nothing to do."""
+
+
+class Waits(NamedTuple):
+    """What a run that no worker is executing waits for."""
+
+    wakeup_times_ms: tuple[int, ...] = ()
+    """The times at which a worker should continue the run. 0 means that it has work now."""
+    tasks: tuple[tuple[str, str], ...] = ()
+    """The ID and a description of each task that was sent, and hasn't reported its outcome."""
+    children: tuple[tuple[str, str], ...] = ()
+    """The history queue and a description of each such child run."""
+
+
+NO_WAITS: Final = Waits()
+
+
+def waits_of(history: History, last: Record, *, is_visited: bool) -> Waits:
+    """Return what a run that has started and hasn't ended waits for.
+
+    last: the last record in the run's queue.
+    is_visited: whether a worker has taken and released the run since that record was stored.
+    """
+    assert history.start is not None
+    has_work = not is_visited and last.kind not in _KINDS_BEFORE_IDLE
+    if history.pause_record is not None:
+        return Waits((0,)) if has_work else NO_WAITS
+    open_steps = {
+        step_id: first
+        for step_id, first in history.steps.items()
+        if step_id not in history.outcomes and step_id not in history.closed_steps
+    }
+    events = [event for event in history.events if event.place in open_steps]
+    sent = {event.place for event in events if event.kind == records.STEP_SENT}
+    times = {event.place: event.due_ms for event in events if event.due_ms}
+    tasks, children = [], []
+    for step_id, first in open_steps.items():
+        key, step = history.step_key(step_id), f"Step {step_id} waits for the"
+        if first.step in {"task", "workflow"} and step_id not in sent:
+            has_work = True
+        elif first.step == "task":
+            tasks.append((key, f"{step} task {first.name}"))
+        elif first.step == "workflow":
+            child = key
+            queue = records.history_queue_name(first.name, child)
+            children.append((queue, f"{step} run {child} of {first.name}"))
+    wakeups = [0] if has_work or not open_steps else []
+    wakeups += filter(None, (history.start.due_ms, *times.values()))
+    return Waits(tuple(wakeups), tuple(tasks), tuple(children))

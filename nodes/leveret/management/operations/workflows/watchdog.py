@@ -1,0 +1,320 @@
+"""Finds the workflow runs that nothing will wake up any more, and wakes or pauses them.
+
+Each node watches the histories that it leads. It reads a history once, when the history has stopped
+changing. After that, a sleeping run costs only a comparison of two numbers in each sweep.
+
+Both remedies are harmless if the run wasn't stuck after all: a worker ignores a needless wake-up,
+and it resumes a paused run as soon as the awaited outcome arrives.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections import defaultdict
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Final, Literal, NamedTuple
+
+import trio
+
+from leveret.actors import paced
+from leveret.amqp.delivery import Record as Message
+from leveret.amqp.fields import encode_table
+from leveret.broker.queues.interfaces import read_record
+from leveret.broker.queues.messages import GetCounts
+from leveret.catalog.commands import Bind, DeclareExchange, Unbind
+from leveret.catalog.model import Binding, Queue
+from leveret.histories import records
+from leveret.histories.history import History
+from leveret.histories.records import Record
+from leveret.management.operations.catalog_access import change_catalog_batch, read_catalog
+from leveret.management.operations.context import NodeContext
+from leveret.management.operations.queues.leaders import ask_queue_actor
+from leveret.management.operations.table import OperationError
+
+from .history import HistoryMessage
+from .publishing import publish_records
+from .runs import listed_run_state
+from .step_tasks import missing_tasks
+from .waits import NO_WAITS, Waits, waits_of
+
+log = logging.getLogger(__name__)
+
+SWEEP_INTERVAL_S: Final = 4.0
+SWEEP_INTERVAL_MAX_S: Final = 10.0
+RUNS_PER_INTERVAL_S: Final = 10_000
+"""The interval between sweeps grows by a second for this many runs."""
+READ_TIME_MAX_S: Final = 5.0
+"""How long one sweep reads histories. After a restart, the others wait for the next sweeps."""
+TIMER_GRACE_MS: Final = 4_000
+"""How late a timer may be before it counts as lost."""
+REPEAT_WAKEUP_MS: Final = 30_000
+MISSING_GRACE_MS: Final = 20_000
+"""How long a task or a start record must be missing. A running task gets its lease within 10 s."""
+WAKEUPS_PER_BATCH: Final = 1_000
+BACKLOG_WAKEUPS_MAX: Final = 100
+"""The number of runs that one sweep wakes while their workflow's workers have a backlog. The
+wake-ups of such runs are usually in that backlog."""
+CONCURRENT_PAUSES_MAX: Final = 200
+CHANGE_TIMEOUT_S: Final = 10.0
+PAUSE_NAME: Final = "Stuck"
+
+_NO_ARGUMENTS: Final = encode_table({})
+_RETRY_OR_CANCEL: Final = "Retry the run from this step, or cancel the run."
+_PURGED: Final = (
+    "The run's history was deleted, for example by a purge, so the run cannot continue.\n"
+    "Cancel the run. If you start it again with the same ID, it repeats all its steps."
+)
+_NEVER_STARTED: Final = (
+    "The run has a queue, but was never started.\nIts caller died while it was starting the run, "
+    "or the queue was imported with definitions. Start the run again, or cancel it."
+)
+
+
+class _Wakeup(NamedTuple):
+    """A wake-up that the watchdog has sent, and the last record of the history at that time."""
+
+    at_ms: int
+    last_sequence: int
+
+
+@dataclass(slots=True)
+class _Watch:
+    """What the watchdog knows about one run."""
+
+    next_sequence: int
+    live_count: int
+    wakeup: _Wakeup | None
+    is_read: bool = False
+    last_sequence: int = 0
+    epoch: str = ""
+    waits: Waits = NO_WAITS
+    wake_at_ms: float = math.inf
+    missing_since_ms: int = 0
+    """Since when the start record or a task has been missing, or 0."""
+
+
+class RunWatchdog:
+    """Watches the runs whose histories this node leads."""
+
+    def __init__(self, context: NodeContext) -> None:
+        self._context = context
+        self._directory = context.directory
+        self._watches: dict[int, _Watch] = {}
+        self._to_pause: dict[Queue, str] = {}
+        self._to_relist: dict[Queue, bool] = {}
+        """The runs whose listing is wrong, and whether each is paused."""
+
+    async def run(self) -> None:
+        """Sweep periodically, until cancelled."""
+        while True:
+            extra_s = len(self._watches) / RUNS_PER_INTERVAL_S
+            await trio.sleep(min(SWEEP_INTERVAL_S + extra_s, SWEEP_INTERVAL_MAX_S))
+            try:
+                await self._sweep()
+            except OperationError as error:
+                log.debug("the check for stuck workflow runs has to wait: %s", error)
+            except Exception:
+                log.exception("the check for stuck workflow runs failed; trying again")
+
+    async def _sweep(self) -> None:
+        self._context.step_tasks.drop_if_unused()
+        self._to_pause, self._to_relist = {}, {}
+        active = await self._find_waiting_runs()
+        await self._check_children_and_tasks(active)
+        now_ms = self._directory.now_ms()
+        overdue = defaultdict[tuple[str, str], list[tuple[Queue, _Watch]]](list)
+        for queue, watch in active:
+            if watch.wake_at_ms <= now_ms:
+                overdue[queue.vhost, queue.name.partition("/")[0]].append((queue, watch))
+        for (vhost, name), runs in overdue.items():
+            with trio.move_on_after(CHANGE_TIMEOUT_S), suppress(OperationError):
+                await self._wake(vhost, name, runs)
+        if self._to_pause or self._to_relist:
+            await self._pause_and_relist()
+
+    async def _find_waiting_runs(self) -> list[tuple[Queue, _Watch]]:
+        """Update the watches. Return the idle runs that are overdue or wait for other work."""
+        directory, model = self._directory, self._context.catalog.model
+        now_ms, read_until_s = directory.now_ms(), trio.current_time() + READ_TIME_MAX_S
+        watches, active = {}, []
+        async for uid in paced(list(directory.system_queues)):
+            queue = model.queue_by_uid(uid)
+            if queue is None or directory.system_queues.get(uid) != "history":
+                continue
+            if not directory.logs.is_leader_of(queue):
+                continue
+            watch, version = self._watches.get(uid), self._version_of(queue)
+            if watch is None or (watch.next_sequence, watch.live_count) != version:
+                watches[uid] = _Watch(*version, None if watch is None else watch.wakeup)
+                continue
+            watches[uid] = watch
+            if directory.unacked_count(uid):
+                continue  # A worker has the run.
+            if not watch.is_read and trio.current_time() < read_until_s:
+                await self._read(queue, watch)
+            if watch.wake_at_ms <= now_ms or watch.waits.tasks or watch.waits.children:
+                active.append((queue, watch))
+        self._watches = watches
+        return active
+
+    def _version_of(self, queue: Queue) -> tuple[int, int]:
+        state = self._directory.logs.state(queue)
+        return (1, 0) if state is None else (state.next_sequence, state.live_count)
+
+    def _is_unchanged(self, queue: Queue, watch: _Watch) -> bool:
+        return self._version_of(queue) == (watch.next_sequence, watch.live_count)
+
+    async def _read(self, queue: Queue, watch: _Watch) -> None:
+        """Read a history, without starting its queue's actor."""
+        listed = listed_run_state(self._context.catalog.model, queue)
+        if listed == records.SUCCESS and not self._is_listed_as_paused(queue):
+            watch.is_read = True
+            return
+        logs, history, last, has_marker = self._directory.logs, History(), Record(""), False
+        state = logs.state(queue)
+        async for sequence, location in paced([] if state is None else list(state.live_from(1))):
+            if not self._is_unchanged(queue, watch):
+                return
+            message = Message(read_record(logs.log_for(queue), location))
+            last = HistoryMessage(sequence, message.header, b"").to_record()
+            if last.kind == records.RESTART:
+                last.body = bytes(message.body)
+            has_marker |= last.kind == records.WORKER_MARKER
+            watch.last_sequence = sequence
+            history.add(last)
+        watch.epoch = history.epoch
+        is_paused = history.state == records.STATE_PAUSED
+        # A worker adds a marker and removes it again, which uses up a sequence number.
+        is_visited = watch.last_sequence < watch.next_sequence - 1
+        if history.end_record is not None:
+            waits = Waits((0,)) if has_marker or listed == records.STATE_RUNNING else NO_WAITS
+        elif history.start is not None:
+            waits = waits_of(history, last, is_visited=is_visited)
+            if has_marker and not is_paused:
+                waits = waits._replace(wakeup_times_ms=(0,))
+        else:
+            waits = NO_WAITS
+            if not is_paused:
+                self._on_missing_start(queue, watch)
+                return
+        if is_paused != self._is_listed_as_paused(queue):
+            self._to_relist[queue] = is_paused
+        else:
+            watch.is_read = True
+        watch.wake_at_ms = _next_wakeup_ms(waits, watch)
+        watch.waits = waits if waits.tasks or waits.children else NO_WAITS
+
+    def _on_missing_start(self, queue: Queue, watch: _Watch) -> None:
+        now_ms = self._directory.now_ms()
+        watch.missing_since_ms = watch.missing_since_ms or now_ms
+        if watch.next_sequence > 1:
+            self._to_pause[queue] = _PURGED
+        elif now_ms >= watch.missing_since_ms + MISSING_GRACE_MS:
+            self._to_pause[queue] = _NEVER_STARTED
+
+    def _is_listed_as_paused(self, queue: Queue) -> bool:
+        return self._context.catalog.model.has_binding(Binding(*_paused_binding(queue)))
+
+    async def _check_children_and_tasks(self, active: list[tuple[Queue, _Watch]]) -> None:
+        model = self._context.catalog.model
+        if any(
+            model.queue(queue.vhost, child) is None
+            for queue, watch in active
+            for child, _ in watch.waits.children
+        ):
+            await read_catalog(self._context)  # This node may not know a new child yet.
+        ids = [id_ for _, watch in active for id_, _ in watch.waits.tasks]
+        missing = await missing_tasks(self._context, ids) if ids else set()
+        now_ms = self._directory.now_ms()
+        async for queue, watch in paced(active):
+            for child, step in watch.waits.children:
+                if model.queue(queue.vhost, child) is None:
+                    self._to_pause[queue] = f"{step}, which was deleted.\n{_RETRY_OR_CANCEL}"
+            lost = next((step for id_, step in watch.waits.tasks if id_ in missing), None)
+            watch.missing_since_ms = 0 if lost is None else watch.missing_since_ms or now_ms
+            if lost is not None and now_ms >= watch.missing_since_ms + MISSING_GRACE_MS:
+                self._to_pause[queue] = (
+                    f"{lost}, which is neither in a queue nor running.\nIts message may have "
+                    f"expired, or been purged or dead-lettered. {_RETRY_OR_CANCEL}"
+                )
+
+    async def _wake(self, vhost: str, name: str, runs: list[tuple[Queue, _Watch]]) -> None:
+        """Send new wake-ups to the queue `name`, unless the old ones are probably waiting there."""
+        wakeups = self._context.catalog.model.queue(vhost, name)
+        if wakeups is None:
+            return  # The next worker declares it again.
+        counts = await ask_queue_actor(self._context, wakeups, GetCounts())
+        if counts.ready:
+            runs = [one for one in runs if counts.consumers and one[1].wakeup is None]
+            runs = sorted(runs, key=lambda one: one[1].wake_at_ms)[:BACKLOG_WAKEUPS_MAX]
+        for start in range(0, len(runs), WAKEUPS_PER_BATCH):
+            batch = runs[start : start + WAKEUPS_PER_BATCH]
+            timers = (Record(records.TIMER, run=queue.name) for queue, _ in batch)
+            await publish_records(self._context, vhost, timers, name)
+            now_ms = self._directory.now_ms()
+            for _, watch in batch:
+                watch.wakeup = _Wakeup(now_ms, watch.last_sequence)
+                watch.wake_at_ms = now_ms + REPEAT_WAKEUP_MS
+
+    async def _pause_and_relist(self) -> None:
+        context = self._context
+
+        async def pause(queue: Queue, reason: str) -> None:
+            watch = self._watches[queue.uid]
+            record = Record(
+                records.PAUSED, name=PAUSE_NAME, epoch=watch.epoch, body=reason.encode()
+            )
+            if self._is_unchanged(queue, watch):
+                with trio.move_on_after(CHANGE_TIMEOUT_S), suppress(OperationError):
+                    await publish_records(context, queue.vhost, [record], queue.name)
+                    log.warning("the workflow run %s is paused. Reason: %s", queue.name, reason)
+                    self._to_relist[queue] = True
+
+        pauses = list(self._to_pause.items())
+        while pauses or self._to_relist:
+            async with trio.open_nursery() as nursery:
+                for _ in range(min(len(pauses), CONCURRENT_PAUSES_MAX)):
+                    nursery.start_soon(pause, *pauses.pop())
+            changes, self._to_relist = self._to_relist, {}
+            # A workflow has no such exchange until its first worker starts.
+            exchanges = sorted({_paused_binding(queue)[:2] for queue in changes})
+            await change_catalog_batch(
+                context,
+                [
+                    *(
+                        DeclareExchange(
+                            vhost,
+                            name,
+                            "fanout",
+                            durable=True,
+                            auto_delete=False,
+                            internal=True,
+                            arguments=_NO_ARGUMENTS,
+                        )
+                        for vhost, name in exchanges
+                    ),
+                    *(
+                        (Bind if is_paused else Unbind)(*_paused_binding(queue))
+                        for queue, is_paused in changes.items()
+                    ),
+                ],
+            )
+
+
+def _next_wakeup_ms(waits: Waits, watch: _Watch) -> float:
+    """Return when to wake a run if nothing else has woken it by then."""
+    times, earlier = [at_ms + TIMER_GRACE_MS for at_ms in waits.wakeup_times_ms], watch.wakeup
+    if earlier is None or earlier.last_sequence != watch.last_sequence:
+        watch.wakeup = None
+        return min(times, default=math.inf)
+    # A worker has answered the earlier wake-up, and found nothing to do.
+    return min((at_ms for at_ms in times if at_ms > earlier.at_ms), default=math.inf)
+
+
+def _paused_binding(queue: Queue) -> tuple[str, str, Literal["queue"], str, str, bytes]:
+    """Return the fields of the binding that lists a run as paused."""
+    workflow, _ = records.split_history_queue_name(queue.name)
+    exchange = records.listing_exchange_name(workflow, records.STATE_PAUSED)
+    return queue.vhost, exchange, "queue", queue.name, "", _NO_ARGUMENTS

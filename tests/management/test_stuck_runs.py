@@ -1,0 +1,166 @@
+"""A run that nothing will wake up is repaired or paused within a minute, and no other run is."""
+
+from __future__ import annotations
+
+from contextlib import asynccontextmanager
+from urllib.parse import quote
+
+import pytest
+import trio
+
+from leveret.management.operations.workflows import watchdog
+from leveret.tasks import App
+from leveret.testing.tasks import worker
+from tests.management.test_workflows import RUNS
+from tests.support.http_api import managed
+
+
+class Office:
+    def __init__(self) -> None:
+        self.app = app = App("office", backend="rpc://", set_as_current=False)
+
+        @app.task(name="report", queue="reports", shared=False)
+        async def report():
+            return "reported"
+
+        @app.task(name="archive", acks_late=False, shared=False)
+        async def archive():
+            await trio.sleep(50)
+
+        @app.workflow(name="approval")
+        async def approval(flow):
+            await flow.wait_for("approved")
+
+        @app.workflow(name="reminder")
+        async def reminder(flow, seconds):
+            await flow.sleep(seconds)
+
+        @app.workflow(name="parent")
+        async def parent(flow):
+            await flow.call(approval)
+
+        @app.workflow(name="reporting")
+        async def reporting(flow):
+            await flow.call(report)
+
+        @app.workflow(name="archiving")
+        async def archiving(flow):
+            await flow.call(archive)
+
+        self.approval, self.reminder, self.parent = approval, reminder, parent
+        self.reporting, self.archiving = reporting, archiving
+
+
+@asynccontextmanager
+async def office_on(nodes: int = 1):
+    office = Office()
+    async with managed(nodes) as here, worker(office.app, here.cluster.url, queues=["celery"]):
+        yield office, here.api
+
+
+async def remove(api, queue: str, suffix: str = "") -> None:
+    answer = await api.call("DELETE", f"/api/queues/%2F/{quote(queue, safe='')}{suffix}")
+    assert answer.status < 300
+
+
+async def states(api) -> dict[str, str]:
+    return {
+        run["workflow"]: f"{run['state']} {run['reason']}".strip() for run in await api.get(RUNS)
+    }
+
+
+async def test_runs_that_lost_their_history_child_or_task_are_paused(autojump_clock) -> None:
+    async with office_on(3) as (office, api):
+        await office.reminder.start_async("1", 3600)
+        await office.parent.start_async("1")
+        await office.reporting.start_async("1")
+        await trio.sleep(3)
+        child = (await api.get(f"{RUNS}/parent/1"))["waits_for"][0]["key"]
+        await remove(api, "workflow.reminder/1", "/contents")
+        await remove(api, f"workflow.approval/{child}")
+        await remove(api, "reports", "/contents")
+        await trio.sleep(40)
+        paused = await states(api)
+
+        await api.call("POST", f"{RUNS}/reminder/1/cancel")
+        for name in ("parent", "reporting"):
+            await api.call("POST", f"{RUNS}/{name}/1/retry", {"step": "1"})
+        await trio.sleep(3)
+        retried = await states(api)
+        reports = await api.get("/api/queues/%2F/reports")
+
+    assert {
+        "reminder": "PAUSED The run's history was deleted, for example by a purge, so the run "
+        "cannot continue.",
+        "parent": f"PAUSED Step 1 waits for the run {child} of approval, which was deleted.",
+        "reporting": "PAUSED Step 1 waits for the task report, which is neither in a queue nor "
+        "running.",
+    } == paused
+    assert dict.fromkeys(("parent", "approval", "reporting"), "RUNNING") == retried
+    assert 1 == reports["messages"]
+
+
+async def test_a_lost_timer_is_replaced(autojump_clock) -> None:
+    async with office_on() as (office, api):
+        await office.reminder.start_async("1", 30)
+        await trio.sleep(3)
+        await remove(api, "workflow.reminder")
+        await trio.sleep(45)
+        assert {"reminder": "SUCCESS"} == await states(api)
+
+
+@pytest.mark.parametrize("lost", ["start", "signal"])
+async def test_a_lost_wakeup_is_replaced_once(autojump_clock, lost) -> None:
+    office = Office()
+    async with managed() as here:
+        api, url = here.api, here.cluster.url
+        office.app.conf.broker_url = url
+        async with worker(office.app, url) if lost == "signal" else office.app.open():
+            await office.approval.start_async("1")
+            await trio.sleep(3)
+        await api.call("POST", f"{RUNS}/approval/1/signal", {"name": "approved"})
+        await remove(api, "workflow.approval", "/contents")
+        await trio.sleep(80)
+        assert 1 == (await api.get("/api/queues/%2F/workflow.approval"))["messages"]
+        async with worker(office.app, url):
+            await trio.sleep(3)
+        assert {"approval": "SUCCESS"} == await states(api)
+
+
+async def test_a_queue_without_a_start_is_listed_as_paused(autojump_clock) -> None:
+    async with office_on() as (office, api):
+        await trio.sleep(1)
+        ghost = {"durable": True, "arguments": {"x-queue-type": "classic"}}
+        await api.call("PUT", "/api/queues/%2F/workflow.approval%2F1", ghost)
+        await trio.sleep(40)
+        assert {"approval": "PAUSED The run has a queue, but was never started."} == await states(
+            api
+        )
+        await office.approval.start_async("1")
+        await trio.sleep(3)
+        assert {"approval": "RUNNING"} == await states(api)
+
+
+async def test_healthy_runs_are_read_once_and_left_alone(autojump_clock, monkeypatch) -> None:
+    read, published = [], []
+    waits_of = watchdog.waits_of
+
+    def counted(history, *args, **kwargs):
+        read.append(history.start.id)
+        return waits_of(history, *args, **kwargs)
+
+    async def publish(*args):
+        published.append(args)
+
+    monkeypatch.setattr(watchdog, "waits_of", counted)
+    monkeypatch.setattr(watchdog, "publish_records", publish)
+    async with office_on() as (office, api):
+        await office.reminder.start_async("1", 3600)
+        for workflow in (office.parent, office.reporting, office.archiving):
+            await workflow.start_async("1")
+        await trio.sleep(70)
+        found = await states(api)
+
+    running = dict.fromkeys(("reminder", "parent", "approval", "reporting"), "RUNNING")
+    assert running | {"archiving": "SUCCESS"} == found
+    assert (5, 5, []) == (len(read), len(set(read)), published)

@@ -1,0 +1,142 @@
+"""System queues: policies spare them, and lists, totals and exports leave them out."""
+
+from __future__ import annotations
+
+from urllib.parse import quote
+
+import pytest
+import trio
+
+from leveret.broker.policies.system_queues import kind_by_declaration
+from leveret.client import Properties, connect
+from leveret.tasks.calls.dynamic_schedule import schedule_queue
+from leveret.tasks.calls.planner import chord_parts_queue
+from leveret.testing.tasks import worker
+from tests.management.test_workflows import RUNS, Shop, shop_on
+from tests.support.http_api import managed
+
+CLASSIC = {"x-queue-type": "classic"}
+LOOKALIKES = {
+    "workflow.mails": CLASSIC,
+    "workflow.invoices/eu": CLASSIC,
+    "workflow.order/mine": {},
+    "celery.chord.jobs": {},
+    "celery.unique.visitors": {},
+    "celery.results.mine": {},
+}
+DROPPING = {"message-ttl": 1000, "expires": 5000, "max-length": 0}
+
+
+async def declare(api, name: str, arguments: dict) -> None:
+    body = {"durable": True, "arguments": arguments}
+    assert 201 == (await api.call("PUT", f"/api/queues/%2F/{quote(name, safe='')}", body)).status
+
+
+async def set_policy(api, definition: dict, kind: str = "policies") -> None:
+    body = {"pattern": ".*", "definition": definition}
+    assert (await api.call("PUT", f"/api/{kind}/%2F/tidy", body)).status < 300
+
+
+async def kinds(api, **query: str) -> dict[str, str | None]:
+    queues = await api.get("/api/queues", **query)
+    rows = queues["items"] if "page" in query else queues
+    return {row["name"]: row.get("system", {}).get("kind") for row in rows}
+
+
+@pytest.mark.parametrize("kind", ["policies", "operator-policies"])
+async def test_a_policy_spares_a_run_but_not_queues_with_similar_names(autojump_clock, kind):
+    shop = Shop()
+    async with managed() as here:
+        await set_policy(here.api, DROPPING | {"trace": 100}, kind)
+        for name, arguments in LOOKALIKES.items():
+            await declare(here.api, name, arguments)
+        shop.app.conf.broker_url = here.cluster.url
+        async with shop.app.open():
+            await shop.start()  # no worker has ever declared the workflow's exchanges
+        await trio.sleep(10)
+        await here.cluster.restart(1)
+        await trio.sleep(10)
+        left = await kinds(here.api)
+        history = await here.api.get("/api/queues/%2F/workflow.order%2F7")
+        async with worker(shop.app, here.cluster.url):
+            await shop.order.run("7").signal_async("approved")
+            assert await (await shop.start()) is True
+
+    expected = {"workflow.order": "timers", "workflow.order/7": "history"}
+    assert expected | {"celery.results": "results"} == left
+    assert {"trace": 100} == history["effective_policy_definition"]
+    assert ["charge", "ship"] == [name for name, _ in shop.done]
+
+
+async def test_records_outlive_the_expiry_that_an_earlier_version_gave_them(autojump_clock):
+    async with shop_on() as (shop, here), connect(here.cluster.url) as connection:
+        await shop.start()
+        before = (await here.api.get("/api/queues/%2F/workflow.order%2F7"))["messages"]
+        async with connection.channel() as channel:
+            await channel.publish(b"", "workflow.order/7", properties=Properties(expiration="1"))
+        await trio.sleep(1)
+        assert before + 1 == (await here.api.get("/api/queues/%2F/workflow.order%2F7"))["messages"]
+
+
+async def test_lists_totals_and_exports_leave_system_queues_out(autojump_clock) -> None:
+    async with shop_on() as (shop, here):
+        api = here.api
+        await shop.start()
+        await declare(api, "workflow.order/mine", {})
+        everything = await kinds(api)
+        own = {name: None for name, kind in everything.items() if kind is None}
+        for query in ({}, {"page": "1"}, {"page": "1", "sort": "messages"}):
+            assert own == await kinds(api, system="false", **query)
+        overview, export = await api.get("/api/overview"), await api.get("/api/definitions")
+        runs = await api.get(RUNS)
+
+    assert "workflow.order/mine" in own
+    assert {"history", "timers", "results"} <= set(everything.values())
+    assert len(own) == overview["object_totals"]["queues"]
+    assert 0 == overview["queue_totals"]["messages"]
+    assert {queue["name"] for queue in export["queues"]} <= own.keys()
+    assert "workflow.order/mine" in {queue["name"] for queue in export["queues"]}
+    assert not [one for one in export["exchanges"] if one["name"].startswith("workflow.")]
+    assert ["7"] == [run["run"] for run in runs]
+
+
+async def test_an_export_of_an_earlier_version_makes_no_ghost_runs(autojump_clock) -> None:
+    queues = {"workflow.order": CLASSIC, "workflow.order/7": CLASSIC, **LOOKALIKES}
+    listing = {"vhost": "/", "name": "workflow.order/success", "type": "fanout", "internal": True}
+    binding = {"destination": "workflow.order/7", "destination_type": "queue"}
+    export = {
+        "queues": [{"vhost": "/", "name": name, "arguments": one} for name, one in queues.items()],
+        "exchanges": [listing],
+        "bindings": [{"vhost": "/", "source": listing["name"], **binding}],
+    }
+    async with managed() as here:
+        assert (await here.api.call("POST", "/api/definitions", export)).status < 300
+        assert dict.fromkeys(LOOKALIKES) == await kinds(here.api)
+        assert [] == await here.api.get("/api/workflows/%2F")
+
+
+async def test_the_locks_and_permits_of_tasks_are_system_queues(autojump_clock) -> None:
+    shop = Shop()
+
+    @shop.app.task(name="report", shared=False, unique=True, at_most=1)
+    async def report():
+        await trio.sleep(60)
+
+    async with managed() as here, worker(shop.app, here.cluster.url):
+        await report.send()
+        await trio.sleep(15)
+        found = await kinds(here.api)
+
+    assert {"lock", "permits"} <= set(found.values())
+    assert not [name for name, kind in found.items() if name.startswith("celery.") and not kind]
+
+
+def test_the_queues_of_chords_and_schedules_are_recognized() -> None:
+    id_ = "0193f6a2-7c1e-7b55-9d3a-5f0c2e8a41b7"
+    declared = [
+        chord_parts_queue("mine", 3, None),
+        chord_parts_queue(id_, None, None),
+        schedule_queue(Shop().app),
+    ]
+    found = [kind_by_declaration(queue.name, queue.arguments) for queue in declared]
+    assert ["chord", "chord", "schedule"] == found
