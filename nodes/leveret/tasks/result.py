@@ -12,6 +12,7 @@ import threading
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
 
 from . import endpoint, states
@@ -49,6 +50,8 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 DEFAULT_INTERVAL_S: Final = 0.5
 """The default number of seconds between calls of the `on_interval` callback of `get`."""
+THREAD_WAIT_S: Final = 10.0
+"""How long a thread waits for a result at a time, so that it ends if its `await` is cancelled."""
 
 
 class AsyncResult(ResultBase, Generic[T]):
@@ -258,7 +261,13 @@ class AsyncResult(ResultBase, Generic[T]):
         if not replies.has_final_state(self.id) and (
             self.id[-12:] != process_tag() or replies.may_have_missed(self.id)
         ):
-            return await run_in_thread(self.get)
+            if (own_meta := finishing_task_meta(self.id)) is not None:
+                return self._value_or_raise(own_meta, propagate=True)
+            await self.app._watch_result(self.id)
+            wait = partial(self._wait_blocking, THREAD_WAIT_S, None, None, None)
+            while not replies.has_final_state(self.id):
+                with suppress(TimeoutError):
+                    await run_in_thread(wait)
         future = replies.when_ready(self.id)
         try:
             meta = await await_future(future)

@@ -24,6 +24,7 @@ from typing import (
 )
 
 from .canvas import chain, chunks, ends_in_group, xmap, xstarmap
+from .endpoint.async_bridge import run_in_thread
 from .exceptions import ImproperlyConfigured
 from .execution.eager import round_trip_arguments, run_eagerly
 from .execution.runner import Replaced
@@ -215,6 +216,8 @@ class Task(RunnableTask[P, R, T]):
         """Send the task to a worker from trio or asyncio code, without blocking the event loop."""
         self.check(args, kwargs)
         if self.app.conf.task_always_eager:
+            if self.is_async:  # it may need the caller's loop
+                return await run_in_thread(partial(self.apply_async, args, kwargs))
             return self.apply_async(args, kwargs)
         return cast("AsyncResult[T]", await self.app.call_async(self.signature(args, kwargs)))
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager
 from datetime import datetime, timedelta
 from typing import Final, TypeVar
@@ -13,7 +13,6 @@ from trio.testing import wait_all_tasks_blocked
 
 from leveret.tasks import App
 from leveret.tasks.config import clock
-from leveret.tasks.endpoint.async_bridge import run_on_asyncio
 from leveret.tasks.endpoint.background import background_nursery
 from leveret.tasks.worker import Worker
 
@@ -37,13 +36,12 @@ async def _run_in_thread_holding_clock(
     return value
 
 
-async def _run_on_asyncio_holding_clock(function: Callable[[], Awaitable[T]]) -> T:
-    """Run a coroutine on asyncio, and stop the virtual clock from jumping while it runs."""
-    async with background_nursery() as nursery:
+async def _wait_holding_clock(event: trio.Event) -> None:
+    """Wait for a coroutine on asyncio, and stop the virtual clock from jumping while it runs."""
+    async with trio.open_nursery() as nursery:
         nursery.start_soon(wait_all_tasks_blocked, HELD_S)
-        value = await run_on_asyncio(function)
+        await event.wait()
         nursery.cancel_scope.cancel()
-    return value
 
 
 @asynccontextmanager
@@ -72,7 +70,7 @@ async def worker(
     with (
         patch("leveret.tasks.config.clock.now", now),
         patch("leveret.tasks.worker.thread_pool.run_sync_in_thread", _run_in_thread_holding_clock),
-        patch("leveret.tasks.workflows.flow.run_on_asyncio", _run_on_asyncio_holding_clock),
+        patch("leveret.tasks.endpoint.shared_loop.wait_for_job", _wait_holding_clock),
         # Make idle threads exit at once, because the virtual clock wouldn't wait for their timeout.
         patch("leveret.tasks.worker.thread_pool.IDLE_TIMEOUT_S", 0),
         killing(kill),

@@ -49,6 +49,7 @@ from leveret.tasks.runtime.current import (
     set_current,
     set_default_factory,
 )
+from leveret.tasks.runtime.lifespan import Hook, Lifespan, require_async
 from leveret.tasks.signals import Once
 from leveret.tasks.signature import Signature, as_list, register_stamper
 from leveret.tasks.stamps import stamp
@@ -71,6 +72,7 @@ from .log import Logging
 P = ParamSpec("P")
 R = TypeVar("R")
 T = TypeVar("T")
+H = TypeVar("H", bound=Hook)
 
 CONFIG_MODULE_ENV_VARIABLE: Final = "CELERY_CONFIG_MODULE"
 MAIN_MODULE_NAMES: Final = ("__main__", "__mp_main__")
@@ -172,6 +174,7 @@ class App(Producer):
         if method is not None:
             self.on_configure.connect(lambda _: method())
         self.tasks = TaskRegistry(_shared_tasks)
+        self._lifespan = Lifespan(conf)
         self.workflows: dict[str, Workflow[..., Any]] = {}
         _apps.add(self)
         self.control = Control(self)
@@ -214,6 +217,24 @@ class App(Producer):
 
     def on_init(self) -> None:
         """Called when the app has been created."""
+
+    def on_startup(self, hook: H) -> H:
+        """Run an `async def` before a process's first task, on the tasks' loop: `@app.on_startup`.
+
+        If it raises an exception, the worker doesn't start.
+        """
+        self._lifespan.startup_hooks.append(require_async(hook))
+        return hook
+
+    def on_shutdown(self, hook: H) -> H:
+        """Run an `async def` after a process's last task: `@app.on_shutdown`."""
+        self._lifespan.shutdown_hooks.append(require_async(hook))
+        return hook
+
+    def close(self) -> None:
+        """Close the connection to the broker. After eager calls, run the shutdown hooks first."""
+        eager.stop_lifespan(self._lifespan)
+        super().close()
 
     def _send_after_configure(self) -> None:
         self.on_after_configure.send(self)

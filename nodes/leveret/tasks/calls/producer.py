@@ -12,7 +12,7 @@ from leveret.tasks.calls.memory_broker import is_memory_url, memory_url
 from leveret.tasks.canvas import chunks
 from leveret.tasks.config.configuration import Configuration, import_by_name
 from leveret.tasks.control import Control
-from leveret.tasks.endpoint.async_bridge import run_cooperatively, run_in_thread
+from leveret.tasks.endpoint.async_bridge import run_cooperatively
 from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
 from leveret.tasks.endpoint.result_cache import TaskMeta
 from leveret.tasks.endpoint.urls import DJANGO_DB, external_backend
@@ -94,6 +94,10 @@ class Producer(SignatureApp):
             if found is not None:
                 self.replies.record(found, found.date_done and found.date_done.isoformat())
         return super().look_up(task_id, timeout)
+
+    async def _watch_result(self, task_id: str) -> None:
+        if not self.tables:  # otherwise `look_up` must read them, in a thread
+            await super()._watch_result(task_id)
 
     def keep_result(
         self, id_: str, value: object, state: str = states.SUCCESS, traceback: str | None = None
@@ -219,8 +223,7 @@ class Producer(SignatureApp):
         **options: Any,
     ) -> Any:
         """Send a signature from trio or asyncio code, and return its result once confirmed."""
-        if self.has_results and self._result_queue is None:
-            await run_in_thread(self.reply_to)
+        await self._prepare_reply_to()
         result, batch, key = await run_cooperatively(self._build_batch(task, args, kwargs, options))
         if key is not None:
             return await unique.send_unique_async(self, batch, key, result)

@@ -141,6 +141,7 @@ SETTINGS: Final[dict[str, Setting]] = {
     "task_allow_error_cb_on_chord_header": Setting(default=False, parser=parse_bool),
     "task_always_eager": Setting(default=False, parser=parse_bool),
     "task_annotations": Setting(),
+    "task_async_library": Setting("auto"),
     "task_compression": Setting(),
     "task_create_missing_queue_exchange_type": Setting(),
     "task_create_missing_queue_type": Setting("classic", _parse_queue_type),
@@ -182,9 +183,8 @@ SETTINGS: Final[dict[str, Setting]] = {
 }
 """The settings that Leveret uses, with their defaults.
 
-Two don't exist in Celery: `task_publish_timeout` limits the wait for the broker's confirm, and
-`task_track_called` records waiting tasks. The defaults also differ from Celery's:
-acknowledgements are late, and the prefetch is small."""
+Celery doesn't have `task_async_library`, `task_publish_timeout` and `task_track_called`. The
+defaults also differ from Celery's: acknowledgements are late, and the prefetch is small."""
 
 _IGNORED_SETTINGS: Final = [
     "arangodb_backend_settings",

@@ -6,19 +6,18 @@ threads, trio and asyncio can all wait for.
 
 from __future__ import annotations
 
-import os
 import threading
-from functools import cache
+from concurrent.futures import Future
+from contextlib import suppress
+from contextvars import copy_context
 from typing import TYPE_CHECKING, Final, TypeVar
 
-import sniffio
 import trio
-from outcome import acapture
+
+from leveret.client.loops import current_loop
 
 if TYPE_CHECKING:
-    from asyncio import AbstractEventLoop
-    from collections.abc import Awaitable, Callable, Generator
-    from concurrent.futures import Future
+    from collections.abc import Callable, Generator
 
     from outcome import Error, Outcome
 
@@ -34,10 +33,8 @@ async def await_future(future: Future[T]) -> T:
     Raises:
         Exception: the future's exception.
     """
-    if sniffio.current_async_library() != "trio":
-        import asyncio  # noqa: PLC0415 - for programs that run it already
-
-        return await asyncio.shield(asyncio.wrap_future(future))
+    if not trio.lowlevel.in_trio_task():
+        return await _await_future_on_asyncio(future)
     if future.done():
         await trio.lowlevel.checkpoint()
         return future.result()
@@ -67,61 +64,48 @@ async def await_future(future: Future[T]) -> T:
     return future.result()
 
 
+async def _await_future_on_asyncio(future: Future[T]) -> T:
+    if not future.done():
+        loop, thread_id = current_loop(), threading.get_ident()
+        spot = loop.parking_spot()
+
+        def on_done(_: Future[T]) -> None:
+            if threading.get_ident() == thread_id:
+                spot.wake()
+            else:
+                with suppress(RuntimeError):  # the loop has ended
+                    loop.call_soon_threadsafe(spot.wake)
+
+        woken = spot.wait()
+        future.add_done_callback(on_done)
+        await woken
+    return future.result()
+
+
 async def await_future_with_timeout(future: Future[T], timeout_s: float) -> T:
     """Await a future under trio or asyncio for at most `timeout_s` seconds.
 
     Raises:
         TimeoutError: the future was not done.
     """
-    if sniffio.current_async_library() != "trio":
-        import asyncio  # noqa: PLC0415 - for programs that run it already
-
-        async with asyncio.timeout(timeout_s):
-            return await await_future(future)
-    with trio.move_on_after(timeout_s):
+    loop = current_loop()
+    with loop.cancel_scope(loop.now() + timeout_s):
         return await await_future(future)
     raise TimeoutError
 
 
 async def run_in_thread(function: Callable[[], T]) -> T:
-    """Run a blocking function in a thread, under trio or asyncio."""
-    if sniffio.current_async_library() != "trio":
-        import asyncio  # noqa: PLC0415 - for programs that run it already
+    """Run a blocking function in a thread, under trio or asyncio.
 
-        return await asyncio.to_thread(function)
-    return await trio.to_thread.run_sync(function)
-
-
-async def run_on_asyncio(function: Callable[[], Awaitable[T]]) -> T:
-    """Run an asyncio coroutine from trio, and return its result.
-
-    All such coroutines share one asyncio event loop in a background thread.
+    asyncio's own threads aren't used. While the broker is away, calls would occupy all of them, and
+    the program would wait for them at its exit.
     """
-    import asyncio  # noqa: PLC0415 - for programs that use it
-
-    async def run() -> Outcome[T]:
-        return await acapture(function)  # SystemExit would end the loop
-
-    future = asyncio.run_coroutine_threadsafe(run(), _asyncio_loop(os.getpid()))
-    try:
-        return (await await_future(future)).unwrap()
-    except asyncio.CancelledError as error:
-        raise RuntimeError("the coroutine was cancelled by its asyncio event loop") from error
-    finally:
-        future.cancel()
-
-
-@cache
-def _asyncio_loop(_pid: int) -> AbstractEventLoop:
-    """Return this process's background asyncio loop, starting it on first use.
-
-    The loop is cached by process ID, because a forked child doesn't inherit its parent's threads.
-    """
-    import asyncio  # noqa: PLC0415 - for programs that use it
-
-    loop = asyncio.new_event_loop()
-    threading.Thread(target=loop.run_forever, name="leveret asyncio", daemon=True).start()
-    return loop
+    if trio.lowlevel.in_trio_task():
+        return await trio.to_thread.run_sync(function)
+    future: Future[Outcome[T]] = Future()
+    context = copy_context()
+    trio.lowlevel.start_thread_soon(lambda: context.run(function), future.set_result)
+    return (await await_future(future)).unwrap()
 
 
 async def run_cooperatively(work: Generator[None, None, T]) -> T:
@@ -133,9 +117,4 @@ async def run_cooperatively(work: Generator[None, None, T]) -> T:
         except StopIteration as end:
             value: T = end.value
             return value
-        if sniffio.current_async_library() != "trio":
-            import asyncio  # noqa: PLC0415 - for programs that run it already
-
-            await asyncio.sleep(0)
-        else:
-            await trio.lowlevel.checkpoint()
+        await current_loop().sleep(0)

@@ -128,6 +128,8 @@ class BlockingTransport:
         if self._pid != os.getpid():
             # A forked child can't share its parent's socket, and doesn't have its threads.
             self._reset()
+        if (channel := self._channel) is not None:
+            return channel  # an event loop must not wait for the lock
         with self._lock:
             if self._channel is None:
                 self._connection = connect(self._urls, name=self._name, timeout_s=self._timeout_s)

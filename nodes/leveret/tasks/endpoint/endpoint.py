@@ -21,21 +21,18 @@ from leveret.tasks.protocol.ids import is_celery_address, process_tag
 from leveret.tasks.routing import Routes
 
 from .async_bridge import run_in_thread
-from .background import background_nursery
 from .batch import OutgoingBatch
 from .blocking_transport import BlockingTransport
 from .direct_reply import result_store_wait_s
 from .result_cache import TIMESTAMP_HEADER, ResultCache, TaskMeta, state_message
 from .result_queue import DELETE_HEADER, RESULT_STREAM, ResultQueue, choose_result_queue
-from .result_store import delete_result, start_index
+from .result_store import delete_result, start_index, watch_states
 from .trio_transport import TrioTransport
 from .urls import add_url_parameters, broker_urls, is_shared_with_celery, results_enabled
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Iterable
     from types import TracebackType
-
-    import trio
 
     from leveret.client.core.message import BaseMessage
     from leveret.tasks.config.configuration import Configuration
@@ -68,8 +65,6 @@ class Endpoint:
         self._routes: Routes | None = None
         self._blocking_transport: BlockingTransport | None = None
         self._trio_transport: TrioTransport | None = None
-        self._nursery: trio.Nursery | None = None
-        """Runs the work that synchronous methods start in the event loop of `open`."""
         self._lock = threading.RLock()
         """Guards lazy setup, because several threads may make the first call at once."""
         self._result_queue: tuple[int, ResultQueue] | None = None
@@ -128,6 +123,8 @@ class Endpoint:
 
         It connects on first use.
         """
+        if (transport := self._blocking_transport) is not None:
+            return transport  # an event loop must not wait for the lock
         with self._lock:
             if self._blocking_transport is None:
                 self._blocking_transport = BlockingTransport(
@@ -141,7 +138,7 @@ class Endpoint:
     async def open(
         self, *, name: str = "", connect_to: Connect = connect
     ) -> AsyncGenerator[TrioTransport]:
-        """Send tasks from the program's own trio event loop, during an `async with` block.
+        """Send tasks from the program's own trio or asyncio loop, during an `async with` block.
 
         Outside such a block, a background thread sends them. `connect_to` replaces
         `leveret.client.connect` in tests.
@@ -156,28 +153,26 @@ class Endpoint:
         async with (
             connect_to(urls, name=name or self.main or "tasks") as connection,
             connection.channel() as channel,
-            background_nursery() as nursery,
         ):
-            transport, previous = (
-                TrioTransport(connection, channel),
-                (self._trio_transport, self._result_queue, self._nursery),
-            )
-            self._trio_transport, self._nursery = transport, nursery
-            if self.has_results:
-                result_queue = choose_result_queue(
-                    self.conf, supports_result_stream=connection.guarantee == "exactly once"
-                )
-                await nursery.start(transport.consume_results, result_queue, self.take_reply)
-                self._result_queue = os.getpid(), result_queue
-                if transport.has_stream_index:
-                    nursery.start_soon(
-                        transport.run_unattended, start_index(), self.conf.task_publish_timeout
-                    )
-            try:
-                yield transport
-            finally:
-                self._trio_transport, self._result_queue, self._nursery = previous
-                nursery.cancel_scope.cancel()
+            transport = TrioTransport(connection, channel)
+            previous = self._trio_transport, self._result_queue
+            async with transport.background:
+                try:
+                    self._trio_transport = transport
+                    if self.has_results:
+                        await self._start_results(transport)
+                    yield transport
+                finally:
+                    self._trio_transport, self._result_queue = previous
+
+    async def _start_results(self, transport: TrioTransport) -> None:
+        result_queue = choose_result_queue(
+            self.conf, supports_result_stream=transport.connection.guarantee == "exactly once"
+        )
+        await transport.consume_results(result_queue, self.take_reply, self._on_consumer_lost)
+        self._result_queue = os.getpid(), result_queue
+        if transport.has_stream_index:
+            transport.start_unattended(start_index(), self.conf.task_publish_timeout)
 
     # Results
 
@@ -211,6 +206,11 @@ class Endpoint:
                 self._result_queue = os.getpid(), result_queue
             return self._result_queue[1].queue.name
 
+    async def _prepare_reply_to(self) -> None:
+        """Start receiving results, so that `reply_to` won't block the caller's event loop."""
+        if self.has_results and (self._result_queue or (0,))[0] != os.getpid():
+            await run_in_thread(self.reply_to)
+
     def _on_consumer_lost(self, error: Exception) -> None:
         """Fail all callers that are waiting for results.
 
@@ -237,6 +237,19 @@ class Endpoint:
                     if self.replies.has_final_state(task_id):
                         break
         return self.replies.meta(task_id)
+
+    async def _watch_result(self, task_id: str) -> None:
+        """Read a task's states until it has finished, if the connection of `open` can do so."""
+        transport = self._trio_transport
+        if transport is None or self.reply_to() != RESULT_STREAM:
+            return
+
+        def take(reply: BaseMessage) -> bool:
+            self.take_reply(reply)
+            return self.replies.has_final_state(task_id)
+
+        steps = partial(watch_states, task_id, take, has_index=transport.has_stream_index)
+        await transport.background.run_from_any_loop(partial(transport.run_until_done, steps))
 
     def take_reply(self, reply: BaseMessage) -> None:
         """Decode a worker's result message, and record its task state in the cache."""
@@ -294,12 +307,11 @@ class Endpoint:
             transport = self._trio_transport
             if transport is None:
                 self.link.run_on_idle_channel(partial(steps, has_index=self.link.has_stream_index))
-            elif transport.is_in_loop_thread:
-                assert self._nursery is not None
-                self._nursery.start_soon(
-                    partial(transport.run_unattended, must_finish=True),
+            elif transport.background.is_in_loop_thread:
+                transport.start_unattended(
                     steps(has_index=transport.has_stream_index),
                     self.conf.task_publish_timeout,
+                    must_finish=True,
                 )
             else:
                 self._run_operation(steps(has_index=transport.has_stream_index))
@@ -313,30 +325,34 @@ class Endpoint:
         Raises:
             OperationalError: the broker didn't confirm them in time.
         """
-        if self._trio_transport is not None and not self._trio_transport.is_in_loop_thread:
-            self._trio_transport.send_call_from_thread(batch, self.conf.task_publish_timeout)
-        else:
+        transport = self._trio_transport
+        if transport is None or transport.background.is_in_loop_thread:
             self.link.send(batch)
+        else:
+            send = partial(transport.send_call, batch, self.conf.task_publish_timeout)
+            transport.background.run_from_thread(send)
 
     async def _send_async(self, batch: OutgoingBatch) -> None:
         """Publish messages from trio or asyncio code, and wait until the broker has them."""
-        if self._trio_transport is not None and self._trio_transport.is_in_loop_thread:
-            await self._trio_transport.send_call(batch, self.conf.task_publish_timeout)
-        else:
+        transport = self._trio_transport
+        if transport is None:
             await self.link.send_async(batch)
+        else:
+            send = partial(transport.send_call, batch, self.conf.task_publish_timeout)
+            await transport.background.run_from_any_loop(send)
 
     def _run_operation(self, steps: KeyOperation) -> str | None:
         """Run a multi-step broker operation, and return its result."""
-        if self._trio_transport is not None and not self._trio_transport.is_in_loop_thread:
-            return self._trio_transport.run_operation_from_thread(
-                steps, self.conf.task_publish_timeout
-            )
-        return self.link.run_operation(steps)
+        transport = self._trio_transport
+        if transport is None or transport.background.is_in_loop_thread:
+            return self.link.run_operation(steps)
+        run = partial(transport.run_operation_with_timeout, steps, self.conf.task_publish_timeout)
+        return transport.background.run_from_thread(run)
 
     async def _run_operation_async(self, steps: KeyOperation) -> str | None:
         """Run a multi-step broker operation from trio or asyncio code, and return its result."""
-        if self._trio_transport is not None and self._trio_transport.is_in_loop_thread:
-            return await self._trio_transport.run_operation_with_timeout(
-                steps, self.conf.task_publish_timeout
-            )
-        return await run_in_thread(partial(self.link.run_operation, steps))
+        transport = self._trio_transport
+        if transport is None:
+            return await run_in_thread(partial(self.link.run_operation, steps))
+        run = partial(transport.run_operation_with_timeout, steps, self.conf.task_publish_timeout)
+        return await transport.background.run_from_any_loop(run)

@@ -1,4 +1,4 @@
-"""Multi-step broker operations, written once for both threads and trio.
+"""Multi-step broker operations, written once for both threads and event loops.
 
 An operation is a generator. It yields a callable or the name of a channel method, with the
 arguments, and is sent the result. If the broker refuses a step, the error is raised inside the
@@ -12,10 +12,10 @@ import time
 from collections.abc import Callable, Generator
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
-import trio
 from outcome import Error, Outcome, Value
 
 from leveret.client import ChannelClosed, ConsumerCancelled, PublishRefused, Unroutable
+from leveret.client.loops import current_loop
 
 if TYPE_CHECKING:
     from leveret.client import Channel, blocking
@@ -59,9 +59,9 @@ def run_steps(steps: Operation[T], channel: blocking.Channel) -> T:
 
 
 async def run_steps_async(steps: Operation[T], channel: Channel) -> T:
-    """Run an operation on a trio channel, and return its result."""
+    """Run an operation on an async channel, and return its result."""
     step_outcome: Outcome[Any] = Value(None)
-    receive_timeout_s = math.inf
+    loop, receive_timeout_s = current_loop(), math.inf
     while True:
         try:
             method, options = step_outcome.send(steps)
@@ -70,14 +70,14 @@ async def run_steps_async(steps: Operation[T], channel: Channel) -> T:
             return result
         try:
             if method == SLEEP_STEP:
-                await trio.sleep(options["seconds"])
+                await loop.sleep(options["seconds"])
                 step_outcome = Value(None)
             elif method == CONSUME_STEP:
                 receive_timeout_s = options.pop("timeout_s")
                 step_outcome = Value(await channel.consume(**options).__aenter__())
             elif method == RECEIVE_STEP:
                 step_outcome = Value(None)
-                with trio.move_on_after(receive_timeout_s):
+                with loop.cancel_scope(loop.now() + receive_timeout_s):
                     step_outcome = Value(await anext(options["deliveries"], None))
             else:
                 step_outcome = Value(await _resolve_method(channel, method)(**options))

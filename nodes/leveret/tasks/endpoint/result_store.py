@@ -6,9 +6,10 @@ index, so the stream is scanned instead.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from math import inf
 from typing import Any, Final
 
 from leveret.amqp.fields import SHORTSTR_MAX
@@ -139,6 +140,20 @@ def _receive(deliveries: Any) -> Operation[BaseMessage]:
 
 def _publish_empty(stream: str, properties: Properties) -> Operation[None]:
     yield "publish", {"body": b"", "routing_key": stream, "properties": properties}
+
+
+def watch_states(
+    task_id: str, take: Callable[[BaseMessage], bool], *, has_index: bool
+) -> Operation[None]:
+    """Pass a task's stored and future states to `take`, until it returns true."""
+    stored = yield from read_stored([task_id], has_index=has_index)
+    if any(map(take, stored.by_key.get(task_id, ()))) or not stored.watch_options:
+        return
+    deliveries = yield from _consume(RESULT_STREAM, stored.watch_options[0] | {"timeout_s": inf})
+    while True:
+        message = yield from _receive(deliveries)
+        if message.body and message.properties.correlation_id == task_id and take(message):
+            return
 
 
 def start_index(stream: str = RESULT_STREAM) -> Operation[None]:

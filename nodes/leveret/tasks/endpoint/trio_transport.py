@@ -1,12 +1,12 @@
-"""An app's connection in a trio program or a worker, which needs no helper thread.
+"""An app's connection in a worker or inside `app.open()`, which needs no helper thread.
 
-This is the trio counterpart of `BlockingTransport`. Other threads of the program use it too.
+This is the counterpart of `BlockingTransport` for trio and asyncio. Other threads use it too.
 """
 
 from __future__ import annotations
 
 import logging
-import threading
+from concurrent.futures import Future
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final, TypeVar
@@ -22,10 +22,12 @@ from leveret.client import (
     connect,
 )
 from leveret.client.core import stream_keys
+from leveret.client.loops import current_loop
 from leveret.tasks.exceptions import OperationalError
 from leveret.tasks.protocol.message import RESENT_HEADER
 
-from .background import background_nursery
+from .async_bridge import await_future
+from .background import BackgroundTasks
 from .direct_reply import DirectReplyReceiver
 from .operations import run_steps_async
 from .publish_planner import (
@@ -44,7 +46,14 @@ from .result_queue import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Sequence
+    from collections.abc import (
+        AsyncGenerator,
+        AsyncIterable,
+        Awaitable,
+        Callable,
+        Generator,
+        Sequence,
+    )
     from contextlib import AbstractAsyncContextManager
 
     from leveret.client import Channel, Connection
@@ -90,7 +99,7 @@ async def retry_until_quorum(connection: Connection, request: Callable[[], Await
             if is_closed(connection):
                 raise
             log.warning("repeating a request to the broker after an error: %s", error)
-        await trio.sleep(RETRY_DELAY_S)
+        await current_loop().sleep(RETRY_DELAY_S)
 
 
 def connect_with_retry(
@@ -127,7 +136,7 @@ def connect_with_retry(
 
 
 class TrioTransport:
-    """A trio connection, with a channel for publishing and a record of declared queues."""
+    """An async connection, with a channel for publishing and a record of declared queues."""
 
     def __init__(self, connection: Connection, channel: Channel) -> None:
         connection.mark_resent(RESENT_HEADER)
@@ -137,13 +146,8 @@ class TrioTransport:
         self._direct_replies: tuple[DirectReplyReceiver, Callable[[], None]] | None = None
         """The receiver of direct replies, and a function that publishes a probe to learn the reply
         address. None unless results come from the result stream."""
-        self._trio_token = trio.lowlevel.current_trio_token()
-        self._loop_thread_id = threading.get_ident()
-
-    @property
-    def is_in_loop_thread(self) -> bool:
-        """Whether the current thread runs the event loop that owns this transport."""
-        return threading.get_ident() == self._loop_thread_id
+        self._loop = current_loop()
+        self.background = BackgroundTasks()
 
     async def send_call(self, batch: OutgoingBatch, timeout_s: float) -> None:
         """Publish the messages of a task call within `timeout_s`, asking for a direct reply.
@@ -159,14 +163,10 @@ class TrioTransport:
             with self._publish_timeout(timeout_s):
                 await self.send(batch)
 
-    def send_call_from_thread(self, batch: OutgoingBatch, timeout_s: float) -> None:
-        """Run `send_call` in the transport's event loop, blocking the calling thread."""
-        trio.from_thread.run(self.send_call, batch, timeout_s, trio_token=self._trio_token)
-
     @contextmanager
     def _publish_timeout(self, timeout_s: float) -> Generator[None]:
         try:
-            with trio.move_on_after(timeout_s) as limit:
+            with self._loop.cancel_scope(self._loop.now() + timeout_s) as limit:
                 yield
         except ClientError as error:
             raise publish_error(error, timeout_s) from error
@@ -197,25 +197,37 @@ class TrioTransport:
             return await self.run_operation(steps)
         return None
 
-    async def run_unattended(
+    async def run_until_done(self, steps: Callable[[], Operation[None]]) -> None:
+        """Run an operation that waits for results, and repeat it after a loss of the connection.
+
+        Raises:
+            OperationalError: the operation failed.
+        """
+        try:
+            await retry_until_quorum(self.connection, lambda: self.run_operation(steps()))
+        except ClientError as error:
+            raise _results_error(error) from error
+
+    def start_unattended(
         self, steps: KeyOperation, timeout_s: float, *, must_finish: bool = False
     ) -> None:
-        """Run an operation whose outcome nobody waits for, and log its failure.
+        """Start an operation whose outcome nobody waits for, and log its failure.
 
-        must_finish: it continues if it is cancelled, and its failure is a warning.
+        must_finish: closing the app waits for it, and its failure is a warning.
         """
-        with trio.CancelScope(shield=must_finish):
+
+        async def run() -> None:
             try:
                 await self.run_operation_with_timeout(steps, timeout_s)
             except OperationalError as error:
                 level = logging.WARNING if must_finish else logging.DEBUG
-                log.log(level, "a request about stored results failed: %s", error.__cause__)
+                reason = error.__cause__ or error
+                log.log(level, "a request about stored results failed: %s", reason)
 
-    def run_operation_from_thread(self, steps: KeyOperation, timeout_s: float) -> str | None:
-        """Run a multi-step operation in the event loop, blocking the calling thread."""
-        return trio.from_thread.run(
-            self.run_operation_with_timeout, steps, timeout_s, trio_token=self._trio_token
-        )
+        if must_finish:
+            self.background.finish_soon(run)
+        else:
+            self.background.start_soon(run)
 
     async def declare(self, queue: Queue) -> None:
         """Declare a queue, unless this transport has already declared it."""
@@ -271,49 +283,62 @@ class TrioTransport:
         self,
         result_queue: ResultQueue,
         on_result: Callable[[BaseMessage], None],
-        *,
-        task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
+        on_closed: Callable[[Exception], None],
     ) -> None:
-        """Pass this process's results to `on_result`, until cancelled.
+        """Start passing this process's results to `on_result`, in the background.
+
+        `on_closed` is called with the reason if the consumer fails later.
 
         Raises:
             ClientError: the broker refused the consumer.
         """
-        options, has_started = dict(result_queue.consume_options), False
-        receiver = DirectReplyReceiver(on_result)
+        name, options = result_queue.queue.name, dict(result_queue.consume_options)
+        receiver, started = DirectReplyReceiver(on_result), Future[None]()
 
         async def consume() -> None:
-            nonlocal has_started
-            async with self.connection.channel() as channel, background_nursery() as nursery:
+            async with self.connection.channel() as channel, AsyncExitStack() as stack:
                 await run_steps_async(declare_result_queue_steps(result_queue), channel)
-                name, ack_policy = result_queue.queue.name, ResultAckPolicy(result_queue)
-                async with channel.consume(name, prefetch=RESULT_PREFETCH, **options) as deliveries:
-                    if result_queue.is_stream:
-                        await nursery.start(_consume_direct_replies, channel, receiver)
-                        await channel.publish(b"", name, properties=probe_properties())
-                        self._direct_replies = (
-                            receiver,
-                            partial(nursery.start_soon, _send_probe, channel),
-                        )
-                    if not has_started:
-                        has_started = True
-                        task_status.started()
-                    async for message in deliveries:
-                        if message.offset is not None:
-                            options["offset"] = message.offset + 1
-                        receiver.on_message(message)
-                        if ack_policy.should_ack():
-                            await message.ack(multiple=True)
-                    nursery.cancel_scope.cancel()
-
-        while True:
-            try:
-                return await retry_until_quorum(self.connection, consume)
-            except ConsumerCancelled:
-                name = result_queue.queue.name
-                log.warning("queue %s was deleted, so the app declares it again", name)
+                ack_policy = ResultAckPolicy(result_queue)
+                deliveries = await stack.enter_async_context(
+                    channel.consume(name, prefetch=RESULT_PREFETCH, **options)
+                )
                 if result_queue.is_stream:
-                    options["offset"] = "first"
+                    replies = await stack.enter_async_context(
+                        channel.consume(DIRECT_REPLY_QUEUE, no_ack=True)
+                    )
+                    self.background.start_soon(partial(_read_direct_replies, replies, receiver))
+                    await channel.publish(b"", name, properties=probe_properties())
+                    probe = partial(_send_probe, channel)
+                    self._direct_replies = receiver, partial(self.background.start_soon, probe)
+                if not started.done():
+                    started.set_result(None)
+                async for message in deliveries:
+                    if message.offset is not None:
+                        options["offset"] = message.offset + 1
+                    receiver.on_message(message)
+                    if ack_policy.should_ack():
+                        await message.ack(multiple=True)
+
+        async def keep_consuming() -> None:
+            while True:
+                try:
+                    return await retry_until_quorum(self.connection, consume)
+                except ConsumerCancelled:
+                    log.warning("queue %s was deleted, so the app declares it again", name)
+                    if result_queue.is_stream:
+                        options["offset"] = "first"
+                except Exception as error:
+                    if not started.done():
+                        return started.set_exception(error)
+                    on_closed(_results_error(error))
+                    raise
+
+        self.background.start_soon(keep_consuming)
+        await await_future(started)
+
+
+def _results_error(error: Exception) -> OperationalError:
+    return OperationalError(f"this app can no longer receive task results: {error}")
 
 
 async def _send_probe(channel: Channel) -> None:
@@ -321,11 +346,9 @@ async def _send_probe(channel: Channel) -> None:
         await channel.publish(b"", RESULT_STREAM, properties=probe_properties())
 
 
-async def _consume_direct_replies(
-    channel: Channel, receiver: DirectReplyReceiver, *, task_status: trio.TaskStatus[None]
+async def _read_direct_replies(
+    replies: AsyncIterable[BaseMessage], receiver: DirectReplyReceiver
 ) -> None:
-    async with channel.consume(DIRECT_REPLY_QUEUE, no_ack=True) as answers:
-        task_status.started()
-        with suppress(ClientError):  # the stream's consumer gets the same error
-            async for message in answers:
-                receiver.on_message(message)
+    with suppress(ClientError):  # the stream's consumer gets the same error
+        async for message in replies:
+            receiver.on_message(message)

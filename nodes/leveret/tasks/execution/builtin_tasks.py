@@ -8,16 +8,18 @@ from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
+from .runner import call_async_task
+
 if TYPE_CHECKING:
     from leveret.tasks.runtime.runnable import RunnableTask
 
 
 def call_blocking(task: RunnableTask[..., Any, Any], *args: Any, **kwargs: Any) -> Any:
-    """Call a task from a worker thread. An `async def` task runs in the worker's loop."""
+    """Call a task from a worker thread. An `async def` task runs on its event loop."""
     values, keywords = task._convert_arguments(args, kwargs)
     if not task.is_async:
         return task(*values, **keywords)
-    return trio.from_thread.run(partial(task.run, *values, **keywords))
+    return trio.from_thread.run(partial(call_async_task, task, *values, **keywords))
 
 
 def _map(self: Any, task: Any, it: Iterable[Any]) -> list[Any]:

@@ -5,12 +5,14 @@ The tasks run one after the other, with the same results as on a worker.
 
 from __future__ import annotations
 
+import atexit
 import logging
 import socket
 import threading
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, cast
+from functools import partial
+from typing import Any, TypeVar, cast
 
 import trio
 from outcome import Error, Outcome, capture
@@ -29,6 +31,7 @@ from leveret.tasks.canvas import (
     split_options,
 )
 from leveret.tasks.config.configuration import import_by_name
+from leveret.tasks.endpoint import shared_loop
 from leveret.tasks.endpoint.result_cache import TaskMeta
 from leveret.tasks.endpoint.urls import DJANGO_DB, external_backend
 from leveret.tasks.exceptions import ChordError
@@ -36,12 +39,15 @@ from leveret.tasks.protocol import serialization
 from leveret.tasks.protocol.ids import new_id
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.result import AnyResult, EagerResult, GroupResult
+from leveret.tasks.runtime.lifespan import Lifespan
 from leveret.tasks.runtime.runnable import RunnableTask, current_call
 from leveret.tasks.signature import Signature, SignatureApp, as_list, maybe_signature
 
 from .runner import REPLACED, TaskOutcome, exception_to_dict, run_async_task, run_task
 
 log = logging.getLogger("leveret.tasks.eager")
+
+T = TypeVar("T")
 
 
 def apply(
@@ -247,13 +253,30 @@ def _prepare_result_storage(app: SignatureApp, task: RunnableTask[..., Any, Any]
 def _run_sync_or_async(task: Any, request: Request) -> TaskOutcome:
     if not task.is_async:
         return run_task(task, request)
-    outcomes: list[Outcome[TaskOutcome]] = []
+    if task.app._lifespan.needs_start:
+        atexit.register(stop_lifespan, task.app._lifespan)
+    return _run_in_new_trio_loop(partial(run_async_task, task, request))
 
-    def run_in_new_loop() -> None:
-        outcomes.append(capture(trio.run, run_async_task, task, request))
 
+def stop_lifespan(lifespan: Lifespan) -> None:
+    """Run the shutdown hooks, if an eager call has run the start-up hooks."""
+    if lifespan.needs_stop:
+        _run_in_new_trio_loop(lifespan.stop)
+
+
+def _run_in_new_trio_loop(function: Callable[[], Awaitable[T]]) -> T:
+    """Run an async function and wait for it. Its asyncio code still runs on the shared loop."""
+    is_loop_blocked = shared_loop.holds_up_loop()
+    outcomes: list[Outcome[T]] = []
+
+    def run() -> None:
+        shared_loop.is_loop_blocked.set(is_loop_blocked)
+        outcomes.append(capture(lambda: trio.run(function)))
+
+    if not threading.main_thread().is_alive():  # Python is exiting, and starts no more threads
+        return trio.run(function)
     # Use a new thread, because this thread may already be running an event loop.
-    thread = threading.Thread(target=run_in_new_loop)
+    thread = threading.Thread(target=run)
     thread.start()
     thread.join()
     return outcomes[0].unwrap()

@@ -12,12 +12,14 @@ import traceback
 from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass
+from functools import partial
 from types import CoroutineType
-from typing import Any, Final, NoReturn
+from typing import Any, Final, NoReturn, cast
 
 import trio
 
 from leveret.tasks import signals, states
+from leveret.tasks.endpoint.shared_loop import is_cancellation
 from leveret.tasks.exceptions import (
     Ignore,
     Reject,
@@ -29,6 +31,7 @@ from leveret.tasks.exceptions import (
 from leveret.tasks.protocol import serialization
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.results.join_guard import finishing_tasks, within_task
+from leveret.tasks.runtime.async_library import TRIO, explain_wrong_library, run_on
 from leveret.tasks.runtime.current import current_call
 from leveret.tasks.runtime.runnable import RunnableTask
 from leveret.tasks.signature import Signature
@@ -170,8 +173,17 @@ def _refuse_coroutine(coroutine: CoroutineType[Any, Any, Any]) -> NoReturn:
     )
 
 
-async def run_async_task(task: RunnableTask[..., Any, Any], request: Request) -> TaskOutcome:
-    """Run an `async def` task. Cancellation propagates, and produces no outcome."""
+async def run_async_task(task: AnyTask, request: Request) -> TaskOutcome:
+    """Run an `async def` task on its library. Cancellation propagates, and produces no outcome."""
+    if task.app._lifespan.needs_start:  # an eager call, or a task that is isolated in a process
+        await task.app._lifespan.start()
+    library = task._choose_async_library(task.app.conf)
+    return await run_on(library, partial(_run_in_current_loop, task, request, library))
+
+
+async def _run_in_current_loop(
+    task: RunnableTask[..., Any, Any], request: Request, library: str
+) -> TaskOutcome:
     started_at = time.perf_counter()
     with _CurrentTaskScope(task, request):
         try:
@@ -183,6 +195,7 @@ async def run_async_task(task: RunnableTask[..., Any, Any], request: Request) ->
         except BaseException as error:
             if _should_propagate(request, error):
                 raise
+            explain_wrong_library(error, library)
             return _send_outcome_signals(
                 task, request, _handle_exception(task, request, error, started_at)
             )
@@ -203,19 +216,27 @@ async def run_with_time_limits(
     hard, soft = limits
     is_soft = soft is not None and (hard is None or soft <= hard)
     error = SoftTimeLimitExceeded(soft) if is_soft else TimeLimitExceeded(hard)
-    return fail_externally(task, request, error)
+    if task._choose_async_library(cast("Any", task).app.conf) == TRIO:
+        return fail_externally(task, request, error)
+    # The hooks may block, and the shared loop may be blocked.
+    return await trio.to_thread.run_sync(fail_externally, task, request, error)
+
+
+async def call_async_task(task: AnyTask, /, *args: Any, **kwargs: Any) -> Any:
+    """Call an `async def` task directly, without its hooks, on its library."""
+    return await run_on(task._choose_async_library(task.app.conf), partial(task, *args, **kwargs))
 
 
 def _should_propagate(request: Request, error: BaseException) -> bool:
     """Return whether an exception should propagate instead of becoming the task's result.
 
-    In a worker, only trio's cancellation and `TaskKilled` propagate: `sys.exit` and asyncio's
-    `CancelledError` fail the task, not the worker. In eager mode, exceptions such as
+    In a worker, only the worker's own cancellation and `TaskKilled` propagate: `sys.exit` and any
+    other `CancelledError` fail the task, not the worker. In eager mode, exceptions such as
     `KeyboardInterrupt` propagate too.
     """
     if isinstance(error, BaseExceptionGroup):
         return error.subgroup(trio.Cancelled) is not None
-    if isinstance(error, trio.Cancelled | TaskKilled):
+    if isinstance(error, trio.Cancelled | TaskKilled) or is_cancellation(error):
         return True
     return request.is_eager and not isinstance(error, Exception | SystemExit)
 

@@ -29,6 +29,7 @@ from leveret.tasks.protocol import message
 from leveret.tasks.protocol.message import CustomEvent, parse_time_option, to_utc
 from leveret.tasks.support.introspection import signature_of
 
+from .async_library import choose_library
 from .validation import TypeConverter
 
 P = ParamSpec("P")
@@ -109,6 +110,10 @@ class RunnableTask(Generic[P, R, T]):
     pool: str | None = None
     """Where the task runs: "threads" or "processes". None means the worker's pool."""
 
+    async_library: str | None = None
+    """What an `async def` task runs on: "asyncio", "trio" or "auto". None means that the setting
+    `task_async_library` applies."""
+
     convert_values: bool | None = None
     """Whether the arguments and the result are converted to their annotated types.
 
@@ -165,6 +170,12 @@ class RunnableTask(Generic[P, R, T]):
         """Whether the task's function is an `async def`."""
         function = self.run.func if isinstance(self.run, partial) else self.run
         return _is_async(getattr(function, "__func__", function))
+
+    def _choose_async_library(self, conf: Any) -> str:
+        """Return whether this `async def` task runs on "asyncio" or on "trio"."""
+        # Tracing libraries wrap `run`, so prefer the function as it was defined.
+        function = getattr(self, "__wrapped__", None) or self.run
+        return choose_library(function, self.async_library or conf.task_async_library)
 
     @cached_property
     def _type_converter(self) -> TypeConverter | None:

@@ -53,6 +53,7 @@ class WorkController:
         self.app.finalize()
         given = {name: self.options[name] for name in SUPPORTED_OPTIONS if name in self.options}
         worker = Worker(self.app, **{"hostname": anon_nodename(), **given})
+        worker.has_own_loop = True
         async with trio.open_nursery() as nursery:
             await nursery.start(worker.run)
             self.ready.set_result(worker)

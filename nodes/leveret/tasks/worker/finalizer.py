@@ -54,7 +54,7 @@ from leveret.tasks.endpoint.result_cache import (
 from leveret.tasks.endpoint.result_queue import RESULT_STREAM
 from leveret.tasks.endpoint.unique_keys import KEY_HEADER
 from leveret.tasks.exceptions import ChordError, Retry
-from leveret.tasks.execution.runner import REPLACED, TaskOutcome, exception_to_dict
+from leveret.tasks.execution.runner import REPLACED, TaskOutcome, call_async_task, exception_to_dict
 from leveret.tasks.protocol import message, serialization
 from leveret.tasks.protocol.ids import new_id
 from leveret.tasks.runtime.runnable import RunnableTask
@@ -522,7 +522,7 @@ class TaskFinalizer:
                 if registered_task is not None and registered_task.takes_failure(task):
                     details = (request, outcome.value, outcome.traceback, *task.args)
                     if registered_task.is_async:
-                        await registered_task(*details, **task.kwargs)
+                        await call_async_task(registered_task, *details, **task.kwargs)
                     else:
                         await thread_pool.run_sync_in_thread(
                             partial(registered_task, *details, **task.kwargs)

@@ -33,6 +33,7 @@ from leveret.tasks.endpoint.trio_transport import (
 )
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.routing import Queue
+from leveret.tasks.runtime.async_library import ASYNCIO, TRIO, fallback_library
 from leveret.tasks.utils.nodenames import worker_direct
 from leveret.tasks.workflows.wakeup_consumer import STEP_THREADS_MAX, serve_workflows
 
@@ -147,6 +148,8 @@ class Worker(WorkerState):
         for task in app.tasks.values():
             # Raises now if the rate is invalid.
             parse_rate(task.rate_limit or app.conf.task_default_rate_limit)
+            if task.is_async:
+                task._choose_async_library(app.conf)  # raises now if the setting is invalid
         permits.check_limits(app.tasks.values())
         self.events.muted_tasks = frozenset(
             one.name for one in app.tasks.values() if not one.send_events
@@ -156,6 +159,8 @@ class Worker(WorkerState):
         self.options: dict[str, Any] = {}
         """The keyword arguments for the bootsteps."""
         self._steps: BootstepRunner | None = None
+        self.has_own_loop = False
+        """Whether the worker's trio loop runs nothing else of the program."""
         self._connect = connect_to
         self._journal = record
         self._crash_report = lost or CrashReport()
@@ -166,6 +171,7 @@ class Worker(WorkerState):
         With one of Celery's pools, the worker is initialized first, so that the tasks see what its
         signal handlers and bootsteps set up.
         """
+        self.has_own_loop = True
         celery_pool = self._pools.celery_pool
         if celery_pool is None or self._processes is None:
             self._pools.run_event_loop(main)
@@ -241,6 +247,7 @@ class Worker(WorkerState):
                 background.start_soon(self._beat.run, transport)
             async with (
                 self._run_bootsteps(steps, transport, background),
+                self._run_lifespan(),
                 trio.open_nursery() as task_nursery,
             ):
                 held_messages = HeldMessages(self._prefetch, self._notify_resized)
@@ -331,6 +338,16 @@ class Worker(WorkerState):
             yield
         finally:
             steps.stop()
+
+    @asynccontextmanager
+    async def _run_lifespan(self) -> AsyncGenerator[None]:
+        """Run the app's start-up and shutdown hooks around the block."""
+        token = fallback_library.set(ASYNCIO if self.has_own_loop else TRIO)
+        try:
+            async with self.app._lifespan.for_worker():
+                yield
+        finally:
+            fallback_library.reset(token)
 
     @asynccontextmanager
     async def _closing_child_processes(self) -> AsyncGenerator[None]:

@@ -10,7 +10,7 @@ from random import Random
 from typing import Any, Final, NoReturn, TypeVar
 from uuid import UUID
 
-from leveret.tasks.endpoint.async_bridge import run_on_asyncio
+from leveret.tasks.endpoint.shared_loop import run_on_asyncio
 from leveret.tasks.runtime.runnable import RunnableTask
 from leveret.tasks.support.introspection import signature_of
 
@@ -80,7 +80,7 @@ class Flow:
     async def call(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Run a function, a task or another workflow as a step, and return its recorded result.
 
-        A function runs in the worker of the run: in a thread, or on trio if it is an `async def`.
+        A function runs in the worker of the run: in a thread, or like an `async def` task.
         """
         if not callable(function):
             raise TypeError(f"flow.call takes a function, a task or a workflow, not {function!r}")

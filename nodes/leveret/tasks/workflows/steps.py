@@ -29,6 +29,7 @@ from leveret.tasks import states
 from leveret.tasks.endpoint.result_cache import TaskMeta
 from leveret.tasks.execution.runner import exception_to_dict
 from leveret.tasks.protocol import message
+from leveret.tasks.runtime.async_library import run_async_function
 from leveret.tasks.signature import Signature
 
 from . import messages
@@ -170,7 +171,7 @@ class StepExecutor:
         try:
             value = await self._call_function(step.call)
         except (Exception, SystemExit) as error:  # noqa: BLE001 - raised by the user's function
-            await self._record_failure(step, _with_asyncio_hint(error))
+            await self._record_failure(step, error)
         else:
             try:
                 await self.record_outcome(step, TaskMeta("", states.SUCCESS, value))
@@ -180,11 +181,14 @@ class StepExecutor:
     async def _call_function(self, function: Callable[[], Any]) -> object:
         self.running_function_count += 1
         try:
+            library = self._conf.task_async_library
             if inspect.iscoroutinefunction(function):
-                return await function()
+                return await run_async_function(function, library)
             value = await self._in_thread(partial(copy_context().run, function))
             # A lambda or a callable object may return a coroutine, too.
-            return await value if inspect.iscoroutine(value) else value
+            if inspect.iscoroutine(value):
+                return await run_async_function(function, library, value)
+            return value
         finally:
             self.running_function_count -= 1
 
@@ -299,9 +303,3 @@ class StepExecutor:
             await self.record_outcome(
                 step, TaskMeta("", states.FAILURE, exception_to_dict(too_large))
             )
-
-
-def _with_asyncio_hint(error: BaseException) -> BaseException:
-    if isinstance(error, RuntimeError) and "no running event loop" in str(error):
-        return RuntimeError(f"{error}: run code for asyncio with flow.call_asyncio")
-    return error

@@ -86,6 +86,7 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
 
     async def start_async(self, id: str | int, /, *args: P.args, **kwargs: P.kwargs) -> Run[T]:  # noqa: A002 - as above
         """Start the run with this ID from trio or asyncio code, or return it if it exists."""
+        await self.app._prepare_reply_to()
         run, batch = self._prepare_start(id, args, kwargs)
         await self.app._send_async(batch)
         return run
@@ -262,6 +263,7 @@ class Run(Generic[T]):
         return answer.get(timeout)
 
     async def _request_async(self, record: Record) -> Any:
+        await self._app._prepare_reply_to()
         answer = self._prepare_reply(record)
         await self._send_async(record)
         return await answer

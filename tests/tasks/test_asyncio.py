@@ -1,0 +1,313 @@
+"""`async def` tasks, steps and hooks run on asyncio or trio, and callers use either."""
+
+import asyncio
+import importlib
+import sys
+import threading
+
+import pytest
+import trio
+
+from leveret.tasks import App
+from leveret.tasks.endpoint import shared_loop
+from leveret.tasks.exceptions import (
+    ImproperlyConfigured,
+    OperationalError,
+    SoftTimeLimitExceeded,
+    TaskRevokedError,
+    TimeLimitExceeded,
+)
+from leveret.tasks.runtime.async_library import choose_library
+from leveret.tasks.worker import Worker
+from leveret.testing import blocking
+
+PATIENT_S = 60
+
+
+async def wait_for(flag):
+    assert await trio.to_thread.run_sync(flag.wait, PATIENT_S)
+
+
+def add_hooks(app):
+    """Return a list of (what ran, its loop)."""
+    seen = []
+
+    @app.on_startup
+    async def start():
+        seen.append(("start", asyncio.get_running_loop()))
+
+    @app.on_shutdown
+    async def stop():
+        seen.append(("stop", asyncio.get_running_loop()))
+
+    return seen
+
+
+async def test_hooks_tasks_errbacks_maps_and_steps_share_one_loop(app, leveret_worker):
+    seen = add_hooks(app)
+
+    async def note(what):
+        await asyncio.sleep(0)
+        seen.append((what, asyncio.get_running_loop()))
+
+    @app.task
+    async def inner(what):
+        await note(what)
+
+    @app.task
+    async def errback(request, error, traceback):
+        await note("errback")
+
+    @app.task
+    async def outer():
+        await (await inner.send("inner"))
+        raise ValueError
+
+    @app.workflow
+    async def main(flow):
+        await flow.call(note, "step")
+        await flow.call(lambda: note("lambda"))
+
+    async with leveret_worker(app):
+        await (await app.call_async(inner.map(["map"])))
+        await (await main.send())
+        with pytest.raises(ValueError):  # noqa: PT011
+            await (await app.call_async(outer.s(), link_error=errback.s()))
+
+    names, loops = zip(*seen, strict=True)
+    assert ("start", "map", "step", "lambda", "inner", "errback", "stop") == names
+    assert 1 == len(set(loops))
+
+
+async def test_a_failed_startup_hook_stops_the_worker(app, leveret_worker):
+    @app.on_startup
+    async def connect():
+        await asyncio.sleep(0)
+        raise ConnectionRefusedError
+
+    with pytest.RaisesGroup(ConnectionRefusedError, flatten_subgroups=True, allow_unwrapped=True):
+        async with leveret_worker(app):
+            pass
+    with pytest.raises(TypeError, match="async def"):
+        app.on_startup(lambda: None)
+
+
+@pytest.mark.parametrize(
+    ("option", "error"),
+    [("time_limit", TimeLimitExceeded), ("soft_time_limit", SoftTimeLimitExceeded)],
+)
+async def test_a_time_limit_cancels_the_task(app, leveret_worker, mock_clock, option, error):
+    started, cleaned_up = threading.Event(), threading.Event()
+
+    @app.task(**{option: 10})
+    async def slow():
+        try:
+            started.set()
+            await asyncio.Event().wait()
+        finally:
+            cleaned_up.set()
+
+    mock_clock.rate = 1
+    async with leveret_worker(app):
+        result = await slow.send()
+        await wait_for(started)
+        mock_clock.jump(10)
+        with pytest.raises(error):
+            await result
+        await wait_for(cleaned_up)
+
+
+async def test_a_task_that_blocks_the_loop_is_revoked_while_others_run(
+    app, leveret_worker, monkeypatch
+):
+    monkeypatch.setattr(shared_loop, "CLEANUP_TIMEOUT_S", 0.01)
+    started, release, cancelled = threading.Event(), threading.Event(), threading.Event()
+
+    @app.task
+    async def hog():
+        started.set()
+        release.wait(PATIENT_S)
+        try:
+            await asyncio.Event().wait()
+        except asyncio.CancelledError:
+            cancelled.set()
+            raise
+
+    @app.task
+    def plain():
+        return 1
+
+    async with leveret_worker(app) as worker:
+        result = await hog.send()
+        await wait_for(started)
+        assert 1 == await (await plain.send())
+        worker.registry.cancel_scopes[result.id].cancel()  # what `revoke(terminate=True)` does
+        with pytest.raises(TaskRevokedError):
+            await result
+        release.set()
+        await wait_for(cancelled)
+
+
+async def test_a_task_cannot_end_the_loop(app, leveret_worker):
+    @app.task
+    async def misbehave(how):
+        loop = asyncio.get_running_loop()
+        if how == "cancel":
+            asyncio.current_task().cancel()
+        loop.call_soon({"exit": sys.exit, "stop": loop.stop}.get(how, int))
+        await asyncio.sleep(0)
+        return how
+
+    async with leveret_worker(app):
+        with pytest.raises(Exception, match=r"^(\n|$)") as caught:
+            await (await misbehave.send("cancel"))
+        assert "CancelledError" == caught.type.__name__
+        assert ["exit", "stop"] == [await (await misbehave.send(how)) for how in ("exit", "stop")]
+
+
+async def test_the_wrong_library_gives_an_error_that_names_the_setting(app, leveret_worker):
+    app.conf.task_async_library = " Trio "
+
+    @app.task
+    async def for_asyncio():
+        await asyncio.sleep(0.001)
+
+    @app.task(async_library="asyncio")
+    async def for_trio():
+        await trio.sleep(0.001)
+
+    async with leveret_worker(app):
+        for task, library in ((for_asyncio, "asyncio"), (for_trio, "trio")):
+            with pytest.raises(RuntimeError, match=f"set task_async_library='{library}'"):
+                await (await task.send())
+    app.conf.task_async_library = "curio"
+    with pytest.raises(ImproperlyConfigured, match="not 'curio'"):
+        Worker(app)
+
+
+@pytest.mark.parametrize(
+    ("library", "imports", "body"),
+    [
+        ("asyncio", "", "pass"),
+        ("asyncio", "import anyio", "await anyio.sleep(1)"),
+        ("asyncio", "import asyncio, trio", "await asyncio.sleep(1)"),
+        ("trio", "import asyncio, trio", "await trio.sleep(1)"),
+        ("trio", "from trio import sleep", "await sleep(1)"),
+        ("trio", "", "from trio.lowlevel import checkpoint"),
+        ("trio", "import burrow", "await burrow.Client().dig()"),
+        ("trio", "from burrow import client", "await client.dig()"),
+        ("trio", "import trio_websocket", "trio_websocket.open_websocket"),
+    ],
+)
+def test_the_names_in_the_code_choose_the_library(tmp_path, monkeypatch, library, imports, body):
+    name = tmp_path.name
+    (tmp_path / "burrow.py").write_text(
+        "import trio\nclass Client:\n    async def dig(self): trio.sleep\nclient = Client()"
+    )
+    (tmp_path / f"{name}.py").write_text(f"{imports}\nasync def task(): {body}")
+    monkeypatch.syspath_prepend(tmp_path)
+    try:
+        assert library == choose_library(importlib.import_module(name).task, "auto")
+    finally:
+        for module in (name, "burrow"):
+            sys.modules.pop(module, None)
+
+
+def test_eager_calls_use_the_same_loop_and_hooks(app):
+    app.conf.task_always_eager = True
+    seen = add_hooks(app)
+
+    @app.task
+    async def count_down(left, *, blocks):
+        if not blocks:
+            seen.append((left, asyncio.get_running_loop()))
+        if left and blocks:
+            count_down.delay(left - 1, blocks=True).get()
+        elif left:
+            await (await count_down.send(left - 1, blocks=False))
+
+    with app:
+        count_down.delay(1, blocks=False).get()
+        count_down.delay(2, blocks=True).get()
+
+    names, loops = zip(*seen, strict=True)
+    assert (("start", 1, 0, "stop"), 1) == (names, len(set(loops)))
+
+
+# Callers on asyncio
+
+
+def farm(url):
+    app = App("farm", broker=url, backend="rpc://", set_as_current=False)
+
+    @app.task(name="add")
+    async def add(left, right):
+        return left + right
+
+    @app.workflow(name="relay")
+    async def relay(flow):
+        return await flow.wait_for("go")
+
+    return app, add, relay
+
+
+@pytest.fixture
+def url():
+    with blocking.broker() as broker:
+        controller = farm(broker.url)[0].WorkController(heartbeats=False)
+        thread = threading.Thread(target=controller.start)
+        thread.start()
+        try:
+            controller.ready.result(PATIENT_S)
+            yield broker.url
+        finally:
+            controller.stop()
+            thread.join()
+
+
+def test_an_open_app_needs_no_second_connection_and_no_thread(url, monkeypatch):
+    app, add, relay = farm(url)
+    monkeypatch.setattr(App, "link", None)
+
+    async def main():
+        opened = app.open()
+        await asyncio.create_task(opened.__aenter__())  # as in a test fixture
+        assert [1, 2] == await asyncio.gather(*[await add.send(n, 1) for n in range(2)])
+        from_thread = await asyncio.to_thread(add.delay, 2, 2)
+        assert 4 == await from_thread
+
+        foreign = asyncio.ensure_future(app.AsyncResult("of-another-process"))
+        await asyncio.sleep(0)
+        await app.call_async(add.s(3, 3), task_id="of-another-process")
+        assert 6 == await foreign
+
+        run = await relay.send()
+        await run.signal_async("go", 7)
+        assert 7 == await run
+
+        never = asyncio.ensure_future(app.AsyncResult("never"))
+        await asyncio.sleep(0)
+        never.cancel()
+        await opened.__aexit__(None, None, None)
+
+    asyncio.run(asyncio.wait_for(main(), PATIENT_S))
+
+
+def test_calls_fail_and_the_app_closes_while_the_broker_is_away():
+    async def main():
+        with blocking.broker() as broker:
+            app, add, relay = farm(broker.url)
+            opened = app.open()
+            transport = await opened.__aenter__()
+            result = await add.send(1, 1)
+        while transport.connection.is_connected:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(result, 0.01)
+        app.conf.task_publish_timeout = 0.01
+        for call in (add.send(1, 1), relay.send(), relay.run(1).signal_async("go")):
+            with pytest.raises(OperationalError, match="no answer within"):
+                await call
+        await opened.__aexit__(None, None, None)
+
+    asyncio.run(asyncio.wait_for(main(), PATIENT_S))
