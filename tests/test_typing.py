@@ -7,8 +7,11 @@ from mypy import api
 
 ROOT = Path(__file__).parents[1]
 PROGRAM = """
+from dataclasses import dataclass
 from typing import Any, assert_type
 
+from leveret import client
+from leveret.client import blocking
 from leveret.tasks import App, AsyncResult, EagerResult, GroupResult, Signature, Task, group
 from leveret.tasks import shared_task
 
@@ -29,6 +32,26 @@ async def of_decorated_tasks() -> None:
     plain.delay("1")  # type: ignore[arg-type]
     await bound.send()  # type: ignore[call-arg]
     await with_options.send("1")  # type: ignore[arg-type]
+
+@dataclass
+class Order:
+    number: int
+
+async def handle(order: Order, message: client.Message) -> None: ...
+def handle_blocking(order: dict[str, int], message: blocking.Message) -> None: ...
+async def lacks_message(order: Order) -> None: ...
+async def is_swapped(message: client.Message, order: Order) -> None: ...
+
+async def of_the_client(connection: client.Connection, other: blocking.Connection) -> None:
+    client.Consumer(connection, "orders", handle)
+    blocking.Consumer(other, "orders", handle_blocking)
+    await connection.channel().publish(Order(7), "orders", headers={"shop": "north"})
+    other.channel().publish({"number": 7}, "orders")
+    client.Consumer(connection, "orders", handle_blocking)  # type: ignore[arg-type]
+    client.Consumer(connection, "orders", lacks_message)  # type: ignore[arg-type]
+    client.Consumer(connection, "orders", is_swapped)  # type: ignore[arg-type]
+    blocking.Consumer(other, "orders", handle)  # type: ignore[arg-type]
+    await connection.channel().publish("text", "orders")  # type: ignore[arg-type]
 
 def of_a_task(task: Task[[int], int, int]) -> None:
     assert_type(task.app, App)

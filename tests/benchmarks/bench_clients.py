@@ -21,16 +21,18 @@ import tempfile
 import time
 from collections.abc import Callable
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 
 import aio_pika
 import amqp
 import pika
 import trio
+import uvloop
 
 sys.path.insert(0, str(Path(__file__).parents[2]))
 
-from leveret.client import connect
+from leveret.client import Consumer, connect
 from leveret.client.blocking import connect as connect_blocking
 from tests.client.brokers import is_rabbitmq_installed, node_target, rabbitmq_target
 
@@ -52,7 +54,7 @@ class Clock:
 Result = tuple[float, float]
 
 
-def leveret_publish(url: str, count: int) -> Result:
+def leveret_publish(run: Callable, url: str, count: int) -> Result:
     async def main() -> Result:
         async with connect(url) as connection, connection.channel() as channel:
             clock = Clock()
@@ -61,10 +63,10 @@ def leveret_publish(url: str, count: int) -> Result:
                     await publisher.send(BODY)
             return clock.stop()
 
-    return trio.run(main)
+    return run(main)
 
 
-def leveret_consume(url: str, count: int) -> Result:
+def leveret_consume(run: Callable, url: str, count: int) -> Result:
     async def main() -> Result:
         async with connect(url) as connection, connection.channel() as channel:
             clock = Clock()
@@ -76,7 +78,51 @@ def leveret_consume(url: str, count: int) -> Result:
                     break
             return clock.stop()
 
-    return trio.run(main)
+    return run(main)
+
+
+def leveret_publish_in_tasks(url: str, count: int) -> Result:
+    """On asyncio, with a task for each message, as in a web service and in `aio_pika_publish`."""
+
+    async def main() -> Result:
+        async with connect(url) as connection, connection.channel() as channel:
+            room = asyncio.Semaphore(WINDOW)
+
+            async def publish() -> None:
+                await channel.publish(BODY, QUEUE)
+                room.release()
+
+            clock = Clock()
+            async with asyncio.TaskGroup() as group:
+                for _ in range(count):
+                    await room.acquire()
+                    group.create_task(publish())
+            return clock.stop()
+
+    return asyncio.run(main())
+
+
+def leveret_consume_in_tasks(url: str, count: int) -> Result:
+    """On asyncio, with `Consumer`, which starts a task for each message."""
+
+    async def main() -> Result:
+        left, done = count, asyncio.Event()
+
+        async def handle(*_: object) -> None:
+            nonlocal left
+            left -= 1
+            if not left:
+                done.set()
+
+        async with connect(url) as connection, asyncio.TaskGroup() as group:
+            clock = Clock()
+            consumer = Consumer(connection, QUEUE, handle, concurrency=WINDOW, held_max=0)
+            running = group.create_task(consumer.run())
+            await done.wait()
+            running.cancel()
+            return clock.stop()
+
+    return asyncio.run(main())
 
 
 def blocking_publish(url: str, count: int) -> Result:
@@ -241,8 +287,17 @@ def py_amqp_consume(url: str, count: int) -> Result:
         return clock.stop()
 
 
+RUNNERS = {
+    "trio": trio.run,
+    "asyncio": lambda main: asyncio.run(main()),
+    "uvloop": lambda main: uvloop.run(main()),
+}
 CLIENTS: dict[str, tuple[Callable[[str, int], Result], Callable[[str, int], Result]]] = {
-    "leveret.client": (leveret_publish, leveret_consume),
+    **{
+        f"leveret.client, {name}": (partial(leveret_publish, run), partial(leveret_consume, run))
+        for name, run in RUNNERS.items()
+    },
+    "leveret.client, tasks": (leveret_publish_in_tasks, leveret_consume_in_tasks),
     "leveret.client.blocking": (blocking_publish, blocking_consume),
     "pika": (pika_publish, pika_consume),
     "aio-pika": (aio_pika_publish, aio_pika_consume),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import itertools
 import os
 from collections.abc import Iterator
@@ -10,6 +11,7 @@ from random import Random
 import pytest
 
 from leveret.client import Connection, connect
+from tests.client import loops
 from tests.client.brokers import (
     Target,
     cluster_target,
@@ -18,6 +20,47 @@ from tests.client.brokers import (
     rabbitmq_target,
 )
 from tests.client.fake_broker import FakeCluster
+
+
+def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
+    """Run each async test on all the loops that its module lists in `LOOPS`."""
+    names = getattr(metafunc.module, "LOOPS", None)
+    if names and inspect.iscoroutinefunction(metafunc.function):
+        metafunc.fixturenames.append("loop_name")
+        metafunc.parametrize("loop_name", names)
+
+
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """To save time, the only real broker for tests on asyncio is a single node."""
+    items[:] = [
+        item
+        for item in items
+        if not _asyncio_loop_name(item) or item.callspec.params.get("target", "node") == "node"
+    ]
+
+
+def _asyncio_loop_name(item: pytest.Item) -> str | None:
+    name = item.callspec.params.get("loop_name") if hasattr(item, "callspec") else None
+    return None if name == "trio" else name
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Make the tests for asyncio plain functions, before pytest-trio looks for async ones."""
+    if name := _asyncio_loop_name(item):
+        item.obj = loops.as_plain_test(item.obj, name, item.funcargs)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_fixture_setup(
+    fixturedef: pytest.FixtureDef, request: pytest.FixtureRequest
+) -> loops.AsyncFixture | None:
+    """Leave async fixtures to the asyncio loop that will run the test."""
+    if not (inspect.isasyncgenfunction(fixturedef.func) and _asyncio_loop_name(request.node)):
+        return None
+    arguments = {name: request.getfixturevalue(name) for name in fixturedef.argnames}
+    fixture = loops.AsyncFixture(fixturedef.func, arguments)
+    fixturedef.cached_result = (fixture, fixturedef.cache_key(request), None)
+    return fixture
 
 
 def fake_connect(cluster: FakeCluster, **options: object) -> Connection:

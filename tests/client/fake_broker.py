@@ -40,6 +40,7 @@ from leveret.amqp import (
 from leveret.amqp import Record as View
 from leveret.amqp.states import ConnectionState
 from leveret.client.address import Address
+from tests.client import loops
 
 Record = bytes
 FRAME_MAX = 131_072
@@ -134,8 +135,8 @@ class FakeCluster:
         return f"amqp://{','.join(address.host for address in self.addresses)}/"
 
     async def dial(self, address: Address, context: object, hostname: object) -> FakeStream:
-        self.dialled.append((trio.current_time(), address.host))
-        await trio.lowlevel.checkpoint()
+        self.dialled.append((loops.current_time(), address.host))
+        await loops.sleep(0)
         if address not in self.up:
             raise ConnectionRefusedError(111, "Connection refused")
         connection = FakeConnection(self, address)
@@ -227,17 +228,17 @@ class FakeStream:
     def __init__(self, connection: FakeConnection) -> None:
         self._connection = connection
         self._octets = bytearray()
-        self._arrived = trio.Event()
+        self._arrived = loops.Event()
         self.is_over = False
 
     async def send_all(self, data: bytes) -> None:
-        await trio.lowlevel.checkpoint()
+        await loops.sleep(0)
         if self.is_over:
             raise trio.BrokenResourceError
         self._connection.receive(data)
 
     async def receive(self, size_max: int) -> bytes:
-        await trio.lowlevel.checkpoint()
+        await loops.sleep(0)
         while not self._octets and not self.is_over:
             await self._arrived.wait()
         taken = bytes(self._octets[:size_max])
@@ -247,7 +248,7 @@ class FakeStream:
     def put(self, data: bytes) -> None:
         self._octets += data
         self._arrived.set()
-        self._arrived = trio.Event()
+        self._arrived = loops.Event()
 
     def close(self) -> None:
         if self._connection.cluster.notices_losses:
@@ -269,7 +270,7 @@ class FakeConnection:
         self.server = ServerConnection(message_size_max=cluster.body_max)
         self.channels: dict[int, FakeChannel] = {}
         self.start_ok: spec.ConnectionStartOk | None = None
-        self.ended = trio.Event()
+        self.ended = loops.Event()
 
     def put(self, octets: bytes) -> None:
         if not self.cluster.is_silent:

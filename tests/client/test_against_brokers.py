@@ -25,14 +25,17 @@ from leveret.client import (
 )
 from leveret.client.address import Address
 from leveret.client.sockets import Stream, dial
+from tests.client import loops
 from tests.client.brokers import Target
+
+LOOPS = ("trio", "asyncio")
 
 pytestmark = pytest.mark.usefixtures("_within_a_minute")
 
 
 @pytest.fixture
 async def _within_a_minute() -> AsyncGenerator[None]:
-    with trio.fail_after(60):
+    with loops.fail_after(60):
         yield
 
 
@@ -61,7 +64,7 @@ async def comes_to_hold(channel: Channel, queue: str, count: int) -> None:
     while True:
         if (await channel.declare_queue(queue, passive=True)).message_count == count:
             return
-        await trio.sleep(0.02)
+        await loops.sleep(0.02)
 
 
 async def taken(channel: Channel, queue: str, count: int) -> list[Message]:
@@ -120,7 +123,7 @@ async def test_a_window_of_publishes_is_confirmed_and_in_order(
 
 
 async def test_many_tasks_publish_on_one_channel(channel: Channel, queue: str) -> None:
-    async with trio.open_nursery() as nursery:
+    async with loops.open_nursery() as nursery:
         for number in range(200):
             nursery.start_soon(channel.publish, b"%d" % number, queue)
 
@@ -165,7 +168,7 @@ async def test_of_many_messages_only_the_one_that_the_broker_minds_fails(
         except PreconditionFailed:
             failed.append(number)
 
-    async with trio.open_nursery() as nursery:
+    async with loops.open_nursery() as nursery:
         for number in range(10):
             nursery.start_soon(publish, number)
 
@@ -229,7 +232,7 @@ async def test_prefetch_bounds_what_a_consumer_holds(channel: Channel, queue: st
         await channel.publish(b"%d" % number, queue)
     async with channel.consume(queue, prefetch=3) as deliveries:
         held = [await anext(deliveries) for _ in range(3)]
-        await trio.sleep(0.2)
+        await loops.sleep(0.2)
         assert deliveries.buffered == 0
         for message in held:
             await message.ack()
@@ -242,10 +245,10 @@ async def test_what_a_consumer_was_given_and_nobody_took_returns_in_order(
 ) -> None:
     for number in range(20):
         await channel.publish(b"%d" % number, queue)
-    with trio.move_on_after(0.5):
+    with loops.move_on_after(0.5):
         async with connection.channel() as other, other.consume(queue, prefetch=10) as deliveries:
             await (await anext(deliveries)).ack()
-            await trio.sleep_forever()
+            await loops.sleep_forever()
     messages = await taken(channel, queue, 19)
 
     assert [b"%d" % number for number in range(1, 20)] == [message.body for message in messages]
@@ -312,7 +315,7 @@ async def test_a_consumer_is_told_when_its_queue_is_deleted(
 ) -> None:
     await channel.declare_queue(name)
     async with channel.consume(name) as deliveries, connection.channel() as other:
-        async with trio.open_nursery() as nursery:
+        async with loops.open_nursery() as nursery:
             nursery.start_soon(other.delete_queue, name)
             with pytest.raises(ConsumerCancelled, match=name):
                 await anext(deliveries)
@@ -352,7 +355,7 @@ async def test_an_exclusive_queue_is_locked_to_others(
 
 
 async def test_calls_find_their_replies(connection: Connection, channel: Channel) -> None:
-    async with connection.channel() as other, trio.open_nursery() as nursery:
+    async with connection.channel() as other, loops.open_nursery() as nursery:
         requests = await other.declare_queue(exclusive=True)
 
         async def serve() -> None:
@@ -361,13 +364,13 @@ async def test_calls_find_their_replies(connection: Connection, channel: Channel
                 await request.ack()
 
         nursery.start_soon(serve)
-        with trio.fail_after(20):
+        with loops.fail_after(20):
             replies: dict[str, bytes] = {}
 
             async def call(text: str) -> None:
                 replies[text] = (await channel.call(text.encode(), requests.name)).body
 
-            async with trio.open_nursery() as callers:
+            async with loops.open_nursery() as callers:
                 for text in ("a", "b", "c"):
                     callers.start_soon(call, text)
         nursery.cancel_scope.cancel()
@@ -376,7 +379,7 @@ async def test_calls_find_their_replies(connection: Connection, channel: Channel
 
 
 async def test_calls_and_replies_carry_properties(connection: Connection, channel: Channel) -> None:
-    async with connection.channel() as other, trio.open_nursery() as nursery:
+    async with connection.channel() as other, loops.open_nursery() as nursery:
         requests = await other.declare_queue(exclusive=True)
         seen: list[tuple[str | None, object]] = []
 
@@ -386,7 +389,7 @@ async def test_calls_and_replies_carry_properties(connection: Connection, channe
                 await other.reply(request, b"", properties=Properties(type="answer"))
 
         nursery.start_soon(serve)
-        with trio.fail_after(20):
+        with loops.fail_after(20):
             asked = Properties(type="question", headers={"hare": 1})
             reply = await channel.call(b"", requests.name, properties=asked)
         nursery.cancel_scope.cancel()
@@ -396,7 +399,7 @@ async def test_calls_and_replies_carry_properties(connection: Connection, channe
 
 
 async def test_calls_make_no_queues(connection: Connection, channel: Channel) -> None:
-    async with connection.channel() as other, trio.open_nursery() as nursery:
+    async with connection.channel() as other, loops.open_nursery() as nursery:
         requests = await other.declare_queue(exclusive=True)
         reply_to: list[str | None] = []
 
@@ -406,7 +409,7 @@ async def test_calls_make_no_queues(connection: Connection, channel: Channel) ->
                 await other.reply(request, b"")
 
         nursery.start_soon(serve)
-        with trio.fail_after(20):
+        with loops.fail_after(20):
             await channel.call(b"", requests.name)
         nursery.cancel_scope.cancel()
 
@@ -455,7 +458,7 @@ async def test_a_new_secret_is_taken(connection: Connection) -> None:
 async def test_heartbeats_keep_an_idle_connection(target: Target) -> None:
     async with connect(f"{target.url}?heartbeat=1", robust=False) as connection:
         async with connection.channel() as channel:
-            await trio.sleep(3.5)
+            await loops.sleep(3.5)
             await channel.declare_queue(exclusive=True)
 
 
@@ -477,7 +480,7 @@ class Deafened:
     def __init__(self, stream: Stream) -> None:
         self._stream = stream
         self.is_deaf = False
-        self.broken = trio.Event()
+        self.broken = loops.Event()
 
     async def send_all(self, data: bytes) -> None:
         await self._stream.send_all(data)
@@ -568,7 +571,7 @@ async def test_all_that_one_channel_does_at_once_goes_on_over_losses(
     async with connect(target.url, dial=dial_ours) as ours, ours.channel() as channel:
         for queue in queues:
             await channel.declare_queue(queue)
-        async with trio.open_nursery() as nursery:
+        async with loops.open_nursery() as nursery:
             nursery.start_soon(ask, channel)
             for queue in queues:
                 nursery.start_soon(publish, channel, queue)

@@ -6,9 +6,8 @@ import logging
 from random import Random
 
 import pytest
-import trio
 from opentelemetry import trace
-from trio.testing import MockClock, wait_all_tasks_blocked
+from trio.testing import MockClock
 
 from leveret.amqp.fields import Table
 from leveret.client import (
@@ -33,8 +32,11 @@ from leveret.client.base_consumer import (
     ORIGIN_QUEUE_HEADER,
     ROUTING_KEY_HEADER,
 )
+from tests.client import loops
 from tests.client.conftest import fake_connect
 from tests.client.fake_broker import FakeCluster
+
+LOOPS = ("trio", "asyncio")
 
 
 @pytest.fixture(autouse=True)
@@ -81,7 +83,7 @@ async def test_a_rate_is_kept_and_a_burst_let_through(autojump_clock: MockClock)
             times = []
             for number in range(25):
                 await producer.send(number)
-                times.append(trio.current_time())
+                times.append(loops.current_time())
     begin = times[0]
 
     assert [round(at - begin, 6) for at in times[:5]] == [0] * 5
@@ -122,7 +124,7 @@ async def test_a_trace_goes_from_sender_to_handler(autojump_clock: MockClock) ->
         async with Producer(connection, "q") as producer:
             with trace.use_span(trace.NonRecordingSpan(context)):
                 await producer.send(1)
-        async with trio.open_nursery() as nursery:
+        async with loops.open_nursery() as nursery:
 
             async def handle(value: object, message: Message) -> None:
                 seen.append(trace.get_current_span().get_span_context().trace_id)
@@ -145,7 +147,7 @@ async def test_no_more_than_so_many_are_handled_at_a_time(autojump_clock: MockCl
         nonlocal running, most, done
         running += 1
         most = max(most, running)
-        await trio.sleep(1)
+        await loops.sleep(1)
         running -= 1
         done += 1
 
@@ -154,12 +156,12 @@ async def test_no_more_than_so_many_are_handled_at_a_time(autojump_clock: MockCl
         async with Producer(connection, "q") as producer:
             await producer.send_all(range(30))
         ours = consumer(connection, handle, concurrency=4)
-        begin = trio.current_time()
-        with trio.move_on_after(7.5):
+        begin = loops.current_time()
+        with loops.move_on_after(7.5):
             await ours.run()
 
     assert (most, done) == (4, 30)
-    assert trio.current_time() - begin < 9
+    assert loops.current_time() - begin < 9
     assert cluster.bodies["q"] == []
     statistics = ours.statistics()
     assert (statistics.received, statistics.succeeded, statistics.running) == (30, 30, 0)
@@ -177,7 +179,7 @@ async def test_the_log_says_why_a_message_was_not_handled(
     async with fake_connect(cluster) as connection, connection.channel() as channel:
         await channel.declare_queue("q")
         await channel.publish(b"x", "q")
-        with trio.move_on_after(0.5):
+        with loops.move_on_after(0.5):
             await Consumer(connection, "q", handle).run()
 
     [record] = caplog.records
@@ -194,7 +196,7 @@ async def test_a_failed_message_comes_again_later_and_others_are_not_held_up(
     handled: list[tuple[float, object, object]] = []
 
     async def handle(value: object, message: Message) -> None:
-        handled.append((trio.current_time() - begin, value, message.headers.get(ATTEMPTS_HEADER)))
+        handled.append((loops.current_time() - begin, value, message.headers.get(ATTEMPTS_HEADER)))
         if value == "bad" and len(handled) < 4:
             raise ValueError("not yet")
 
@@ -203,8 +205,8 @@ async def test_a_failed_message_comes_again_later_and_others_are_not_held_up(
         async with Producer(connection, "q") as producer:
             await producer.send_all(["bad", "good"])
         ours = consumer(connection, handle, concurrency=1)
-        begin = trio.current_time()
-        with trio.move_on_after(10):
+        begin = loops.current_time()
+        with loops.move_on_after(10):
             await ours.run()
 
     assert [(round(at), value, attempt) for at, value, attempt in handled] == [
@@ -226,7 +228,7 @@ async def test_what_fails_for_good_goes_to_the_dead_letters(autojump_clock: Mock
         await channel.bind_queue("q", "x", "key")
         properties = Properties(headers={"mine": 1}, message_id="m", content_type="text/x")
         await channel.publish(b"body", "key", exchange="x", properties=properties)
-        with trio.move_on_after(20):
+        with loops.move_on_after(20):
             await consumer(connection, handle, dead_letter="dead").run()
         dead = await get(channel, "dead")
 
@@ -250,7 +252,7 @@ async def test_a_body_that_cannot_be_decoded_is_given_up_at_once(
         await channel.declare_queue("q")
         properties = Properties(content_type="application/json")
         await channel.publish(b"{", "q", properties=properties)
-        with trio.move_on_after(0.5):
+        with loops.move_on_after(0.5):
             await consumer(connection, handle, dead_letter="dead").run()
         dead = await get(channel, "dead")
 
@@ -269,7 +271,7 @@ async def test_without_a_dead_letter_queue_it_is_rejected(autojump_clock: MockCl
     async with fake_connect(cluster) as connection, connection.channel() as channel:
         await channel.declare_queue("q")
         await channel.publish(b"x", "q")
-        with trio.move_on_after(10):
+        with loops.move_on_after(10):
             await consumer(connection, handle, retry=Retry(attempts=1)).run()
 
     assert cluster.bodies["q"] == []
@@ -283,20 +285,20 @@ async def test_a_cancelled_consumer_lets_the_running_end_and_returns_the_rest(
     ended: list[object] = []
 
     async def handle(value: object, message: Message) -> None:
-        await trio.sleep(5)
+        await loops.sleep(5)
         ended.append(value)
 
     async with fake_connect(cluster) as connection, connection.channel() as channel:
         await channel.declare_queue("q")
         async with Producer(connection, "q") as producer:
             await producer.send_all(range(5))
-        begin = trio.current_time()
-        with trio.move_on_after(1):
+        begin = loops.current_time()
+        with loops.move_on_after(1):
             await consumer(connection, handle, concurrency=2).run()
 
-        assert trio.current_time() - begin == pytest.approx(5)
+        assert loops.current_time() - begin == pytest.approx(5)
         assert set(ended) == {0, 1}
-        await wait_all_tasks_blocked()
+        await loops.wait_all_tasks_blocked()
         assert cluster.bodies["q"] == [b"2", b"3", b"4"]
 
 
@@ -306,18 +308,18 @@ async def test_what_does_not_end_in_time_is_cancelled_and_returns(
     cluster = FakeCluster()
 
     async def handle(value: object, message: Message) -> None:
-        await trio.sleep_forever()
+        await loops.sleep_forever()
 
     async with fake_connect(cluster) as connection, connection.channel() as channel:
         await channel.declare_queue("q")
         async with Producer(connection, "q") as producer:
             await producer.send_all(range(3))
-        begin = trio.current_time()
-        with trio.move_on_after(1):
+        begin = loops.current_time()
+        with loops.move_on_after(1):
             await consumer(connection, handle, concurrency=2, drain_s=3).run()
 
-        assert trio.current_time() - begin == pytest.approx(4)
-        await wait_all_tasks_blocked()
+        assert loops.current_time() - begin == pytest.approx(4)
+        await loops.wait_all_tasks_blocked()
         assert cluster.bodies["q"] == [b"0", b"1", b"2"]
 
 
@@ -332,12 +334,12 @@ async def test_a_message_that_waits_for_its_next_attempt_returns_at_the_end(
     async with fake_connect(cluster) as connection, connection.channel() as channel:
         await channel.declare_queue("q")
         await channel.publish(b"x", "q")
-        begin = trio.current_time()
-        with trio.move_on_after(1):
+        begin = loops.current_time()
+        with loops.move_on_after(1):
             await consumer(connection, handle, retry=Retry(delay_s=30)).run()
 
-        assert trio.current_time() - begin < 2
-        await wait_all_tasks_blocked()
+        assert loops.current_time() - begin < 2
+        await loops.wait_all_tasks_blocked()
         assert cluster.bodies["q"] == [b"x"]
 
 
@@ -351,7 +353,7 @@ async def test_a_handler_may_settle_its_message_itself(autojump_clock: MockClock
     async with fake_connect(cluster) as connection, connection.channel() as channel:
         await channel.declare_queue("q")
         await channel.publish(b"x", "q")
-        with trio.move_on_after(5):
+        with loops.move_on_after(5):
             await consumer(connection, handle).run()
 
     assert cluster.bodies["q"] == []
@@ -362,18 +364,18 @@ async def test_a_consumer_outlives_its_connection(autojump_clock: MockClock) -> 
     handled: set[object] = set()
 
     async def handle(value: object, message: Message) -> None:
-        await trio.sleep(1)
+        await loops.sleep(1)
         handled.add(value)
 
     async with fake_connect(cluster) as connection, connection.channel() as channel:
         await channel.declare_queue("q")
         async with Producer(connection, "q") as producer:
             await producer.send_all(range(10))
-        async with trio.open_nursery() as nursery:
+        async with loops.open_nursery() as nursery:
             nursery.start_soon(consumer(connection, handle, concurrency=3).run)
-            await trio.sleep(1.5)
+            await loops.sleep(1.5)
             cluster.stop("one")
-            await trio.sleep(10)
+            await loops.sleep(10)
             nursery.cancel_scope.cancel()
 
     assert handled == set(range(10))

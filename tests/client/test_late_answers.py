@@ -4,12 +4,13 @@ import logging
 from contextlib import contextmanager
 
 import pytest
-import trio
-from trio.testing import wait_all_tasks_blocked
 
 from leveret.amqp import errors
 from leveret.client import TimedOut, TransactionLost, blocking
+from tests.client import loops
 from tests.client.conftest import fake_connect
+
+LOOPS = ("trio", "asyncio")
 
 pytestmark = pytest.mark.usefixtures("autojump_clock")
 
@@ -33,7 +34,7 @@ async def connection(cluster):
             for name in ("a", "b"):
                 await channel.declare_queue(name)
                 await channel.publish(name.encode(), name)
-        with trio.fail_after(40):
+        with loops.fail_after(40):
             yield connection
 
 
@@ -44,28 +45,28 @@ async def use_a_channel(connection):
 
 
 async def briefly(call, *arguments):
-    with trio.move_on_after(1) as waiting:
+    with loops.move_on_after(1) as waiting:
         await call(*arguments)
     assert waiting.cancelled_caught
 
 
 @pytest.mark.parametrize("is_refused", [False, True])
 async def test_a_number_stays_taken_until_the_close_is_answered(cluster, connection, is_refused):
-    async with trio.open_nursery() as nursery, connection.channel() as channel:
+    async with loops.open_nursery() as nursery, connection.channel() as channel:
         with stalled(cluster):
             if is_refused:  # the two closes cross
                 cluster.answers["queue.purge"] = errors.not_found("no queue 'a'", 50, 30)
                 await briefly(channel.purge_queue, "a")
             await channel.close()
             nursery.start_soon(use_a_channel, connection)
-            await trio.sleep(1)
+            await loops.sleep(1)
 
     async with connection.channel():
         assert [1, 2] == list(cluster.connections[0].channels)
 
 
 async def test_two_tasks_may_close_one_channel(cluster, connection):
-    async with connection.channel() as channel, trio.open_nursery() as nursery:
+    async with connection.channel() as channel, loops.open_nursery() as nursery:
         cluster.methods.clear()
         nursery.start_soon(channel.close)
         nursery.start_soon(channel.close)
@@ -79,7 +80,7 @@ async def test_a_channel_is_closed_after_a_slow_commit(cluster, connection):
         with stalled(cluster):
             await briefly(channel.commit)
             await channel.close()
-    await wait_all_tasks_blocked()
+    await loops.wait_all_tasks_blocked()
 
     assert [b"a"] == cluster.bodies["a"]
     await use_a_channel(connection)
@@ -89,9 +90,9 @@ async def test_a_channel_is_closed_after_a_slow_commit(cluster, connection):
 async def test_the_message_of_an_abandoned_get_comes_again(cluster, connection, no_ack):
     async with connection.channel() as channel:
         with stalled(cluster):
-            with trio.move_on_after(1):
+            with loops.move_on_after(1):
                 await channel.get("a", no_ack=no_ack)
-        await wait_all_tasks_blocked()
+        await loops.wait_all_tasks_blocked()
 
         assert b"a" == (await channel.get("a", no_ack=no_ack)).body
         assert None is await channel.get("a", no_ack=no_ack)
@@ -99,9 +100,9 @@ async def test_the_message_of_an_abandoned_get_comes_again(cluster, connection, 
 
 async def test_a_message_that_no_get_took_is_logged(cluster, connection, caplog):
     async with connection.channel() as channel:
-        with stalled(cluster), trio.move_on_after(1):
+        with stalled(cluster), loops.move_on_after(1):
             await channel.get("a", no_ack=True)
-        await wait_all_tasks_blocked()
+        await loops.wait_all_tasks_blocked()
 
     assert "1 message(s) from the queue 'a' were lost" in caplog.text
 
@@ -125,26 +126,26 @@ async def test_a_tag_stays_taken_until_the_cancel_is_answered(cluster, connectio
             bodies.append((await anext(second)).body)
 
     bodies = []
-    async with connection.channel() as channel, trio.open_nursery() as nursery:
+    async with connection.channel() as channel, loops.open_nursery() as nursery:
         async with channel.consume("a", tag="mine") as first:
             with stalled(cluster):
                 await first.cancel()
                 nursery.start_soon(consume)
-                await trio.sleep(1)
+                await loops.sleep(1)
 
     assert [b"b"] == bodies
 
 
 async def test_a_late_rollback_does_not_hide_the_loss_of_the_next_transaction(cluster, connection):
     async with connection.channel(transactional=True) as channel:
-        async with trio.open_nursery() as nursery:
+        async with loops.open_nursery() as nursery:
             with stalled(cluster):
                 await briefly(channel.rollback)
                 nursery.start_soon(channel.publish, b"next", "a")
-                await trio.sleep(1)
-        await wait_all_tasks_blocked()
+                await loops.sleep(1)
+        await loops.wait_all_tasks_blocked()
         cluster.cut()
-        await trio.sleep(10)
+        await loops.sleep(10)
 
         with pytest.raises(TransactionLost):
             await channel.commit()

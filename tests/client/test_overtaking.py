@@ -6,8 +6,7 @@ import logging
 from functools import partial
 
 import pytest
-import trio
-from trio.testing import MockClock, wait_all_tasks_blocked
+from trio.testing import MockClock
 
 from leveret.client import (
     Channel,
@@ -16,8 +15,11 @@ from leveret.client import (
     ConnectionLost,
     NotFound,
 )
+from tests.client import loops
 from tests.client.conftest import fake_connect
 from tests.client.fake_broker import FakeCluster
+
+LOOPS = ("trio", "asyncio")
 
 pytestmark = pytest.mark.usefixtures("_overtaking")
 
@@ -56,7 +58,7 @@ async def test_what_is_asked_at_once_finds_its_own_answer(
             for name in ("a", "b", "c", "got", "purged"):
                 await channel.declare_queue(name)
                 await channel.publish(name.encode(), name)
-            async with trio.open_nursery() as nursery:
+            async with loops.open_nursery() as nursery:
                 for name in ("a", "b", "c"):
                     nursery.start_soon(consume, channel, name, bodies)
                 nursery.start_soon(get, channel)
@@ -77,11 +79,11 @@ async def test_many_consumers_begin_again_after_a_loss(autojump_clock: MockClock
         names = [f"q{number}" for number in range(5)]
         for name in names:
             await channel.declare_queue(name)
-        async with trio.open_nursery() as nursery:
+        async with loops.open_nursery() as nursery:
             for name in names:
                 nursery.start_soon(consume, channel, name, bodies, 2)
             for _ in range(2):
-                await wait_all_tasks_blocked()
+                await loops.wait_all_tasks_blocked()
                 cluster.cut()
                 for name in names:
                     nursery.start_soon(channel.publish, name.encode(), name)
@@ -106,7 +108,7 @@ async def test_only_what_is_to_blame_for_the_end_of_a_channel_fails(
         for name in ("a", "b"):
             await channel.declare_queue(name)
             await channel.publish(name.encode(), name)
-        async with trio.open_nursery() as nursery:
+        async with loops.open_nursery() as nursery:
             nursery.start_soon(consume, channel, "a", bodies)
             nursery.start_soon(fail, "no-queue", partial(consume, channel, "no-queue", bodies))
             nursery.start_soon(fail, "nowhere", partial(channel.get, "nowhere"))
@@ -125,7 +127,7 @@ async def test_only_what_is_to_blame_for_the_end_of_a_connection_fails(
 
     async def declare(connection: Connection, name: str, kind: str) -> None:
         async with connection.channel() as channel:
-            await wait_all_tasks_blocked()
+            await loops.wait_all_tasks_blocked()
             try:
                 await channel.declare_exchange(name, kind)
             except ClientError as error:
@@ -134,7 +136,7 @@ async def test_only_what_is_to_blame_for_the_end_of_a_connection_fails(
 
     async with fake_connect(cluster) as connection:
         cluster.kinds = {"direct", "topic"}
-        async with trio.open_nursery() as nursery:
+        async with loops.open_nursery() as nursery:
             for name, kind in (("x", "direct"), ("y", "x-odd"), ("z", "topic")):
                 nursery.start_soon(declare, connection, name, kind)
 
@@ -150,7 +152,7 @@ async def test_what_the_broker_refuses_with_a_connection_is_not_declared_for_eve
         await channel.declare_exchange("odd", "x-odd")
         cluster.kinds = {"direct"}
         cluster.cut()
-        with trio.fail_after(60):
+        with loops.fail_after(60):
             await channel.declare_queue("q")
 
 
@@ -166,9 +168,9 @@ async def test_nothing_is_said_while_a_commit_is_under_way(autojump_clock: MockC
             async with channel.consume("q") as deliveries:
                 first, second, third = [await anext(deliveries) for _ in range(3)]
                 await first.ack()
-                async with trio.open_nursery() as nursery:
+                async with loops.open_nursery() as nursery:
                     nursery.start_soon(channel.commit)
-                    await trio.lowlevel.checkpoint()
+                    await loops.sleep(0)
                     await second.ack()
                     await third.nack(requeue=False)
                     nursery.start_soon(channel.publish, b"next", "r")
@@ -187,19 +189,19 @@ async def test_a_commit_that_is_lost_takes_nothing_else_with_it(
         async with connection.channel(transactional=True) as channel:
             await channel.declare_queue("q")
             await channel.publish(b"one", "q")
-            await wait_all_tasks_blocked()
+            await loops.wait_all_tasks_blocked()
             cluster.is_silent = True
 
             async def commit() -> None:
                 with pytest.raises(ConnectionLost, match="check whether it was committed"):
                     await channel.commit()
 
-            async with trio.open_nursery() as nursery:
+            async with loops.open_nursery() as nursery:
                 nursery.start_soon(commit)
-                await wait_all_tasks_blocked()
+                await loops.wait_all_tasks_blocked()
                 nursery.start_soon(channel.publish, b"two", "q")
                 nursery.start_soon(channel.declare_queue, "r")
-                await wait_all_tasks_blocked()
+                await loops.wait_all_tasks_blocked()
                 cluster.is_silent = False
                 cluster.cut()
             await channel.commit()
@@ -213,11 +215,11 @@ async def test_a_consumer_may_be_cancelled_before_it_has_begun(autojump_clock: M
         await channel.declare_queue("q")
         await channel.publish(b"kept", "q")
         for _ in range(5):
-            async with trio.open_nursery() as nursery:
+            async with loops.open_nursery() as nursery:
                 nursery.start_soon(consume, channel, "q", [], 9)
-                await trio.lowlevel.checkpoint()
+                await loops.sleep(0)
                 nursery.cancel_scope.cancel()
         await channel.declare_queue("q", passive=True)
-        await wait_all_tasks_blocked()
+        await loops.wait_all_tasks_blocked()
 
     assert cluster.bodies["q"] == [b"kept"]

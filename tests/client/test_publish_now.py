@@ -2,9 +2,10 @@
 
 import time
 
-import trio
-
 from leveret.client import Properties, connect
+from tests.client import loops
+
+LOOPS = ("trio", "asyncio", "uvloop")
 
 PLAIN = Properties()
 
@@ -31,9 +32,9 @@ async def test_threads_publish_between_the_messages_of_the_loop(leveret_blocking
                 await channel.publish(long, queue.name)
                 count += 1
 
-        async with trio.open_nursery() as nursery:
+        async with loops.open_nursery() as nursery:
             nursery.start_soon(publish_long)
-            await trio.to_thread.run_sync(publish)
+            await loops.run_in_thread(publish)
             is_over = True
 
         async with channel.consume(queue, no_ack=True) as deliveries:

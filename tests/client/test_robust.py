@@ -6,8 +6,7 @@ import itertools
 import logging
 
 import pytest
-import trio
-from trio.testing import MockClock, wait_all_tasks_blocked
+from trio.testing import MockClock
 
 from leveret.amqp import errors
 from leveret.client import (
@@ -22,8 +21,11 @@ from leveret.client import (
     TransactionLost,
     connect,
 )
+from tests.client import loops
 from tests.client.conftest import fake_connect
 from tests.client.fake_broker import FakeCluster
+
+LOOPS = ("trio", "asyncio")
 
 pytestmark = pytest.mark.usefixtures("_overtaking")
 
@@ -48,7 +50,7 @@ async def test_a_connection_that_dies_between_commit_and_confirm_keeps_the_promi
         async with channel.publisher("q") as publisher:
             for number in range(3):
                 await publisher.send(b"%d" % number)
-            await wait_all_tasks_blocked()
+            await loops.wait_all_tasks_blocked()
             assert cluster.bodies["q"] == [b"0", b"1", b"2"]
             cluster.holds_confirms = False
             cluster.stop("one")
@@ -94,9 +96,9 @@ async def test_a_publisher_that_is_ready_sends_without_waiting(autojump_clock: M
             await publisher.ready()
             is_ready = True
 
-        async with trio.open_nursery() as nursery:
+        async with loops.open_nursery() as nursery:
             nursery.start_soon(wait)
-            await wait_all_tasks_blocked()
+            await loops.wait_all_tasks_blocked()
             assert not is_ready
             cluster.confirm_held()
 
@@ -111,7 +113,7 @@ async def test_numbers_go_on_over_losses_and_gaps(autojump_clock: MockClock) -> 
         await channel.declare_queue("q")
         for _ in range(3):
             cluster.holds_confirms = True
-            async with trio.open_nursery() as nursery:
+            async with loops.open_nursery() as nursery:
 
                 async def publish(body: bytes) -> None:
                     if body in cluster.refuses:
@@ -122,7 +124,7 @@ async def test_numbers_go_on_over_losses_and_gaps(autojump_clock: MockClock) -> 
 
                 for number in range(3):
                     nursery.start_soon(publish, b"%d" % number)
-                    await wait_all_tasks_blocked()
+                    await loops.wait_all_tasks_blocked()
                 cluster.cut()
                 cluster.holds_confirms = False
 
@@ -135,11 +137,11 @@ async def test_what_is_published_while_no_broker_is_there_waits(autojump_clock: 
     async with fake_connect(cluster) as connection, connection.channel() as channel:
         await channel.declare_queue("q")
         cluster.stop("one")
-        await wait_all_tasks_blocked()
+        await loops.wait_all_tasks_blocked()
         assert not connection.is_connected
-        async with trio.open_nursery() as nursery:
+        async with loops.open_nursery() as nursery:
             nursery.start_soon(channel.publish, b"late", "q")
-            await trio.sleep(30)
+            await loops.sleep(30)
             assert cluster.bodies["q"] == []
             cluster.start("one")
 
@@ -151,8 +153,8 @@ async def test_a_publish_that_was_given_up_is_not_sent_later(autojump_clock: Moc
     async with fake_connect(cluster) as connection, connection.channel() as channel:
         await channel.declare_queue("q")
         cluster.stop("one")
-        await wait_all_tasks_blocked()
-        with trio.move_on_after(5):
+        await loops.wait_all_tasks_blocked()
+        with loops.move_on_after(5):
             await channel.publish(b"given up", "q")
         cluster.start("one")
         await channel.publish(b"next", "q")
@@ -167,11 +169,11 @@ async def test_the_pauses_between_attempts_grow_and_are_jittered(
     async with fake_connect(cluster) as connection, connection.channel():
         cluster.stop("one")
         cluster.stop("two")
-        await trio.sleep(60)
+        await loops.sleep(60)
         times = [at for at, host in cluster.dialled if host == "one"][1:]
         pauses = [later - earlier for earlier, later in itertools.pairwise(times)]
         cluster.start("two")
-        await trio.sleep(11)
+        await loops.sleep(11)
         assert connection.is_connected
         assert connection.address == "two:5672"
 
@@ -184,11 +186,11 @@ async def test_the_pauses_between_attempts_grow_and_are_jittered(
 async def test_the_next_address_is_tried_at_once(autojump_clock: MockClock) -> None:
     cluster = FakeCluster("one", "two")
     async with fake_connect(cluster) as connection, connection.channel() as channel:
-        begin = trio.current_time()
+        begin = loops.current_time()
         cluster.stop("one")
         await channel.declare_queue("q")
 
-        assert trio.current_time() == begin
+        assert loops.current_time() == begin
         assert connection.address == "two:5672"
 
 
@@ -258,7 +260,7 @@ async def test_an_exclusive_queue_that_our_former_self_still_holds_is_waited_for
         [former] = cluster.connections
         cluster.notices_losses = False
         former.stream.end()
-        await trio.sleep(3)
+        await loops.sleep(3)
         assert not connection.is_connected
         former.end()
         await channel.declare_queue("mine", passive=True)
@@ -288,9 +290,9 @@ async def test_calls_that_were_not_answered_are_asked_again(autojump_clock: Mock
     cluster = FakeCluster("one", "two")
     async with fake_connect(cluster) as connection, connection.channel() as channel:
         cluster.is_silent = True
-        async with trio.open_nursery() as nursery:
+        async with loops.open_nursery() as nursery:
             nursery.start_soon(channel.declare_queue, "q")
-            await wait_all_tasks_blocked()
+            await loops.wait_all_tasks_blocked()
             cluster.queues.clear()
             cluster.is_silent = False
             cluster.cut()
@@ -302,10 +304,10 @@ async def test_a_prefetch_that_was_not_answered_is_set_again(autojump_clock: Moc
     cluster = FakeCluster("one", "two")
     async with fake_connect(cluster) as connection, connection.channel() as channel:
         cluster.is_silent = True
-        with trio.fail_after(10):
-            async with trio.open_nursery() as nursery:
+        with loops.fail_after(10):
+            async with loops.open_nursery() as nursery:
                 nursery.start_soon(channel.set_prefetch, 7)
-                await wait_all_tasks_blocked()
+                await loops.wait_all_tasks_blocked()
                 cluster.is_silent = False
                 cluster.cut()
 
@@ -314,7 +316,7 @@ async def test_a_reply_that_cannot_come_any_more_is_an_error(autojump_clock: Moc
     cluster = FakeCluster()
     async with fake_connect(cluster) as connection, connection.channel() as channel:
         await channel.declare_queue("rpc")
-        async with trio.open_nursery() as nursery:
+        async with loops.open_nursery() as nursery:
             nursery.start_soon(lose_after, cluster, 1)
             with pytest.raises(ReplyLost, match="between the request and its reply"):
                 await channel.call(b"request", "rpc")
@@ -324,10 +326,10 @@ async def test_a_request_is_sent_again_if_that_is_wanted(autojump_clock: MockClo
     cluster = FakeCluster()
     async with fake_connect(cluster) as connection, connection.channel() as channel:
         await channel.declare_queue("rpc")
-        async with trio.open_nursery() as nursery:
+        async with loops.open_nursery() as nursery:
 
             async def serve() -> None:
-                await trio.sleep(2)
+                await loops.sleep(2)
                 async with connection.channel() as other:
                     async for request in other.consume("rpc"):
                         await other.reply(request, request.body * 2)
@@ -342,7 +344,7 @@ async def test_a_request_is_sent_again_if_that_is_wanted(autojump_clock: MockClo
 
 
 async def lose_after(cluster: FakeCluster, seconds: float) -> None:
-    await trio.sleep(seconds)
+    await loops.sleep(seconds)
     cluster.cut()
 
 
@@ -354,9 +356,9 @@ async def test_a_transaction_in_which_the_connection_broke_is_lost(
         async with connection.channel(transactional=True) as channel:
             await channel.declare_queue("q")
             await channel.publish(b"half", "q")
-            await wait_all_tasks_blocked()
+            await loops.wait_all_tasks_blocked()
             cluster.cut()
-            await wait_all_tasks_blocked()
+            await loops.wait_all_tasks_blocked()
             with pytest.raises(TransactionLost, match="repeat the whole transaction"):
                 await channel.publish(b"other half", "q")
             async with channel.transaction():
@@ -374,8 +376,8 @@ async def test_a_commit_in_which_the_connection_broke_has_an_unknown_outcome(
         async with connection.channel(transactional=True) as channel:
             await channel.declare_queue("q")
             await channel.publish(b"one", "q")
-            await wait_all_tasks_blocked()
-            async with trio.open_nursery() as nursery:
+            await loops.wait_all_tasks_blocked()
+            async with loops.open_nursery() as nursery:
                 nursery.start_soon(lose_after, cluster, 1)
                 cluster.is_silent = True
                 with pytest.raises(ConnectionLost, match="check whether it was committed"):
@@ -403,7 +405,7 @@ async def test_a_consumer_whose_transient_queue_is_gone_goes_on_with_a_new_one(
         async with channel.consume("q") as deliveries:
             cluster.cancel_consumers("q")
             del cluster.queues["q"]
-            await wait_all_tasks_blocked()
+            await loops.wait_all_tasks_blocked()
             await channel.publish(b"after", "q")
 
             assert (await anext(deliveries)).body == b"after"
@@ -430,9 +432,9 @@ async def test_an_error_of_one_call_leaves_the_rest_of_the_channel_alone(
         await channel.declare_queue("q")
         async with channel.consume("q") as deliveries:
             cluster.holds_confirms = True
-            async with trio.open_nursery() as nursery:
+            async with loops.open_nursery() as nursery:
                 nursery.start_soon(channel.publish, b"under way", "q")
-                await wait_all_tasks_blocked()
+                await loops.wait_all_tasks_blocked()
                 cluster.holds_confirms = False
                 with pytest.raises(NotFound):
                     await channel.get("missing")
@@ -455,7 +457,7 @@ async def test_a_publish_to_a_missing_exchange_fails_alone(autojump_clock: MockC
             except ChannelClosed as error:
                 outcomes[body] = error.reply_code
 
-        async with trio.open_nursery() as nursery:
+        async with loops.open_nursery() as nursery:
             for number in range(6):
                 nursery.start_soon(publish, b"%d" % number, "" if number % 2 else "missing")
 
@@ -492,7 +494,7 @@ async def test_a_channel_without_confirms_is_given_up_when_nothing_gets_through(
         with pytest.raises(NotFound, match="no exchange 'missing'"):
             for _ in range(50):
                 await channel.publish(b"astray", exchange="missing")
-                await wait_all_tasks_blocked()
+                await loops.wait_all_tasks_blocked()
                 published += 1
 
     assert published == 9
@@ -519,15 +521,15 @@ async def test_blocked_publishers_wait(autojump_clock: MockClock) -> None:
     async with fake_connect(cluster) as connection, connection.channel() as channel:
         await channel.declare_queue("q")
         cluster.block("low on disk")
-        await wait_all_tasks_blocked()
+        await loops.wait_all_tasks_blocked()
         assert connection.blocked == "low on disk"
-        with trio.move_on_after(10) as scope:
+        with loops.move_on_after(10) as scope:
             await channel.publish(b"waits", "q")
         assert scope.cancelled_caught
         assert cluster.bodies["q"] == []
-        async with trio.open_nursery() as nursery:
+        async with loops.open_nursery() as nursery:
             nursery.start_soon(channel.publish, b"goes", "q")
-            await wait_all_tasks_blocked()
+            await loops.wait_all_tasks_blocked()
             cluster.block(None)
 
     assert cluster.bodies["q"] == [b"goes"]
@@ -540,12 +542,12 @@ async def test_a_node_that_is_cut_off_from_its_cluster_is_left(
     async with fake_connect(cluster) as connection, connection.channel() as channel:
         await channel.declare_queue("q")
         cluster.block("no majority of the cluster's nodes")
-        await wait_all_tasks_blocked()
-        begin = trio.current_time()
+        await loops.wait_all_tasks_blocked()
+        begin = loops.current_time()
         await channel.publish(b"elsewhere", "q")
 
         assert connection.address == "two:5672"
-        assert trio.current_time() - begin == 0.5
+        assert loops.current_time() - begin == 0.5
     assert cluster.bodies["q"] == [b"elsewhere"]
 
 
@@ -558,11 +560,11 @@ async def test_a_connection_does_not_hurry_from_one_node_that_is_cut_off_to_the_
         left = []
         for place in ("two:5672", "one:5672", "two:5672"):
             cluster.block("no majority of the cluster's nodes")
-            await wait_all_tasks_blocked()
-            begin = trio.current_time()
+            await loops.wait_all_tasks_blocked()
+            begin = loops.current_time()
             await channel.publish(b"elsewhere", "q")
             assert connection.address == place
-            left.append(trio.current_time() - begin)
+            left.append(loops.current_time() - begin)
 
     assert left == [0.5, 2, 2]
 
@@ -574,11 +576,11 @@ async def test_a_node_that_is_back_with_its_cluster_in_time_is_stayed_with(
     async with fake_connect(cluster) as connection, connection.channel() as channel:
         await channel.declare_queue("q")
         cluster.block("no majority of the cluster's nodes")
-        await trio.sleep(0.4)
+        await loops.sleep(0.4)
         cluster.block(None)
-        await trio.sleep(5)
+        await loops.sleep(5)
         cluster.block("low on disk")
-        await trio.sleep(5)
+        await loops.sleep(5)
 
         assert connection.address == "one:5672"
 
@@ -603,7 +605,7 @@ async def test_after_a_while_without_any_broker_a_connection_may_give_up(
             cluster.stop("two")
             with pytest.raises(ConnectFailed, match="one:5672: Connection refused"):
                 await channel.publish(b"never", "q")
-            assert 60 <= trio.current_time() < 90
+            assert 60 <= loops.current_time() < 90
 
 
 async def test_without_robustness_a_loss_is_the_end(autojump_clock: MockClock) -> None:
@@ -613,7 +615,7 @@ async def test_without_robustness_a_loss_is_the_end(autojump_clock: MockClock) -
         async with connection.channel() as channel:
             await channel.declare_queue("q")
             cluster.holds_confirms = True
-            async with trio.open_nursery() as nursery:
+            async with loops.open_nursery() as nursery:
                 nursery.start_soon(lose_after, cluster, 1)
                 with pytest.raises(ConnectionLost):
                     await channel.publish(b"lost", "q")
@@ -644,22 +646,22 @@ async def test_a_request_made_while_no_broker_is_there_finds_its_reply(
         fake_connect(cluster) as connection,
         connection.channel() as channel,
         connection.channel() as other,
-        trio.open_nursery() as nursery,
+        loops.open_nursery() as nursery,
     ):
         await channel.declare_queue("rpc")
         nursery.start_soon(serve, other)
         assert (await channel.call(b"ab", "rpc")).body == b"abab"
         cluster.stop("one")
-        await wait_all_tasks_blocked()
+        await loops.wait_all_tasks_blocked()
         replies: list[bytes] = []
 
         async def ask() -> None:
             replies.append((await channel.call(b"cd", "rpc")).body)
 
         nursery.start_soon(ask)
-        await trio.sleep(60)
+        await loops.sleep(60)
         cluster.start("one")
-        await trio.sleep(60)
+        await loops.sleep(60)
         assert replies == [b"cdcd"]
         nursery.cancel_scope.cancel()
 
@@ -676,12 +678,56 @@ async def test_a_request_after_a_loss_finds_its_reply(autojump_clock: MockClock)
         fake_connect(cluster) as connection,
         connection.channel() as channel,
         connection.channel() as other,
-        trio.open_nursery() as nursery,
+        loops.open_nursery() as nursery,
     ):
         await channel.declare_queue("rpc")
         nursery.start_soon(serve, other)
         assert (await channel.call(b"ab", "rpc")).body == b"abab"
         cluster.cut()
-        await wait_all_tasks_blocked()
+        await loops.wait_all_tasks_blocked()
         assert (await channel.call(b"cd", "rpc")).body == b"cdcd"
         nursery.cancel_scope.cancel()
+
+
+async def test_thousands_of_tasks_may_wait_for_one_reconnect(autojump_clock: MockClock) -> None:
+    cluster = FakeCluster("one")
+    async with fake_connect(cluster) as connection, connection.channel(confirms=False) as channel:
+        await channel.declare_queue("q")
+        cluster.stop("one")
+        await loops.wait_all_tasks_blocked()
+        async with loops.open_nursery() as nursery:
+            for _ in range(2000):
+                nursery.start_soon(channel.publish, b"one", "q")
+            await loops.wait_all_tasks_blocked()
+            cluster.start("one")
+
+    assert len(cluster.bodies["q"]) == 2000
+
+
+@pytest.mark.parametrize("name", [None, "mine"])
+async def test_calls_that_time_out_in_an_outage_leave_nothing_behind(
+    autojump_clock: MockClock, name: str | None
+) -> None:
+    cluster = FakeCluster("one", deduplicates=True)
+    async with (
+        fake_connect(cluster) as connection,
+        connection.channel(publisher=(name, 1) if name else None) as channel,
+    ):
+        await channel.declare_queue("q")
+        cluster.stop("one")
+        await loops.wait_all_tasks_blocked()
+        for _ in range(10):
+            with loops.move_on_after(1):
+                await channel.publish(b"late", "q")
+            with loops.move_on_after(1):
+                await channel.purge_queue("q")
+        # A program that names its publisher counts on each publish using up a number.
+        used = 10 if name else 0
+        assert len(channel._core.confirm_window) == used
+        assert not channel._core._calls_awaiting_open
+
+        cluster.start("one")
+        await channel.publish(b"next", "q")
+
+    assert cluster.bodies["q"] == [b"next"]
+    assert list(cluster.sequences.values()) == [used + 1]

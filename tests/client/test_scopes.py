@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 import trio
-from trio.testing import MockClock, wait_all_tasks_blocked
+from trio.testing import MockClock
 
 from leveret.client import (
     AlreadySettled,
@@ -22,8 +22,11 @@ from leveret.client import (
     connect,
 )
 from leveret.client.sockets import Stream
+from tests.client import loops
 from tests.client.conftest import fake_connect
 from tests.client.fake_broker import FakeCluster
+
+LOOPS = ("trio", "asyncio")
 
 
 @pytest.fixture(autouse=True)
@@ -68,7 +71,7 @@ async def use_everything(cluster: FakeCluster) -> None:
                 if message.body == b"1":
                     break
         async for message in channel.consume("q", prefetch=3):
-            await trio.lowlevel.checkpoint()
+            await loops.sleep(0)
             await message.nack()
             break
         await channel.set_prefetch(5)
@@ -97,7 +100,7 @@ async def _cancel_at(step: int) -> bool:
         await use_everything(cluster)
     instrument.scope = None
     trio.lowlevel.remove_instrument(instrument)
-    await wait_all_tasks_blocked()
+    await loops.wait_all_tasks_blocked()
 
     assert trio.lowlevel.current_statistics().tasks_living == before, step
     assert cluster.connections == [], step
@@ -110,12 +113,12 @@ async def test_what_a_cancelled_consumer_held_returns(autojump_clock: MockClock)
         await channel.declare_queue("q")
         for number in range(5):
             await channel.publish(b"%d" % number, "q")
-        with trio.move_on_after(1):
+        with loops.move_on_after(1):
             async with channel.consume("q") as deliveries:
                 await (await anext(deliveries)).ack()
-                await trio.sleep_forever()
+                await loops.sleep_forever()
 
-        await wait_all_tasks_blocked()
+        await loops.wait_all_tasks_blocked()
         assert cluster.bodies["q"] == [b"1", b"2", b"3", b"4"]
         assert cluster.queues["q"].consumers == []
 
@@ -127,7 +130,7 @@ async def test_a_timeout_around_one_message_leaves_an_entered_consumer_alone(
     async with fake_connect(cluster) as connection, connection.channel() as channel:
         await channel.declare_queue("q")
         async with channel.consume("q") as deliveries:
-            with trio.move_on_after(1) as timeout:
+            with loops.move_on_after(1) as timeout:
                 await anext(deliveries)
             await channel.publish(b"later", "q")
             message = await anext(deliveries)
@@ -141,10 +144,10 @@ async def test_a_cancelled_loop_ends_its_consumer(autojump_clock: MockClock) -> 
     async with fake_connect(cluster) as connection, connection.channel() as channel:
         await channel.declare_queue("q")
         deliveries = channel.consume("q")
-        with trio.move_on_after(1):
+        with loops.move_on_after(1):
             async for _ in deliveries:
                 pytest.fail("nothing was published")
-        await wait_all_tasks_blocked()
+        await loops.wait_all_tasks_blocked()
 
         assert cluster.queues["q"].consumers == []
 
@@ -169,7 +172,7 @@ async def test_leaving_a_loop_by_break_ends_its_consumer(autojump_clock: MockClo
             await message.ack()
             break
         gc.collect()
-        await wait_all_tasks_blocked()
+        await loops.wait_all_tasks_blocked()
 
         assert cluster.bodies["q"] == [b"1", b"2"]
         assert cluster.queues["q"].consumers == []
@@ -209,13 +212,13 @@ async def test_acknowledgements_of_a_batch_leave_as_one_frame(autojump_clock: Mo
 
         broker.settle = note  # type: ignore[method-assign]
         async with channel.consume("q") as deliveries:
-            await wait_all_tasks_blocked()
+            await loops.wait_all_tasks_blocked()
             messages = [await anext(deliveries) for _ in range(10)]
             for message in messages[:5] + messages[6:]:
                 await message.ack()
-            await wait_all_tasks_blocked()
+            await loops.wait_all_tasks_blocked()
             await messages[5].ack()
-            await wait_all_tasks_blocked()
+            await loops.wait_all_tasks_blocked()
 
     assert sorted(settled) == [
         (5, True),
@@ -253,19 +256,19 @@ class Stranger:
         self._is_deaf = is_deaf
 
     async def send_all(self, data: bytes) -> None:
-        await trio.lowlevel.checkpoint()
+        await loops.sleep(0)
         if self._is_deaf:
             raise trio.BrokenResourceError
 
     async def receive(self, size_max: int) -> bytes:
-        await trio.sleep(0.1 if self._answer is not None else float("inf"))
+        await loops.sleep(0.1 if self._answer is not None else float("inf"))
         return self._answer or b""
 
     def close(self) -> None:
         pass
 
     async def dial(self, address: object, context: object, hostname: object) -> Stream:
-        await trio.lowlevel.checkpoint()
+        await loops.sleep(0)
         return self
 
 
@@ -306,12 +309,12 @@ async def test_a_host_that_does_not_answer_is_left_for_the_next(autojump_clock: 
 
     async def hang(address: object, context: object, hostname: object) -> object:
         if str(address) == "one:5672":
-            await trio.sleep_forever()
+            await loops.sleep_forever()
         return await dial(address, context, hostname)  # type: ignore[arg-type]
 
     async with connect(cluster.url, dial=hang) as connection:  # type: ignore[arg-type]
         assert connection.address == "two:5672"
-        assert trio.current_time() == 10
+        assert loops.current_time() == 10
 
 
 async def test_a_wrong_password_is_not_tried_elsewhere(autojump_clock: MockClock) -> None:
@@ -369,15 +372,15 @@ async def test_another_thread_is_told_where_a_connection_belongs() -> None:
             trio.run(channel.publish, b"stray", "q")
 
         with pytest.raises(Misuse, match="opened in another thread"):
-            await trio.to_thread.run_sync(elsewhere)
+            await loops.run_in_thread(elsewhere)
 
 
 async def test_two_tasks_cannot_share_a_consumer(autojump_clock: MockClock) -> None:
     async with fake_connect(FakeCluster()) as connection, connection.channel() as channel:
         await channel.declare_queue("q")
-        async with channel.consume("q") as deliveries, trio.open_nursery() as nursery:
+        async with channel.consume("q") as deliveries, loops.open_nursery() as nursery:
             nursery.start_soon(anext, deliveries)
-            await wait_all_tasks_blocked()
+            await loops.wait_all_tasks_blocked()
             with pytest.raises(Misuse, match="two tasks are reading"):
                 await anext(deliveries)
             nursery.cancel_scope.cancel()
@@ -410,15 +413,17 @@ async def test_a_flood_without_acknowledgements_waits_in_the_broker(
             for number in range(20_000):
                 await publisher.send(b"%d" % number)
         async with channel.consume("q", no_ack=True) as deliveries:
-            await wait_all_tasks_blocked()
+            await loops.wait_all_tasks_blocked()
             assert deliveries.buffered < 6_000
             for number in range(20_000):
                 assert (await anext(deliveries)).body == b"%d" % number
 
 
-async def test_a_connection_may_be_closed_at_the_very_moment_when_it_is_there_again() -> None:
+async def test_a_connection_may_be_closed_at_the_very_moment_when_it_is_there_again(
+    autojump_clock: MockClock,
+) -> None:
     cluster = FakeCluster("one")
-    may_dial = trio.Event()
+    may_dial = loops.Event()
     may_dial.set()
 
     async def dial(*arguments: object) -> Stream:
@@ -427,9 +432,9 @@ async def test_a_connection_may_be_closed_at_the_very_moment_when_it_is_there_ag
         return stream
 
     async with connect(cluster.url, dial=dial) as connection:
-        may_dial = trio.Event()
+        may_dial = loops.Event()
         cluster.cut()
-        await wait_all_tasks_blocked()
+        await loops.wait_all_tasks_blocked()
         assert not connection.is_connected
 
         may_dial.set()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import ssl
 import time
 import warnings
@@ -12,10 +13,14 @@ from pathlib import Path
 import pytest
 import trio
 import trustme
+import uvloop
 
 from leveret.client import ConnectFailed, connect
 from leveret.client.blocking import connect as connect_blocking
+from tests.client import loops
 from tests.support import nodes
+
+LOOPS = ("trio", "asyncio", "uvloop")
 
 BODY = b"x" * 400_000
 
@@ -75,7 +80,7 @@ def strict(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
 
 async def test_messages_go_over_tls(secured: Secured) -> None:
     url = secured.url(f"cacertfile={secured.authority}")
-    with trio.fail_after(30):
+    with loops.fail_after(30):
         async with connect(url) as connection, connection.channel() as channel:
             queue = await channel.declare_queue(exclusive=True)
             async with channel.publisher(queue.name) as publisher:
@@ -106,20 +111,20 @@ def test_messages_go_over_tls_without_trio(secured: Secured) -> None:
 async def test_a_certificate_of_ones_own_is_shown(secured: Secured) -> None:
     files = [f"cacertfile={secured.authority}", f"certfile={secured.certificate}",
              f"keyfile={secured.key}"]  # fmt: skip
-    with trio.fail_after(30):
+    with loops.fail_after(30):
         async with connect(secured.url(*files)) as connection:
             assert connection.is_connected
 
 
 async def test_a_context_may_be_given(secured: Secured) -> None:
     context = ssl.create_default_context(cafile=str(secured.authority))
-    with trio.fail_after(30):
+    with loops.fail_after(30):
         async with connect(secured.url(), tls=context) as connection:
             assert connection.is_connected
 
 
 async def test_an_unknown_authority_is_not_trusted(secured: Secured) -> None:
-    with pytest.raises(ConnectFailed, match="certificate verify failed"), trio.fail_after(30):
+    with pytest.raises(ConnectFailed, match="certificate verify failed"), loops.fail_after(30):
         async with connect(secured.url()):
             pass
     with pytest.raises(ConnectFailed, match="certificate verify failed"):
@@ -128,7 +133,7 @@ async def test_an_unknown_authority_is_not_trusted(secured: Secured) -> None:
 
 async def test_a_certificate_for_another_name_is_not_trusted(secured: Secured) -> None:
     url = secured.url(f"cacertfile={secured.authority}", host="127.0.0.1")
-    with pytest.raises(ConnectFailed, match="certificate"), trio.fail_after(30):
+    with pytest.raises(ConnectFailed, match="certificate"), loops.fail_after(30):
         async with connect(url):
             pass
     named = secured.url(
@@ -136,7 +141,7 @@ async def test_a_certificate_for_another_name_is_not_trusted(secured: Secured) -
         "server_name_indication=localhost",
         host="127.0.0.1",
     )
-    with trio.fail_after(30):
+    with loops.fail_after(30):
         async with connect(named) as connection:
             assert connection.is_connected
 
@@ -151,7 +156,7 @@ def old_versions() -> ssl.SSLContext:
     return context
 
 
-@pytest.mark.parametrize("face", ["trio", "blocking"])
+@pytest.mark.parametrize("face", ["trio", "asyncio", "uvloop", "blocking"])
 @pytest.mark.parametrize(
     ("which", "url", "hears", "logged"),
     [
@@ -193,7 +198,12 @@ def test_a_handshake_that_fails_is_explained_on_both_sides(
             pass
 
     with pytest.raises(ConnectFailed) as raised:
-        trio.run(enter) if face == "trio" else connect_blocking(url, tls=tls)
+        {
+            "trio": lambda: trio.run(enter),
+            "asyncio": lambda: asyncio.run(enter()),
+            "uvloop": lambda: uvloop.run(enter()),
+            "blocking": lambda: connect_blocking(url, tls=tls),
+        }[face]()
 
     assert hears in str(raised.value)
     deadline = time.monotonic() + 10

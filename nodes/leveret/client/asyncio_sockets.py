@@ -6,29 +6,33 @@ import asyncio
 import socket
 import ssl
 from collections import deque
+from collections.abc import Callable
 from contextlib import suppress
-from typing import Final
+from typing import Final, TypeVar
 
 from .address import Address
 from .loops import current_loop
 
+T = TypeVar("T")
 NEXT_ADDRESS_DELAY_S: Final = 0.25
 """How long to wait for one IP address of a host before also trying the next (RFC 8305)."""
 _UNREAD_BYTES_MAX: Final = 256 * 1024
 
 
-class TransportStream(asyncio.Protocol):
-    """A `Stream` on a transport, which is left to do TLS."""
+class TcpStream(asyncio.Protocol):
+    """A plain TCP stream."""
 
     _transport: asyncio.Transport
 
-    def __init__(self) -> None:
+    def __init__(self, connected_socket: socket.socket) -> None:
         loop = current_loop()
+        self._socket = connected_socket
+        """For `send_now`. The transport gets a duplicate, because it may close that at any time."""
         self._unread: deque[bytes] = deque()
         self._unread_bytes = 0
         self._is_reading_paused = False
         self._is_writing_paused = False
-        self._is_lost = False
+        self._is_connected = False
         self._error: Exception | None = None
         self._readable = loop.parking_spot()
         self._writable = loop.parking_spot()
@@ -38,15 +42,27 @@ class TransportStream(asyncio.Protocol):
         if self._transport.is_closing():
             raise self._error or BrokenPipeError("the connection broke")
         self._transport.write(data)
-        while self._is_writing_paused and not self._is_lost:
+        while self._is_writing_paused and self._is_connected:
             await self._writable.wait()
+
+    def write(self, data: bytes) -> None:
+        """Send a few bytes, without waiting."""
+        if not self._transport.is_closing():
+            self._transport.write(data)
+
+    def send_now(self, data: bytes) -> int:
+        """Send as much as possible without blocking, from any thread. Return how many bytes."""
+        try:
+            return 0 if self._transport.get_write_buffer_size() else self._socket.send(data)
+        except OSError:
+            return 0  # `send_all` will raise the error
 
     async def receive(self, size_max: int) -> bytes:
         """Return up to `size_max` bytes, or b"" at EOF."""
         while not self._unread:
             if self._error is not None:
                 raise self._error
-            if self._is_lost:
+            if not self._is_connected:
                 return b""
             if self._is_reading_paused:
                 self._is_reading_paused = False
@@ -60,14 +76,16 @@ class TransportStream(asyncio.Protocol):
         return data
 
     def close(self) -> None:
-        """Close the socket without a TLS shutdown, because AMQP has its own close handshake."""
-        if not self._is_lost:
+        """Close the socket at once."""
+        self._socket.close()
+        if self._is_connected:
             self._transport.abort()
 
     # The transport calls the following methods.
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = transport  # type: ignore[assignment]  # uvloop's has another base class
+        self._is_connected = True
         # Only the connection buffers output, so that its limit holds.
         self._transport.set_write_buffer_limits(high=1, low=0)
 
@@ -87,63 +105,79 @@ class TransportStream(asyncio.Protocol):
         self._writable.wake()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._is_lost = True
+        self._is_connected = False
         self._error = exc if exc is None or isinstance(exc, OSError) else OSError(str(exc))
         self._readable.wake()
         self._writable.wake()
 
 
-class TcpStream(TransportStream):
-    """A plain TCP stream, to which other threads may write, too."""
+class TlsStream:
+    """A TLS stream.
 
-    def __init__(self, connected_socket: socket.socket) -> None:
-        super().__init__()
-        self._own_socket = connected_socket
-        """A duplicate of the transport's socket, which the loop may close at any time."""
+    asyncio's own TLS doesn't send an alert if the handshake fails, so the broker couldn't log why.
+    """
 
-    def send_now(self, data: bytes) -> int:
-        """Send as much as possible without blocking, and return the number of bytes sent."""
+    def __init__(self, stream: TcpStream, context: ssl.SSLContext, server_name: str | None) -> None:
+        self._stream = stream
+        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._tls = context.wrap_bio(self._incoming, self._outgoing, server_hostname=server_name)
+
+    async def do_handshake(self) -> None:
+        """Perform the TLS handshake."""
+        await self._drive(self._tls.do_handshake)
+
+    async def send_all(self, data: bytes) -> None:
+        """Send all of `data`."""
+        self._tls.write(data)
+        await self._stream.send_all(self._outgoing.read())
+
+    async def receive(self, size_max: int) -> bytes:
+        """Return up to `size_max` bytes, or b"" at EOF."""
         try:
-            return 0 if self._transport.get_write_buffer_size() else self._own_socket.send(data)
-        except OSError:
-            return 0  # `send_all` will raise the error
+            return await self._drive(lambda: self._tls.read(size_max))
+        except (ssl.SSLEOFError, ssl.SSLZeroReturnError):
+            return b""
 
     def close(self) -> None:
-        self._own_socket.close()
-        super().close()
+        """Close the socket without a TLS shutdown, because AMQP has its own close handshake."""
+        self._stream.close()
+
+    async def _drive(self, operation: Callable[[], T]) -> T:
+        """Repeat `operation` until it has enough input, and send whatever it puts out."""
+        while True:
+            try:
+                with suppress(ssl.SSLWantReadError):
+                    return operation()
+            finally:
+                if self._outgoing.pending:
+                    self._stream.write(self._outgoing.read())
+            if data := await self._stream.receive(_UNREAD_BYTES_MAX):
+                self._incoming.write(data)
+            else:
+                self._incoming.write_eof()
 
 
 async def dial(
     address: Address, context: ssl.SSLContext | None, server_hostname: str | None
-) -> TransportStream:
+) -> TcpStream | TlsStream:
     """Connect to `address`, using TLS if `context` is given.
 
     Raises:
         OSError: the connection failed, or the certificate isn't trusted.
     """
-    loop = asyncio.get_running_loop()
     connected = await _connect_socket(address)
+    stream = TcpStream(connected)
     try:
         connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        await asyncio.get_running_loop().create_connection(lambda: stream, sock=connected.dup())
         if context is None:
-            plain = TcpStream(connected)
-            await loop.create_connection(lambda: plain, sock=connected.dup())
-            return plain
-        name = address.tls_server_name(server_hostname)
-        try:
-            _, secure = await loop.create_connection(
-                TransportStream, sock=connected, ssl=context, server_hostname=name
-            )
-        except ConnectionResetError as error:
-            if error.errno:
-                raise
-            # This is how asyncio reports the end of the stream during the handshake.
-            raise ssl.SSLEOFError(8, "EOF occurred in violation of protocol") from None
+            return stream
+        tls_stream = TlsStream(stream, context, address.tls_server_name(server_hostname))
+        await tls_stream.do_handshake()
     except BaseException:
-        with suppress(OSError):
-            connected.close()
+        stream.close()
         raise
-    return secure
+    return tls_stream
 
 
 async def _connect_socket(address: Address) -> socket.socket:

@@ -9,12 +9,15 @@ rejected.
 
 from __future__ import annotations
 
+import inspect
 import logging
+from collections.abc import Callable
 from dataclasses import dataclass
 from random import Random
-from typing import TYPE_CHECKING, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
-from .serializers import DEFAULT_SERIALIZERS, RAW
+from .serializers import DEFAULT_SERIALIZERS, JSON, RAW
+from .typed_values import ValidationError, annotations_of, classes_in, converter, is_typed
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -26,7 +29,7 @@ if TYPE_CHECKING:
     from .serializers import Serializer
 
 C = TypeVar("C")
-H = TypeVar("H")
+H = TypeVar("H", bound=Callable[..., object])
 
 log = logging.getLogger("leveret.client")
 
@@ -97,22 +100,33 @@ class ConsumerStatistics:
 
 
 class Undecodable(ValueError):
-    """A body doesn't match its content type, so retrying wouldn't help."""
+    """A body doesn't match its content type or its handler, so retrying wouldn't help."""
 
 
-def decode_body(message: BaseMessage, serializers: Mapping[str, Serializer]) -> object:
-    """Decode a body according to its content type. Return the bytes if the type is unknown.
+def decode_body(
+    message: BaseMessage, serializers: Mapping[str, Serializer], fallback: Serializer = RAW
+) -> object:
+    """Decode a body according to its content type, or with `fallback` if the type is unknown.
 
     Raises:
         Undecodable: the body is malformed.
     """
-    content_type = message.properties.content_type or ""
+    serializer = serializers.get(message.properties.content_type or "", fallback)
     try:
-        return serializers.get(content_type, RAW).decode(message.body)
-    except (TypeError, ValueError) as error:
+        return serializer.decode(message.body)
+    except (TypeError, ValueError, RecursionError) as error:
         raise Undecodable(
-            f"the body cannot be decoded with the content type {content_type}: {error}"
+            f"the body cannot be decoded with the content type {serializer.content_type}: {error}"
         ) from error
+
+
+def _value_annotation(handler: Callable[..., object]) -> object:
+    """Return the annotation of a handler's first parameter, or `object` if it has none."""
+    try:
+        name = next(iter(inspect.signature(handler).parameters), "")
+    except (TypeError, ValueError, NameError):  # a built-in, or an unresolvable annotation
+        return object
+    return annotations_of(handler).get(name, object)
 
 
 def log_failure(queue: str, failures: int, error: Exception) -> None:
@@ -177,6 +191,7 @@ class BaseConsumer(Generic[C, H]):
         retry: Retry | None = None,
         dead_letter: str = "",
         serializers: Sequence[Serializer] = DEFAULT_SERIALIZERS,
+        strict: bool = False,
         drain_s: float = 30.0,
         rng: Random | None = None,
     ) -> None:
@@ -188,6 +203,8 @@ class BaseConsumer(Generic[C, H]):
         - `dead_letter`: the queue for messages whose last attempt failed; "" rejects them.
         - `serializers`: chosen by each message's content type. With an unknown type, the handler
           gets the bytes. A body that can't be decoded isn't retried.
+        - `strict`: also enforce an annotation of plain data, such as `dict[str, int]`. Without it,
+          the value is checked and converted only if the annotation names a typed value.
         - `drain_s`: how long to wait for running handlers when `run` ends.
         - `rng`: for tests, the source of the delays' jitter.
         """
@@ -206,6 +223,26 @@ class BaseConsumer(Generic[C, H]):
         self._received = self._succeeded = self._failed = self._retried = self._dead_lettered = 0
         self._awaiting_retry_count = 0
         self._set_up()
+        annotation = _value_annotation(handler)
+        is_checked = annotation not in (object, Any) and (strict or is_typed(annotation))
+        self._convert = converter(annotation) if is_checked else None
+        # Many publishers send JSON without a content type.
+        self._fallback = JSON if is_checked and bytes not in classes_in(annotation) else RAW
+
+    def _decode(self, message: BaseMessage) -> object:
+        """Return the value for the handler.
+
+        Raises:
+            Undecodable: the body is malformed, or doesn't fit the handler's annotation.
+            Exception: a serializer or a model's validator has failed.
+        """
+        value = decode_body(message, self._serializers, self._fallback)
+        if self._convert is None:
+            return value
+        try:
+            return self._convert(value)
+        except ValidationError as error:
+            raise Undecodable(f"the body doesn't fit the handler's annotation: {error}") from error
 
     def _set_up(self) -> None:
         """Initialize the state that is specific to the async or the blocking subclass."""

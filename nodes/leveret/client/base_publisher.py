@@ -1,4 +1,4 @@
-"""Base classes and helpers that the trio and blocking publishers and producers share."""
+"""Base classes and helpers that the async and blocking publishers and producers share."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ class BasePublisher(Generic[A]):
         self._set_up()
 
     def _set_up(self) -> None:
-        """Initialize the state that is specific to the trio or the blocking subclass."""
+        """Initialize the state that is specific to the async or the blocking subclass."""
 
     def _raise_new_failures(self) -> None:
         errors = [error for _, error in self.failed[self._reported_failure_count :]]

@@ -16,17 +16,18 @@ from leveret.amqp import Properties
 from leveret.amqp.fields import Value
 
 from . import tracing
-from .base_connection import CLOSE_TIMEOUT_S
 from .callbacks import check_sync
 from .connection_io import ConnectionIO
 from .core import confirmed_acks, stream_keys
 from .core.consumer import DEFAULT_PREFETCH, consume_arguments
-from .core.content import Body, body_bytes, header_template
+from .core.content import header_template
 from .core.requests import REPLY_QUEUE, reply_destination
+from .core.window import PendingPublish
 from .declarations import ChannelDeclarations
 from .deliveries import Deliveries
 from .errors import ClientError, Misuse, ReplyLost, copy_error
 from .message import Message
+from .payloads import Payload, encode_payload
 from .publisher import Publisher
 from .results import Queue, declared_name
 
@@ -99,32 +100,39 @@ class Channel(ChannelDeclarations):
         core = self._core
         if core.error is not None:
             return
+        connection, began_s = self._connection, self._loop.now()
         try:
-            with self._loop.cleanup_scope(CLOSE_TIMEOUT_S), suppress(ClientError):
+            with connection._close_scope(), suppress(ClientError):
                 await self._loop.wait_for(core.close())
         finally:
+            if core.error is None:  # the broker hasn't replied yet
+                reply = connection._core.expect_close_ok(core.number)
+                connection._finish_close_later(reply, began_s)
             core.close_locally()
 
     # Publishing
 
     async def publish(
         self,
-        body: Body,
+        body: Payload,
         routing_key: str = "",
         *,
         exchange: str = "",
         properties: Properties | None = None,
+        headers: Mapping[str, Value] | None = None,
         mandatory: bool = False,
     ) -> None:
         """Publish a message, and wait for its confirm if the channel has confirms.
 
         It takes these arguments:
 
-        - `body`: the message's bytes.
+        - `body`: the message's bytes. A dictionary or a typed value, such as a dataclass or a
+          pydantic model, is sent as JSON.
         - `routing_key`: what the exchange routes by. With the default exchange, it is the name of
           the queue.
         - `exchange`: the exchange's name, or "" for the default exchange.
         - `properties`: headers, content type and so on. Without them, the message is persistent.
+        - `headers`: your own headers, which are added to those in `properties`.
         - `mandatory`: raise `Unroutable` if no queue gets the message.
 
         The call waits while the broker blocks publishers. If it is cancelled or times out, the
@@ -150,22 +158,19 @@ class Channel(ChannelDeclarations):
             >>> trio.run(main)
             312
         """
+        if type(body) is not bytes or headers:
+            body, properties = encode_payload(body, properties, headers)
         if tracing.tracer is not None:
             properties = tracing.sent(exchange, routing_key, properties)
         template = header_template(properties)
-        data = body_bytes(body)
         connection = self._connection
         if connection._core.blocked is not None:
             await connection._wait_unblocked()
         if self._confirms:
             pending = self._core.publish(
-                exchange, routing_key, template.encode(len(data)), data, mandatory=mandatory
+                exchange, routing_key, template.encode(len(body)), body, mandatory=mandatory
             )
-
-            def abandon() -> None:
-                pending.is_abandoned = True
-
-            await self._loop.wait_for(pending, abandon)
+            await self._loop.wait_for(pending, partial(self._abandon, pending))
             return
         if mandatory:
             raise Misuse(
@@ -178,7 +183,7 @@ class Channel(ChannelDeclarations):
                 await self._loop.wait_for(self._core.transaction.pending_commit)
             await connection._wait_ready()
         self._core.transaction.check_not_lost()
-        self._core.publish(exchange, routing_key, template.encode(len(data)), data, mandatory=False)
+        self._core.publish(exchange, routing_key, template.encode(len(body)), body, mandatory=False)
         await connection._wait_drained()
 
     def publish_now(
@@ -264,9 +269,16 @@ class Channel(ChannelDeclarations):
                     errors.append(None)
         except BaseException:
             for pending in sent:
-                pending.is_abandoned = True
+                self._abandon(pending)
             raise
         return errors
+
+    def _abandon(self, pending: PendingPublish) -> None:
+        """Give up a publish whose caller was cancelled."""
+        assert self._open_core is not None
+        self._open_core.confirm_window.abandon(pending)
+        if not pending.is_done:
+            self._connection._expect_reply()
 
     def publisher(
         self,
@@ -392,6 +404,8 @@ class Channel(ChannelDeclarations):
             >>> trio.run(main)
             None
         """
+        if self._connection._unfinished_closes:
+            await self._connection._wait_for_closes()
         answer = await self._run_call(partial(self._core.get, declared_name(queue), no_ack=no_ack))
         assert answer is None or isinstance(answer, Message)
         return answer
@@ -524,7 +538,7 @@ class Channel(ChannelDeclarations):
         try:
             yield
         except BaseException:
-            with self._loop.cleanup_scope(CLOSE_TIMEOUT_S):
+            with self._connection._close_scope():
                 if self._core.error is None:
                     await self.rollback()
             raise
@@ -534,7 +548,7 @@ class Channel(ChannelDeclarations):
 
     async def call(
         self,
-        body: Body,
+        body: Payload,
         routing_key: str,
         *,
         exchange: str = "",
@@ -565,7 +579,7 @@ class Channel(ChannelDeclarations):
             >>> trio.run(main)
             b'42'
         """
-        data = body_bytes(body)
+        data, properties = encode_payload(body, properties or Properties())
         await self._ensure_reply_consumer()
         core = self._core
         while True:
@@ -590,7 +604,7 @@ class Channel(ChannelDeclarations):
                 core.requests.discard(request_properties)
 
     async def reply(
-        self, request: Message, body: Body, *, properties: Properties | None = None
+        self, request: Message, body: Payload, *, properties: Properties | None = None
     ) -> None:
         """Answer a request that has the property `reply_to`, such as one from `call`.
 

@@ -19,7 +19,7 @@ from leveret.amqp import HEARTBEAT
 
 from . import sockets
 from .address import Address, ConnectionTarget, parse_url
-from .base_connection import CLOSE_TIMEOUT_S, SILENT_HALF_INTERVALS_MAX
+from .base_connection import SILENT_HALF_INTERVALS_MAX
 from .channel import Channel
 from .connection_io import ConnectionIO
 from .core.connection import ConnectionCore, State, closed_by_program_error
@@ -162,7 +162,7 @@ class Connection(ConnectionIO):
                 closed: Outcome[None] = Outcome()
                 core.close_waiters.append(closed)
                 core.close()
-                await self._loop.wait_shielded(closed, CLOSE_TIMEOUT_S)
+                await self._loop.wait_shielded(closed, self._close_timeout_s())
         finally:
             self._background_scope.cancel()
             core.close_with_error(closed_by_program_error())
@@ -343,7 +343,7 @@ class Connection(ConnectionIO):
                 data = await stream.receive(size)
                 if not data:
                     break
-                self._has_received = True
+                self._has_received, self._unanswered_since_s = True, None
                 core.receive(data)
                 if len(data) == size:
                     size = min(size * 2, RECEIVE_BYTES_MAX)

@@ -3,14 +3,20 @@
 from __future__ import annotations
 
 import threading  # noqa: TID251 - tasks run in threads, and tell their results by this client
+from contextlib import suppress
+from typing import Any, Final
 
-from .base_connection import OUTPUT_BYTES_MAX, BaseConnection
+from .base_connection import CLOSE_TIMEOUT_S, OUTPUT_BYTES_MAX, BaseConnection
 from .core.channel import ChannelCore
 from .core.connection import ConnectionCore, State
 from .core.outcome import Outcome
-from .loops import Loop
+from .errors import ClientError
+from .loops import CancelScope, Loop
 from .reconnect import ReconnectPolicy
 from .sockets import Stream
+
+CLOSE_TIMEOUT_MIN_S: Final = 0.25
+"""Replaces `CLOSE_TIMEOUT_S` if the broker has already left a request unanswered for that long."""
 
 
 class ConnectionIO(BaseConnection):
@@ -23,6 +29,10 @@ class ConnectionIO(BaseConnection):
         super().__init__(core, reconnect_policy)
         self._drained: Outcome[None] | None = None
         """Completes when the output has been written. None if nobody waits for that."""
+        self._unanswered_since_s: float | None = None
+        """When the client began to wait for a reply, if nothing has arrived since then."""
+        self._unfinished_closes: dict[Outcome[Any], float] = {}
+        """The replies to closes that cancelled tasks didn't wait for, each with its deadline."""
         self._stream: Stream | None = None
         self._send_lock = threading.Lock()
         """Held while writing to the stream, by the event loop or by a thread in `_send_now`."""
@@ -34,6 +44,45 @@ class ConnectionIO(BaseConnection):
         self._loop = loop
         self._writer_wakeup = loop.parking_spot()
         self._reader_wakeup = loop.parking_spot()
+
+    def _expect_reply(self) -> float:
+        """Note that a request is unanswered. Return for how long the broker has been silent."""
+        now_s = self._loop.now()
+        if self._unanswered_since_s is None:
+            self._unanswered_since_s = now_s
+        return now_s - self._unanswered_since_s
+
+    def _close_timeout_s(self) -> float:
+        """Return how long to wait for the reply to a close.
+
+        A program that shuts down closes several things in a row. If the broker is silent, these
+        waits share one timeout.
+        """
+        return max(CLOSE_TIMEOUT_S - self._expect_reply(), CLOSE_TIMEOUT_MIN_S)
+
+    def _close_scope(self) -> CancelScope:
+        """Return the scope in which to wait for the reply to a close, a cancel or a rollback."""
+        self._loop.check_thread()
+        return self._loop.cleanup_scope(self._close_timeout_s())
+
+    def _finish_close_later(self, reply: Outcome[Any], began_s: float) -> None:
+        """Leave the wait for `reply` to the next consume or get; see `_wait_for_closes`."""
+        if not reply.is_done and self._loop.now() < began_s + CLOSE_TIMEOUT_S:
+            self._unfinished_closes[reply] = began_s + CLOSE_TIMEOUT_S
+            reply.add_callback(lambda _: self._forget_close(reply))
+
+    def _forget_close(self, reply: Outcome[Any]) -> None:
+        self._unfinished_closes.pop(reply, None)
+
+    async def _wait_for_closes(self) -> None:
+        """Wait until closed channels and consumers have returned their messages.
+
+        Otherwise a new consumer could get later messages first.
+        """
+        for reply, deadline_s in list(self._unfinished_closes.items()):
+            with self._loop.cancel_scope(deadline_s), suppress(ClientError):
+                await self._loop.wait_for(reply)
+            self._forget_close(reply)
 
     def _wake_writer(self) -> None:
         """Wake the writer task, because there is output to send."""

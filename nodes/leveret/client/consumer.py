@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from typing import Any
 
 from . import tracing
 from .base_consumer import (
@@ -13,7 +14,6 @@ from .base_consumer import (
     ConsumerStatistics,
     Undecodable,
     dead_letter_properties,
-    decode_body,
     failure_count,
     log_failure,
     log_unsettled,
@@ -26,7 +26,7 @@ from .errors import ClientError, Misuse, NotFound
 from .loops import Nursery, Semaphore
 from .message import Message
 
-Handler = Callable[[object, Message], Awaitable[object]]
+Handler = Callable[[Any, Message], Awaitable[object]]
 
 
 class Consumer(BaseConsumer[Connection, Handler]):
@@ -34,7 +34,8 @@ class Consumer(BaseConsumer[Connection, Handler]):
 
     The handler is an `async def handle(value, message)`. If it returns, the message is
     acknowledged. If it raises an `Exception`, the message is retried. It may also settle the
-    message itself.
+    message itself. If `value` is annotated with a class such as a dataclass or a pydantic model,
+    the handler gets an instance of it.
 
     Examples:
         >>> async def main() -> None:
@@ -180,15 +181,18 @@ class Consumer(BaseConsumer[Connection, Handler]):
         Raise Misuse if the handler isn't async.
         """
         try:
-            value = decode_body(message, self._serializers)
-        except Undecodable as error:
-            return error
-        try:
+            value = self._decode(message)
             with tracing.processing(message, self._queue):
                 handling: object = self._handler(value, message)
                 result = await handling if isinstance(handling, Awaitable) else None
         except Exception as error:  # noqa: BLE001 - a handler may raise anything, it is retried
             return error
+        except BaseException as error:
+            if not self._connection._loop.is_stray_cancellation(error):
+                raise
+            failure = RuntimeError("the handler awaited a task or future that was cancelled")
+            failure.__cause__ = error
+            return failure
         if not isinstance(handling, Awaitable):
             raise Misuse(
                 f"the handler is not async: it returned a {type(handling).__name__}, which cannot "

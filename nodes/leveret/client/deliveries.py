@@ -8,7 +8,6 @@ from typing import Final, Self
 
 from leveret.amqp.fields import Table
 
-from .base_connection import CLOSE_TIMEOUT_S
 from .callbacks import USE_DEF_ADVICE, check_handler_result, check_sync, is_unawaited
 from .core.consumer import NO_ACK_BUFFER_MAX, ConsumerCore
 from .declarations import ChannelRequests
@@ -92,11 +91,18 @@ class Deliveries:
         """
         consumer = self._consumer
         if consumer is not None and not consumer.is_finished:
-            # A closed channel or connection has already ended the consumer.
-            with self._loop.cleanup_scope(CLOSE_TIMEOUT_S), suppress(ClientError):
-                await self._loop.wait_for(self._channel._core.consumers.cancel(consumer))
+            connection, began_s = self._channel._connection, self._loop.now()
+            try:
+                # A closed channel or connection has already ended the consumer.
+                with connection._close_scope(), suppress(ClientError):
+                    await self._loop.wait_for(self._channel._core.consumers.cancel(consumer))
+            finally:
+                if consumer.cancel_call is not None:
+                    connection._finish_close_later(consumer.cancel_call, began_s)
 
     async def _start_consumer(self) -> ConsumerCore:
+        if self._channel._connection._unfinished_closes:
+            await self._channel._connection._wait_for_closes()
         if self._consumer is not None:
             raise Misuse(
                 "a consumer can be started only once: call channel.consume() again to get a new "

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Self
 
 from leveret.amqp import Properties
+from leveret.amqp.fields import Value
 
 from . import tracing
 from .base_publisher import BasePublisher
-from .core.content import Body, body_bytes, header_template
+from .core.content import header_template
 from .core.outcome import Outcome
 from .core.window import PendingPublish
 from .declarations import ChannelRequests
+from .payloads import Payload, encode_payload
 
 
 class Publisher(BasePublisher[ChannelRequests]):
@@ -45,10 +48,11 @@ class Publisher(BasePublisher[ChannelRequests]):
 
     async def send(
         self,
-        body: Body,
+        body: Payload,
         routing_key: str | None = None,
         *,
         properties: Properties | None = None,
+        headers: Mapping[str, Value] | None = None,
     ) -> None:
         """Publish a message as soon as there is room in the window. This is a cancellation point.
 
@@ -66,15 +70,16 @@ class Publisher(BasePublisher[ChannelRequests]):
             >>> trio.run(main)
         """
         await self.ready()
+        if type(body) is not bytes or headers:
+            body, properties = encode_payload(body, properties or self._properties, headers)
         if tracing.tracer is not None:
             properties = self._trace_publish(routing_key, properties)
         template = self._header_template if properties is None else header_template(properties)
-        data = body if type(body) is bytes else body_bytes(body)
         pending = self._channel._core.publish(
             self._exchange,
             self._routing_key if routing_key is None else routing_key,
-            template.encode(len(data)),
-            data,
+            template.encode(len(body)),
+            body,
             mandatory=self._mandatory,
         )
         self.in_flight += 1

@@ -1,4 +1,4 @@
-"""Serializers, which convert between values and message bodies."""
+"""Serializers, which convert between message bodies and plain data or typed values."""
 
 from __future__ import annotations
 
@@ -6,6 +6,8 @@ import json
 from typing import Final, Protocol
 
 import msgpack
+
+from .typed_values import is_typed_class, to_plain
 
 
 class Serializer(Protocol):
@@ -32,6 +34,20 @@ class Serializer(Protocol):
         """Decode a message body. Raise ValueError if the body is malformed."""
 
 
+def _typed_to_plain(value: object) -> object:
+    if not is_typed_class(type(value)):
+        raise TypeError(
+            f"this {type(value).__name__} cannot be serialized. Use plain data, a dataclass, a "
+            "pydantic model or a msgspec struct"
+        )
+    return to_plain(value)
+
+
+_encode_json: Final = json.JSONEncoder(
+    separators=(",", ":"), ensure_ascii=False, default=_typed_to_plain
+).encode
+
+
 class Json:
     """JSON in UTF-8, without spaces.
 
@@ -45,7 +61,12 @@ class Json:
     content_type = "application/json"
 
     def encode(self, value: object) -> bytes:
-        return json.dumps(value, separators=(",", ":"), ensure_ascii=False).encode()
+        try:
+            return _encode_json(value).encode()
+        except TypeError as error:
+            if not str(error).startswith("keys must be"):  # `default` isn't called for keys
+                raise
+        return _encode_json(to_plain(value)).encode()
 
     def decode(self, body: bytes) -> object:
         value: object = json.loads(body)
@@ -63,7 +84,7 @@ class Msgpack:
     content_type = "application/msgpack"
 
     def encode(self, value: object) -> bytes:
-        return bytes(msgpack.packb(value))
+        return bytes(msgpack.packb(value, default=_typed_to_plain))
 
     def decode(self, body: bytes) -> object:
         try:

@@ -1,4 +1,4 @@
-"""The client for programs without trio: scripts, threads, Django, Flask.
+"""The client for programs without an event loop: scripts, threads, Django, Flask.
 
 It has the same core and the same names as `leveret.client`, without `async` and `await`:
 

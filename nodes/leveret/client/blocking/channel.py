@@ -1,6 +1,6 @@
 """`Channel` for threads: publishing, consuming, transactions and request-reply.
 
-This isn't a wrapper around the trio client. It calls the same core, and waits with locks.
+This isn't a wrapper around the async client. It calls the same core, and waits with locks.
 `leveret.client.channel` documents the methods in more detail.
 """
 
@@ -19,10 +19,11 @@ from leveret.client import tracing
 from leveret.client.base_connection import CLOSE_TIMEOUT_S
 from leveret.client.core import stream_keys
 from leveret.client.core.consumer import DEFAULT_PREFETCH, consume_arguments
-from leveret.client.core.content import Body, body_bytes, header_template
+from leveret.client.core.content import header_template
 from leveret.client.core.outcome import Outcome
 from leveret.client.core.requests import REPLY_QUEUE, reply_destination
 from leveret.client.errors import ClientError, Misuse, ReplyLost, TimedOut, copy_error
+from leveret.client.payloads import Payload, encode_payload
 from leveret.client.results import Queue, declared_name
 
 from .declarations import ChannelDeclarations
@@ -72,22 +73,25 @@ class Channel(ChannelDeclarations):
 
     def publish(
         self,
-        body: Body,
+        body: Payload,
         routing_key: str = "",
         *,
         exchange: str = "",
         properties: Properties | None = None,
+        headers: Mapping[str, Value] | None = None,
         mandatory: bool = False,
     ) -> None:
         """Publish a message, and wait for its confirm if the channel has confirms.
 
         It takes these arguments:
 
-        - `body`: the message's bytes.
+        - `body`: the message's bytes. A dictionary or a typed value, such as a dataclass or a
+          pydantic model, is sent as JSON.
         - `routing_key`: what the exchange routes by. With the default exchange, it is the name of
           the queue.
         - `exchange`: the exchange's name, or "" for the default exchange.
         - `properties`: headers, content type and so on. Without them, the message is persistent.
+        - `headers`: your own headers, which are added to those in `properties`.
         - `mandatory`: raise `Unroutable` if no queue gets the message.
 
         The call waits while the broker blocks publishers. If it is cancelled or times out, the
@@ -111,9 +115,9 @@ class Channel(ChannelDeclarations):
             ...         print(error.reply_code)
             312
         """
+        data, properties = encode_payload(body, properties, headers)
         if tracing.tracer is not None:
             properties = tracing.sent(exchange, routing_key, properties)
-        data = body_bytes(body)
         header = header_template(properties).encode(len(data))
         connection = self._connection
         if connection._core.blocked is not None:
@@ -153,11 +157,12 @@ class Channel(ChannelDeclarations):
 
     def publish_soon(
         self,
-        body: Body,
+        body: Payload,
         routing_key: str = "",
         *,
         exchange: str = "",
         properties: Properties | None = None,
+        headers: Mapping[str, Value] | None = None,
         mandatory: bool = False,
         declare: Mapping[str, Value] | None = None,
     ) -> Future[None]:
@@ -185,7 +190,7 @@ class Channel(ChannelDeclarations):
                 "publish_soon needs a channel with confirms. Open one with "
                 "connection.channel(confirms=True)"
             )
-        data = body_bytes(body)
+        data, properties = encode_payload(body, properties, headers)
         header = header_template(properties).encode(len(data))
         declaration = None
         if declare is not None:
@@ -414,7 +419,7 @@ class Channel(ChannelDeclarations):
 
     def call(
         self,
-        body: Body,
+        body: Payload,
         routing_key: str,
         *,
         exchange: str = "",
@@ -446,7 +451,7 @@ class Channel(ChannelDeclarations):
             ...     server.join()
             b'42'
         """
-        data = body_bytes(body)
+        data, properties = encode_payload(body, properties or Properties())
         self._ensure_reply_consumer()
         core, connection = self._core, self._connection
         while True:
@@ -471,7 +476,9 @@ class Channel(ChannelDeclarations):
             finally:
                 core.requests.discard(request_properties)
 
-    def reply(self, request: Message, body: Body, *, properties: Properties | None = None) -> None:
+    def reply(
+        self, request: Message, body: Payload, *, properties: Properties | None = None
+    ) -> None:
         """Answer a request that has the property `reply_to`, such as one from `call`.
 
         If the requester has disconnected, the reply is dropped.

@@ -14,7 +14,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable
 from queue import Empty, SimpleQueue
-from typing import NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from leveret.client import tracing
 from leveret.client.base_consumer import (
@@ -22,7 +22,6 @@ from leveret.client.base_consumer import (
     ConsumerStatistics,
     Undecodable,
     dead_letter_properties,
-    decode_body,
     failure_count,
     log_failure,
     log_unsettled,
@@ -36,7 +35,7 @@ from .connection import Connection
 from .deliveries import Deliveries
 from .message import Message
 
-Handler = Callable[[object, Message], object]
+Handler = Callable[[Any, Message], object]
 
 
 T = TypeVar("T")
@@ -46,15 +45,16 @@ class Consumer(BaseConsumer[Connection, Handler]):
     """Calls a handler in threads for each message of a queue, from `run` until `stop`.
 
     The handler is a `def handle(value, message)`. If it returns, the message is acknowledged. If it
-    raises an `Exception`, the message is retried. It may also settle the message itself.
+    raises an `Exception`, the message is retried. It may also settle the message itself. If `value`
+    is annotated with a class such as a dataclass or a pydantic model, the handler gets an instance.
 
     Examples:
         >>> with connect(url) as connection:
         ...     queue = connection.channel().declare_queue("orders.threads")
         ...     with Producer(connection, "orders.threads") as producer:
         ...         producer.send({"order": 7})
-        ...     def handle(tiebreaker, message):
-        ...         print(tiebreaker)
+        ...     def handle(order, message):
+        ...         print(order)
         ...         consumer.stop()
         ...     consumer = Consumer(connection, "orders.threads", handle, concurrency=4)
         ...     consumer.run()
@@ -177,10 +177,7 @@ class Consumer(BaseConsumer[Connection, Handler]):
     def _call_handler(self, message: Message) -> Exception | None:
         """Run the handler, and return its exception or None."""
         try:
-            value = decode_body(message, self._serializers)
-        except Undecodable as error:
-            return error
-        try:
+            value = self._decode(message)
             with tracing.processing(message, self._queue):
                 result = self._handler(value, message)
         except Exception as error:  # noqa: BLE001 - a handler may raise anything, it is retried

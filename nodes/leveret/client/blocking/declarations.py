@@ -1,4 +1,4 @@
-"""The blocking channel's methods for queues, exchanges and bindings, derived from trio's."""
+"""Blocking methods for queues, exchanges and bindings, derived from the async ones."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Callable, Coroutine
 from functools import partial, wraps
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar
 
-from leveret.client import declarations as trio_declarations
+from leveret.client import declarations as async_declarations
 
 if TYPE_CHECKING:
     from leveret.amqp import Method
@@ -31,7 +31,7 @@ _ASYNC_EXAMPLE_PATTERN = re.compile(
 def _make_blocking(
     async_method: Callable[Concatenate[Any, P], Coroutine[object, object, T]],
 ) -> Callable[Concatenate[Any, P], T]:
-    """Turn an async method of the trio channel into a blocking method.
+    """Turn an async method of the async channel into a blocking method.
 
     The method must await nothing but `_request` and `_run_call`.
     """
@@ -80,7 +80,7 @@ class ChannelRequests:
                 self._core.abandon_call(call)
             raise
 
-    # The methods reused from the trio channel await these two coroutines. Here they block the
+    # The methods reused from the async channel await these two coroutines. Here they block the
     # thread, and never suspend.
 
     async def _run_call(self, start_call: Callable[[], MethodCall]) -> object:
@@ -91,9 +91,9 @@ class ChannelRequests:
         assert isinstance(value, reply_type)
         return value
 
-    set_prefetch = _make_blocking(trio_declarations.ChannelRequests.set_prefetch)
-    commit = _make_blocking(trio_declarations.ChannelRequests.commit)
-    rollback = _make_blocking(trio_declarations.ChannelRequests.rollback)
+    set_prefetch = _make_blocking(async_declarations.ChannelRequests.set_prefetch)
+    commit = _make_blocking(async_declarations.ChannelRequests.commit)
+    rollback = _make_blocking(async_declarations.ChannelRequests.rollback)
 
 
 class ChannelDeclarations(ChannelRequests):
@@ -102,16 +102,16 @@ class ChannelDeclarations(ChannelRequests):
     A robust connection repeats the declarations after it reconnects.
     """
 
-    declare_queue = _make_blocking(trio_declarations.ChannelDeclarations.declare_queue)
-    declare_exchange = _make_blocking(trio_declarations.ChannelDeclarations.declare_exchange)
-    bind_queue = _make_blocking(trio_declarations.ChannelDeclarations.bind_queue)
-    unbind_queue = _make_blocking(trio_declarations.ChannelDeclarations.unbind_queue)
-    bind_exchange = _make_blocking(trio_declarations.ChannelDeclarations.bind_exchange)
-    unbind_exchange = _make_blocking(trio_declarations.ChannelDeclarations.unbind_exchange)
-    delete_queue = _make_blocking(trio_declarations.ChannelDeclarations.delete_queue)
-    delete_exchange = _make_blocking(trio_declarations.ChannelDeclarations.delete_exchange)
-    purge_queue = _make_blocking(trio_declarations.ChannelDeclarations.purge_queue)
+    declare_queue = _make_blocking(async_declarations.ChannelDeclarations.declare_queue)
+    declare_exchange = _make_blocking(async_declarations.ChannelDeclarations.declare_exchange)
+    bind_queue = _make_blocking(async_declarations.ChannelDeclarations.bind_queue)
+    unbind_queue = _make_blocking(async_declarations.ChannelDeclarations.unbind_queue)
+    bind_exchange = _make_blocking(async_declarations.ChannelDeclarations.bind_exchange)
+    unbind_exchange = _make_blocking(async_declarations.ChannelDeclarations.unbind_exchange)
+    delete_queue = _make_blocking(async_declarations.ChannelDeclarations.delete_queue)
+    delete_exchange = _make_blocking(async_declarations.ChannelDeclarations.delete_exchange)
+    purge_queue = _make_blocking(async_declarations.ChannelDeclarations.purge_queue)
     declare_super_stream = _make_blocking(
-        trio_declarations.ChannelDeclarations.declare_super_stream
+        async_declarations.ChannelDeclarations.declare_super_stream
     )
-    delete_super_stream = _make_blocking(trio_declarations.ChannelDeclarations.delete_super_stream)
+    delete_super_stream = _make_blocking(async_declarations.ChannelDeclarations.delete_super_stream)

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import threading
+from collections.abc import Mapping
 from typing import Self
 
 from leveret.amqp import Properties
+from leveret.amqp.fields import Value
 from leveret.client import tracing
 from leveret.client.base_publisher import BasePublisher
-from leveret.client.core.content import Body, body_bytes, header_template
+from leveret.client.core.content import header_template
 from leveret.client.core.outcome import Outcome
 from leveret.client.core.window import PendingPublish
 from leveret.client.errors import TimedOut
+from leveret.client.payloads import Payload, encode_payload
 
 from .declarations import ChannelRequests
 
@@ -44,10 +47,11 @@ class Publisher(BasePublisher[ChannelRequests]):
 
     def send(
         self,
-        body: Body,
+        body: Payload,
         routing_key: str | None = None,
         *,
         properties: Properties | None = None,
+        headers: Mapping[str, Value] | None = None,
     ) -> None:
         """Publish a message as soon as there is room in the window.
 
@@ -71,7 +75,8 @@ class Publisher(BasePublisher[ChannelRequests]):
             connection._wait_unblocked()
         if self.in_flight >= self._window:
             self._wait_for_confirms(self._window - 1)
-        data = body if type(body) is bytes else body_bytes(body)
+        if type(body) is not bytes or headers:
+            body, properties = encode_payload(body, properties or self._properties, headers)
         if tracing.tracer is not None:
             properties = self._trace_publish(routing_key, properties)
         template = self._header_template if properties is None else header_template(properties)
@@ -79,8 +84,8 @@ class Publisher(BasePublisher[ChannelRequests]):
             pending = self._channel._core.publish(
                 self._exchange,
                 self._routing_key if routing_key is None else routing_key,
-                template.encode(len(data)),
-                data,
+                template.encode(len(body)),
+                body,
                 mandatory=self._mandatory,
             )
             self.in_flight += 1

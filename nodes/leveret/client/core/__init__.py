@@ -1,4 +1,4 @@
-"""The client's protocol logic without I/O, shared by the trio and the blocking client.
+"""The client's protocol logic without I/O, shared by the async and the blocking client.
 
 The core keeps all state that survives a reconnect: channels and their pending calls, unconfirmed
 publishes, consumers, batched acknowledgements, and the topology to redeclare. It uses no sockets,
@@ -10,7 +10,7 @@ clock or random numbers. Its caller moves the bytes:
 - `core.on_connection_lost(error)` reports that the transport is gone. In robust mode,
   `start_handshake` may follow.
 
-Operations such as `channel.publish` return an `Outcome`, which completes later. The trio and the
+Operations such as `channel.publish` return an `Outcome`, which completes later. The async and the
 blocking client each have their own way to wait for it.
 
 Each module in this list imports only earlier ones: `outcome`, `pending_calls`, `wire`,

@@ -240,6 +240,8 @@ class ChannelCore:
         message isn't lost.
         """
         call.is_abandoned = call.is_repeatable
+        if call.is_abandoned and call in self._calls_awaiting_open:
+            self._calls_awaiting_open.remove(call)
         if isinstance(call.method, spec.BasicGet):
             call.on_done = self._save_abandoned_message
             if call.is_done:
@@ -364,9 +366,11 @@ class ChannelCore:
                 self._wire.write(self.number, declare)
         self.published_count += 1
         if self.confirms:
-            self.confirm_window.add(pending)
             # This is `is_channel_open`, inlined because it runs for every message.
-            if not self.settlements.epoch.has_ended:
+            if self.settlements.epoch.has_ended:
+                self.confirm_window.add_unsent(pending)
+            else:
+                self.confirm_window.add(pending)
                 self.confirm_window.write(pending)
         else:
             self.transaction.has_uncommitted_work = self.transaction.is_enabled

@@ -96,6 +96,7 @@ class ConnectionCore:
         reconnect."""
         self.close_waiters: list[Outcome[None]] = []
         """Outcomes to complete when the connection is closed for good."""
+        self._late_close_oks: dict[int, Outcome[None]] = {}
         self.was_ready = False
         """Whether the latest connection attempt reached the state READY."""
         self.delivered_count = 0
@@ -221,6 +222,7 @@ class ConnectionCore:
             return
         self.state = State.DOWN
         self._recovery = None
+        self._end_late_closes()
         for secret in self._secret_updates:
             secret.fail(
                 ConnectionLost(f"{error}\nThe connection broke while the secret was being updated.")
@@ -251,6 +253,7 @@ class ConnectionCore:
             return
         self.state = State.CLOSED
         self.error = error
+        self._end_late_closes()
         for channel in list(self.channels.values()):
             channel.close_with_error(error)
         self.ready.fail(error)
@@ -303,6 +306,7 @@ class ConnectionCore:
             publisher=publisher or (f"{self.publisher_id_prefix}.{self._publisher_count}", 1),
             on_closed=self._remove_channel,
         )
+        channel.confirm_window.has_fixed_numbers = publisher is not None
         if self.is_ready:
             channel.open()
         return channel
@@ -377,6 +381,14 @@ class ConnectionCore:
         elif channel is not None and isinstance(event, Ack | ContentReceived):
             channel.receive(event)
 
+    def expect_close_ok(self, channel_number: int) -> Outcome[None]:
+        """Return an outcome for the broker's reply to a close that has ended locally already."""
+        return self._late_close_oks.setdefault(channel_number, Outcome())
+
+    def _end_late_closes(self) -> None:
+        while self._late_close_oks:
+            self._late_close_oks.popitem()[1].succeed(None)
+
     def _finish_closing(self, channel_number: int, method: Method) -> None:
         """Finish closing a channel whose close the program no longer waits for."""
         if isinstance(method, spec.ChannelClose):
@@ -384,6 +396,8 @@ class ConnectionCore:
         elif isinstance(method, spec.TxCommitOk | spec.TxRollbackOk):
             # The close couldn't be sent before this reply.
             self.wire.write(channel_number, CHANNEL_CLOSE)
+        elif isinstance(method, spec.ChannelCloseOk) and channel_number in self._late_close_oks:
+            self._late_close_oks.pop(channel_number).succeed(None)
 
     def _on_channel_method(self, channel: ChannelCore, method: Method) -> None:
         match method:

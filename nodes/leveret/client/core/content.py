@@ -39,8 +39,8 @@ def body_bytes(body: Body) -> bytes:
         return bytes(memoryview(body))
     except TypeError:
         raise TypeError(
-            f"a body must be bytes, not {type(body).__name__}: encode the value yourself, or use "
-            "a Producer, which encodes values for you"
+            "a body must be bytes, a dictionary or a typed value such as a dataclass, not "
+            f"{type(body).__name__}: encode the value yourself, or use a Producer"
         ) from None
 
 

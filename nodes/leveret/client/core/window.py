@@ -102,13 +102,17 @@ class ConfirmWindow:
         self._wire = wire
         self._channel_number = channel_number
         self._unconfirmed: deque[PendingPublish] = deque()
+        self._unsent: dict[PendingPublish, None] = {}
+        """Messages that were published while the channel was down. They have no number yet."""
+        self.has_fixed_numbers = False
+        """Whether the program relies on each publish using up one sequence number."""
         self._first_sequence = first_sequence
         """The sequence number of the oldest message in the window."""
         self._sequence_offset = 0
         self._frame_prefix_cache: dict[tuple[str, str, bool, int], bytes] = {}
 
     def __len__(self) -> int:
-        return len(self._unconfirmed)
+        return len(self._unconfirmed) + len(self._unsent)
 
     @property
     def sequence_offset(self) -> int:
@@ -116,8 +120,18 @@ class ConfirmWindow:
         return self._sequence_offset
 
     def add(self, publish: PendingPublish) -> None:
-        """Give a message the next sequence number. `write` or `resend_all` sends it."""
+        """Give a message the next sequence number. The caller must `write` it."""
         self._unconfirmed.append(publish)
+
+    def add_unsent(self, publish: PendingPublish) -> None:
+        """Keep a message until the channel is opened again."""
+        self._unsent[publish] = None
+
+    def abandon(self, publish: PendingPublish) -> None:
+        """Make sure that a message isn't sent after a reconnect. Its caller has given up."""
+        publish.is_abandoned = True
+        if not self.has_fixed_numbers:
+            self._unsent.pop(publish, None)
 
     def check_encodable(self, publish: PendingPublish) -> None:
         """Raise Misuse if the exchange or routing key can't be encoded.
@@ -181,6 +195,7 @@ class ConfirmWindow:
         keep_sequence_numbers: the broker deduplicates, so each message must keep its sequence
             number.
         """
+        self._number_unsent()
         unconfirmed = self._unconfirmed
         if not keep_sequence_numbers:
             self._first_sequence += len(unconfirmed)
@@ -195,6 +210,10 @@ class ConfirmWindow:
                 unconfirmed[index] = PendingPublish(
                     "", PLACEHOLDER_ROUTING_KEY, _EMPTY_HEADER, b"", False
                 )
+
+    def _number_unsent(self) -> None:
+        self._unconfirmed.extend(self._unsent)
+        self._unsent.clear()
 
     def add_header_to_all(self, name: str) -> None:
         """Set the header `name` to True in each unconfirmed message that lacks it and has room."""
@@ -218,6 +237,7 @@ class ConfirmWindow:
 
     def fail_all(self, error: ClientError) -> None:
         """Fail all unconfirmed messages with `error`, and drop them."""
+        self._number_unsent()
         failed, self._unconfirmed = self._unconfirmed, deque()
         self._first_sequence += len(failed)
         for publish in failed:

@@ -242,6 +242,10 @@ class AsyncioLoop:
                 "works from any thread"
             )
 
+    def is_stray_cancellation(self, error: BaseException) -> bool:
+        task = asyncio.current_task()
+        return isinstance(error, asyncio.CancelledError) and not (task and task.cancelling())
+
     def call_soon_threadsafe(self, function: Callable[[], object]) -> None:
         self._loop.call_soon_threadsafe(function)
 
@@ -293,7 +297,6 @@ class AsyncioLoop:
         return _CancelScope(self._loop, deadline)
 
     def cleanup_scope(self, timeout_s: float) -> _CancelScope:
-        self.check_thread()
         is_out_of_time = isinstance(sys.exception(), asyncio.CancelledError | TimeoutError)
         return _CancelScope(self._loop, -inf if is_out_of_time else self.now() + timeout_s)
 

@@ -117,6 +117,9 @@ class Loop(Protocol):
     def check_thread(self) -> None:
         """Raise Misuse if the caller isn't running in this loop."""
 
+    def is_stray_cancellation(self, error: BaseException, /) -> bool:
+        """Return whether `error` only says that the caller awaited something that was cancelled."""
+
     def call_soon_threadsafe(self, function: Callable[[], object], /) -> None:
         """Call `function` in the loop. Raise RuntimeError if the loop has ended."""
 

@@ -87,6 +87,9 @@ class TrioLoop:
         if not is_ours:
             raise _wrong_thread_error()
 
+    def is_stray_cancellation(self, error: BaseException) -> bool:
+        return False
+
     def call_soon_threadsafe(self, function: Callable[[], object]) -> None:
         self._token.run_sync_soon(function)
 
