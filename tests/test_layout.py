@@ -198,7 +198,8 @@ def test_no_module_outside_consensus_imports_pickle_or_pysyncobj() -> None:
 
 def test_the_broker_runs_on_trio_only() -> None:
     # Only the libraries that run inside users' programs support asyncio, too.
-    libraries = ("nodes/leveret/client/", "nodes/leveret/tasks/", "nodes/leveret/testing/")
+    packages = ("client", "pytest_plugin", "tasks", "testing")
+    libraries = tuple(f"nodes/leveret/{package}/" for package in packages)
     users = [name(path) for path in PRODUCT if "asyncio" in top_level(path)]
 
     assert [] == [user for user in users if not user.startswith(libraries)]

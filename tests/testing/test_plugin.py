@@ -136,21 +136,93 @@ def test_a_project_sets_its_brokers_up(pytester: pytest.Pytester) -> None:
     pytester.runpytest_subprocess(*PLUGIN).assert_outcomes(passed=1)
 
 
-def test_without_pytest_trio_the_fixtures_say_what_they_need(pytester: pytest.Pytester) -> None:
-    pytester.makeconftest(
-        """
-        from leveret import pytest_plugin
+ON_ASYNCIO = """
+import asyncio
 
-        pytest_plugin.pytest_trio = None
-        leveret_broker = pytest_plugin._trio_fixture(pytest_plugin.leveret_broker)
+import pytest
+
+from leveret.client import blocking, connect
+from leveret.tasks import App
+from shop import order, ship
+
+pytestmark = {marks}
+app = App(backend="rpc://")
+
+
+@app.task
+def double(number):
+    return 2 * number
+
+
+@pytest.fixture
+def anyio_backend():
+    return "asyncio"
+
+
+@{fixture}
+async def channel(leveret_broker):
+    async with connect(leveret_broker.url) as connection, connection.channel() as channel:
+        yield channel
+
+
+async def test_an_order_outlives_a_crash(leveret_broker):
+    assert asyncio.current_task()
+    await order(leveret_broker.url, b"a carrot")
+    await leveret_broker.restart()
+    assert [b"a carrot"] == await ship(leveret_broker.url, 1)
+
+
+async def test_a_fixture_holds_a_connection(channel):
+    await channel.declare_queue("orders")
+
+
+async def test_a_task_runs(leveret_worker):
+    async with leveret_worker(app):
+        assert 42 == await asyncio.wait_for(await double.send(21), 60)
+
+
+class TestWithoutALoop:
+    def test_a_plain_test(self, leveret_broker, leveret_worker):
+        with blocking.connect(leveret_broker.url) as connection:
+            assert connection.is_connected
+        with leveret_worker(app):
+            assert 42 == double.delay(21).get(timeout=60)
+"""
+
+
+@pytest.mark.parametrize(
+    ("marks", "fixture", "arguments"),
+    [
+        ("pytest.mark.asyncio", "__import__('pytest_asyncio').fixture", ["-k", "not plain"]),
+        ("[]", "pytest.fixture", ["--asyncio-mode=auto", "-k", "not plain"]),
+        ("pytest.mark.anyio", "pytest.fixture", ["-k", "not plain"]),
+        ("[]", "pytest.fixture", ["-p", "no:trio", "-p", "no:asyncio", "-k", "not holds"]),
+    ],
+    ids=["pytest-asyncio, strict", "pytest-asyncio, auto", "anyio", "no plugin"],
+)
+def test_the_fixtures_work_without_trio(pytester, marks, fixture, arguments) -> None:
+    pytester.makepyfile(shop=SHOP, test_shop=ON_ASYNCIO.format(marks=marks, fixture=fixture))
+
+    result = pytester.runpytest_subprocess(*PLUGIN, *arguments)
+
+    result.assert_outcomes(passed=3, deselected=1)
+
+
+def test_plugins_that_compete_for_a_test_are_named(pytester: pytest.Pytester) -> None:
+    pytester.makepyfile(
+        """
+        import pytest
+
+        @pytest.mark.trio
+        async def test_marked(leveret_broker): pass
+        async def test_with_a_clock(leveret_broker, autojump_clock): pass
         """
     )
-    pytester.makepyfile("def test_broker(leveret_broker): pass")
 
-    result = pytester.runpytest_subprocess(*PLUGIN)
+    result = pytester.runpytest_subprocess(*PLUGIN, "--asyncio-mode=auto")
 
-    result.assert_outcomes(errors=1)
-    result.stdout.fnmatch_lines(["*needs pytest-trio: pip install pytest-trio*"])
+    result.assert_outcomes(errors=2)
+    result.stdout.fnmatch_lines(["both pytest-trio and the asyncio plugin*", "a virtual clock*"])
 
 
 def test_a_run_that_uses_no_fixture_does_not_load_the_broker(pytester: pytest.Pytester) -> None:

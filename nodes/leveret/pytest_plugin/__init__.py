@@ -7,8 +7,8 @@ fixture is used.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
-from inspect import iscoroutinefunction
-from typing import TYPE_CHECKING, Final, TypeVar
+from inspect import iscoroutinefunction, signature
+from typing import TYPE_CHECKING, Final
 
 import pytest
 
@@ -23,32 +23,100 @@ if TYPE_CHECKING:
     from leveret.tasks.worker import Worker
     from leveret.testing import Broker, Cluster, blocking
 
-T = TypeVar("T")
-
-_TRIO_FIXTURES: Final = frozenset({"leveret_broker", "leveret_cluster", "leveret_worker"})
+_ANY_LOOP_FIXTURES: Final = frozenset({"leveret_broker", "leveret_cluster", "leveret_worker"})
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark async tests that use an in-memory broker as trio tests, even without `trio_mode`."""
-    for item in items if pytest_trio is not None else ():
-        if (
-            isinstance(item, pytest.Function)
-            and not _TRIO_FIXTURES.isdisjoint(item.fixturenames)
-            and iscoroutinefunction(item.function)
-            and item.get_closest_marker("trio") is None
-        ):
+def _is_unclaimed(item: pytest.Item) -> bool:
+    """Return whether an async test uses one of our brokers, but no plugin is going to run it."""
+    return (
+        isinstance(item, pytest.Function)
+        and not _ANY_LOOP_FIXTURES.isdisjoint(item.fixturenames)
+        and iscoroutinefunction(item.function)
+        and not _plugins_running(item)
+    )
+
+
+def _plugins_running(item: pytest.Function) -> list[str]:
+    """Return the names of the async plugins that are going to run a test."""
+    names = [name for name in ("trio", "asyncio") if item.get_closest_marker(name)]
+    return [*names, "anyio"] if "anyio_backend" in item.fixturenames else names
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Give unclaimed async tests to pytest-trio, if it is active, even without `trio_mode`."""
+    if any(map(config.pluginmanager.has_plugin, ("trio", "pytest_trio.plugin"))):
+        for item in filter(_is_unclaimed, items):
             item.add_marker(pytest.mark.trio)
 
 
-def _trio_fixture(fixture_function: Callable[[Mapping[str, object]], AsyncIterator[T]]) -> object:
-    """Return a trio fixture or, without pytest-trio, a fixture that explains what is missing."""
-    if pytest_trio is not None:
-        return pytest_trio.trio_fixture(fixture_function)
+@pytest.hookimpl(tryfirst=True)
+def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
+    """Run the remaining unclaimed async tests on asyncio."""
+    if not _is_unclaimed(pyfuncitem):
+        return None
+    import asyncio  # noqa: PLC0415, TID251 - see above
 
-    def missing() -> None:
-        pytest.fail("this fixture needs pytest-trio: pip install pytest-trio", pytrace=False)
+    names = signature(pyfuncitem.obj).parameters.keys() & pyfuncitem.funcargs.keys()
+    asyncio.run(pyfuncitem.obj(**{name: pyfuncitem.funcargs[name] for name in names}))
+    return True
 
-    return pytest.fixture(missing)
+
+def _trio_fixture(function: Callable[..., AsyncIterator[object]]) -> object:
+    """Return a trio fixture. It is a plain function, so that other async plugins leave it alone."""
+
+    def fixture(leveret_settings: Mapping[str, object]) -> AsyncIterator[object]:
+        return function(leveret_settings)
+
+    return None if pytest_trio is None else pytest_trio.trio_fixture(fixture)
+
+
+def _is_trio_test(request: pytest.FixtureRequest) -> bool:
+    """Return whether pytest-trio runs the test. Fail if the plugins disagree about that."""
+    plugins = _plugins_running(request.node)
+    if "trio" in plugins and len(plugins) > 1:
+        pytest.fail(
+            f"both pytest-trio and the {plugins[1]} plugin want to run this test. Turn off "
+            "trio_mode, asyncio_mode = auto and anyio_mode = auto, and mark each test instead",
+            pytrace=False,
+        )
+    if "trio" not in plugins and {"autojump_clock", "mock_clock"} & set(request.fixturenames):
+        pytest.fail(
+            "a virtual clock works only in a test that pytest-trio runs. Remove the clock, or mark "
+            "the test with @pytest.mark.trio and turn off asyncio_mode = auto",
+            pytrace=False,
+        )
+    return "trio" in plugins
+
+
+def _provide_nodes(request: pytest.FixtureRequest, kind: str) -> Iterator[object]:
+    """Yield a "broker" or a "cluster" in the form that suits the test."""
+    if _is_trio_test(request):
+        yield request.getfixturevalue(f"_trio_{kind}")
+    elif _plugins_running(request.node) or iscoroutinefunction(request.function):
+        from leveret import testing  # noqa: PLC0415 - see above
+
+        settings = request.getfixturevalue("leveret_settings")
+        with getattr(testing, kind)(settings=settings).in_thread() as node_set:
+            yield node_set
+    else:
+        yield request.getfixturevalue(f"leveret_blocking_{kind}")
+
+
+@_trio_fixture
+async def _trio_broker(settings: Mapping[str, object]) -> AsyncIterator[Broker]:
+    from leveret.testing import broker  # noqa: PLC0415 - see above
+
+    async with broker(settings=settings) as node_set:
+        yield node_set
+
+
+@_trio_fixture
+async def _trio_cluster(settings: Mapping[str, object]) -> AsyncIterator[Cluster]:
+    from leveret.testing import cluster  # noqa: PLC0415 - see above
+
+    async with cluster(3, settings=settings) as node_set:
+        yield node_set
 
 
 @pytest.fixture(scope="session")
@@ -57,34 +125,50 @@ def leveret_settings() -> Mapping[str, object]:
     return {}
 
 
-@_trio_fixture
-async def leveret_broker(leveret_settings: Mapping[str, object]) -> AsyncIterator[Broker]:
-    """A broker in memory, for a test on trio; works with `autojump_clock`."""
-    from leveret.testing import broker  # noqa: PLC0415 - see above
-
-    async with broker(settings=leveret_settings) as node_set:
-        yield node_set
-
-
-@_trio_fixture
-async def leveret_cluster(leveret_settings: Mapping[str, object]) -> AsyncIterator[Cluster]:
-    """Three nodes in memory, for a test on trio; works with `autojump_clock`."""
-    from leveret.testing import cluster  # noqa: PLC0415 - see above
-
-    async with cluster(3, settings=leveret_settings) as node_set:
-        yield node_set
+@pytest.fixture
+def leveret_broker(
+    request: pytest.FixtureRequest,
+    leveret_settings: Mapping[str, object],  # noqa: ARG001 - so that it can be parametrized
+) -> Iterator[object]:
+    """An empty broker, for any kind of test. On trio, it works with `autojump_clock`."""
+    yield from _provide_nodes(request, "broker")
 
 
-@_trio_fixture
-async def leveret_worker(
-    leveret_settings: Mapping[str, object],
-) -> AsyncIterator[Callable[..., AbstractAsyncContextManager[Worker]]]:
-    """What runs an app on a broker in memory, for a block: call it with the app, and enter it."""
-    from leveret.testing import broker  # noqa: PLC0415 - see above
+@pytest.fixture
+def leveret_cluster(
+    request: pytest.FixtureRequest,
+    leveret_settings: Mapping[str, object],  # noqa: ARG001 - so that it can be parametrized
+) -> Iterator[object]:
+    """Three nodes, for any kind of test. On trio, they work with `autojump_clock`."""
+    yield from _provide_nodes(request, "cluster")
+
+
+def _worker_factory(url: str) -> Callable[..., AbstractAsyncContextManager[Worker]]:
     from leveret.testing.tasks import worker  # noqa: PLC0415 - see above
 
-    async with broker(settings=leveret_settings) as node_set:
-        yield lambda app, **options: worker(app, node_set.url, **options)
+    return lambda app, **options: worker(app, url, **options)
+
+
+@_trio_fixture
+async def _trio_worker(settings: Mapping[str, object]) -> AsyncIterator[object]:
+    from leveret.testing import broker  # noqa: PLC0415 - see above
+
+    async with broker(settings=settings) as node_set:
+        yield _worker_factory(node_set.url)
+
+
+@pytest.fixture
+def leveret_worker(
+    request: pytest.FixtureRequest, leveret_settings: Mapping[str, object]
+) -> Iterator[object]:
+    """Runs an app's worker on its own broker, for a block: call it with the app, and enter it."""
+    if _is_trio_test(request):
+        yield request.getfixturevalue("_trio_worker")
+        return
+    from leveret.testing import blocking  # noqa: PLC0415 - see above
+
+    with blocking.broker(settings=leveret_settings) as node_set:
+        yield _worker_factory(node_set.url)
 
 
 @pytest.fixture

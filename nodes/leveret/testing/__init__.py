@@ -4,7 +4,7 @@
         async with broker() as b, connect(b.url) as connection:
             ...
 
-`leveret.testing.blocking` is the same for tests without trio; `leveret.pytest_plugin` has the
+`leveret.testing.blocking` is the same for plain tests; `leveret.pytest_plugin` has the
 fixtures. See docs/guides/testing.md.
 """
 

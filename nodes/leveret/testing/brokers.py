@@ -1,9 +1,10 @@
-"""Brokers for tests, which run in the test's own trio event loop."""
+"""Brokers for tests, for async code on trio or asyncio."""
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Mapping
+from functools import partial
 from typing import Final
 
 from .node import NodeUnderTest
@@ -22,8 +23,8 @@ def broker(
 ) -> Broker:
     """Run an empty broker during an `async with` block.
 
-    By default, the broker is in memory. `leveret.client` in the same trio run reaches it without a
-    socket, so it also works with a virtual clock.
+    On trio, the broker runs in the same event loop. `leveret.client` reaches it without a socket,
+    so it also works with a virtual clock. On asyncio, it runs in a thread, always with `loopback`.
 
     - `loopback`: listen on a free port of 127.0.0.1 instead, for any client. This needs the real
       clock.
@@ -73,15 +74,15 @@ class Broker(NodeSet):
 
     async def kill(self) -> None:
         """Stop the broker at once, like SIGKILL. Its data is kept for the next `start`."""
-        await self._nodes[1].kill()
+        await self._run(self._nodes[1].kill)
 
     async def stop(self) -> None:
         """Shut the broker down cleanly, and notify its clients."""
-        await self._nodes[1].stop()
+        await self._run(self._nodes[1].stop)
 
     async def start(self) -> None:
         """Start the broker after `kill` or `stop`, and wait until it serves clients."""
-        await _start_and_wait(self._nodes[1])
+        await self._run(partial(_start_and_wait, self._nodes[1]))
 
     async def restart(self) -> None:
         """Kill the broker and start it again with its data, as after a crash."""
@@ -104,18 +105,18 @@ class Cluster(NodeSet):
 
     async def kill(self, number: int) -> None:
         """Stop a node at once, like SIGKILL, if it is running."""
-        await self._get_node(number).kill()
+        await self._run(self._get_node(number).kill)
 
     async def stop(self, number: int) -> None:
         """Shut a node down cleanly, if it is running, and wait until it has stopped."""
-        await self._get_node(number).stop()
+        await self._run(self._get_node(number).stop)
 
     async def start(self, number: int) -> None:
         """Start a node with its data, and wait until it is ready.
 
         The node becomes ready only if a majority of the nodes is running.
         """
-        await _start_and_wait(self._get_node(number))
+        await self._run(partial(_start_and_wait, self._get_node(number)))
 
     async def restart(self, number: int) -> None:
         """Kill a node if it is running, and start it again with its data."""

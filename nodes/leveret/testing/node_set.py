@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager
 from random import Random
 from typing import Self
@@ -18,6 +18,7 @@ from .environment import WallClock
 from .network import LOOPBACK, Host, Network
 from .node import NodeUnderTest
 from .settings import AMQP_PORT, node_configs
+from .trio_thread import TrioThread, wait_for_future
 
 _broker_counter: trio.lowlevel.RunVar[itertools.count[int]] = trio.lowlevel.RunVar(
     "leveret brokers under test"
@@ -39,6 +40,7 @@ class NodeSet:
         self._nodes: dict[int, NodeUnderTest] = {}
         self._host_names: list[str] = []
         self._nursery: AbstractAsyncContextManager[trio.Nursery] | None = None
+        self._thread: TrioThread[Self] | None = None
 
     @property
     def url(self) -> str:
@@ -51,10 +53,25 @@ class NodeSet:
         """The URLs of the HTTP API, on real sockets. Set `management.listen` to enable it."""
         return [url for node in self._nodes.values() for url in node.management_urls]
 
+    def in_thread(self) -> TrioThread[Self]:
+        """Return a context manager that runs the nodes in a thread, on ports of 127.0.0.1."""
+        self._is_loopback = True
+        self._thread = TrioThread(self, "leveret broker")  # type: ignore[arg-type]  # mypy loses Self
+        return self._thread
+
+    async def _run(self, function: Callable[[], Awaitable[None]]) -> None:
+        """Run `function` in the nodes' event loop."""
+        if self._thread is None or self._thread.is_current:
+            await function()
+        else:
+            await wait_for_future(self._thread.submit(function))
+
     async def __aenter__(self) -> Self:
         assert self._nursery is None, (
             "this broker has already been used in `async with`: create a new one"
         )
+        if not trio.lowlevel.in_trio_task():
+            return await self.in_thread().__aenter__()
         self._nursery = trio.open_nursery()
         nursery = await self._nursery.__aenter__()
         try:
@@ -68,8 +85,11 @@ class NodeSet:
             raise
         return self
 
-    async def __aexit__(self, _: object, error: BaseException | None, *__: object) -> bool:
-        return await self._shut_down(error)
+    async def __aexit__(self, _: object, error: BaseException | None, __: object, /) -> bool:
+        if self._thread is None or self._thread.is_current:
+            return await self._shut_down(error)
+        await self._thread.__aexit__()
+        return False
 
     def _make_nodes(self, nursery: trio.Nursery) -> None:
         management = self._management

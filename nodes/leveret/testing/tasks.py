@@ -1,9 +1,9 @@
-"""Runs a real worker in the test's own event loop, against an in-memory broker."""
+"""Runs a real worker for a test, against an in-memory broker."""
 
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from datetime import datetime, timedelta
 from typing import Final, TypeVar
 from unittest.mock import patch
@@ -16,6 +16,7 @@ from leveret.tasks.config import clock
 from leveret.tasks.endpoint.background import background_nursery
 from leveret.tasks.worker import Worker
 
+from .trio_thread import TrioThread
 from .workflows import Kill, killing, skip_to_timers
 
 HELD_S: Final = 0.2
@@ -44,10 +45,9 @@ async def _wait_holding_clock(event: trio.Event) -> None:
         nursery.cancel_scope.cancel()
 
 
-@asynccontextmanager
-async def worker(
+def worker(
     app: App, url: str, *, kill: Kill | None = None, skip_time: bool = False, **options: object
-) -> AsyncGenerator[Worker]:
+) -> _WorkerBlock:
     """Run a worker for `app` during an `async with` block. Options are those of `Worker`.
 
     Countdowns and schedules use trio's clock, so an hour takes no time with a virtual clock. Call
@@ -57,7 +57,39 @@ async def worker(
     - `kill`: simulate a worker crash at every step of a workflow, so that the workflow is replayed.
     - `skip_time`: when all workflows are waiting, the virtual clock jumps to the next workflow
       timer.
+
+    On asyncio, the worker runs in a thread, with the real clock. In a test without an event loop,
+    it does so too, and you enter it with a plain `with`.
     """
+    return _WorkerBlock(_run_worker(app, url, kill, options, skip_time=skip_time))
+
+
+class _WorkerBlock:
+    """Runs a worker in the caller's loop if that is trio, and in a thread otherwise."""
+
+    def __init__(self, manager: AbstractAsyncContextManager[Worker]) -> None:
+        self._manager = manager
+        self._thread = TrioThread(manager, "leveret worker")
+
+    def __enter__(self) -> Worker:
+        return self._thread.__enter__()
+
+    def __exit__(self, *_: object) -> None:
+        self._thread.__exit__()
+
+    async def __aenter__(self) -> Worker:
+        if not trio.lowlevel.in_trio_task():
+            self._manager = self._thread
+        return await self._manager.__aenter__()
+
+    async def __aexit__(self, *error: object) -> bool | None:
+        return await self._manager.__aexit__(*error)  # type: ignore[arg-type]
+
+
+@asynccontextmanager
+async def _run_worker(
+    app: App, url: str, kill: Kill | None, options: dict[str, object], *, skip_time: bool
+) -> AsyncGenerator[Worker]:
     # Use the clock object directly, so that task threads can read it too.
     loop_clock = trio.lowlevel.current_clock()
     epoch = clock.now() - timedelta(seconds=loop_clock.current_time())
