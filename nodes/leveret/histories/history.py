@@ -7,6 +7,7 @@ record about a step wins, and later ones are ignored.
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Iterable
 from typing import Final
 
@@ -41,6 +42,17 @@ class History:
         self.outcomes: dict[str, Record] = {}
         self.closed_steps: dict[str, Record] = {}
         self.versions: dict[str, Record] = {}
+        self.warnings: dict[str, Record] = {}
+        """The reports of steps whose arguments differed in a replay, by step ID."""
+        self.forced_cancel: Record | None = None
+        self.stopped_steps: set[str] = set()
+        """The IDs of the steps that a failure had stopped, before the run was reopened."""
+        self.has_old_records = False
+        """Whether a program or a worker of an earlier release has started or continued the run."""
+        self.delivered_position: float = math.inf
+        """The position of the last record that an earlier worker may have acted on.
+
+        It is -1 if no worker has seen the start. Only the worker that reads the queue knows it."""
         self.pending_requests: dict[str, Record] = {}
         """The start, watch and update records whose senders are waiting for a reply, by record
         ID."""
@@ -53,6 +65,7 @@ class History:
         bindings."""
         self.restart_count = 0
         self.retry_count = 0
+        self.reopen_count = 0
         self.epoch = "0.0"
         self.is_start_missing = False
         """Whether the history has step records that no start record precedes."""
@@ -60,15 +73,19 @@ class History:
         self._consumed_ids: dict[str, None] = {}
         """The IDs of the records that the workflow had consumed before its latest restart."""
         self._begun_by_step_key: dict[str, Record] = {}
+        self._first_by_key_name: dict[str, Record] = {}
+        self._key_renewals: dict[str, str] = {}
+        """A suffix for the key name of each revoked task that the run sends again."""
         self._event_count = 0
         for record in stored_records:
             self.add(record)
 
     @property
     def state(self) -> str:
-        """The run's state: RUNNING, PAUSED, SUCCESS or FAILURE."""
+        """The run's state: RUNNING, PAUSED, SUCCESS, FAILURE or CANCELLED."""
         if self.end_record is not None:
-            return self.end_record.name
+            is_cancelled = self.end_record.step == records.CANCEL
+            return records.CANCELLED if is_cancelled else self.end_record.name
         return records.STATE_RUNNING if self.pause_record is None else records.STATE_PAUSED
 
     def has_record(self, id_: str) -> bool:
@@ -80,11 +97,21 @@ class History:
 
         The key changes if a retry of the run repeats the step.
         """
-        assert self.start is not None
         first = self.steps.get(step_id)
+        return self.key_named(step_id if first is None else first.key or step_id)
+
+    def key_named(self, name: str) -> str:
+        """Return the idempotency key that is derived from `name`, which is usually a step's ID."""
+        assert self.start is not None
+        first = self._first_by_key_name.get(name)
+        epoch = self.epoch if first is None else first.epoch
         return records.idempotency_key(
-            self.start.id, self.epoch if first is None else first.epoch, step_id
+            self.start.id, epoch, name + self._key_renewals.get(name, "")
         )
+
+    def mark_as_delivered(self) -> None:
+        """Note that an earlier worker may have acted on all records that were added so far."""
+        self.delivered_position = self._event_count
 
     def add(self, record: Record) -> bool:
         """Add the next record. Return False if it is ignored, for example as a duplicate."""
@@ -101,6 +128,7 @@ class History:
             self._append_event(record)
         elif record.kind == records.START and self.start is None:
             self.start = self.latest_start = record
+            self.has_old_records = not record.format
         elif record.kind == records.RESTART and record.after > self.restart_count:
             return self._apply_restart(record)
         elif record.kind not in {records.START, records.WATCH, records.QUERY}:
@@ -130,6 +158,11 @@ class History:
         self._event_count += 1
         record.position = self._event_count
         self.events.append(record)
+        if record.kind == records.CANCEL and record.name == records.FORCED_CANCEL:
+            self.forced_cancel = self.forced_cancel or record
+        elif record.epoch and not record.format:
+            # An earlier release let a run continue after a forced cancel.
+            self.has_old_records, self.forced_cancel = True, None
 
     def _add_step(self, record: Record) -> bool:
         if self.start is None:
@@ -152,7 +185,8 @@ class History:
             record.kind == records.STEP_STARTED and step_id in self.steps
         ):
             return False
-        self.steps.setdefault(step_id, record)
+        if self.steps.setdefault(step_id, record) is record:
+            self._first_by_key_name.setdefault(record.key or step_id, record)
         self.recent_pauses.clear()
         if record.kind == records.STEP_STARTED:
             self._begun_by_step_key[self.step_key(step_id)] = record
@@ -171,12 +205,16 @@ class History:
                 self._append_event(record)
             case records.RETRY if record.place in self.steps:
                 self._apply_retry(record.place)
+            case records.REOPEN if self.state == records.FAILURE:
+                self._apply_reopen()
+            case records.WARNING if record.place not in self.warnings:
+                self.warnings[record.place] = record
             case records.PAUSED:
                 self.pause_record, self.may_be_listed = record, True
                 self.recent_pauses.append(record)
             case records.RESUMED:
                 self.pause_record, self.may_be_listed = None, False
-            case records.ENDED if self.end_record is None:
+            case records.ENDED if self.end_record is None and record.after == self.reopen_count:
                 self.end_record, self.may_be_listed = record, True
             case _:
                 return False
@@ -203,6 +241,8 @@ class History:
             if request.kind != records.SIGNAL or id_ not in self._consumed_ids
         }
         self._event_count = 0
+        self.has_old_records, self.delivered_position = not record.format, -1
+        self._key_renewals, self.stopped_steps = {}, set()
         self._start_new_epoch()
         return True
 
@@ -228,17 +268,54 @@ class History:
                 return False
             # The timer of an unfinished step may already have fired. Drop its record, so that it is
             # set again.
-            is_timer = event.kind == records.STEP_SENT and self.steps[event.place].due_ms > 0
+            is_timer = (
+                event.kind == records.STEP_SENT
+                and self.steps[event.place].due_ms > 0
+                and event.step not in {"task", "workflow"}
+            )
             return event.place not in forgotten and not is_timer
 
         self.events = list(filter(is_kept, self.events))
         self.retry_count += 1
         self._start_new_epoch()
 
+    def _apply_reopen(self) -> None:
+        """Forget the run's end, and that its failure has cancelled other branches."""
+        last_begun = max((step.after for step in self.steps.values()), default=0)
+        tried = {one.place for one in self.events if one.kind == records.ATTEMPT_FAILED}
+        self.stopped_steps = {
+            step_id
+            for step_id, outcome in self.outcomes.items()
+            if outcome.reason == records.CANCEL
+            and outcome.position > last_begun
+            # A task that has been tried must not come back with another key.
+            and (self.steps[step_id].step == "function" or step_id not in tried)
+        }
+        self.reopen_count += 1
+        for step_id in self.stopped_steps:
+            if (first := self.steps[step_id]).step == "task":  # its ID stays revoked
+                self._key_renewals[first.key or step_id] = f"~{self.reopen_count}"
+        self.events = [
+            event
+            for event in self.events
+            if event.place not in self.stopped_steps
+            and not (event.kind == records.STEP_CLOSED and event.after >= last_begun)
+        ]
+        self._drop_forgotten_records()
+
     def _start_new_epoch(self) -> None:
         self.epoch = f"{self.restart_count}.{self.retry_count}"
+        self.warnings = {}
+        self._drop_forgotten_records()
+
+    def _drop_forgotten_records(self) -> None:
         self.end_record = self.pause_record = None
         kept = set(self.events)
+        if self.forced_cancel not in kept:
+            self.forced_cancel = None
+        self._first_by_key_name = {
+            name: one for name, one in self._first_by_key_name.items() if one in kept
+        }
         self.steps = {at: one for at, one in self.steps.items() if one in kept}
         self.outcomes = {at: one for at, one in self.outcomes.items() if one in kept}
         self.closed_steps = {at: one for at, one in self.closed_steps.items() if one in kept}

@@ -26,13 +26,17 @@ SIGNAL: Final = "signal"
 """The kind of record that delivers a signal to a run. With `reply_to`, the signal is an update."""
 CANCEL: Final = "cancel"
 FORCED_CANCEL: Final = "forced"
-"""The `name` in a cancel record that cancels the run without waiting for its calls to finish."""
+"""The `name` in a cancel record that ends the run, whatever its code does."""
+TIMEOUT: Final = "timeout"
+"""The `step` in a forced cancel record that a worker writes when the run's time is up."""
 WATCH: Final = "watch"
 """The kind of record by which a caller waits for the run's result, until `due_ms`."""
 QUERY: Final = "query"
 RETRY: Final = "retry"
+REOPEN: Final = "reopen"
+"""The kind of record that continues a failed run, and keeps its completed steps and their keys."""
 ATTEMPT_FAILED: Final = "tried"
-"""The kind of record which reports that a task has failed and will be retried."""
+"""The kind of record which reports that a task or a function has failed and will be retried."""
 
 # These kinds of records describe a step. The run's worker writes them, except for the outcomes of
 # tasks and child workflows. A function step needs only one record, its outcome.
@@ -48,6 +52,8 @@ it."""
 
 # The run's worker also writes these kinds of records.
 VERSION: Final = "version"
+WARNING: Final = "warning"
+"""The kind of record which reports that a replay gave a step other arguments than before."""
 RESTART: Final = "restart"
 PAUSED: Final = "paused"
 RESUMED: Final = "resumed"
@@ -69,10 +75,18 @@ STATE_RUNNING: Final = "RUNNING"
 STATE_PAUSED: Final = "PAUSED"
 FAILURE: Final = "FAILURE"
 SUCCESS: Final = "SUCCESS"
-LISTED_STATES: Final = (STATE_PAUSED, FAILURE, SUCCESS)
+CANCELLED: Final = "CANCELLED"
+ENDED_STATES: Final = (FAILURE, SUCCESS, CANCELLED)
+LISTED_STATES: Final = (STATE_PAUSED, *ENDED_STATES)
 
-_STRING_HEADERS: Final = ("run", "place", "name", "step", "epoch", "traceparent")
-_INTEGER_HEADERS: Final = ("at_ms", "after", "due_ms", "tries")
+RECORD_FORMAT: Final = 2
+"""The `format` of the start records and the workers' records that this version writes."""
+
+_STRING_HEADERS: Final = (
+    *("run", "place", "name", "step", "epoch", "traceparent"),
+    *("qualname", "arguments", "key", "child", "reason"),
+)
+_INTEGER_HEADERS: Final = ("at_ms", "after", "due_ms", "tries", "format")
 
 
 @dataclass(eq=False, slots=True)
@@ -91,7 +105,19 @@ class Record:
     place: str = ""
     name: str = ""
     step: str = ""
-    """The kind of step: function, task, workflow, sleep, signal or answer."""
+    """The kind of step: function, task, workflow, sleep, signal, condition, send or answer."""
+    qualname: str = ""
+    """The qualified name of a step's function."""
+    arguments: str = ""
+    """A digest of a step's arguments."""
+    key: str = ""
+    """The name from which a step's idempotency key is derived, if that isn't the step's ID."""
+    child: str = ""
+    """The run ID of a child workflow, if that isn't the step's key."""
+    reason: str = ""
+    """`CANCEL` in the outcome of a function or task that a cancel has stopped."""
+    format: int = 0
+    """`RECORD_FORMAT`, or 0 in a record that an earlier release wrote."""
     epoch: str = ""
     """The run's restart and retry counts when the record was written.
 

@@ -72,6 +72,27 @@ def register_outbox(outbox: Outbox) -> None:
     _outboxes.append(outbox)
 
 
+def send_on_commit(
+    app: Any,
+    call: Signature,
+    send: Callable[[], object],
+    /,
+    *,
+    using: str | None = None,
+    **options: Any,
+) -> object:
+    """Store a call in Django's outbox, and return its result.
+
+    Without an outbox, call `send` after the commit, and return None.
+    """
+    from django.db import transaction  # noqa: PLC0415 - only in its projects
+
+    if _outboxes and not app.conf.task_always_eager:
+        return _outboxes[-1](app, call, using=using, **options)
+    transaction.on_commit(send, using=using)
+    return None
+
+
 class Task(RunnableTask[P, R, T]):
     """A function that workers can run. Create one with `App.task`.
 
@@ -202,15 +223,11 @@ class Task(RunnableTask[P, R, T]):
         With `leveret.tasks.django` in INSTALLED_APPS, the call is stored in the transaction, and
         returns its result object at once. Otherwise, a crash right after the commit loses the call.
         """
-        from django.db import transaction  # noqa: PLC0415 - only in its projects
-
         args, kwargs = tuple(args or ()), dict(kwargs or {})
         self.check(args, kwargs)
-        if _outboxes and not self.app.conf.task_always_eager:
-            call = _outboxes[-1](self.app, self.signature(args, kwargs), using=using, **options)
-            return cast("AsyncResult[T]", call)
-        transaction.on_commit(partial(self.apply_async, args, kwargs, **options), using=using)
-        return None
+        send = partial(self.apply_async, args, kwargs, **options)
+        call = send_on_commit(self.app, self.signature(args, kwargs), send, using=using, **options)
+        return cast("AsyncResult[T] | None", call)
 
     async def send(self, *args: P.args, **kwargs: P.kwargs) -> AsyncResult[T]:
         """Send the task to a worker from trio or asyncio code, without blocking the event loop."""

@@ -66,6 +66,8 @@ class _SpanRecorder:
 
     def on_prerun(self, sender: Any, task_id: str, **_: object) -> None:
         """Start the span for a run of a task."""
+        if _is_step(sender):
+            return
         call = current_call.get()
         headers = call[1].headers if call is not None else {}
         delivery = call[1].delivery_info if call is not None else {}
@@ -89,6 +91,8 @@ class _SpanRecorder:
         self, sender: Any, task_id: str, retval: object, state: str, **_: object
     ) -> None:
         """End the span of a task that has finished or was killed."""
+        if _is_step(sender):
+            return
         span_and_token = _current_span.get()
         if span_and_token is None:
             # The process that ran the task has died, and its span was lost. Start a replacement
@@ -106,6 +110,11 @@ class _SpanRecorder:
                 span.set_status(Status(StatusCode.ERROR, str(retval)))
         span.end()
         context.detach(token)
+
+
+def _is_step(task: object) -> bool:
+    """Return whether a signal is about a workflow's function step, which has a span already."""
+    return getattr(task, "is_workflow_step", False)
 
 
 def _messaging_attributes(operation: str, task_id: str, routing_key: str) -> dict[str, str]:

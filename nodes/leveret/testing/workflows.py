@@ -37,10 +37,12 @@ def killing(when: Kill | None) -> Iterator[None]:
         raise ValueError(f"kill must be 'after_step' or 'during_step', not {when!r}")
     record, lost = StepExecutor.record_outcome, set[str]()
 
-    async def record_on_second_attempt(steps: StepExecutor, step: Step, meta: TaskMeta) -> None:
-        key = steps.reader.history.step_key(step.step_id)
+    async def record_on_second_attempt(
+        steps: StepExecutor, step: Step, meta: TaskMeta, retry_at_ms: int = 0
+    ) -> None:
+        key = steps.reader.history.key_named(step.key_name)
         if when != "during_step" or key in lost:
-            await record(steps, step, meta)
+            await record(steps, step, meta, retry_at_ms)
         else:
             lost.add(key)
             steps.reader.stop = trio.Event()

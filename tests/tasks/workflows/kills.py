@@ -41,7 +41,7 @@ MISTAKES = {
     "keys differ between workers": (
         "workers",
         SourceEdit(
-            "leveret.histories.history:History.step_key", "self.start.id,", "f'{id(self)}',"
+            "leveret.histories.history:History.key_named", "self.start.id,", "f'{id(self)}',"
         ),
     ),
     "two workers share a run": (
@@ -61,7 +61,7 @@ MISTAKES = {
     "a step that has begun counts as sent": (
         "points",
         SourceEdit(
-            f"{HERE}.steps:StepExecutor._next_action",
+            f"{HERE}.steps:StepExecutor._next_remote_action",
             "if not step.is_sent:",
             "if step.begun_record.position > self._last_inherited_number and not step.is_sent:",
         ),

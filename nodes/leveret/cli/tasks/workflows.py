@@ -64,15 +64,18 @@ def check_workflows(app: App, url: str | None, data_dir: Path | None) -> None:
     call: OperationCaller = (
         partial(_call_over_http, url.strip()) if url else _socket_caller(data_dir)
     )
-    checked, broken, unknown = 0, 0, set[str]()
+    checked, broken, changed, unknown = 0, 0, 0, set[str]()
     for run in call(list_runs, vhost=vhost, state=OPEN_STATE, count=0):
         workflow = app.workflows.get(run.workflow)
         if workflow is None:
             unknown.add(run.workflow)
             continue
-        problem = workflow.misfit(
+        problem, warnings = workflow.check_history(
             History(_read_history_records(call, vhost, run.workflow, run.run)), run.run
         )
+        changed += bool(warnings)
+        if warnings and changed <= PROBLEMS_SHOWN_MAX:
+            echo_escaped(escape_invisible(f"{run.workflow} {run.run}: warning: {warnings[0]}"))
         checked += 1
         broken += problem is not None
         if problem is not None and broken <= PROBLEMS_SHOWN_MAX:
@@ -80,6 +83,10 @@ def check_workflows(app: App, url: str | None, data_dir: Path | None) -> None:
     for name in sorted(unknown):
         echo_escaped(
             escape_invisible(f"{name} has open runs, but this app has no workflow with that name")
+        )
+    if changed:
+        echo_escaped(
+            f"{changed} of the open runs have steps that were recorded with other arguments."
         )
     if broken:
         raise VerificationFailed(

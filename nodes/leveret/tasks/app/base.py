@@ -34,9 +34,11 @@ from leveret.tasks.backends.base import Backend
 from leveret.tasks.bootsteps import Step
 from leveret.tasks.calls import Producer
 from leveret.tasks.calls.dynamic_schedule import DynamicSchedule
+from leveret.tasks.calls.message_builder import prepare_message
 from leveret.tasks.config import clock
 from leveret.tasks.config.configuration import Configuration, config_module_from_env, import_by_name
 from leveret.tasks.control import Control
+from leveret.tasks.endpoint.batch import OutgoingMessage
 from leveret.tasks.events import Events
 from leveret.tasks.exceptions import ImproperlyConfigured, NotRegistered
 from leveret.tasks.execution import eager
@@ -65,6 +67,7 @@ from leveret.tasks.task import (
 )
 from leveret.tasks.utils.imports import symbol_by_name
 from leveret.tasks.workflows import Flow, Workflow
+from leveret.tasks.workflows.options import Duration
 
 from .amqp import AMQP
 from .log import Logging
@@ -529,22 +532,50 @@ class App(Producer):
         ) -> Workflow[P, T]: ...
         @overload
         def workflow(
-            self, /, *, name: str = "", keep: float | None = None
+            self,
+            /,
+            *,
+            name: str = "",
+            keep: float | None = None,
+            timeout: Duration | None = None,
+            pause_on_changed_arguments: bool = False,
         ) -> Callable[[Callable[Concatenate[Flow, P], Coroutine[Any, Any, T]]], Workflow[P, T]]: ...
 
     def workflow(
-        self, function: Any = None, /, *, name: str = "", keep: float | None = None
+        self,
+        function: Any = None,
+        /,
+        *,
+        name: str = "",
+        keep: float | None = None,
+        timeout: Duration | None = None,
+        pause_on_changed_arguments: bool = False,
     ) -> Any:
         """Turn an `async def` into a workflow: `@app.workflow`. See `leveret.tasks.workflows`.
 
         - `name`: the name that workers know it by. The default is its module and function name.
         - `keep`: how many seconds a finished run is kept. The default is `result_expires`.
+        - `timeout`: after how many seconds a run is ended with `TimedOut`.
+        - `pause_on_changed_arguments`: pause a run, instead of only warning, if a replay gives a
+          step other arguments than the recorded ones.
         """
+        options: dict[str, Any] = {
+            "keep": keep,
+            "timeout": timeout,
+            "pause_on_changed_arguments": pause_on_changed_arguments,
+        }
         if function is None:
-            return partial(self.workflow, name=name, keep=keep)
+            return partial(self.workflow, name=name, **options)
         name = name or self.gen_task_name(function.__name__, function.__module__)
-        self.workflows[name] = new_workflow = Workflow(self, function, name, keep)
+        self.workflows[name] = new_workflow = Workflow(self, function, name, **options)
         return new_workflow
+
+    def outgoing(self, task: Signature, *, chain: Sequence[Mapping[str, Any]]) -> OutgoingMessage:
+        """Return the message that calls a task, or that starts a run of a workflow."""
+        workflow = self.workflows.get(task.task)
+        if workflow is None or task.task in self.tasks:
+            return prepare_message(self, task, chain)
+        return workflow.message_for(task, is_in_chain=bool(chain))
 
     def _add_task(self, function: Callable[..., Any], *, options: Mapping[str, Any]) -> Any:
         options = {
@@ -598,13 +629,15 @@ class App(Producer):
     def add_periodic_task(
         self,
         schedule: Any,
-        sig: Signature | Task[..., Any, Any],
+        sig: Signature | Task[..., Any, Any] | Workflow[..., Any],
         args: Sequence[Any] = (),
         kwargs: Mapping[str, Any] | None = None,
         name: str | None = None,
         **options: Any,
     ) -> str:
         """Call a task on a schedule, and return the name of the schedule's entry."""
+        if isinstance(sig, Workflow):
+            sig = Signature(sig.name, app=self)
         call = (sig.s() if isinstance(sig, Task) else sig).clone(args, kwargs, **options)
         name = name or repr(call)
         entry = self.periodic[name] = {

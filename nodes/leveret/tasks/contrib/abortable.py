@@ -11,16 +11,15 @@ count.delay().abort()
 
 from __future__ import annotations
 
-from typing import Any, Final, ParamSpec, TypeVar
+from typing import Any, ParamSpec, TypeVar
 
+from leveret.tasks.endpoint.result_cache import ABORTED
 from leveret.tasks.result import AsyncResult
 from leveret.tasks.task import Task
 
 P = ParamSpec("P")
 R = TypeVar("R")
 T = TypeVar("T")
-
-ABORTED: Final = "ABORTED"
 
 
 class AbortableAsyncResult(AsyncResult[T]):

@@ -12,6 +12,7 @@ import threading
 from collections import OrderedDict
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, Final, Self
@@ -22,6 +23,7 @@ from leveret.tasks import states
 from leveret.tasks.config import clock
 from leveret.tasks.exceptions import TaskRevokedError, rebuilt
 from leveret.tasks.protocol import serialization
+from leveret.tasks.protocol.error_state import STATE_KEY, error_from_state
 from leveret.tasks.protocol.ids import new_id, process_tag
 
 from .batch import OutgoingMessage
@@ -34,6 +36,8 @@ EXTENDED_FIELDS: Final = ("name", "args", "kwargs", "worker", "retries", "queue"
 SAVED: Final = "SAVED"
 """The pseudo-state under which a saved group is stored. It isn't final, so the group can be saved
 again."""
+ABORTED: Final = "ABORTED"
+"""The state that asks a running task to stop."""
 TIMESTAMP_HEADER: Final = "told-at"
 """The header with the time at which a state was reported."""
 TASK_NAME_HEADER: Final = "told-task"
@@ -100,6 +104,9 @@ def decoded_result(meta: TaskMeta) -> object:
     """Return the result value of a state, rebuilding a serialized exception."""
     result = meta.result
     if meta.status in states.EXCEPTION_STATES and isinstance(result, dict) and "exc_type" in result:
+        if STATE_KEY in result:
+            with suppress(Exception):  # its classes may have changed since
+                return error_from_state(result[STATE_KEY])
         return rebuilt(result["exc_type"], result.get("exc_message", ()), result.get("exc_module"))
     if meta.status in states.EXCEPTION_STATES and not isinstance(result, BaseException):
         return TaskRevokedError(str(result)) if meta.status == states.REVOKED else Exception(result)

@@ -55,6 +55,7 @@ from leveret.tasks.endpoint.result_queue import RESULT_STREAM
 from leveret.tasks.endpoint.unique_keys import KEY_HEADER
 from leveret.tasks.exceptions import ChordError, Retry
 from leveret.tasks.execution.runner import REPLACED, TaskOutcome, call_async_task, exception_to_dict
+from leveret.tasks.execution.step_errors import is_step, step_error_to_dict
 from leveret.tasks.protocol import message, serialization
 from leveret.tasks.protocol.ids import new_id
 from leveret.tasks.runtime.runnable import RunnableTask
@@ -248,7 +249,8 @@ class TaskFinalizer:
                 self._add_replacement, batch, request, outcome.value.sig, inherited
             )
         elif outcome.state in states.PROPAGATE_STATES:
-            details = outcome.state, exception_to_dict(outcome.value), outcome.traceback
+            to_dict = step_error_to_dict if is_step(request) else exception_to_dict
+            details = outcome.state, to_dict(outcome.value), outcome.traceback
             # Send this failure before the failures of the skipped tasks, because their callers look
             # up the cause. Send it again at the end, to mark the task as finished.
             self._add_result(batch, request, task, *details)

@@ -35,7 +35,11 @@ from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.routing import Queue
 from leveret.tasks.runtime.async_library import ASYNCIO, TRIO, fallback_library
 from leveret.tasks.utils.nodenames import worker_direct
-from leveret.tasks.workflows.wakeup_consumer import STEP_THREADS_MAX, serve_workflows
+from leveret.tasks.workflows.wakeup_consumer import (
+    ABANDONED_THREADS_MAX,
+    STEP_THREADS_MAX,
+    serve_workflows,
+)
 
 from . import control, permits, thread_pool
 from .autoscale import CHECK_INTERVAL_S, Autoscaler, parse_bounds
@@ -297,7 +301,7 @@ class Worker(WorkerState):
         async with trio.open_nursery() as nursery:
             slots, limit = (
                 trio.CapacityLimiter(STEP_THREADS_MAX),
-                trio.CapacityLimiter(STEP_THREADS_MAX),
+                trio.CapacityLimiter(STEP_THREADS_MAX + ABANDONED_THREADS_MAX),
             )
             threads = thread_pool.ThreadPool(nursery, slots, limit)
             await serve_workflows(

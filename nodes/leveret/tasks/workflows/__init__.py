@@ -9,9 +9,24 @@
 See docs/guides/workflows.md.
 """
 
-from .errors import Cancelled, Mismatch, NoAnswer, UnknownRun
-from .flow import Flow
+from .context import StepContext, current_step
+from .errors import Cancelled, Mismatch, NoAnswer, TimedOut, UnknownRun
+from .flow import Flow, Lock, StepCaller
 from .nursery import Nursery
 from .workflow import Run, Workflow
 
-__all__ = ["Cancelled", "Flow", "Mismatch", "NoAnswer", "Nursery", "Run", "UnknownRun", "Workflow"]
+__all__ = [
+    "Cancelled",
+    "Flow",
+    "Lock",
+    "Mismatch",
+    "NoAnswer",
+    "Nursery",
+    "Run",
+    "StepCaller",
+    "StepContext",
+    "TimedOut",
+    "UnknownRun",
+    "Workflow",
+    "current_step",
+]

@@ -27,12 +27,15 @@ from leveret.tasks import states
 from leveret.tasks.endpoint.result_cache import TaskMeta
 from leveret.tasks.endpoint.trio_transport import TrioTransport
 from leveret.tasks.exceptions import WorkerLostError
+from leveret.tasks.runtime.validation import convert_arguments
 
 from . import messages
-from .errors import Mismatch, pause_reason
+from .attempt import ThreadRunner
+from .errors import Cancelled, Mismatch, TimedOut, pause_reason
 from .reader import RECORDS_PER_CHECKPOINT, DeliveredRecord, HistoryReader
 from .replay import Replay
-from .steps import StepExecutor, ThreadRunner
+from .scheduler import CANCELLED_MESSAGE
+from .steps import StepExecutor
 from .writer import UNSTORABLE_ERRORS, RunWriter, to_task_meta
 
 if TYPE_CHECKING:
@@ -54,6 +57,8 @@ RECHECK_DELAY_MAX_S: Final = 60
 CRASH_BACKOFF_DOUBLINGS_MAX: Final = 8
 """The maximum number of times that the retry delay doubles for a run whose workers keep dying. The
 longest delay is about eight hours."""
+FORCED_CLEANUP_MS: Final = 5_000
+"""How long a run may clean up after a forced cancel or its time-out."""
 _PROGRESS_RECORD_KINDS: Final = frozenset(
     {records.STEP_DONE, records.STEP_FAILED, records.SIGNAL, records.CANCEL}
 )
@@ -96,7 +101,11 @@ class WorkflowActivation:
         self._wakeups = wakeups
         self._worker = worker
         self._writer = RunWriter(workflow.app, worker.transport, run)
-        self._replay = Replay(self._history, workflow.app.conf)
+        self._replay = Replay(
+            self._history, workflow.app.conf, is_strict=workflow.pauses_on_changed_arguments
+        )
+        self._is_timeout_sent = False
+        self._forced_end_ms: int | None = None
         self._pause_error: BaseException | None = None
         """The error that prevents the code from continuing the run."""
         self._is_end_reported = True
@@ -134,22 +143,64 @@ class WorkflowActivation:
             return await self._handle_missing_start()
         if history.end_record is not None:
             return await self._handle_finished_run(history.end_record)
+        if await self._time_out_if_due():
+            return []  # the next activation reads the record
+        if history.start.due_ms and self._wakeups_of_kind(records.START):
+            await self._writer.wake_at(Record(records.TIMER), history.start.due_ms)
         if self._is_crashing_workers():
-            reason = (
+            self._pause_error = WorkerLostError(
                 f"{WORKER_CRASHES_MAX} workers in a row died while they were executing this run"
             )
-            return await self._pause(WorkerLostError(reason))
-        await self._replay_new_records()
-        if self._pause_error is None and history.may_be_listed:
+        else:
+            await self._replay_new_records()
+        if history.may_be_listed and (self._pause_error is None or history.forced_cancel):
             await self._set_listed_state(None)
             await self._writer.write(Record(records.RESUMED))
-        handled_wakeups = await self._execute_steps()
-        if handled_wakeups is not None:
-            return handled_wakeups
-        if self._pause_error is not None:
+        if self._pause_error is None:
+            handled_wakeups = await self._execute_steps()
+            if handled_wakeups is not None:
+                return handled_wakeups
+        if self._pause_error is not None and history.forced_cancel is None:
             return await self._pause(self._pause_error)
-        assert self._replay.scheduler.outcome is not None
-        return await self._finish_run(self._replay.scheduler.outcome)
+        outcome = None if self._pause_error else self._replay.scheduler.outcome
+        return await self._finish_run(outcome or Error(Cancelled(CANCELLED_MESSAGE)))
+
+    @property
+    def _timeout_in_s(self) -> float:
+        """The time until the run's time-out. It doesn't apply once an operator has stepped in."""
+        history = self._history
+        assert history.start is not None
+        if not history.start.due_ms or history.retry_count or history.reopen_count:
+            return math.inf
+        if history.has_record(records.TIMEOUT):
+            return math.inf
+        return (history.start.due_ms - messages.now_ms()) / 1000
+
+    async def _time_out_if_due(self) -> bool:
+        """Cancel the run if its time is up. Return whether that record is still to be read."""
+        if self._timeout_in_s > 0:
+            return False
+        if not self._is_timeout_sent:
+            self._is_timeout_sent = True
+            cancel = Record(records.CANCEL, records.TIMEOUT, name=records.FORCED_CANCEL)
+            cancel.step = records.TIMEOUT
+            await self._writer.send(
+                messages.history_and_wakeup_message(cancel, self._history_queue)
+            )
+        return True
+
+    def _forced_end_in_s(self) -> float:
+        """Return the time that remains for the clean-up after a forced cancel."""
+        forced = self._history.forced_cancel
+        if forced is None:
+            return math.inf
+        if any(step.kind == "restart" for step in self._replay.scheduler.open_steps.values()):
+            return 0  # the restarted function would know nothing of the cancel
+        if self._forced_end_ms is None:
+            later = (one for one in self._history.events if one.position > forced.position)
+            began_ms = next((one.at_ms for one in later if one.epoch), messages.now_ms())
+            self._forced_end_ms = began_ms + FORCED_CLEANUP_MS
+        return (self._forced_end_ms - messages.now_ms()) / 1000
 
     def _is_crashing_workers(self) -> bool:
         """Return whether the run seems to crash its workers, and no retry is due yet."""
@@ -189,9 +240,18 @@ class WorkflowActivation:
             handled_wakeups = await self._step_loop(steps)
         except ClientError as error:
             reader.error, handled_wakeups = error, []
-        while steps.running_action_count:  # their outcomes still count
+        is_ending = handled_wakeups is None and self._pause_error is None
+        while True:
+            if is_ending and not reader.must_release_run:
+                steps.close_last_steps()
+            if not steps.running_action_count:  # their outcomes still count
+                return handled_wakeups
+            while steps.running_function_count and reader.unread_messages:
+                reader.read_next()  # a forced cancel must end a function that hangs
+            is_forced = self._history.forced_cancel is not None
+            if is_forced and (handled_wakeups is None or not steps.is_cleaning_up):
+                steps.abandon_functions()
             await reader.wait()
-        return handled_wakeups
 
     async def _step_loop(self, steps: StepExecutor) -> list[DeliveredRecord] | None:
         reader, replay = self.reader, self._replay
@@ -199,21 +259,25 @@ class WorkflowActivation:
         while not reader.must_release_run:
             if self._pause_error is not None:
                 return None
-            while replay.unstored_versions:
-                await self._writer.write(replay.unstored_versions.pop(0))
-            if replay.scheduler.outcome is not None:
-                steps.start_next_actions()  # closes its last steps
+            await self._store_replay_records()
+            forced_end_s = self._forced_end_in_s()
+            if replay.scheduler.outcome is not None or forced_end_s <= 0:
                 return None
             await self._answer_queries()
             await self._ack_spare_wakeups()
+            must_read_first = await self._time_out_if_due() or replay.waits_for_own_keys_record
             now_s = trio.current_time()
             is_slice_over = now_s > started_s + TIME_SLICE_S and not steps.running_function_count
             if reader.must_release_run or (is_slice_over and self._worker.has_waiting_runs()):
                 break
-            steps.start_next_actions()
-            due_ms = steps.next_timer_ms
-            wait_s = math.inf if due_ms is None else max(due_ms - messages.now_ms(), 1) / 1000
-            if steps.is_idle and not reader.unread_messages:
+            wait_s = math.inf
+            if not must_read_first:
+                steps.start_next_actions()
+                due_ms = steps.next_timer_ms
+                step_s = math.inf if due_ms is None else (due_ms - messages.now_ms()) / 1000
+                wait_s = max(min(step_s, self._timeout_in_s, forced_end_s), 0.001)
+            may_rest = not must_read_first and forced_end_s == math.inf
+            if may_rest and steps.is_idle and not reader.unread_messages:
                 linger_remaining_s = last_active_s + IDLE_LINGER_S - now_s
                 if linger_remaining_s <= 0 or not self._expects_record_soon(
                     has_timer=wait_s <= linger_remaining_s
@@ -226,6 +290,18 @@ class WorkflowActivation:
                 if not await self._apply_new_records():
                     break
         return []
+
+    async def _store_replay_records(self) -> None:
+        """Write the version records and the new warnings that the replay has produced."""
+        replay = self._replay
+        while replay.unstored_versions:
+            await self._writer.write(replay.unstored_versions.pop(0))
+        while replay.warnings:
+            warning = replay.warnings.pop(0)
+            if warning.place not in self._history.warnings:
+                text = warning.body.decode()
+                log.warning("in the workflow run %s, %s", self._history_queue, text)
+                await self._writer.write(warning)
 
     async def _apply_new_records(self) -> bool:
         """Apply the history records that have arrived. Return False if a new replay is needed."""
@@ -243,7 +319,10 @@ class WorkflowActivation:
             return False
         return (
             has_timer
-            or any(step.call is not None for step in self._replay.scheduler.open_steps.values())
+            or any(
+                step.kind in {"task", "workflow"}
+                for step in self._replay.scheduler.open_steps.values()
+            )
             or any(one.id and not self._history.has_record(one.id) for one, _ in self._wakeups)
         )
 
@@ -290,7 +369,9 @@ class WorkflowActivation:
             await self._writer.refuse(query, f"has no query {query.name!r} (it has: {names})")
         else:
             try:
-                value = handlers[query.name](*self._replay.decode_body(query))
+                handler = handlers[query.name]
+                args, _ = convert_arguments(handler, self._replay.decode_body(query), {})
+                value = handler(*args)
             except Exception as error:  # noqa: BLE001 - raised by the user's query function
                 value = error
             await self._writer.reply(query, value)
@@ -301,7 +382,7 @@ class WorkflowActivation:
         """Update the bindings through which the run is listed by state. None means running."""
         channel, name = self.reader.channel, self._workflow.name
         if state is None:
-            for old in (records.STATE_PAUSED, records.FAILURE):
+            for old in (records.STATE_PAUSED, records.FAILURE, records.CANCELLED):
                 await channel.unbind_queue(
                     self._history_queue, records.listing_exchange_name(name, old)
                 )
@@ -334,9 +415,10 @@ class WorkflowActivation:
             log.error("the workflow run %s is paused. Reason: %s", self._history_queue, reason)
             body = reason.encode(errors="replace")
             await self._writer.write(Record(records.PAUSED, name=type(error).__name__, body=body))
-        if self._history.retry_count:  # it may still be listed as failed
-            failed = records.listing_exchange_name(self._workflow.name, records.FAILURE)
-            await self.reader.channel.unbind_queue(self._history_queue, failed)
+        if self._history.retry_count or self._history.reopen_count:  # it may be listed as ended
+            for state in (records.FAILURE, records.CANCELLED):
+                ended = records.listing_exchange_name(self._workflow.name, state)
+                await self.reader.channel.unbind_queue(self._history_queue, ended)
         await self._set_listed_state(records.STATE_PAUSED)
         await self._answer_queries()
         return handled_wakeups
@@ -366,12 +448,19 @@ class WorkflowActivation:
     async def _finish_run(self, outcome: Outcome[Any]) -> list[DeliveredRecord]:
         """Write the run's result to the history, and send it to the waiting callers."""
         handled_wakeups, self._is_end_reported = list(self._wakeups), False
-        if isinstance(outcome, Error):
+        history, forced = self._history, self._history.forced_cancel
+        if forced is not None:
+            await self._stop_abandoned_work(forced)
+        is_cancelled = isinstance(outcome, Error) and isinstance(outcome.error, Cancelled)
+        if is_cancelled and forced is not None and forced.step == records.TIMEOUT:
+            meta, is_cancelled = to_task_meta(TimedOut("the run has reached its time-out")), False
+        elif isinstance(outcome, Error):
             meta = to_task_meta(outcome.error)
         else:
             meta = TaskMeta("", states.SUCCESS, outcome.unwrap())
+        is_cancelled = is_cancelled and any(one.kind == records.CANCEL for one in history.events)
         try:
-            await self._write_end(meta)
+            await self._write_end(meta, is_cancelled=is_cancelled)
         except UNSTORABLE_ERRORS as error:
             meta = to_task_meta(error)
             await self._write_end(meta)
@@ -379,8 +468,17 @@ class WorkflowActivation:
         await self._answer_queries()
         return handled_wakeups
 
-    async def _write_end(self, meta: TaskMeta) -> None:
-        end = Record(records.ENDED, name=meta.status)
+    async def _stop_abandoned_work(self, forced: Record) -> None:
+        """Stop the tasks and children that were open at a forced cancel, even without a replay."""
+        history = self._history
+        for step_id, first in history.steps.items():
+            has_ended = step_id in history.outcomes or step_id in history.closed_steps
+            if first.position < forced.position and not has_ended:
+                await self._writer.stop_work(first, history.step_key(step_id), is_forced=True)
+
+    async def _write_end(self, meta: TaskMeta, *, is_cancelled: bool = False) -> None:
+        end = Record(records.ENDED, name=meta.status, after=self._history.reopen_count)
+        end.step = records.CANCEL if is_cancelled else ""
         messages.set_record_value(end, meta.to_wire(), self._workflow.app.conf.result_serializer)
         await self._writer.write(end)
         self._history.add(end)
@@ -390,8 +488,9 @@ class WorkflowActivation:
         assert history.start is not None
         for request in list(history.pending_requests.values()):
             await self._reply_with_outcome(request, meta)
-        await self._set_listed_state(meta.status)
+        await self._set_listed_state(history.state)
         expiry = Record(records.EXPIRE, epoch=history.epoch, request=history.start.id)
+        expiry.after = history.reopen_count
         await self._writer.wake_at(expiry, messages.now_ms() + int(self._workflow.keep_s * 1000))
         self._is_end_reported = True
 
@@ -405,7 +504,7 @@ class WorkflowActivation:
         """Answer late requests, and delete the history when it has expired."""
         handled_wakeups, history = list(self._wakeups), self._history
         assert history.start is not None
-        current = history.epoch, history.start.id
+        current = history.epoch, history.start.id, history.reopen_count
         expiries = self._wakeups_of_kind(records.EXPIRE)
         try:
             meta = TaskMeta.from_wire(self._replay.decode_body(end))
@@ -424,6 +523,6 @@ class WorkflowActivation:
         if any(query.record.name for query in self.reader.queries):
             await self._replay_new_records()
         await self._answer_queries()
-        if any((one.epoch, one.request) == current for one in expiries):
+        if any((one.epoch, one.request, one.after) == current for one in expiries):
             await self.reader.channel.delete_queue(self._history_queue)
         return handled_wakeups

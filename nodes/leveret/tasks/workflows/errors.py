@@ -12,6 +12,10 @@ class Cancelled(Exception):
     """Raised once in each branch when the run is cancelled, or a sibling branch has failed."""
 
 
+class TimedOut(CeleryError, TimeoutError):
+    """A step or a run took longer than its time-out."""
+
+
 class Mismatch(CeleryError):
     """The workflow's code doesn't match the run's recorded history, so the run is paused."""
 

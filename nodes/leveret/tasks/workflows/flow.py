@@ -3,29 +3,45 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Awaitable, Callable
+import logging
+import sys
+from collections.abc import Awaitable, Callable, Coroutine
 from datetime import UTC, datetime
-from functools import partial
+from functools import cached_property, partial
 from random import Random
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, NoReturn, Protocol, TypeVar, overload
 from uuid import UUID
 
-from leveret.tasks.endpoint.shared_loop import run_on_asyncio
+from leveret.client import typed_values
+from leveret.histories.records import Record
 from leveret.tasks.runtime.runnable import RunnableTask
+from leveret.tasks.runtime.validation import convert_arguments, convert_result
+from leveret.tasks.signature import Signature, SignatureApp
 from leveret.tasks.support.introspection import signature_of
 
-from .nursery import Nursery
+from . import calls
+from .errors import Cancelled
+from .nursery import BranchGroup, Nursery, returns_coroutine
+from .options import Duration, ErrorClasses, StepOptions, to_seconds
 from .replay import Replay
-from .scheduler import Step, StepKind, suspend_branch
+from .scheduler import NextKey, Step, StepKind, suspend_branch
 
-WAIT_MAX_S: Final = 10 * 365 * 86_400
-"""The maximum duration of a workflow's wait, which is the longest delay that the broker
-supports."""
 F = TypeVar("F", bound=Callable[..., object])
+
+
+class RunHandle(Protocol):
+    """The part of `Run` that a workflow needs to address another run."""
+
+    id: str
+
+    def signal(self, name: str, payload: object) -> None:
+        """Send a signal."""
 
 
 class WorkflowDefinition:
     """A workflow's function and name."""
+
+    app: SignatureApp
 
     def __init__(self, function: Callable[..., Any], name: str) -> None:
         if not inspect.iscoroutinefunction(function):
@@ -49,12 +65,126 @@ class WorkflowDefinition:
         except TypeError as error:
             raise TypeError(f"{self.name}(): {error}") from None
 
+    def run(self, id: str) -> RunHandle:  # noqa: A002 - as in `Workflow.start`
+        """Return the run with this ID."""
+        raise NotImplementedError
+
     def begin(self, replay: Replay, id_: str) -> None:
         """Start a run's workflow function, and execute it until it waits for a step."""
-        replay.start_workflow(partial(self.function, Flow(self, replay, id_)))
+        replay.start_workflow(partial(self._call_function, Flow(self, replay, id_)))
+
+    def _call_function(self, /, *args: Any, **kwargs: Any) -> Any:
+        typed_args, typed_kwargs = convert_arguments(self.function, args, kwargs)
+        return self.function(*typed_args, **typed_kwargs)
 
 
-class Flow:
+class StepCaller:
+    """Starts steps with certain options. `Flow.with_options` returns one."""
+
+    def __init__(self, workflow: WorkflowDefinition, replay: Replay, options: StepOptions) -> None:
+        self._workflow = workflow
+        self._replay = replay
+        self._scheduler = replay.scheduler
+        self._options = options
+
+    @returns_coroutine
+    def call(
+        self, function: Callable[..., Any], /, *args: Any, **kwargs: Any
+    ) -> Coroutine[Any, Any, Any]:
+        """Run a function, a task, a signature or a workflow as a step, and return its result.
+
+        A function runs in the worker of the run, and gets a copy of the arguments.
+        """
+        return self._call(calls.snapshot(function, args, kwargs), self._take_key_name())
+
+    @returns_coroutine
+    def call_asyncio(
+        self, function: Callable[..., Awaitable[Any]], /, *args: Any, **kwargs: Any
+    ) -> Coroutine[Any, Any, Any]:
+        """Run an `async def` on asyncio as a step. All such steps of a worker share one loop."""
+        call = calls.snapshot(function, args, kwargs)
+        return self._call(call, self._take_key_name(), on_asyncio=True)
+
+    async def start(self, workflow: WorkflowDefinition, /, *args: Any, **kwargs: Any) -> RunHandle:
+        """Start an independent run as a step, and return it without waiting for its result."""
+        if not isinstance(workflow, WorkflowDefinition):
+            raise TypeError(f"flow.start takes a workflow, not {workflow!r}")
+        workflow.check(args, kwargs)
+        call = calls.snapshot(workflow, args, kwargs)
+        name, digest = f"start {workflow.name}", calls.arguments_digest(call)
+        return workflow.run(await self._await_step("send", name, call=call, arguments=digest))
+
+    async def _call(self, call: partial[Any], key_name: str, *, on_asyncio: bool = False) -> Any:
+        target, former_name = call.func, ""
+        if isinstance(target, Signature) and target.subtask_type is None:
+            merged, former_name = target.clone(call.args, call.keywords), type(target).__name__
+            target = self._workflow_named(merged.task) or merged
+            call = partial(target, *merged.args, **merged.kwargs)
+        kind: StepKind = "function"
+        qualname = ""
+        if isinstance(target, RunnableTask | WorkflowDefinition):
+            target.check(call.args, call.keywords)
+            kind, name = "task" if isinstance(target, RunnableTask) else "workflow", target.name
+        elif isinstance(target, Signature) and target.subtask_type is None:
+            kind, name = "task", target.task
+        else:
+            qualname = self._options.name or calls.qualified_name(target, self._workflow.function)
+            name = qualname.rpartition(".")[2] if self._options.name else calls.short_name(target)
+        self._options.check_for(kind)
+        value = await self._await_step(
+            kind,
+            name,
+            key_name,
+            call=call,
+            qualname=qualname,
+            former_name=former_name,
+            arguments=calls.arguments_digest(call),
+            on_asyncio=on_asyncio,
+        )
+        if kind == "task":
+            task = (
+                target if isinstance(target, RunnableTask) else self._workflow.app.tasks.find(name)
+            )
+            return value if task is None else task._convert_result(value)
+        function = target.function if isinstance(target, WorkflowDefinition) else target
+        return convert_result(function, value) if inspect.isroutine(function) else value
+
+    def _workflow_named(self, name: str) -> WorkflowDefinition | None:
+        found: WorkflowDefinition | None = getattr(self._workflow.app, "workflows", {}).get(name)
+        return found
+
+    def _key_name(self) -> str:
+        """Return the name of the running branch's next key, which no other step has."""
+        branch = self._scheduler.running_branch
+        if branch.key.is_taken and self._replay.uses_own_keys():
+            branch.key = NextKey(branch.key.generation + 1)
+        generation = branch.key.generation
+        return f"{branch.peek_step_id()}+{generation}" if generation else branch.peek_step_id()
+
+    def _take_key_name(self) -> str:
+        """Reserve the key that the code has just read for a call, which any branch may await."""
+        branch = self._scheduler.current_branch
+        if branch is None or not branch.key.readers or branch.key.is_taken:
+            return ""
+        name = self._key_name()
+        branch.key.take()
+        return name
+
+    def _new_step(self, kind: StepKind, name: str, key_name: str = "", **fields: Any) -> Step:
+        is_usual = key_name == self._scheduler.running_branch.peek_step_id()
+        if not is_usual and not (key_name and self._replay.uses_own_keys()):
+            key_name = self._key_name()
+        step = Step(self._scheduler.next_step_id(), kind, name, key_name=key_name, **fields)
+        step.options, step.opened_ms = self._options, self._replay.now_ms
+        return step
+
+    def _await_step(
+        self, kind: StepKind, name: str, key_name: str = "", **fields: Any
+    ) -> Awaitable[Any]:
+        return suspend_branch(self._new_step(kind, name, key_name, **fields))
+
+
+class Flow(StepCaller):
     """The object through which a workflow runs its steps, passed as its first argument.
 
     `id` is the ID of the run.
@@ -62,63 +192,185 @@ class Flow:
 
     def __init__(self, workflow: WorkflowDefinition, replay: Replay, id_: str) -> None:
         assert replay.history.start is not None
+        super().__init__(workflow, replay, StepOptions())
         self.id = id_
-        self._workflow = workflow
-        self._replay = replay
-        self._scheduler = replay.scheduler
+        self._running_handler_count = 0
         seed = f"{replay.history.start.id} {replay.history.restart_count}"
         self._random = Random(seed)  # noqa: S311 - each replay needs the same numbers
 
     @property
     def key(self) -> str:
-        """The idempotency key of the next step: a UUID that is the same in each attempt.
+        """The idempotency key of the next step or branch: a UUID that is the same in each attempt.
 
         If the step is a task or a workflow, this is its ID.
         """
-        return self._replay.history.step_key(self._scheduler.running_branch.peek_step_id())
+        branch, caller = self._scheduler.running_branch, sys._getframe(1)
+        reader = caller.f_code, caller.f_lasti
+        if reader in branch.key.readers:  # a loop collects keys for several steps
+            branch.key.take()
+        name = self._key_name()
+        branch.key.readers.add(reader)
+        return self._replay.history.key_named(name)
 
-    async def call(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """Run a function, a task or another workflow as a step, and return its recorded result.
+    @cached_property
+    def logger(self) -> logging.LoggerAdapter[logging.Logger]:
+        """A logger that names the run, and doesn't repeat its lines in a replay."""
+        return _RunLogger(self._workflow, self.id, self._replay)
 
-        A function runs in the worker of the run: in a thread, or like an `async def` task.
+    def with_options(
+        self,
+        *,
+        timeout: Duration | None = None,
+        total_timeout: Duration | None = None,
+        heartbeat_timeout: Duration | None = None,
+        retries: float = 0,
+        backoff: Duration = 1,
+        backoff_factor: float = 2,
+        backoff_max: Duration | None = None,
+        retry_on: ErrorClasses = Exception,
+        never_retry_on: ErrorClasses = (),
+        id: str | int | None = None,  # noqa: A002 - as in `Workflow.start`
+        name: str = "",
+    ) -> StepCaller:
+        """Return an object whose `call` and `start` use these options. Times are in seconds.
+
+        - `timeout`: the limit for one attempt of a function, or for a whole task or child.
+        - `total_timeout`: the limit for all attempts, and the waits before them.
+        - `heartbeat_timeout`: the longest time between a function's heartbeats.
+        - `retries`: how often a function is called again after an error. It may be `math.inf`.
+        - `backoff`, `backoff_factor`, `backoff_max`: the wait before the first retry, its growth,
+          and its maximum, which is 100 times `backoff` by default.
+        - `retry_on`, `never_retry_on`: the exception classes to retry, and not to retry.
+        - `id`: the run ID of a workflow.
+        - `name`: the recorded name of a function that you have moved or renamed.
         """
-        if not callable(function):
-            raise TypeError(f"flow.call takes a function, a task or a workflow, not {function!r}")
-        kind: StepKind = "function"
-        if isinstance(function, RunnableTask | WorkflowDefinition):
-            function.check(args, kwargs)
-            kind, name = "task" if isinstance(function, RunnableTask) else "workflow", function.name
-        else:
-            name = _function_name(function)
-        return await self._await_step(kind, name, call=partial(function, *args, **kwargs))
+        backoff_s = to_seconds(backoff)
+        options = StepOptions(
+            timeout_s=to_seconds(timeout),
+            total_timeout_s=to_seconds(total_timeout),
+            heartbeat_timeout_s=to_seconds(heartbeat_timeout),
+            retries=retries,
+            backoff_s=backoff_s,
+            backoff_factor=backoff_factor,
+            backoff_max_s=100 * backoff_s if backoff_max is None else to_seconds(backoff_max),
+            retry_on=retry_on,
+            never_retry_on=never_retry_on,
+            run_id="" if id is None else str(id),
+            name=name,
+        )
+        return StepCaller(self._workflow, self._replay, options)
 
-    async def call_asyncio(
-        self, function: Callable[..., Awaitable[Any]], /, *args: Any, **kwargs: Any
-    ) -> Any:
-        """Run an `async def` on asyncio as a step. All such steps of a worker share one loop."""
-        call = partial(run_on_asyncio, partial(function, *args, **kwargs))
-        return await self._await_step("function", _function_name(function), call=call)
+    async def gather(
+        self, *calls: Awaitable[Any], limit: int | None = None, return_exceptions: bool = False
+    ) -> list[Any]:
+        """Run calls concurrently, at most `limit` at a time, and return their results in order.
 
-    async def sleep(self, seconds: float) -> None:
+        The first exception cancels the other calls, and is raised. With `return_exceptions`, it
+        takes the place of the result instead.
+        """
+        group = BranchGroup(self._scheduler, calls)
+        return await group.gather(limit, returns_exceptions=return_exceptions)
+
+    async def first(self, call: Awaitable[Any], /, *others: Awaitable[Any]) -> tuple[int, Any]:
+        """Run calls concurrently, and return the index and the result of the first that ends.
+
+        The others are cancelled, and the run doesn't wait for their functions, tasks or children.
+        """
+        return await BranchGroup(self._scheduler, (call, *others)).first()
+
+    async def sleep(self, seconds: Duration) -> None:
         """Wait for the given number of seconds, at most ten years.
 
         A sleeping run doesn't occupy any worker's memory.
         """
-        await self._await_step("sleep", "sleep", seconds=_validate_wait(seconds))
+        await self._await_step("sleep", "sleep", seconds=to_seconds(seconds))
 
-    async def wait_for(self, signal: str, *, timeout: float | None = None) -> Any:  # noqa: ASYNC109 - recorded time
+    async def wait_for(
+        self,
+        signal: str,
+        *,
+        timeout: Duration | None = None,  # noqa: ASYNC109 - recorded time
+        as_type: object = Any,
+    ) -> Any:
         """Wait for a signal or an update, and return its payload, or None after `timeout` seconds.
 
-        If the signal has arrived before, this returns at once.
+        If the signal has arrived before, this returns at once. `as_type` converts the payload.
         """
-        seconds = None if timeout is None else _validate_wait(timeout)
-        step_id = self._scheduler.next_step_id()
-        unread = self._scheduler.take_signal(signal, step_id)
-        if unread is not None:
-            return unread.unwrap()
-        return await suspend_branch(
-            Step(step_id, "signal", f"wait for {signal}", None, signal, seconds)
+        name, seconds = f"wait for {signal}", to_seconds(timeout)
+        step = self._new_step("signal", name, signal=signal, seconds=seconds)
+        unread = self._scheduler.take_signal(signal, step.step_id)
+        payload = await suspend_branch(step) if unread is None else unread.unwrap()
+        return None if payload is None else typed_values.convert(payload, as_type)
+
+    async def wait_until(
+        self,
+        condition: Callable[[], object],
+        *,
+        timeout: Duration | None = None,  # noqa: ASYNC109 - recorded time
+    ) -> bool:
+        """Wait until `condition()` is true, and return True, or False after `timeout` seconds.
+
+        The condition must only read the run's variables.
+        """
+        if not callable(condition):
+            raise TypeError("flow.wait_until takes a function, such as `lambda: is_done`")
+        seconds = to_seconds(timeout)
+        return bool(
+            await self._await_step("condition", "wait until", condition=condition, seconds=seconds)
         )
+
+    def lock(self) -> Lock:
+        """Return a new lock for the branches and handlers of this run: `async with lock`."""
+        return Lock(self)
+
+    async def signal(self, run: RunHandle, name: str, payload: object = True) -> None:  # noqa: FBT002 - any value
+        """Send a signal to another run as a step. The signal arrives exactly once."""
+        call = calls.snapshot(run.signal, (name, payload), {})
+        digest = calls.arguments_digest(partial(call, run.id))
+        await self._await_step("send", f"signal {name}", call=call, arguments=digest)
+
+    @overload
+    def on_signal(self, function: F, /) -> F: ...
+    @overload
+    def on_signal(self, /, *, name: str) -> Callable[[F], F]: ...
+    def on_signal(self, function: Any = None, /, *, name: str = "") -> Any:
+        """Call a function for each signal or update that has its name: `@flow.on_signal`.
+
+        The function gets the payload, if it has a parameter. An `async def` may await steps. The
+        sender of an update gets the function's result or exception.
+        """
+        if function is None:
+            return partial(self.on_signal, name=name)
+        handler = partial(self._handle_signal, function)
+        self._scheduler.add_signal_handler(name or function.__name__, handler)
+        return function
+
+    def handlers_finished(self) -> bool:
+        """Return whether no `on_signal` function is running."""
+        return not self._running_handler_count
+
+    async def _handle_signal(
+        self, function: Callable[..., Any], record: Record, payload: object
+    ) -> None:
+        self._running_handler_count += 1
+        call = None
+        try:
+            args = [payload] if signature_of(function).parameters else []
+            call = calls.with_typed_arguments(partial(function, *args))
+            value = call()
+            if inspect.iscoroutine(value):
+                value = await value
+        except Exception as error:
+            if call is None:  # the sender's mistake must not fail the run
+                self.logger.warning("ignored the signal %s. Reason: %s", record.name, error)
+            elif not record.reply_to or isinstance(error, Cancelled):
+                raise
+            value = error
+        finally:
+            self._running_handler_count -= 1
+        if record.reply_to:
+            self._scheduler.running_branch.unanswered_signal = record
+            await self.answer(value)
 
     async def answer(self, value: object) -> None:
         """Send `value` as the reply to the update that `wait_for` returned last.
@@ -128,7 +380,10 @@ class Flow:
         """
         branch = self._scheduler.running_branch
         update, branch.unanswered_signal = branch.unanswered_signal, None
-        await self._await_step("answer", "answer", call=partial(lambda: value), update=update)
+        call = partial(
+            lambda one: one, value if isinstance(value, Exception) else calls.copied(value)
+        )
+        await self._await_step("answer", "answer", call=call, update=update)
 
     def query(self, function: F) -> F:
         """Register a query handler under the function's name. Use it as `@flow.query`.
@@ -163,8 +418,24 @@ class Flow:
                 "flow.restart can't be used inside a nursery: call it after the nursery's `async "
                 "with` block"
             )
+        if not self.handlers_finished():
+            raise RuntimeError(
+                "flow.restart can't be used while a signal handler is running: first await "
+                "flow.wait_until(flow.handlers_finished)"
+            )
         self._workflow.check(args, kwargs)
-        await self._await_step("restart", "restart", call=partial(self._workflow, *args, **kwargs))
+        call = calls.snapshot(self._workflow, args, kwargs)
+        scheduler = self._scheduler
+        # Later signals belong to the restarted function.
+        handlers, scheduler.signal_handlers = scheduler.signal_handlers, {}
+        try:
+            if scheduler.handler_branches:  # they still send their answers
+                await self.wait_until(lambda: not scheduler.handler_branches)
+            await self._await_step("restart", "restart", call=call)
+        except Exception:
+            for name, handler in handlers.items():
+                scheduler.add_signal_handler(name, handler)
+            raise
         raise AssertionError(
             "the workflow continued after flow.restart(), which should never return; please "
             "report this"
@@ -186,19 +457,27 @@ class Flow:
         """Return a random UUID, which is the same in each replay."""
         return UUID(int=self._random.getrandbits(128), version=4)
 
-    def _await_step(self, kind: StepKind, name: str, **fields: Any) -> Awaitable[Any]:
-        return suspend_branch(Step(self._scheduler.next_step_id(), kind, name, **fields))
+
+class Lock:
+    """A lock for the branches and handlers of one run. `Flow.lock` returns one."""
+
+    def __init__(self, flow: Flow) -> None:
+        self._flow = flow
+        self._is_locked = False
+
+    async def __aenter__(self) -> None:
+        await self._flow.wait_until(lambda: not self._is_locked)
+        self._is_locked = True
+
+    async def __aexit__(self, *_: object) -> None:
+        self._is_locked = False
 
 
-def _function_name(function: Callable[..., object]) -> str:
-    while isinstance(function, partial):
-        function = function.func
-    return getattr(function, "__name__", type(function).__name__)
+class _RunLogger(logging.LoggerAdapter[logging.Logger]):
+    def __init__(self, workflow: WorkflowDefinition, id_: str, replay: Replay) -> None:
+        logger = logging.getLogger(workflow.function.__module__)
+        super().__init__(logger, {"task_name": workflow.name, "task_id": id_})
+        self._replay = replay
 
-
-def _validate_wait(seconds: float) -> float:
-    if not 0 <= seconds <= WAIT_MAX_S:
-        raise ValueError(
-            f"a workflow's waiting time must be between 0 and {WAIT_MAX_S} seconds, not {seconds}"
-        )
-    return seconds
+    def isEnabledFor(self, level: int) -> bool:  # noqa: N802 - the name in `logging`
+        return not self._replay.is_repeating and super().isEnabledFor(level)

@@ -87,5 +87,5 @@ def convert_result_for_destination(
     )
     if kind == records.ATTEMPT_FAILED:
         return [history_message(record, run)]
-    record.id = key
+    record.id, record.reason = key, records.CANCEL if state == states.REVOKED else ""
     return [history_and_wakeup_message(record, run)]

@@ -3,14 +3,32 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Awaitable, Callable
+from collections import deque
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, Self, TypeVar
 
 from outcome import Error, Outcome
 
 from .errors import Cancelled
 from .scheduler import CANCELLED_MESSAGE, Branch, BranchScheduler, NurseryJoin, suspend_branch
+
+F = TypeVar("F", bound=Callable[..., object])
+_coroutine_factories: set[object] = set()
+
+
+def returns_coroutine(method: F) -> F:
+    """Let `start_soon` accept a method that returns a coroutine, but isn't an `async def`."""
+    _coroutine_factories.add(method)
+    return method
+
+
+def _is_async(function: object) -> bool:
+    while isinstance(function, partial):
+        function = function.func
+    is_marked = getattr(function, "__func__", None) in _coroutine_factories
+    return is_marked or inspect.iscoroutinefunction(function)
 
 
 class Nursery:
@@ -35,12 +53,13 @@ class Nursery:
         """
         if self._is_closed:
             raise RuntimeError("this nursery is closed: use it only inside its `async with` block")
-        coroutine = function(*args) if inspect.iscoroutinefunction(function) else None
-        if coroutine is None:
+        coroutine = function(*args) if _is_async(function) else None
+        if not inspect.iscoroutine(coroutine):
             raise TypeError(
                 f"start_soon() needs an async function, but got {function!r}. Run anything else "
                 "through flow.call, as in start_soon(flow.call, my_task)"
             )
+        self._scheduler.running_branch.key.take()
         self._branch_count += 1
         branch = Branch(f"{self._step_id}.{self._branch_count}", coroutine, self._on_branch_done)
         self._join.branches[branch] = None
@@ -93,3 +112,94 @@ class Nursery:
             ):
                 self._is_cancelling_block = not self._parent.is_cancel_pending
                 self._scheduler.interrupt(self._parent)
+
+
+class BranchGroup:
+    """Runs coroutines as concurrent branches, for `flow.gather` and `flow.first`."""
+
+    def __init__(self, scheduler: BranchScheduler, coroutines: Sequence[object]) -> None:
+        self._scheduler = scheduler
+        self._waiting = deque(enumerate(one for one in coroutines if inspect.iscoroutine(one)))
+        self._count = len(coroutines)
+        self._join = NurseryJoin()
+        self._outcomes: dict[int, Outcome[Any]] = {}
+        """The outcomes of the branches by their index, in the order in which they ended."""
+        self._is_stopping = False
+
+    async def gather(self, limit: int | None, *, returns_exceptions: bool) -> list[Any]:
+        """Return all results. The first failure cancels the other branches, and is raised."""
+
+        def on_done(_: Branch, outcome: Outcome[Any]) -> None:
+            if isinstance(outcome, Error) and not returns_exceptions:
+                self._stop_others(self._scheduler.cancel_branch)
+
+        await self._run(self._count if limit is None else limit, on_done)
+        errors = [one.error for one in self._outcomes.values() if isinstance(one, Error)]
+        failures = [one for one in errors if not isinstance(one, Cancelled)]
+        if failures and not returns_exceptions:
+            raise failures[0]
+        if self._join.is_cancelled or (errors and not returns_exceptions):
+            raise Cancelled(CANCELLED_MESSAGE)
+        outcomes = (self._outcomes[index] for index in range(self._count))
+        return [one.error if isinstance(one, Error) else one.unwrap() for one in outcomes]
+
+    async def first(self) -> tuple[int, Any]:
+        """Return the index and the result of the branch that ends first, and stop the others."""
+
+        def on_done(branch: Branch, _: Outcome[Any]) -> None:
+            self._parent.unanswered_signal = branch.unanswered_signal
+            self._stop_others(self._scheduler.abandon_branch)
+
+        await self._run(self._count, on_done)
+        if self._join.is_cancelled:
+            raise Cancelled(CANCELLED_MESSAGE)
+        index, outcome = next(iter(self._outcomes.items()))
+        return index, outcome.unwrap()
+
+    async def _run(self, limit: int, on_done: Callable[[Branch, Outcome[Any]], None]) -> None:
+        try:
+            self._parent, self._on_done = self._scheduler.running_branch, on_done
+            self._check(limit)
+            self._step_id = self._scheduler.next_step_id()
+            for _ in range(min(limit, self._count)):
+                self._start_next()
+            if self._join.branches:
+                await suspend_branch(self._join)
+        finally:
+            for _, coroutine in self._waiting:
+                coroutine.close()
+
+    def _check(self, limit: int) -> None:
+        if len(self._waiting) < self._count:
+            raise TypeError(
+                "flow.gather and flow.first take calls that aren't awaited yet, one per argument, "
+                "as in flow.gather(*(flow.call(work, item) for item in items))"
+            )
+        if limit < 1 <= self._count:
+            raise ValueError(f"the limit must be at least 1, not {limit}")
+        if len(self._parent.key.readers) > 1 and not self._parent.key.is_taken:
+            raise RuntimeError(
+                "these branches would share one idempotency key: read flow.key inside each branch"
+            )
+
+    def _start_next(self) -> None:
+        index, coroutine = self._waiting.popleft()
+        on_done = partial(self._on_branch_done, index)
+        branch = Branch(f"{self._step_id}.{index + 1}", coroutine, on_done)
+        self._join.branches[branch] = None
+        self._scheduler.start_branch(branch)
+
+    def _stop_others(self, stop: Callable[[Branch], None]) -> None:
+        self._is_stopping = True
+        for branch in list(self._join.branches):
+            stop(branch)
+
+    def _on_branch_done(self, index: int, branch: Branch, outcome: Outcome[Any]) -> None:
+        del self._join.branches[branch]
+        self._outcomes[index] = outcome
+        if not self._is_stopping:
+            self._on_done(branch, outcome)
+        if self._waiting and not self._is_stopping and not self._join.is_cancelled:
+            self._start_next()
+        if not self._join.branches:
+            self._scheduler.resume_after_join(self._parent)

@@ -67,6 +67,7 @@ class HistoryReader:
 
     def __init__(self, stop: trio.Event) -> None:
         self.history = History()
+        self.history.delivered_position = -1
         self.error: ClientError | None = None
         self.unread_messages: deque[Message] = deque()
         self.queries: list[DeliveredRecord] = []
@@ -187,6 +188,8 @@ class HistoryReader:
             self.other_workers_markers.append(delivered)
         elif self.history.add(record) and record.kind == records.QUERY:
             self.queries.append(delivered)
+        if delivered.message.redelivered:
+            self.history.mark_as_delivered()
         return delivered
 
     async def remove_markers(self) -> None:

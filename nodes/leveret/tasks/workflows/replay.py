@@ -15,16 +15,24 @@ from leveret.tasks.endpoint.result_cache import TaskMeta, decoded_result
 from leveret.tasks.protocol import serialization
 
 from .errors import Mismatch
-from .scheduler import BranchScheduler
+from .scheduler import BranchScheduler, Step
 
 RETIRED_VERSION: Final = "retired"
 """The flag of a version record that may be ignored once the code no longer calls `flow.version`."""
+OWN_KEYS_VERSION: Final = "leveret: own keys"
+"""The name of a version record that Leveret itself writes, when a run first uses keys that earlier
+releases derive differently. Their workers then leave the run to a newer one."""
+WARNINGS_MAX: Final = 10
+"""The number of steps with changed arguments that are reported for one run."""
 
 
 class Replay:
-    """Feeds the records of a history to the scheduler."""
+    """Feeds the records of a history to the scheduler.
 
-    def __init__(self, history: History, conf: Configuration) -> None:
+    is_strict: other arguments than the recorded ones are a mismatch, not only a warning.
+    """
+
+    def __init__(self, history: History, conf: Configuration, *, is_strict: bool = False) -> None:
         self.history = history
         self.scheduler = BranchScheduler()
         self.now_ms = 0
@@ -32,6 +40,10 @@ class Replay:
         self.query_handlers: dict[str, Callable[..., object]] = {}
         self.unstored_versions: list[Record] = []
         """The version records that the worker must store before it begins another step."""
+        self.warnings: list[Record] = []
+        """The reports of steps whose arguments differ from the recorded ones."""
+        self._is_strict = is_strict
+        self._own_keys_record: Record | None = None
         self._versions: dict[str, bool] = {}
         self._accept = serialization.content_types(
             [*conf.accept_content, *(conf.result_accept_content or ())]
@@ -53,6 +65,7 @@ class Replay:
         start_record, events = self.history.latest_start, self.history.events
         assert start_record is not None
         self.now_ms = start_record.at_ms
+        self._own_keys_record = self.history.versions.get(OWN_KEYS_VERSION)
         self._last_written_number = max(
             (event.position for event in events if event.epoch), default=0
         )
@@ -92,6 +105,29 @@ class Replay:
                 )
         return self._versions[name]
 
+    @property
+    def is_repeating(self) -> bool:
+        """Whether an earlier worker has probably executed the code that runs now."""
+        return self.scheduler.record_number <= self.history.delivered_position
+
+    @property
+    def waits_for_own_keys_record(self) -> bool:
+        """Whether no step may begin yet, because the next worker could derive other keys."""
+        return self._own_keys_record is not None and OWN_KEYS_VERSION not in self.history.versions
+
+    def uses_own_keys(self) -> bool:
+        """Return whether branches that start here get keys of their own.
+
+        Earlier releases gave them one key. They keep it if such a worker may have used it.
+        """
+        position = self.scheduler.record_number
+        if self._own_keys_record is None and not (
+            self.history.has_old_records and self.is_repeating
+        ):
+            self._own_keys_record = Record(records.VERSION, name=OWN_KEYS_VERSION, after=position)
+            self.unstored_versions.append(self._own_keys_record)
+        return self._own_keys_record is not None and self._own_keys_record.after <= position
+
     def _apply_record(self, record: Record) -> None:
         scheduler, kind = self.scheduler, record.kind
         if kind == records.SIGNAL:
@@ -99,28 +135,55 @@ class Replay:
         elif kind == records.CANCEL:
             scheduler.cancel(is_forced=record.name == records.FORCED_CANCEL)
         elif kind == records.VERSION:
-            if record.name not in self._versions and record.step != RETIRED_VERSION:
+            is_needed = record.step != RETIRED_VERSION and record.name != OWN_KEYS_VERSION
+            if is_needed and record.name not in self._versions:
                 raise Mismatch(
                     f"the new workflow code no longer calls flow.version({record.name!r}), "
                     "although older runs depend on it. Restore that line"
                 )
-        elif (step := scheduler.find_step(record.place, record.name)) is None:
-            return
-        elif kind == records.STEP_CLOSED:
+        elif (step := scheduler.find_step(record)) is not None:
+            self._compare_arguments(step, record)
+            self._apply_step_record(step, record)
+
+    def _apply_step_record(self, step: Step, record: Record) -> None:
+        kind = record.kind
+        if kind == records.STEP_CLOSED:
             raise Mismatch(
                 f"the new workflow code does not match this run's history at step {step.step_id}. "
                 "Restore the old code, or wrap your change in `if flow.version(…)`"
             )
-        elif kind in {records.STEP_DONE, records.STEP_FAILED}:
+        if kind in {records.STEP_DONE, records.STEP_FAILED}:
             value: Any = (
                 decoded_result(TaskMeta.from_wire(self.decode_body(record)))
                 if record.body
                 else None
             )
-            scheduler.complete_step(
+            self.scheduler.complete_step(
                 step, Error(value) if kind == records.STEP_FAILED else Value(value)
             )
-        else:
+            return
+        if step.kind != "function":
             step.begun_record = step.begun_record or record
             step.is_sent |= kind != records.STEP_STARTED
-            scheduler.changed_steps[step] = None
+        elif kind == records.ATTEMPT_FAILED:
+            step.failed_attempts += 1
+            step.retry_at_ms, step.is_sent = record.due_ms, False
+        else:
+            step.is_sent |= record.due_ms == step.retry_at_ms  # the timer for the next attempt
+        self.scheduler.changed_steps[step] = None
+
+    def _compare_arguments(self, step: Step, record: Record) -> None:
+        if record is not self.history.steps.get(step.step_id):
+            return
+        if not record.arguments or record.arguments == step.arguments:
+            return
+        text = (
+            f"step {step.step_id} ({step.name}) was recorded with other arguments than the code "
+            f"passes now ({self.scheduler.awaiting_line(step)}). Either the code has changed, or "
+            "it isn't deterministic: it may loop over a set, or read the clock"
+        )
+        if self._is_strict:
+            raise Mismatch(text)
+        if len(self.warnings) < WARNINGS_MAX:
+            body = text.encode(errors="replace")
+            self.warnings.append(Record(records.WARNING, place=step.step_id, body=body))

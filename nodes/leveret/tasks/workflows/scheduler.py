@@ -7,7 +7,7 @@ scheduler: it runs the coroutines one after the other, until all of them wait fo
 
 from __future__ import annotations
 
-from collections import OrderedDict, deque
+from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Coroutine, Generator
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -16,17 +16,21 @@ from pathlib import Path
 from types import coroutine
 from typing import Any, Final, Literal
 
-from outcome import Error, Outcome, Value
+from outcome import Error, Outcome, Value, capture
 
 from leveret.histories.records import Record
 
 from .errors import Cancelled, Mismatch
+from .options import StepOptions
 
 CANCELLED_MESSAGE: Final = "the run was cancelled"
 _PACKAGE_DIRECTORY: Final = str(Path(__file__).parent)
 
 
-StepKind = Literal["function", "task", "workflow", "sleep", "signal", "answer", "restart"]
+StepKind = Literal[
+    "function", "task", "workflow", "sleep", "signal", "condition", "send", "answer", "restart"
+]
+SignalHandler = Callable[[Record, object], Coroutine[Any, Any, None]]
 
 
 @dataclass(eq=False, slots=True)
@@ -47,6 +51,20 @@ class Step:
     seconds: float | None = None
     update: Record | None = None
     """The update that this step answers."""
+    condition: Callable[[], object] | None = None
+    options: StepOptions = field(default=StepOptions())
+    qualname: str = ""
+    """The qualified name of the step's function, which a replay compares too."""
+    former_name: str = ""
+    """The name under which earlier releases recorded this step."""
+    arguments: str = ""
+    """A digest of the arguments."""
+    key_name: str = ""
+    """The name from which the step's idempotency key is derived."""
+    on_asyncio: bool = False
+    opened_ms: int = 0
+    failed_attempts: int = 0
+    retry_at_ms: int = 0
     after_record_number: int = 0
     """The position in the history of the record that led to this step."""
     begun_record: Record | None = None
@@ -56,6 +74,24 @@ class Step:
     finished."""
     closing_record_number: int = 0
     """The position in the history of the record that ended this step."""
+
+
+@dataclass(slots=True)
+class NextKey:
+    """The state of `flow.key` between two steps of a branch."""
+
+    generation: int = 0
+    """How many keys the branch has given away since its last step."""
+    readers: set[object] = field(default_factory=set)
+    """The places in the code that have read the current key."""
+    is_taken: bool = False
+    """Whether the current key belongs to a call or a branch already."""
+
+    def take(self) -> bool:
+        """Reserve the key if the code has read it. Return False if there is no key to reserve."""
+        is_free = bool(self.readers) and not self.is_taken
+        self.is_taken |= is_free
+        return is_free
 
 
 @dataclass(eq=False)
@@ -74,6 +110,7 @@ class Branch:
     """Whether the branch has been cancelled. Its clean-up steps must not be cancelled again."""
     unanswered_signal: Record | None = None
     """The last signal that the branch received, until the branch answers it."""
+    key: NextKey = field(default_factory=NextKey)
 
     def peek_step_id(self) -> str:
         """Return the ID of the branch's next step."""
@@ -119,6 +156,12 @@ class BranchScheduler:
         """The branch whose code runs now."""
         self.unread_signals: dict[str, deque[tuple[Record, object]]] = {}
         """Signals that no branch has waited for yet, by name."""
+        self.signal_handlers: dict[str, SignalHandler] = {}
+        self.handler_branches: dict[Branch, None] = {}
+        """The branches that handle a signal or an update."""
+        self._handled_counts: Counter[str] = Counter()
+        self._conditions: dict[Step, Callable[[], object]] = {}
+        self._root_outcome: Outcome[Any] | None = None
         self._branch_by_step_id: dict[str, Branch] = {}
         self._signal_waiters: dict[str, dict[Step, None]] = {}
         self._finished_step_ids: set[str] = set()
@@ -140,17 +183,24 @@ class BranchScheduler:
         self.start_branch(self._root)
         self._run_ready()
 
-    def find_step(self, step_id: str, name: str) -> Step | None:
+    def find_step(self, record: Record) -> Step | None:
         """Return the open step that a history record refers to, or None if the step has finished.
 
         Raises:
             Mismatch: the code has another step there, or none.
         """
+        step_id = record.place
         if step_id in self._finished_step_ids:
             return None
         step = self.open_steps.get(step_id)
-        if step is None or step.name != name:
-            raise Mismatch(self._describe_mismatch(step_id, name, step))
+        if step is None or record.name not in {step.name, step.former_name}:
+            raise Mismatch(self._describe_mismatch(step_id, record.name, step))
+        if record.qualname and record.qualname != step.qualname:
+            raise Mismatch(
+                f"the history has {record.qualname!r} as step {step_id}, but the code has "
+                f"{step.qualname or step.name!r} ({self.awaiting_line(step)}). If you have only "
+                f"moved the function, call it with flow.with_options(name={record.qualname!r})"
+            )
         return step
 
     def complete_step(self, step: Step, outcome: Outcome[Any]) -> None:
@@ -163,9 +213,12 @@ class BranchScheduler:
         self._run_ready()
 
     def deliver_signal(self, record: Record, payload: object) -> None:
-        """Pass a signal to the first branch that waits for it, or store it until a branch does."""
+        """Pass a signal to its handler or to the first branch that waits for it, or store it."""
         step = next(iter(self._signal_waiters.get(record.name, ())), None)
-        if step is None:
+        if record.name in self.signal_handlers:
+            self._start_handler(record, payload)
+            self._run_ready()
+        elif step is None:
             self.unread_signals.setdefault(record.name, deque()).append((record, payload))
         else:
             self._branch_by_step_id[step.step_id].unanswered_signal = record
@@ -179,11 +232,10 @@ class BranchScheduler:
         if self._root is None or self.outcome is not None:
             return
         abandoned = list(self.open_steps.values()) if is_forced else []
-        self.cancel_branch(self._root)
+        self._cancel_top_branches()
         for step in abandoned:
             if step.step_id in self.open_steps:
-                self._branch_by_step_id[step.step_id].is_cancel_pending = False
-                self._resume(step, Error(Cancelled(CANCELLED_MESSAGE)))
+                self._abandon_step(step)
         self._run_ready()
 
     def close(self) -> None:
@@ -200,6 +252,12 @@ class BranchScheduler:
         self._live_branches[branch] = None
         self._ready_branches.append((branch, Value(None)))
 
+    def add_signal_handler(self, name: str, handler: SignalHandler) -> None:
+        """Handle each signal of this name in a branch of its own, starting with the unread ones."""
+        self.signal_handlers[name] = handler
+        for record, payload in self.unread_signals.pop(name, ()):
+            self._start_handler(record, payload)
+
     @property
     def running_branch(self) -> Branch:
         """The branch whose code runs now.
@@ -214,14 +272,19 @@ class BranchScheduler:
     @property
     def has_branches(self) -> bool:
         """Whether a branch of a nursery is still running."""
-        return len(self._live_branches) > 1
+        return len(self._live_branches) > 1 + len(self.handler_branches)
 
     def next_step_id(self) -> str:
         """Allocate the ID of the running branch's next step."""
         branch = self.running_branch
         step_id = branch.peek_step_id()
         branch.step_count += 1
+        branch.key = NextKey()
         return step_id
+
+    def awaiting_line(self, step: Step) -> str:
+        """Return the file and line at which the user's code waits for an open step."""
+        return _awaiting_line(self._branch_by_step_id[step.step_id].coroutine)
 
     def take_signal(self, name: str, step_id: str) -> Outcome[Any] | None:
         """Take the oldest unread signal of this name, unless the branch is being cancelled."""
@@ -237,6 +300,19 @@ class BranchScheduler:
         if not branch.was_cancelled:
             branch.was_cancelled = True
             self.interrupt(branch)
+
+    def abandon_branch(self, branch: Branch) -> None:
+        """Cancel a branch, and don't wait for the calls that it has started."""
+        if branch.was_cancelled:
+            return
+        waiting = [branch]
+        for one in waiting:
+            if isinstance(one.waiting_for, NurseryJoin):
+                waiting += (inner for inner in one.waiting_for.branches if not inner.was_cancelled)
+        self.cancel_branch(branch)
+        for one in waiting:
+            if isinstance(one.waiting_for, Step):
+                self._abandon_step(one.waiting_for)
 
     def interrupt(self, branch: Branch) -> None:
         """Raise `Cancelled` in a branch, or in the branches that it waits for.
@@ -261,6 +337,25 @@ class BranchScheduler:
         branch.waiting_for = None
         self._ready_branches.append((branch, Value(None)))
 
+    def _abandon_step(self, step: Step) -> None:
+        self._branch_by_step_id[step.step_id].is_cancel_pending = False
+        self._resume(step, Error(Cancelled(CANCELLED_MESSAGE)))
+
+    def _cancel_top_branches(self) -> None:
+        for branch in (self._root, *self.handler_branches):
+            if branch in self._live_branches:
+                self.cancel_branch(branch)
+
+    def _start_handler(self, record: Record, payload: object) -> None:
+        self._handled_counts[record.name] += 1
+        branch = Branch(
+            f"{record.name}:{self._handled_counts[record.name]}",
+            self.signal_handlers[record.name](record, payload),
+            self._on_handler_done,
+        )
+        self.handler_branches[branch] = None
+        self.start_branch(branch)
+
     def _resume(self, step: Step, outcome: Outcome[Any]) -> None:
         branch = self._branch_by_step_id.pop(step.step_id)
         del self.open_steps[step.step_id]
@@ -270,12 +365,13 @@ class BranchScheduler:
         step.is_cancelled |= isinstance(outcome, Error) and isinstance(outcome.error, Cancelled)
         if step.signal is not None:
             del self._signal_waiters[step.signal][step]
+        self._conditions.pop(step, None)
         branch.waiting_for = None
         self._ready_branches.append((branch, outcome))
 
     def _run_ready(self) -> None:
         """Run the branches until all of them wait."""
-        while self._ready_branches:
+        while self._ready_branches or self._resume_met_condition():
             branch, outcome = self._ready_branches.popleft()
             self.current_branch = branch
             try:
@@ -289,6 +385,15 @@ class BranchScheduler:
             finally:
                 self.current_branch = None
 
+    def _resume_met_condition(self) -> bool:
+        """Resume only the first branch whose condition holds, because it may change the others."""
+        for step, condition in self._conditions.items():
+            outcome = capture(lambda: bool(condition()))  # noqa: B023 - called at once
+            if isinstance(outcome, Error) or outcome.value:
+                self._resume(step, outcome)
+                return True
+        return False
+
     def _finish_branch(self, branch: Branch, outcome: Outcome[Any]) -> None:
         del self._live_branches[branch]
         branch.on_done(branch, outcome)
@@ -300,6 +405,8 @@ class BranchScheduler:
             self.changed_steps[awaited] = None
             if awaited.signal is not None:
                 self._signal_waiters.setdefault(awaited.signal, {})[awaited] = None
+            if awaited.condition is not None:
+                self._conditions[awaited] = awaited.condition
             branch.waiting_for, awaited.after_record_number = awaited, self.record_number
         elif isinstance(awaited, NurseryJoin):
             branch.waiting_for = awaited
@@ -318,7 +425,25 @@ class BranchScheduler:
                 self.interrupt(branch)
 
     def _on_root_done(self, _: Branch, outcome: Outcome[Any]) -> None:
-        self.outcome = outcome
+        self._root_outcome = self._root_outcome or outcome
+        self._end_if_done()
+
+    def _on_handler_done(self, branch: Branch, outcome: Outcome[Any]) -> None:
+        del self.handler_branches[branch]
+        has_failed = isinstance(outcome, Error) and not isinstance(outcome.error, Cancelled)
+        if has_failed and not isinstance(self._root_outcome, Error):
+            self._root_outcome = outcome
+        self._end_if_done()
+
+    def _end_if_done(self) -> None:
+        """End the run once its function and all its signal handlers have finished."""
+        if self._root_outcome is None:
+            return
+        self.signal_handlers.clear()
+        if isinstance(self._root_outcome, Error):
+            self._cancel_top_branches()
+        if self._root not in self._live_branches and not self.handler_branches:
+            self.outcome = self._root_outcome
 
     def _describe_mismatch(self, step_id: str, name: str, step: Step | None) -> str:
         prefix = f"the history has {name!r} as step {step_id}, but the code "
@@ -330,8 +455,7 @@ class BranchScheduler:
             step = next(iter(self.open_steps.values()), None)
         if step is None:
             return f"{prefix}doesn't get there"
-        line = _awaiting_line(self._branch_by_step_id[step.step_id].coroutine)
-        return f"{prefix}has {step.name!r} as step {step.step_id} ({line})"
+        return f"{prefix}has {step.name!r} as step {step.step_id} ({self.awaiting_line(step)})"
 
 
 def _awaiting_line(waiting: Any) -> str:

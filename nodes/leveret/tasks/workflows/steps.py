@@ -8,37 +8,32 @@ do.
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Awaitable, Callable
-from contextvars import copy_context
-from functools import partial
+from contextlib import AbstractContextManager, nullcontext
 from heapq import heappop, heappush
-from traceback import format_exc
-from typing import Any, Final
+from itertools import islice
+from typing import Any, Final, cast
 
-from leveret.client import (
-    AccessRefused,
-    ClientError,
-    MessageTooLarge,
-    PreconditionFailed,
-)
-from leveret.client.tracing import continued, traceparent
+from leveret.client import AccessRefused, ClientError, MessageTooLarge, PreconditionFailed
+from leveret.client.tracing import continued
 from leveret.histories import records
 from leveret.histories.records import Record
 from leveret.tasks import states
+from leveret.tasks.endpoint.batch import OutgoingMessage
 from leveret.tasks.endpoint.result_cache import TaskMeta
-from leveret.tasks.execution.runner import exception_to_dict
+from leveret.tasks.execution.step_errors import brief_error_to_dict
 from leveret.tasks.protocol import message
-from leveret.tasks.runtime.async_library import run_async_function
 from leveret.tasks.signature import Signature
 
 from . import messages
+from .attempt import Attempt, ThreadRunner
+from .errors import Cancelled, TimedOut
 from .reader import HistoryReader
 from .replay import Replay
-from .scheduler import Step
-from .writer import UNSTORABLE_ERRORS, RunWriter
+from .scheduler import CANCELLED_MESSAGE, Step
+from .workflow import Run, Workflow
+from .writer import UNSTORABLE_ERRORS, RunWriter, failure_meta
 
-ThreadRunner = Callable[[Callable[[], Any]], Awaitable[Any]]
 StepAction = Callable[[Step], Awaitable[None]]
 RUNNING_ACTIONS_MAX: Final = 100
 """The maximum number of step functions and history writes that one run has in progress. Further
@@ -68,14 +63,41 @@ class StepExecutor:
         """The position of the last history record that existed before this worker took over the
         run."""
         self.running_action_count = 0
-        self.running_function_count = 0
-        """The number of step functions that are executing now."""
-        self._last_action: dict[Step, StepAction] = {}
-        """The action that was last started for each open step."""
+        self._attempts: dict[Step, Attempt] = {}
+        """The calls of step functions that are in progress."""
+        self._last_action: dict[Step, tuple[StepAction, int]] = {}
+        """The action that was last started for each open step, and for which attempt."""
+        self._acting_steps: dict[Step, bool] = {}
+        """The steps with an action in progress, and whether they have changed since it began."""
         self._busy_steps: set[Step] = set()
         """The steps for which this worker still has to write a record, or to read back a record
         that it wrote."""
         self._timers: list[tuple[int, str]] = []
+        functions = filter(self._may_have_begun, self._scheduler.open_steps.values())
+        self._interrupted_steps = set(islice(functions, RUNNING_ACTIONS_MAX))
+        """The function steps that an earlier worker may have been executing. They are repeated even
+        after a cancel, because the workflow can only undo work that it knows about."""
+
+    def _may_have_begun(self, step: Step) -> bool:
+        return (
+            step.kind == "function"
+            and step.after_record_number <= self._history.delivered_position
+            and step.retry_at_ms <= messages.now_ms()
+            and step.step_id not in self._history.stopped_steps
+        )
+
+    @property
+    def running_function_count(self) -> int:
+        """The number of step functions that are executing now."""
+        return len(self._attempts)
+
+    @property
+    def is_cleaning_up(self) -> bool:
+        """Whether all running functions were begun after a forced cancel."""
+        forced = self._history.forced_cancel
+        return forced is not None and all(
+            step.after_record_number >= forced.position for step in self._attempts
+        )
 
     @property
     def is_idle(self) -> bool:
@@ -94,69 +116,121 @@ class StepExecutor:
         changed, open_ = self._scheduler.changed_steps, self._scheduler.open_steps
         while (due_ms := self.next_timer_ms) is not None and due_ms <= messages.now_ms():
             changed[open_[heappop(self._timers)[1]]] = None
+        self._notify_attempts()
         while changed and self.running_action_count < RUNNING_ACTIONS_MAX:
             step, _ = changed.popitem(last=False)
-            if step.step_id not in open_:
-                self._busy_steps.discard(step)
-                history, step_id = self._history, step.step_id
-                is_recorded = (
-                    self._last_action.pop(step, None) == self._record_begun
-                    or step_id in history.steps
-                )
-                if (
-                    is_recorded
-                    and step_id not in history.outcomes
-                    and step_id not in history.closed_steps
-                ):
-                    self._start_action(self._record_closed, step)
-                continue
-            action = self._next_action(step)
-            if action is None or action == self._cancel_child:
-                self._busy_steps.discard(step)
+            if step in self._acting_steps:
+                self._acting_steps[step] = True
+            elif step.step_id not in open_:
+                self._close(step)
             else:
-                self._busy_steps.add(step)
-            if action is not None and self._last_action.get(step) != action:
-                self._last_action[step] = action
-                self._start_action(action, step)
+                self._advance(step)
+
+    def close_last_steps(self) -> None:
+        """Record the end of steps that were closed, and stop their work, but begin nothing new."""
+        changed = self._scheduler.changed_steps
+        for step in self._scheduler.open_steps.values():
+            changed.pop(step, None)
+        self._timers.clear()
+        self.start_next_actions()
+
+    def abandon_functions(self) -> None:
+        """Stop waiting for the step functions that are running."""
+        for attempt in self._attempts.values():
+            attempt.abandon()
+
+    def _notify_attempts(self) -> None:
+        for step, attempt in self._attempts.items():
+            if step.step_id not in self._scheduler.open_steps:
+                attempt.abandon()
+            elif step.is_cancelled:
+                attempt.cancel()
+
+    def _close(self, step: Step) -> None:
+        history, step_id = self._history, step.step_id
+        self._busy_steps.discard(step)
+        last_action, _ = self._last_action.pop(step, (None, 0))
+        is_recorded = last_action == self._record_begun or step_id in history.steps
+        if is_recorded and step_id not in history.outcomes and step_id not in history.closed_steps:
+            self._start_action(self._record_closed, step)
+
+    def _advance(self, step: Step) -> None:
+        action = self._next_action(step)
+        if action is None or action == self._stop_work:
+            self._busy_steps.discard(step)
+        else:
+            self._busy_steps.add(step)
+        if action is not None and self._last_action.get(step) != (action, step.failed_attempts):
+            self._last_action[step] = action, step.failed_attempts
+            self._start_action(action, step)
 
     def _start_action(self, action: StepAction, step: Step) -> None:
         self.running_action_count += 1
+        self._acting_steps[step] = False
+        if action == self._run_function:
+            self._attempts[step] = self._new_attempt(step)
         self.reader.nursery.start_soon(self._run_action, action, step)
 
     def _next_action(self, step: Step) -> StepAction | None:
-        if step.kind in {"function", "answer", "restart"}:
-            return {"function": self._run_function, "answer": self._answer_update}.get(
-                step.kind, self._record_restart
-            )
+        if step.kind == "function":
+            return self._next_function_action(step)
+        if step.kind in {"task", "workflow"}:
+            return self._next_remote_action(step)
+        if step.kind in {"answer", "restart"}:
+            return self._answer_update if step.kind == "answer" else self._record_restart
+        if step.kind == "send":
+            return self._send_to_other_run
         if step.begun_record is None:
             return self._record_begun
-        if step.call is not None:
-            if not step.is_sent:
-                return self._send_task_or_child
-            return self._cancel_child if step.is_cancelled and step.kind == "workflow" else None
-        if not step.begun_record.due_ms:
-            return None
-        if step.begun_record.due_ms <= messages.now_ms():
+        if self._is_due(step, step.begun_record.due_ms):
             return self._record_timeout
-        heappush(self._timers, (step.begun_record.due_ms, step.step_id))
+        return self._set_timer if step.begun_record.due_ms and not step.is_sent else None
+
+    def _next_function_action(self, step: Step) -> StepAction | None:
+        if self._last_action.get(step) == (self._run_function, step.failed_attempts):
+            return self._run_function  # its outcome is still to be read
+        if step.is_cancelled and step not in self._interrupted_steps:
+            return self._record_cancelled
+        if not step.retry_at_ms or self._is_due(step, step.retry_at_ms):
+            return self._run_function
         return None if step.is_sent else self._set_timer
 
+    def _next_remote_action(self, step: Step) -> StepAction | None:
+        begun, (last_action, _) = step.begun_record, self._last_action.get(step, (None, 0))
+        if last_action == self._record_cancelled:
+            return self._record_cancelled
+        may_be_sent = step.is_sent or last_action == self._send_task_or_child
+        if step.is_cancelled and not may_be_sent and not self._is_inherited(step):
+            return self._record_cancelled
+        if begun is None:
+            return self._record_begun
+        if not step.is_sent:
+            return self._send_task_or_child
+        if self._is_due(step, begun.due_ms):
+            return self._give_up
+        return self._stop_work if step.is_cancelled else None
+
+    def _is_due(self, step: Step, due_ms: int) -> bool:
+        """Return whether a step's time has come. If it is still to come, check the step then."""
+        if due_ms > messages.now_ms():
+            heappush(self._timers, (due_ms, step.step_id))
+            return False
+        return due_ms > 0
+
+    def _is_inherited(self, step: Step) -> bool:
+        """Return whether an earlier worker has begun the step, and so may have sent it."""
+        begun = step.begun_record
+        return begun is not None and begun.position <= self._last_inherited_number
+
     async def _run_action(self, action: StepAction, step: Step) -> None:
-        start = self._history.start
         try:
-            if (
-                start is not None
-                and start.traceparent
-                and action in (self._run_function, self._send_task_or_child)
-            ):
-                with continued(start.traceparent, f"step/{step.name}"):
-                    await action(step)
-            else:
-                await action(step)
+            await action(step)
         except ClientError as error:
             self.reader.error = error
         finally:
             self.running_action_count -= 1
+            if self._acting_steps.pop(step):
+                self._scheduler.changed_steps[step] = None
             if (
                 not self.running_action_count
                 or self._scheduler.changed_steps
@@ -164,33 +238,46 @@ class StepExecutor:
             ):
                 self.reader.notify()
 
+    def _span(self, step: Step) -> AbstractContextManager[None]:
+        """Return a context in which a step continues the trace that started the run."""
+        start = self._history.start
+        parent = start.traceparent if start is not None else ""
+        is_traced = parent or step.kind == "function"
+        return continued(parent, f"step/{step.name}") if is_traced else nullcontext()
+
     # Steps that execute in this worker
 
+    def _new_attempt(self, step: Step) -> Attempt:
+        key, may_skip = self._key(step), step not in self._interrupted_steps
+        self._interrupted_steps.discard(step)
+        return Attempt(step, key, self._writer, self._in_thread, may_skip=may_skip)
+
     async def _run_function(self, step: Step) -> None:
-        assert step.call is not None
+        attempt = self._attempts[step]
         try:
-            value = await self._call_function(step.call)
+            with self._span(step):
+                value = await attempt.run()
         except (Exception, SystemExit) as error:  # noqa: BLE001 - raised by the user's function
-            await self._record_failure(step, error)
+            if not attempt.is_abandoned:
+                await self._record_failure(step, error, self._retry_time_ms(step, error))
         else:
             try:
                 await self.record_outcome(step, TaskMeta("", states.SUCCESS, value))
             except UNSTORABLE_ERRORS as error:
                 await self._record_failure(step, error)
-
-    async def _call_function(self, function: Callable[[], Any]) -> object:
-        self.running_function_count += 1
-        try:
-            library = self._conf.task_async_library
-            if inspect.iscoroutinefunction(function):
-                return await run_async_function(function, library)
-            value = await self._in_thread(partial(copy_context().run, function))
-            # A lambda or a callable object may return a coroutine, too.
-            if inspect.iscoroutine(value):
-                return await run_async_function(function, library, value)
-            return value
         finally:
-            self.running_function_count -= 1
+            del self._attempts[step]
+
+    def _retry_time_ms(self, step: Step, error: BaseException) -> int:
+        """Return when to call a function again after this error, or 0 if the step has failed."""
+        delay_s = step.options.retry_delay_s(error, step.failed_attempts)
+        if delay_s is None or step.is_cancelled:
+            return 0
+        due_ms = messages.now_ms() + round(delay_s * 1000)
+        return due_ms if due_ms < step.options.deadline_ms(step.opened_ms) else 0
+
+    async def _record_cancelled(self, step: Step) -> None:
+        await self._record_failure(step, Cancelled(CANCELLED_MESSAGE))
 
     async def _answer_update(self, step: Step) -> None:
         assert step.call is not None
@@ -220,16 +307,19 @@ class StepExecutor:
 
     async def _record_begun(self, step: Step) -> None:
         record = self._make_record(records.STEP_STARTED, step)
-        if step.seconds is not None:
-            record.due_ms = messages.now_ms() + round(step.seconds * 1000)
+        seconds = step.seconds if step.call is None else step.options.overall_timeout_s
+        if seconds is not None:
+            record.due_ms = messages.now_ms() + round(seconds * 1000)
         await self._writer.write(record)
 
     async def _set_timer(self, step: Step) -> None:
-        assert step.begun_record is not None
-        await self._writer.wake_at(Record(records.TIMER), step.begun_record.due_ms)
-        await self._writer.write(self._make_record(records.STEP_SENT, step))
+        record = self._make_record(records.STEP_SENT, step)
+        record.due_ms = step.retry_at_ms if step.begun_record is None else step.begun_record.due_ms
+        await self._writer.wake_at(Record(records.TIMER), record.due_ms)
+        await self._writer.write(record)
 
     async def _record_closed(self, step: Step) -> None:
+        await self._stop_work(step)
         record = self._make_record(records.STEP_CLOSED, step)
         record.step = records.CANCEL if step.is_cancelled else records.SIGNAL
         record.after = step.closing_record_number
@@ -238,68 +328,118 @@ class StepExecutor:
     async def _record_timeout(self, step: Step) -> None:
         await self._writer.write(self._make_record(records.STEP_DONE, step))
 
+    async def _stop_work(self, step: Step) -> None:
+        if step.begun_record is not None:
+            is_forced = self._history.forced_cancel is not None
+            await self._writer.stop_work(step.begun_record, self._key(step), is_forced=is_forced)
+
+    async def _give_up(self, step: Step) -> None:
+        await self._stop_work(step)
+        await self._record_failure(step, TimedOut(f"the step {step.name} has timed out"))
+
     async def _send_task_or_child(self, step: Step) -> None:
         """Call a task or start a child workflow.
 
         Its outcome is later sent to this run's history.
         """
-        assert step.call is not None
-        call, key, run = step.call, self._history.step_key(step.step_id), self._writer.run
-        try:
-            if step.kind == "task":
-                options = {"task_id": key, "reply_to": run, "ignore_result": False}
-                task = Signature(step.name, call.args, call.keywords, options, app=self._writer.app)
-                outgoing = self._writer.app.outgoing(task, chain=())
-                if (
-                    step.begun_record is not None
-                    and step.begun_record.position <= self._last_inherited_number
-                ):
-                    # The previous worker may have sent the task just before it died.
-                    assert outgoing.properties.headers is not None
-                    outgoing.properties.headers[message.RESENT_HEADER] = True
+        assert step.begun_record is not None
+        if step.is_cancelled and step.kind == "task":
+            await self._stop_work(step)  # first, so that the task only reports that it is revoked
+        if await self._send(step, self._send_call):
+            if step.begun_record.due_ms:
+                await self._set_timer(step)
             else:
-                child = records.checked_history_queue_name(step.name, key)
-                start = Record(records.START, key, reply_to=run, traceparent=traceparent())
-                messages.set_record_value(
-                    start, [call.args, call.keywords], self._conf.task_serializer
-                )
-                outgoing = messages.history_and_wakeup_message(start, child)
-            await self._writer.send(outgoing)
+                await self._writer.write(self._make_record(records.STEP_SENT, step))
+
+    async def _send_to_other_run(self, step: Step) -> None:
+        """Start an independent run or send a signal. The receiver ignores a repeated message."""
+        assert step.call is not None
+        is_start = isinstance(step.call.func, Workflow)
+        if await self._send(step, self._send_call if is_start else self._send_signal):
+            run_id = (step.options.run_id or self._key(step)) if is_start else None
+            await self.record_outcome(step, TaskMeta("", states.SUCCESS, run_id))
+
+    async def _send(self, step: Step, send: StepAction) -> bool:
+        """Publish a step's message. If that can never succeed, fail the step and return False."""
+        try:
+            with self._span(step):
+                await send(step)
         except Exception as error:
             if isinstance(error, ClientError) and not isinstance(error, _PERMANENT_ERRORS):
                 raise
             await self._record_failure(step, error)
-        else:
-            await self._writer.write(self._make_record(records.STEP_SENT, step))
+            return False
+        return True
 
-    async def _cancel_child(self, step: Step) -> None:
-        key = self._history.step_key(step.step_id)
-        child = records.checked_history_queue_name(step.name, key)
-        await self._writer.send(
-            messages.history_and_wakeup_message(Record(records.CANCEL, f"{key}/cancel"), child)
+    async def _send_call(self, step: Step) -> None:
+        assert step.call is not None
+        call, key = step.call, self._key(step)
+        if isinstance(call.func, Workflow):
+            reply_to = None if step.kind == "send" else self._writer.run
+            run_id = step.begun_record.child if step.begun_record else step.options.run_id
+            arguments = call.args, call.keywords
+            await self._writer.send(
+                call.func.start_message(key, run_id or key, arguments, reply_to)
+            )
+        else:
+            await self._writer.send(self._task_message(step))
+
+    def _task_message(self, step: Step) -> OutgoingMessage:
+        assert step.call is not None
+        call, app = step.call, self._writer.app
+        options = dict(call.func.options) if isinstance(call.func, Signature) else {}
+        options |= {
+            "task_id": self._key(step),
+            "reply_to": self._writer.run,
+            "ignore_result": False,
+        }
+        outgoing = app.outgoing(
+            Signature(step.name, call.args, call.keywords, options, app=app), chain=()
         )
+        if self._is_inherited(step):
+            # The previous worker may have sent the task just before it died.
+            assert outgoing.properties.headers is not None
+            outgoing.properties.headers[message.RESENT_HEADER] = True
+        return outgoing
+
+    async def _send_signal(self, step: Step) -> None:
+        assert step.call is not None
+        run: Run[Any] = cast("Any", step.call.func).__self__
+        record = run._make_record(records.SIGNAL, *step.call.args)
+        record.id = self._key(step)
+        await self._writer.run_operation(run._check_exists_steps())
+        await self._writer.send(messages.history_and_wakeup_message(record, run._history_queue))
 
     # Records
 
+    def _key(self, step: Step) -> str:
+        if step.step_id in self._history.steps:
+            return self._history.step_key(step.step_id)
+        return self._history.key_named(step.key_name)
+
     def _make_record(self, kind: str, step: Step) -> Record:
-        return Record(
+        record = Record(
             kind, place=step.step_id, name=step.name, step=step.kind, after=step.after_record_number
         )
+        if step.step_id not in self._history.steps:  # only a step's first record needs these
+            record.qualname, record.arguments = step.qualname, step.arguments
+            record.key = "" if step.key_name == step.step_id else step.key_name
+            record.child = step.options.run_id
+        return record
 
-    async def record_outcome(self, step: Step, meta: TaskMeta) -> None:
-        """Record the outcome of a step."""
+    async def record_outcome(self, step: Step, meta: TaskMeta, retry_at_ms: int = 0) -> None:
+        """Record the outcome of a step, or of an attempt that is followed by another."""
         kind = records.STEP_DONE if meta.status == states.SUCCESS else records.STEP_FAILED
-        record = messages.set_record_value(
-            self._make_record(kind, step), meta.to_wire(), self._conf.result_serializer
-        )
+        record = self._make_record(records.ATTEMPT_FAILED if retry_at_ms else kind, step)
+        record.due_ms = retry_at_ms
+        if kind == records.STEP_FAILED and meta.result["exc_type"] == Cancelled.__name__:
+            record.reason = records.CANCEL
+        messages.set_record_value(record, meta.to_wire(), self._conf.result_serializer)
         await self._writer.write(record)
 
-    async def _record_failure(self, step: Step, error: BaseException) -> None:
+    async def _record_failure(self, step: Step, error: BaseException, retry_at_ms: int = 0) -> None:
         try:
-            await self.record_outcome(
-                step, TaskMeta("", states.FAILURE, exception_to_dict(error), format_exc())
-            )
-        except MessageTooLarge as too_large:
-            await self.record_outcome(
-                step, TaskMeta("", states.FAILURE, exception_to_dict(too_large))
-            )
+            await self.record_outcome(step, failure_meta(error), retry_at_ms)
+        except UNSTORABLE_ERRORS:
+            brief = TaskMeta("", states.FAILURE, brief_error_to_dict(error))
+            await self.record_outcome(step, brief, retry_at_ms)

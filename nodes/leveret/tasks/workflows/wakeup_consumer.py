@@ -20,10 +20,10 @@ from leveret.tasks.routing import Queue
 
 from . import messages
 from .activation import WorkflowActivation, WorkflowWorkerContext
+from .attempt import ThreadRunner
 from .errors import UnknownRun
 from .reader import NO_TIMEOUT_CONSUMER_ARGUMENTS, DeliveredRecord
 from .signal_sources import forward_as_signals
-from .steps import ThreadRunner
 from .writer import RunWriter, publish_confirmed
 
 if TYPE_CHECKING:
@@ -37,6 +37,8 @@ one channel."""
 BACKLOG_WAKEUPS_MIN: Final = WAKEUP_PREFETCH * 3 // 4
 STEP_THREADS_MAX: Final = 40
 """The maximum number of synchronous step functions that a worker runs at once, across all runs."""
+ABANDONED_THREADS_MAX: Final = 1_000
+"""How many threads may still hang in functions that have timed out, before other steps wait."""
 BATCH_WAIT_MAX_S: Final = 0.05
 """The longest time that a woken run waits to be started together with other runs."""
 BATCH_GAP_S: Final = 0.008

@@ -7,25 +7,29 @@ result.
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Generator
-from typing import Any, Concatenate, Final, Generic, ParamSpec, TypeVar
+from functools import partial
+from typing import Any, Concatenate, Final, Generic, NamedTuple, ParamSpec, TypeVar
 
-from leveret.client import NotFound
+from leveret.client import NotFound, typed_values
 from leveret.client.errors import is_transient
 from leveret.client.tracing import traceparent
 from leveret.histories import records
 from leveret.histories.history import History
 from leveret.histories.records import Record
-from leveret.tasks.endpoint.batch import OutgoingBatch
+from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
 from leveret.tasks.endpoint.operations import KeyOperation
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.protocol.ids import new_id
 from leveret.tasks.result import AsyncResult
 from leveret.tasks.routing import Queue
-from leveret.tasks.signature import SignatureApp
+from leveret.tasks.runtime.validation import convert_arguments, convert_result
+from leveret.tasks.signature import Signature, SignatureApp
+from leveret.tasks.task import send_on_commit
 
 from . import messages
 from .errors import UnknownRun, pause_reason
-from .flow import WAIT_MAX_S, Flow, WorkflowDefinition
+from .flow import Flow, WorkflowDefinition
+from .options import WAIT_MAX_S, Duration, to_seconds
 from .replay import Replay
 from .signal_sources import MessageToSignal, SignalSource
 
@@ -34,6 +38,16 @@ T = TypeVar("T")
 F = TypeVar("F", bound=MessageToSignal)
 ANSWER_TIMEOUT_S: Final = 30.0
 CLOCK_SKEW_MARGIN_MS: Final = 60_000
+RUN_ID_HEADER: Final = "run-id"
+"""The entry of a signature's `headers` option that chooses the ID of the run."""
+_TASK_ONLY_OPTIONS: Final = ("chord", "countdown", "eta", "link", "link_error")
+
+
+class ReplayReport(NamedTuple):
+    """What a replay found: the reason why the run would be paused, and changed arguments."""
+
+    problem: str | None
+    warnings: list[str]
 
 
 class Workflow(WorkflowDefinition, Generic[P, T]):
@@ -45,6 +59,9 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
         function: Callable[Concatenate[Flow, P], Coroutine[Any, Any, T]],
         name: str,
         keep: float | None = None,
+        *,
+        timeout: Duration | None = None,
+        pause_on_changed_arguments: bool = False,
     ) -> None:
         super().__init__(function, name)
         if keep is not None and not 0 <= keep <= WAIT_MAX_S:
@@ -53,6 +70,8 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
             )
         self.app = app
         self.sources: list[SignalSource] = []
+        self.timeout_s = to_seconds(timeout)
+        self.pauses_on_changed_arguments = pause_on_changed_arguments
         self._keep_s = keep
         self.__doc__ = function.__doc__
 
@@ -91,6 +110,23 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
         await self.app._send_async(batch)
         return run
 
+    def s(self, *args: P.args, **kwargs: P.kwargs) -> Signature:
+        """Return a signature that starts a run, for schedules and outboxes."""
+        self.check(args, kwargs)
+        return Signature(self.name, args, kwargs, app=self.app)
+
+    def delay_on_commit(self, *args: P.args, **kwargs: P.kwargs) -> Run[T]:
+        """Start a run after Django's current transaction has committed."""
+        return self.start_on_commit(new_id(), *args, **kwargs)
+
+    def start_on_commit(self, id: str | int, /, *args: P.args, **kwargs: P.kwargs) -> Run[T]:  # noqa: A002 - as above
+        """Start the run with this ID after Django's current transaction has committed."""
+        run, start_id = self.run(id), new_id()
+        call = self.s(*args, **kwargs).set(task_id=start_id, headers={RUN_ID_HEADER: run.id})
+        send_on_commit(self.app, call, partial(self.app.call, call))
+        run._result = self.app.AsyncResult(start_id)
+        return run
+
     def run(self, id: str | int) -> Run[T]:  # noqa: A002 - as above
         """Return the run with this ID, which may have been started anywhere."""
         return Run(self, str(id))
@@ -114,30 +150,70 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
 
         Return the reason why it can't, or None.
         """
+        return self.check_history(history, id_).problem
+
+    def check_history(self, history: History, id_: str) -> ReplayReport:
+        """Replay a run's history without executing any steps, and return what doesn't match."""
         if history.start is None or history.end_record is not None:
-            return None
-        replay = Replay(history, self.app.conf)
+            return ReplayReport(None, [])
+        replay = Replay(history, self.app.conf, is_strict=self.pauses_on_changed_arguments)
+        problem = None
         try:
             self.begin(replay, id_)
             replay.catch_up(len(history.events))
         except (Exception, SystemExit) as error:  # noqa: BLE001 - a worker would pause the run
-            return pause_reason(error)
+            problem = pause_reason(error)
         finally:
             replay.scheduler.close()
-        return None
+        return ReplayReport(problem, [warning.body.decode() for warning in replay.warnings])
+
+    def start_message(
+        self, start_id: str, run_id: str, arguments: tuple[Any, Any], reply_to: str | None
+    ) -> OutgoingMessage:
+        """Return the message that starts a run. Its result goes to `reply_to`, as `start_id`.
+
+        Raises:
+            TypeError, ValueError: an argument or the run's ID is invalid.
+        """
+        # Only a check: a worker would pause the run, because there the class may have changed.
+        convert_arguments(self.function, (None, *arguments[0]), arguments[1])
+        start = Record(records.START, start_id, reply_to=reply_to, traceparent=traceparent())
+        start.format = records.RECORD_FORMAT
+        if self.timeout_s is not None:
+            start.due_ms = messages.now_ms() + round(self.timeout_s * 1000)
+        messages.set_record_value(start, list(arguments), self.app.conf.task_serializer)
+        run = records.checked_history_queue_name(self.name, run_id)
+        return messages.history_and_wakeup_message(start, run)
+
+    def message_for(self, call: Signature, *, is_in_chain: bool) -> OutgoingMessage:
+        """Return the message that starts a run, for a signature that names this workflow.
+
+        Raises:
+            TypeError: the arguments or the options don't fit a workflow.
+        """
+        options = call.options
+        unsupported = sorted(name for name in _TASK_ONLY_OPTIONS if options.get(name))
+        if unsupported or is_in_chain:
+            raise TypeError(
+                f"{self.name} is a workflow, so it can't be called with "
+                f"{', '.join(unsupported) or 'a chain'}. Use steps inside the workflow instead"
+            )
+        self.check(call.args, call.kwargs)
+        start_id = options["task_id"]
+        run_id = str((options.get("headers") or {}).get(RUN_ID_HEADER, start_id))
+        return self.start_message(
+            start_id, run_id, (call.args, call.kwargs), options.get("reply_to")
+        )
 
     def _prepare_start(
         self, id_: str | int, args: Any, kwargs: Any
     ) -> tuple[Run[T], OutgoingBatch]:
         self.check(args, kwargs)
-        run = self.run(id_)
-        start = Record(
-            records.START, new_id(), reply_to=self.app.reply_to(), traceparent=traceparent()
+        run, start_id, batch = self.run(id_), new_id(), OutgoingBatch()
+        batch.messages.append(
+            self.start_message(start_id, run.id, (args, kwargs), self.app.reply_to())
         )
-        batch = run._batch_for_record(
-            messages.set_record_value(start, [args, kwargs], self.app.conf.task_serializer)
-        )
-        run._result = self.app.AsyncResult(start.id)
+        run._result = self.app.AsyncResult(start_id)
         return run, batch
 
 
@@ -164,17 +240,23 @@ class Run(Generic[T]):
     def result(self, timeout: float | None = None) -> T:
         """Wait for the end of the run. Return its value, or raise its exception."""
         if self._result is not None:
-            return self._result.get(timeout)
+            return self._typed(self._result.get(timeout))
         watch = self._make_record(records.WATCH)
         if timeout is not None:
             watch.due_ms = messages.now_ms() + int(timeout * 1000) + CLOCK_SKEW_MARGIN_MS
-        value: T = self._request(watch, timeout)
-        return value
+        return self._typed(self._request(watch, timeout))
 
     def __await__(self) -> Generator[Any, None, T]:
-        if self._result is not None:
-            return self._result.__await__()
-        return self._request_async(self._make_record(records.WATCH)).__await__()
+        result = self._result
+        if result is None:
+            value = yield from self._request_async(self._make_record(records.WATCH)).__await__()
+        else:
+            value = yield from result.__await__()
+        return self._typed(value)
+
+    def _typed(self, value: object) -> T:
+        typed: T = convert_result(self._workflow.function, value)
+        return typed
 
     def signal(self, name: str, payload: object = True) -> None:  # noqa: FBT002 - any value
         """Send a signal. The run may wait for it now or later."""
@@ -190,21 +272,34 @@ class Run(Generic[T]):
         payload: object = True,  # noqa: FBT002 - any value
         *,
         timeout: float = ANSWER_TIMEOUT_S,
+        as_type: object = Any,
     ) -> Any:
-        """Send a signal, and return what the run passes to `flow.answer` for it."""
-        return self._request(self._make_record(records.SIGNAL, name, payload), timeout)
+        """Send a signal, and return the run's answer to it, converted to `as_type`."""
+        answer = self._request(self._make_record(records.SIGNAL, name, payload), timeout)
+        return typed_values.convert(answer, as_type)
 
-    async def update_async(self, name: str, payload: object = True) -> Any:  # noqa: FBT002 - any value
+    async def update_async(
+        self,
+        name: str,
+        payload: object = True,  # noqa: FBT002 - any value
+        *,
+        as_type: object = Any,
+    ) -> Any:
         """Send an update from trio or asyncio code, and return the run's reply."""
-        return await self._request_async(self._make_record(records.SIGNAL, name, payload))
+        answer = await self._request_async(self._make_record(records.SIGNAL, name, payload))
+        return typed_values.convert(answer, as_type)
 
-    def query(self, name: str, *args: object, timeout: float = ANSWER_TIMEOUT_S) -> Any:
+    def query(
+        self, name: str, *args: object, timeout: float = ANSWER_TIMEOUT_S, as_type: object = Any
+    ) -> Any:
         """Call a function that the run has marked with `@flow.query`, and return its value."""
-        return self._request(self._make_record(records.QUERY, name, args), timeout)
+        answer = self._request(self._make_record(records.QUERY, name, args), timeout)
+        return typed_values.convert(answer, as_type)
 
-    async def query_async(self, name: str, *args: object) -> Any:
+    async def query_async(self, name: str, *args: object, as_type: object = Any) -> Any:
         """Call one of the run's query functions from trio or asyncio code, and return its value."""
-        return await self._request_async(self._make_record(records.QUERY, name, args))
+        answer = await self._request_async(self._make_record(records.QUERY, name, args))
+        return typed_values.convert(answer, as_type)
 
     def status(self, *, timeout: float = ANSWER_TIMEOUT_S) -> str:
         """Ask a worker whether the run is RUNNING or PAUSED, or ended with SUCCESS or FAILURE."""
@@ -217,7 +312,8 @@ class Run(Generic[T]):
     def cancel(self, *, force: bool = False) -> None:
         """Raise `Cancelled` in the run, so that it can undo what it has done.
 
-        force: don't wait for the calls that are under way, even if they clean up.
+        force: don't wait for the calls that are under way, and end the run after at most five
+            seconds of clean-up.
         """
         self._send(self._make_record(records.CANCEL, records.FORCED_CANCEL if force else ""))
 

@@ -5,14 +5,18 @@ from __future__ import annotations
 from traceback import format_exception
 from typing import Final
 
-from leveret.client import MessageTooLarge
+from leveret.client import MessageTooLarge, Properties
 from leveret.histories import records
 from leveret.histories.records import Record
 from leveret.tasks import states
+from leveret.tasks.control import REVOCATION_STREAM, REVOCATION_STREAM_ARGUMENTS
 from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
-from leveret.tasks.endpoint.result_cache import TASK_NAME_HEADER, TaskMeta, state_message
+from leveret.tasks.endpoint.operations import KeyOperation
+from leveret.tasks.endpoint.result_cache import ABORTED, TASK_NAME_HEADER, TaskMeta, state_message
+from leveret.tasks.endpoint.result_queue import RESULT_STREAM
 from leveret.tasks.endpoint.trio_transport import TrioTransport
-from leveret.tasks.execution.runner import exception_to_dict
+from leveret.tasks.execution.step_errors import step_error_to_dict
+from leveret.tasks.routing import Queue
 from leveret.tasks.signature import SignatureApp
 
 from . import messages
@@ -20,15 +24,20 @@ from .errors import NoAnswer
 
 UNSTORABLE_ERRORS: Final = (TypeError, ValueError, RecursionError, MessageTooLarge)
 """The errors that are raised when a value can't be serialized or is too large to store."""
+_REVOCATIONS: Final = Queue(REVOCATION_STREAM, queue_arguments=REVOCATION_STREAM_ARGUMENTS)
 
 
 def to_task_meta(value: object) -> TaskMeta:
     """Return a value, or an exception, in the form of a task's result."""
     if isinstance(value, Exception):
-        return TaskMeta(
-            "", states.FAILURE, exception_to_dict(value), "".join(format_exception(value))
-        )
+        return failure_meta(value)
     return TaskMeta("", states.SUCCESS, value)
+
+
+def failure_meta(error: BaseException) -> TaskMeta:
+    """Return an exception in the form of a task's result, which every serializer can write."""
+    stack = "".join(format_exception(error)).encode(errors="backslashreplace").decode()
+    return TaskMeta("", states.FAILURE, step_error_to_dict(error), stack)
 
 
 async def publish_confirmed(transport: TrioTransport, *outgoing: OutgoingMessage) -> None:
@@ -55,7 +64,7 @@ class RunWriter:
 
     async def write(self, record: Record) -> None:
         """Append a record to the history."""
-        record.epoch = self.epoch
+        record.epoch, record.format = self.epoch, records.RECORD_FORMAT
         properties = record.properties(messages.now_ms())
         await self._transport.channel.publish(
             record.body, self.run, properties=properties, mandatory=True
@@ -65,6 +74,28 @@ class RunWriter:
         """Publish a wake-up message that the broker delivers at `due_ms`."""
         wakeup.due_ms = due_ms
         await self.send(messages.wakeup_message(wakeup, self.run, due_ms - messages.now_ms()))
+
+    async def run_operation(self, operation: KeyOperation) -> None:
+        """Run a multi-step operation on the broker."""
+        await self._transport.run_operation(operation)
+
+    async def stop_work(self, step: Record, key: str, *, is_forced: bool = False) -> None:
+        """Revoke the task, or cancel the child workflow, of the step that has this first record."""
+        if step.step == "task":
+            outgoing = [
+                OutgoingMessage("", REVOCATION_STREAM, Properties(), key.encode(), _REVOCATIONS)
+            ]
+            if self.app.reply_to() == RESULT_STREAM:  # so that a running task can find out
+                serializer = self.app.conf.result_serializer
+                outgoing.append(
+                    state_message(TaskMeta(key, ABORTED), RESULT_STREAM, key, serializer)
+                )
+            await self.send(*outgoing)
+        elif step.step == "workflow":
+            name = records.FORCED_CANCEL if is_forced else ""
+            cancel = Record(records.CANCEL, f"{key}/{name or 'cancel'}", name=name)
+            child = records.history_queue_name(step.name, step.child or key)
+            await self.send(messages.history_and_wakeup_message(cancel, child))
 
     async def reply(self, request: Record, value: object) -> None:
         """Send a value, an exception or a `TaskMeta` to a request's sender, if it wants a reply."""

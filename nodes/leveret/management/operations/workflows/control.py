@@ -150,7 +150,7 @@ async def cancel_run(
     workflow: str,
     run: str,
     *,
-    force: Annotated[bool, Option("Don't wait for the calls that are under way.")] = False,
+    force: Annotated[bool, Option("End the run within seconds, whatever it is doing.")] = False,
 ) -> SendResult:
     """Cancel a run. The workflow's code gets the exception Cancelled, and can undo its steps."""
     queue = await _find_open_run(context, vhost, workflow, run)
@@ -183,7 +183,7 @@ async def retry_run(
     """
     queue = await find_run(context, vhost, workflow, run)
     history = await load_history(context, queue)
-    if history.state not in {records.FAILURE, records.STATE_PAUSED}:
+    if history.state not in {records.FAILURE, records.CANCELLED, records.STATE_PAUSED}:
         raise OperationError(
             "refused",
             f'the workflow run "{run}" cannot be retried, because it is neither failed nor paused',
@@ -216,16 +216,22 @@ async def retry_run(
 async def resume_run(
     context: NodeContext, vhost: VhostArgument, workflow: str, run: str
 ) -> SendResult:
-    """Ask a worker to resume a paused run now."""
-    queue = await _find_open_run(context, vhost, workflow, run)
-    await _publish_record(context, queue, Record(records.RESUME))
+    """Continue a paused or failed run on the current code, without repeating a completed step."""
+    queue = await find_run(context, vhost, workflow, run)
+    history = await load_history(context, queue)
+    if history.state == records.FAILURE:
+        await _publish_record(context, queue, Record(records.REOPEN, epoch=history.epoch))
+    elif history.end_record is None:
+        await _publish_record(context, queue, Record(records.RESUME))
+    else:
+        raise OperationError("refused", f'the workflow run "{run}" has already ended')
     return SendResult(workflow, run)
 
 
 async def _find_open_run(context: NodeContext, vhost: str, workflow: str, run: str) -> Queue:
     queue = await find_run(context, vhost, workflow, run)
     # A failed run may have been retried since, which only its history shows.
-    is_listed = listed_run_state(context.catalog.model, queue) in {records.SUCCESS, records.FAILURE}
+    is_listed = listed_run_state(context.catalog.model, queue) in records.ENDED_STATES
     if is_listed and (await load_history(context, queue)).end_record is not None:
         raise OperationError("refused", f'the workflow run "{run}" has already ended')
     return queue

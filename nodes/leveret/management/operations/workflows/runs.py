@@ -61,6 +61,7 @@ class WorkflowInfo(msgspec.Struct, frozen=True, kw_only=True):
     paused: int
     failure: int
     success: int
+    cancelled: int = 0
 
 
 class RunSummary(msgspec.Struct, kw_only=True):
@@ -89,7 +90,7 @@ class RunDetails(RunSummary, kw_only=True):
 @operation(
     access=ReadableQueueAccess(),
     http="GET /api/workflows/{vhost}",
-    columns=("workflow", "workers", "running", "paused", "failure", "success"),
+    columns=("workflow", "workers", "running", "paused", "failure", "success", "cancelled"),
 )
 async def list_workflows(context: NodeContext, vhost: VhostArgument) -> list[WorkflowInfo]:
     """List the workflows with their workers, and count each workflow's runs by state."""
@@ -101,7 +102,7 @@ async def list_workflows(context: NodeContext, vhost: VhostArgument) -> list[Wor
     )
     rows = []
     for name, total in sorted(totals.items()):
-        paused, failure, success = (
+        paused, failure, success, cancelled = (
             len(_runs_in_state(model, vhost, name, one)) for one in records.LISTED_STATES
         )
         rows.append(
@@ -110,10 +111,11 @@ async def list_workflows(context: NodeContext, vhost: VhostArgument) -> list[Wor
                 workflow=name,
                 queue=records.wakeup_queue_name(name),
                 workers=await _consumer_count(context, vhost, records.wakeup_queue_name(name)),
-                running=max(total - paused - failure - success, 0),
+                running=max(total - paused - failure - success - cancelled, 0),
                 paused=paused,
                 failure=failure,
                 success=success,
+                cancelled=cancelled,
             )
         )
     return rows

@@ -54,7 +54,7 @@ def waits_of(history: History, last: Record, *, is_visited: bool) -> Waits:
         elif first.step == "task":
             tasks.append((key, f"{step} task {first.name}"))
         elif first.step == "workflow":
-            child = key
+            child = first.child or key
             queue = records.history_queue_name(first.name, child)
             children.append((queue, f"{step} run {child} of {first.name}"))
     wakeups = [0] if has_work or not open_steps else []

@@ -1,0 +1,43 @@
+"""Serializes the exception of a workflow step, with everything that an `except` block may read."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from leveret.histories.records import is_history_queue
+from leveret.tasks.protocol.error_state import STATE_KEY, error_state, safe_text
+from leveret.tasks.protocol.message import Request
+
+from .runner import exception_to_dict
+
+BRIEF_TEXT_LENGTH_MAX: Final = 500
+
+
+def is_step(request: Request) -> bool:
+    """Return whether a task was called as the step of a workflow."""
+    return is_history_queue(request.reply_to or "")
+
+
+def step_error_to_dict(error: BaseException) -> dict[str, Any]:
+    """Serialize an exception for a result, as `exception_to_dict` does, and add its state."""
+    try:
+        serialized = exception_to_dict(error)
+        if isinstance(error, Exception) and not hasattr(error, "serialized_exception"):
+            serialized[STATE_KEY] = error_state(error)
+    except Exception:  # noqa: BLE001 - the exception's own methods may raise
+        return brief_error_to_dict(error)
+    return serialized
+
+
+def brief_error_to_dict(error: BaseException) -> dict[str, Any]:
+    """Serialize only the class of an exception and the start of its text. This can't fail."""
+    text = safe_text(error)[:BRIEF_TEXT_LENGTH_MAX].encode(errors="backslashreplace").decode()
+    kind = type(error)
+    serialized = {
+        "exc_type": kind.__qualname__,
+        "exc_message": [text],
+        "exc_module": kind.__module__,
+    }
+    if isinstance(error, Exception):
+        serialized[STATE_KEY] = error_state(error, only_text=text)
+    return serialized

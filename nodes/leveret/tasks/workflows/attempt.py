@@ -1,0 +1,177 @@
+"""Calls a step's function once, under its time-outs and with the signals that tasks get."""
+
+from __future__ import annotations
+
+import inspect
+import math
+from collections.abc import Awaitable, Callable, Generator
+from contextlib import contextmanager, suppress
+from contextvars import copy_context
+from functools import lru_cache, partial
+from typing import Any
+
+import trio
+
+from leveret.histories import records
+from leveret.tasks import signals, states
+from leveret.tasks.protocol.message import Request
+from leveret.tasks.runtime.async_library import (
+    ASYNCIO,
+    choose_library,
+    explain_wrong_library,
+    run_on,
+)
+from leveret.tasks.runtime.current import current_call
+from leveret.tasks.signature import Signature, SignatureApp
+from leveret.tasks.task import Task, task_from_function
+
+from . import calls, messages
+from .context import StepContext, running_function
+from .errors import Cancelled, TimedOut
+from .scheduler import CANCELLED_MESSAGE, Step
+from .writer import RunWriter
+
+ThreadRunner = Callable[[Callable[[], Any]], Awaitable[Any]]
+
+
+class Attempt:
+    """One call of a step's function.
+
+    may_skip: don't begin the function if the step is cancelled while it waits for a thread.
+    """
+
+    def __init__(
+        self, step: Step, key: str, writer: RunWriter, in_thread: ThreadRunner, *, may_skip: bool
+    ) -> None:
+        assert step.call is not None
+        self.is_abandoned = False
+        self._step = step
+        self._call = step.call
+        self._app = writer.app
+        self._in_thread = in_thread
+        self._may_skip = may_skip
+        self._should_stop = step.is_cancelled
+        self._trio_token = trio.lowlevel.current_trio_token()
+        remaining_s = (step.options.deadline_ms(step.opened_ms) - messages.now_ms()) / 1000
+        self._deadline = trio.current_time() + remaining_s
+        self._scope = trio.CancelScope(deadline=self._deadline)
+        workflow, run_id = records.split_history_queue_name(writer.run)
+        self._context = StepContext(
+            workflow,
+            run_id,
+            key,
+            step.failed_attempts + 1,
+            lambda: self._should_stop,
+            partial(self._call_on_trio, self._expect_heartbeat),
+        )
+
+    def cancel(self) -> None:
+        """Let the function find out that it should stop."""
+        self._should_stop = True
+
+    def abandon(self) -> None:
+        """Stop waiting for the function. A coroutine is cancelled, but a thread runs on."""
+        self._should_stop = self.is_abandoned = True
+        self._scope.cancel()
+
+    async def run(self) -> object:
+        """Return the function's result, or raise its exception.
+
+        Raises:
+            TimedOut: a time-out has expired, or the attempt was abandoned.
+        """
+        if isinstance(self._call.func, Signature):
+            raise TypeError(
+                "flow.call takes the signature of one task, but not a chain, a group or a chord. "
+                "Await the tasks one after the other, or use flow.gather"
+            )
+        if self._step.options.retries:  # the next attempt needs the original arguments
+            self._call = calls.snapshot(self._call, (), {})
+        self._call = calls.with_typed_arguments(self._call)
+        with self._scope:
+            await trio.lowlevel.checkpoint_if_cancelled()
+            return await self._call_function()
+        self._should_stop = True
+        raise TimedOut(f"the step {self._step.name} has timed out")
+
+    async def _call_function(self) -> object:
+        if self._step.on_asyncio or inspect.iscoroutinefunction(self._call):
+            return await self._run_async(self._call)
+        value = await self._in_thread(partial(copy_context().run, self._call_as_task))
+        # A lambda or a callable object may return a coroutine, too.
+        return await self._run_async(lambda: value) if inspect.iscoroutine(value) else value
+
+    async def _run_async(self, function: Callable[[], Awaitable[object]]) -> object:
+        setting = ASYNCIO if self._step.on_asyncio else self._app.conf.task_async_library
+        library = choose_library(self._call, setting)
+        try:
+            return await run_on(library, partial(self._await_as_task, function))
+        except Exception as error:
+            explain_wrong_library(error, library)
+            raise
+
+    def _call_as_task(self) -> object:
+        with self._as_task() as results:
+            results.append(self._call())
+        return results[0]
+
+    async def _await_as_task(self, function: Callable[[], Awaitable[object]]) -> object:
+        with self._as_task() as results:
+            results.append(await function())
+        return results[0]
+
+    @contextmanager
+    def _as_task(self) -> Generator[list[object]]:
+        """Run a block as the current task, between the signals `task_prerun` and `task_postrun`.
+
+        Django's clean-up and log formats rely on these. The block adds its result to the list.
+        """
+        if self._should_stop and self._may_skip:
+            raise Cancelled(CANCELLED_MESSAGE)
+        self._may_skip = False
+        options, context, call = self._step.options, self._context, self._call
+        if options.timeout_s is not None or options.heartbeat_timeout_s is not None:
+            self._call_on_trio(self._start_timeouts)
+        task = _task_for_step(self._app, self._step.name)
+        request = Request(task.name, context.key, call.args, call.keywords)
+        request.retries = self._step.failed_attempts
+        fields = {"task": task, "task_id": context.key, "args": call.args, "kwargs": call.keywords}
+        call_token, step_token = current_call.set((task, request)), running_function.set(context)
+        results: list[object] = []
+        state = states.SUCCESS
+        try:
+            signals.task_prerun.send(task, **fields)
+            yield results
+        except BaseException as error:
+            state, results = states.FAILURE, [error]
+            raise
+        finally:
+            signals.task_postrun.send(task, **fields, retval=results[0], state=state)
+            running_function.reset(step_token)
+            current_call.reset(call_token)
+
+    def _call_on_trio(self, function: Callable[[], None]) -> None:
+        with suppress(trio.RunFinishedError):
+            self._trio_token.run_sync_soon(function, idempotent=True)
+
+    def _start_timeouts(self) -> None:
+        """Count from the function's start, because it may have waited for a thread."""
+        self._deadline = min(self._deadline, _after(self._step.options.timeout_s))
+        self._expect_heartbeat()
+
+    def _expect_heartbeat(self) -> None:
+        self._scope.deadline = min(self._deadline, _after(self._step.options.heartbeat_timeout_s))
+
+
+def _after(seconds: float | None) -> float:
+    return math.inf if seconds is None else trio.current_time() + seconds
+
+
+@lru_cache(maxsize=1024)
+def _task_for_step(app: SignatureApp, name: str) -> Task[..., Any, Any]:
+    """Return the unregistered task that signal handlers and log formats see for a function step."""
+    options = {"base": Task, "name": name, "ignore_result": True, "is_workflow_step": True}
+    task: Any = task_from_function(lambda: None, options)
+    task._app = app
+    found: Task[..., Any, Any] = task
+    return found

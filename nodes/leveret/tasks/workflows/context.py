@@ -1,0 +1,72 @@
+"""`current_step`, through which a running step learns its key and that it should stop."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from leveret.histories import records
+from leveret.tasks.endpoint.result_cache import ABORTED
+from leveret.tasks.execution.step_errors import is_step
+from leveret.tasks.runtime.current import current_call
+
+from .errors import Cancelled
+
+
+@dataclass(frozen=True)
+class StepContext:
+    """Describes the function or task that runs as a step. `current_step` returns it."""
+
+    workflow: str
+    """The name of the workflow."""
+    run_id: str
+    key: str
+    """The step's idempotency key, which is the same in each attempt."""
+    attempt: int
+    """1 in the first attempt, 2 in the first retry, and so on."""
+    _should_stop: Callable[[], bool] = field(repr=False)
+    _on_heartbeat: Callable[[], None] = field(default=lambda: None, repr=False)
+
+    @property
+    def is_cancelled(self) -> bool:
+        """Whether the step should stop, because it was cancelled or has timed out."""
+        return self._should_stop()
+
+    def heartbeat(self) -> None:
+        """Report that the step is making progress.
+
+        Raises:
+            Cancelled: the step should stop.
+        """
+        if self.is_cancelled:
+            raise Cancelled("the step was cancelled")
+        self._on_heartbeat()
+
+
+running_function: Final[ContextVar[StepContext | None]] = ContextVar("step", default=None)
+
+
+def current_step() -> StepContext:
+    """Return the step that this function or task is executing.
+
+    Raises:
+        RuntimeError: the caller doesn't run as a step of a workflow.
+    """
+    if (context := running_function.get()) is not None:
+        return context
+    call = current_call.get()
+    if call is None or not is_step(call[1]):
+        raise RuntimeError(
+            "current_step() works only in a function or a task that flow.call has started"
+        )
+    task: Any = call[0]
+    request, app = call[1], task.app
+    workflow, run_id = records.split_history_queue_name(request.reply_to or "")
+
+    def is_aborted() -> bool:
+        history = app.AsyncResult(request.id).history if app.has_results else ()
+        return any(state == ABORTED for state, _ in history)
+
+    return StepContext(workflow, run_id, request.id, request.retries + 1, is_aborted)

@@ -1,0 +1,326 @@
+"""A step's key, arguments, name, errors and surroundings."""
+
+import json
+import logging
+import subprocess
+from dataclasses import dataclass
+from enum import Enum
+from functools import partial
+from itertools import chain, repeat
+from types import SimpleNamespace
+
+import pydantic
+import pytest
+import trio
+
+from leveret.tasks import signals
+from leveret.tasks.endpoint.result_cache import decoded_result
+from leveret.tasks.protocol import serialization
+from leveret.tasks.utils.log import get_task_logger
+from leveret.tasks.workflows import current_step
+from leveret.tasks.workflows.calls import arguments_digest, qualified_name
+from leveret.tasks.workflows.writer import failure_meta
+from leveret.testing.tasks import worker
+
+
+class Size(Enum):
+    SMALL = "small"
+
+
+@dataclass
+class Box:
+    size: Size
+
+
+class Order(pydantic.BaseModel):
+    number: int
+
+    @pydantic.field_validator("number")
+    @classmethod
+    def _is_positive(cls, number):
+        if number < 0:
+            raise ValueError("must be positive")
+        return number
+
+
+class Declined(Exception):
+    def __init__(self, order, *, box):
+        super().__init__(f"order {order} was declined")
+        self.order, self.box = order, box
+
+
+class Payment:
+    @classmethod
+    def create(cls): ...
+
+
+class Refund(Payment): ...
+
+
+async def echo(value):
+    return value
+
+
+@pytest.mark.parametrize("kill", [None, "during_step"])
+async def test_each_step_has_its_own_key(app, leveret_worker, autojump_clock, done, kill):
+    async def charge(key, name):
+        done.append((key, name))
+
+    async def charge_with_own_key(name):
+        done.append((current_step().key, name))
+
+    @app.task(name="charge", bind=True)
+    async def charge_task(self, key, name):
+        assert key == self.request.id == current_step().key
+        done.append((key, name))
+
+    async def branch(flow, key, name):
+        await flow.call(charge, key, name)
+        await flow.call(charge_with_own_key, f"after {name}")
+
+    @app.workflow
+    async def main(flow):
+        async with flow.open_nursery() as nursery:
+            for name in "ab":
+                nursery.start_soon(flow.call, charge, f"key-{flow.key}", name)
+            nursery.start_soon(flow.call, charge_task, flow.key, "c")
+            nursery.start_soon(partial(flow.call, charge, key=flow.key, name="d"))
+            nursery.start_soon(branch, flow, flow.key, "e")
+            await flow.call(charge_with_own_key, "f")
+        await flow.gather(*(flow.call(charge_task, flow.key, name) for name in "gh"), limit=1)
+        await flow.gather(*(branch(flow, flow.key, name) for name in "ij"))
+        for key, name in [(flow.key, name) for name in "kl"]:
+            await flow.call(charge, key, name)
+
+    async with leveret_worker(app, kill=kill):
+        await (await main.send())
+
+    assert 15 == len(set(done)) == len({key.removeprefix("key-") for key, _ in done})
+
+
+async def test_branches_that_would_share_a_key_are_refused(app, leveret_worker, autojump_clock):
+    @app.workflow
+    async def main(flow):
+        await flow.gather(echo(flow.key), echo(flow.key))
+
+    async with leveret_worker(app):
+        with pytest.raises(RuntimeError, match="share one idempotency key"):
+            await (await main.send())
+
+
+def raised(function, *args, **kwargs):
+    try:
+        function(*args, **kwargs)
+    except Exception as error:  # noqa: BLE001 - any will do
+        return error
+    raise AssertionError
+
+
+@pytest.mark.parametrize(
+    ("error", "attributes"),
+    [
+        (Declined(7, box=Box(Size.SMALL)), "order box"),
+        (raised(json.loads, "{"), "msg pos lineno"),
+        (raised(open, "/nowhere/at/all"), "errno filename"),
+        (raised(b"\xff".decode), "object start reason"),
+        (raised({}.pop, (1, 2)), "args"),
+        (raised(getattr, 1, "nothing"), "name"),
+        (subprocess.CalledProcessError(2, ["ls"], b"\xff"), "returncode cmd output"),
+        (raised(Order, number="x"), "title"),
+        (raised(Order, number=-1), "title"),
+        (ExceptionGroup("both", [KeyError(1), Declined(1, box=None)]), "message"),
+        (ValueError("\ud800"), "__class__"),
+    ],
+    ids=lambda value: type(value).__name__,
+)
+def test_an_error_keeps_its_class_text_and_attributes(error, attributes):
+    meta = failure_meta(error)
+    meta.result = serialization.from_json(serialization.encode(meta.result, "json").body)
+    rebuilt = decoded_result(meta)
+
+    assert (type(error), str(error)) == (type(rebuilt), str(rebuilt))
+    for name in attributes.split():
+        assert getattr(error, name) == getattr(rebuilt, name)
+
+
+def test_an_http_error_keeps_its_response_but_no_credentials():
+    error = OSError("refused")
+    error.request = SimpleNamespace(method="GET", url="/", headers={"Authorization": "secret"})
+    headers = {"Retry-After": "3", "Set-Cookie": "secret"}
+    error.response = SimpleNamespace(status_code=429, headers=headers, text='{"a": 1}', url="/")
+    meta = failure_meta(error)
+    found = decoded_result(meta).response
+
+    assert "secret" not in repr(meta)
+    assert (429, "3", {"a": 1}) == (found.status_code, found.headers["Retry-After"], found.json())
+
+
+def test_an_error_of_a_module_that_is_not_loaded_keeps_its_bases():
+    meta = failure_meta(Declined(7, box=None))
+    meta.result["exc_state"] = (
+        meta.result["exc_state"]
+        .replace('["builtins", "Exception"]', '["builtins", "KeyError"]')
+        .replace(__name__, "elsewhere")
+    )
+    rebuilt = decoded_result(meta)
+
+    assert isinstance(rebuilt, KeyError)
+    assert ("order 7 was declined", 7) == (str(rebuilt), rebuilt.order)
+
+
+@pytest.mark.parametrize("kill", [None, "after_step"])
+async def test_errors_arrive_from_every_kind_of_step(
+    app, leveret_worker, autojump_clock, done, kill
+):
+    class Unprintable(Exception):
+        def __str__(self):
+            raise TypeError
+
+    async def unprintable():
+        done.append("once")
+        raise Unprintable(object())
+
+    async def decline():
+        raise Declined(7, box=None)
+
+    @app.workflow
+    async def child(flow):
+        await flow.call(decline)
+
+    task = app.task(name="decline")(decline)
+
+    @app.workflow
+    async def main(flow):
+        with pytest.raises(Unprintable):
+            await flow.call(unprintable)
+        for step in (decline, task, child):
+            with pytest.raises(Declined, match=r"^order 7 was declined$"):
+                await flow.call(step)
+        raise Declined(8, box=None)
+
+    async with leveret_worker(app, kill=kill):
+        with pytest.raises(Declined) as caught:
+            await (await main.send())
+
+    assert (8, ["once"]) == (caught.value.order, done)
+
+
+async def test_a_step_gets_copies_and_typed_values(app, leveret_worker, autojump_clock):
+    def pack(order: Order, boxes, shared) -> Box:
+        order.number += 1
+        boxes.append(1)
+        return Box(Size.SMALL)
+
+    @app.task(name="count")
+    async def count(box: Box) -> Order:
+        return Order(number=len(box.size.value))
+
+    @app.workflow
+    async def main(flow, order: Order) -> tuple[Order, Box]:
+        boxes = []
+        box = await flow.call(pack, order, boxes, [(one for one in ())])
+        assert (1, []) == (order.number, boxes)
+        counted = await flow.call(count, box)
+        return Order(number=counted.number), Box(box.size)
+
+    async with leveret_worker(app, kill="after_step"):
+        assert (Order(number=5), Box(Size.SMALL)) == await (await main.send(Order(number=1)))
+        with pytest.raises(ValueError, match=r"order\.number"):
+            await main.send({"number": "many"})
+
+
+def test_functions_with_one_name_have_different_qualified_names():
+    functions = [Payment.create, Refund.create, lambda: Payment.create(), lambda: Refund.create()]  # noqa: PLW0108
+
+    assert 6 == len({qualified_name(one, echo) for one in (*functions, json.loads, chain)})
+    assert "Refund.create" == qualified_name(Refund.create, echo)
+
+
+def test_a_digest_depends_on_data_but_not_on_its_order_or_on_addresses():
+    def digest(*args):
+        return arguments_digest(partial(print, *args))
+
+    assert digest({"a": 1, "b": {0, 8}}, object()) == digest({"b": {8, 0}, "a": 1}, object())
+    assert digest(Order(number=1)) != digest(Order(number=2))
+
+
+async def test_a_replay_compares_qualified_names(app, leveret_worker, autojump_clock, caplog):
+    functions, options = chain([Payment.create], repeat(Refund.create)), {}
+
+    @app.workflow
+    async def main(flow):
+        await flow.with_options(**options).call(next(functions))
+        return await flow.wait_for("end")
+
+    async with leveret_worker(app, kill="after_step"):
+        run = await main.send()
+        await trio.sleep(5)
+        assert "PAUSED" == await run.status_async()
+        assert "flow.with_options(name='Payment.create')" in caplog.text
+        options["name"] = "Payment.create"
+        await run.signal_async("end")
+        assert await run
+
+
+@pytest.mark.parametrize("pauses", [False, True])
+async def test_a_replay_notices_other_arguments(
+    app, leveret_worker, autojump_clock, caplog, pauses
+):
+    customers = chain(["ada"], repeat("bob"))
+
+    @app.workflow(pause_on_changed_arguments=pauses)
+    async def main(flow):
+        await flow.call(echo, next(customers))
+        await flow.wait_for("end")
+
+    async with leveret_worker(app, kill="after_step"):
+        run = await main.send()
+        for _ in range(2):
+            await trio.sleep(5)
+            assert ("PAUSED" if pauses else "RUNNING") == await run.status_async()
+
+    assert 1 == caplog.text.count("step 1 (echo) was recorded with other arguments")
+
+
+async def test_a_signature_is_sent_with_its_options(app, leveret_broker, autojump_clock):
+    @app.task(name="render", bind=True)
+    async def render(self, *args):
+        return args, self.request.delivery_info["routing_key"]
+
+    @app.workflow
+    async def main(flow):
+        with pytest.raises(TypeError, match="not a chain"):
+            await flow.call(render.s() | render.s())
+        return await flow.call(render.s(2).set(queue="gpu"), 1)
+
+    async with worker(app, leveret_broker.url, queues=["gpu"]):
+        assert [[1, 2], "gpu"] == await (await main.send())
+
+
+async def test_a_function_gets_the_signals_and_the_log_context_of_a_task(
+    app, leveret_worker, autojump_clock, done, caplog
+):
+    def note(task_id, state="begins", **_):
+        done.append((task_id, state))
+
+    def work():
+        get_task_logger("steps").warning("working")
+
+    @app.workflow
+    async def main(flow):
+        key = flow.key
+        flow.logger.warning("beginning")
+        await flow.call(work)
+        await flow.sleep(10)
+        return key
+
+    for signal in (signals.task_prerun, signals.task_postrun):
+        signal.connect(note)
+    async with leveret_worker(app):
+        key = await (run := await main.send())
+    for signal in (signals.task_prerun, signals.task_postrun):
+        signal.disconnect(note)
+
+    assert [(key, "begins"), (key, "SUCCESS")] == done
+    warnings = [one for one in caplog.records if one.levelno == logging.WARNING]
+    assert [("beginning", run.id), ("working", key)] == [(one.msg, one.task_id) for one in warnings]
