@@ -280,3 +280,26 @@ async def test_the_index_waits_for_the_commit_of_its_messages(
             assert ["a=2"] == await read(channel, "a")
             assert 2 == (await stored(leaders)).live_count
         assert 1 == (await stored(leaders)).live_count
+
+
+async def test_a_look_up_needs_no_cancel_request_and_no_retention_check(
+    leaders: list[StreamLeader], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with cluster(1) as nodes, stream_at(nodes.url, max_age="1D") as channel:
+        await put(channel, "a=1")
+        await read(channel, "a")
+        await trio.sleep(2)
+        leader, received = leaders[-1], []
+        handle = leader.handle_message
+        monkeypatch.setattr(leader, "_first_within_max_age", None)
+        monkeypatch.setattr(
+            leader,
+            "handle_message",
+            lambda node, one: received.append(type(one).__name__) or handle(node, one),
+        )
+
+        assert ["a=1"] == await read(channel, "a")
+        await trio.sleep(1)
+
+        assert "Cancel" not in received
+        assert ("Detach", {}) == (received[-1], leader._readers)

@@ -131,6 +131,10 @@ class Amqp091Channel(Channel):
                 self.ack_handler.roll_back()
                 self._discard_transaction()
                 self._reply(spec.TxRollbackOk())
+            case spec.BasicCancel() if self._is_finished_look_up(method):
+                self.ack_handler.flush_acks()
+                self.publish_handler.flush_responses()
+                self._write_cancel_ok(method.consumer_tag)
             case _ if type(method) in self._operations:
                 if isinstance(method, spec.QueueDeclare):
                     self.services.counters.queues_declared += 1
@@ -138,6 +142,21 @@ class Amqp091Channel(Channel):
                 self._start_operation(self._execute_operation(method))
             case _:
                 raise errors.not_implemented(method.NAME)
+
+    def _is_finished_look_up(self, cancel: spec.BasicCancel) -> bool:
+        """Return whether a consumer that reads by key can be cancelled without asking its stream.
+
+        Without unacknowledged messages it is detached at once, and a stream loses nothing if
+        deliveries on their way are dropped.
+        """
+        entry = self.consumers.get(cancel.consumer_tag)
+        stream = None if entry is None else entry.consumer.stream
+        return (
+            stream is not None
+            and stream.key_query is not None
+            and not (cancel.nowait or self.publish_handler.has_pending_responses)
+            and not any(self.ack_handler.unsettled())
+        )
 
     def _reply(self, reply: Method) -> None:
         """Write a reply, after the confirms of all earlier messages."""

@@ -163,6 +163,8 @@ class StreamLeader:
         self._filter_values = FilterValueCache(self._unpacker)
         self._truncating_through = 0
         """The last sequence number that the most recent retention command removes."""
+        self._next_to_expire: int | None = None
+        """The oldest message, if the timer is set to fire by the time that it expires."""
         self._timer = WakeTimer(context, ref)
         self._indexer: KeyIndexer | None = None
 
@@ -225,10 +227,12 @@ class StreamLeader:
         assert features.stream is not None
         self._retention = features.stream
         self._timer.cancel()
+        self._next_to_expire = None
 
     def on_timer(self) -> None:
         """Record that the leader's timer has fired. The caller flushes afterwards."""
         self._timer.on_fired()
+        self._next_to_expire = None
 
     def on_congestion_timer(self) -> None:
         """Record that congested nodes should be retried. The caller flushes afterwards."""
@@ -485,6 +489,8 @@ class StreamLeader:
         """Submit the removal of messages that exceed the age or size limit."""
         if self._truncating_through >= state.first_sequence or not state.live_count:
             return
+        if self._next_to_expire == state.first_sequence and self._retention.max_bytes is None:
+            return
         keep_from = max(self._first_within_max_age(state), self._first_within_max_bytes(state))
         if keep_from > state.first_sequence:
             self._truncating_through = _retention_step_end(state, keep_from) - 1
@@ -496,6 +502,7 @@ class StreamLeader:
                 + self._retention.max_age_ms
             )
             self._timer.wake_no_later_than(over_ms, self._log.now_ms())
+            self._next_to_expire = state.first_sequence
 
     def _first_within_max_age(self, state: QueueState) -> int:
         if self._retention.max_age_ms is None or state.arrivals is None:
