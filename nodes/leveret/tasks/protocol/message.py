@@ -13,6 +13,7 @@ from contextvars import Context, copy_context
 from dataclasses import dataclass, field, fields
 from datetime import UTC, datetime, timedelta
 from functools import partial
+from operator import attrgetter
 from typing import Any, ClassVar, Final, Self, TypeVar, cast
 
 from leveret.client import Properties
@@ -293,8 +294,12 @@ class Request:
 
     def copy(self, **changes: object) -> Self:
         """Return a copy of the request with `changes` applied."""
-        values = {one.name: getattr(self, one.name) for one in fields(self)}
-        return type(self)(**{**values, **changes})
+        values = dict(zip(_FIELD_NAMES, _field_values(self), strict=True), **changes)
+        return type(self)(**values)
+
+
+_FIELD_NAMES: Final = tuple(one.name for one in fields(Request))
+_field_values: Final = attrgetter(*_FIELD_NAMES)
 
 
 def encode(
