@@ -193,7 +193,7 @@ def running(
     }
     begun = time.perf_counter()
     with (folder / f"{side}.log").open("ab") as log, ExitStack() as stack:
-        command = [sys.executable, "-m", *WORKERS[side]]
+        command = [sys.executable, "-m", *WORKERS[side], "-n", f"{side}@bench"]
         worker = subprocess.Popen(command, cwd=folder, env=environment, stdout=log, stderr=log)
         stack.callback(worker.wait)
         stack.callback(worker.terminate)
