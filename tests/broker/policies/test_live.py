@@ -218,3 +218,19 @@ async def test_a_full_queue_that_refuses_counts_the_bytes_of_what_was_there() ->
         await wait_all_tasks_blocked()
 
         assert node.shard_machine.queues[uid].live_count == 6
+
+
+async def test_a_policy_compacts_streams_but_not_those_of_tasks() -> None:
+    stream = {"x-queue-type": "stream"}
+    arguments = {"s": stream, "own": {**stream, "x-stream-compact": False}, "celery.chords": stream}
+    async with lab() as node:
+        for name, table in arguments.items():
+            await node.change(
+                DeclareQueue("/", name, True, False, False, encode_table(table), 1, 1, 0)
+            )
+        await node.change(set_policy(".", '{"stream-compact":true}'))
+        for name in arguments:
+            assert node.directory.queue(node.queue(name).uid) is not None
+        await wait_all_tasks_blocked()
+
+        assert ["s"] == [name for name in arguments if features(node, name).stream.compacts]

@@ -59,6 +59,7 @@ def problem_of(
         ('{"queue-version":"2"}', '<<"2">> is not a valid queue-version value'),
         ('{"queue-leader-locator":"x"}', '<<"x">> is not a valid queue leader locator value'),
         ('{"queue-master-locator":"x"}', '<<"x">> invalid queue-master-locator value'),
+        ('{"stream-compact":1}', "1 is not true or false"),
         ('{"max-age":"1x"}', '<<"1x">> is not a valid max age'),
         ('{"stream-max-segment-size-bytes":-1}', "-1 is not a valid segment size"),
         ('{"initial-cluster-size":-1}', "-1 is not a valid cluster size"),

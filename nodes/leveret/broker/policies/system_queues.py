@@ -39,6 +39,7 @@ _HARMFUL_SETTINGS: Final = frozenset(
         *("message-ttl", "expires", "max-age", "max-length", "max-length-bytes", "overflow"),
         *("delivery-limit", "delayed-retry-type", "delayed-retry-min", "delayed-retry-max"),
         *("dead-letter-exchange", "dead-letter-routing-key", "dead-letter-strategy"),
+        "stream-compact",
     }
 )
 _STREAM_KINDS: Final[Mapping[str, SystemKind]] = {

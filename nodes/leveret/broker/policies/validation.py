@@ -270,6 +270,7 @@ _USER_POLICY_CHECKS: Final = {
     "delayed-retry-type": _make_check(
         _is_one_of("disabled", "all", "failed", "returned"), "is not a valid delayed retry type"
     ),
+    "stream-compact": _make_check(_is_one_of(True, False), "is not true or false"),
     "stream-filter-size-bytes": _make_check(
         _is_int_at_least(16, maximum=255), "is not a valid stream filter size"
     ),

@@ -171,7 +171,8 @@ def resolve_features(
                     parse_duration_ms(str(definition.get("max-age", ""))),
                 ),
                 max_bytes=number("x-max-length-bytes"),
-                compacts=arguments.get("x-stream-compact") is True,
+                compacts=arguments.get("x-stream-compact", definition.get("stream-compact"))
+                is True,
             ),
         )
     limit = number("x-delivery-limit")
