@@ -48,3 +48,39 @@ async def test_a_time_of_which_some_nodes_have_not_told_yet_is_left_out() -> Non
     shown = [(await history.to_json(nodes))["published"] for _ in range(3)]
 
     assert [(300,), (300, 300, 300), (300, 300, 300)] == shown
+
+
+async def test_a_change_of_leader_draws_no_drop_and_no_spike(autojump_clock) -> None:
+    async def publish() -> None:
+        while True:
+            await channel.publish(b"", "q")
+            await trio.sleep(0.5)
+
+    async with managed(3) as here:
+        await here.api.call("PUT", "/api/queues/%2F/q", {"durable": True})
+        leader = int((await here.api.get("/api/queues/%2F/q"))["leader"][-1])
+        other = leader % 3 + 1
+        api = here.nodes[other]
+        async with (
+            connect(here.cluster.urls[other - 1]) as connection,
+            connection.channel() as channel,
+            trio.open_nursery() as nursery,
+        ):
+            nursery.start_soon(publish)
+            await trio.sleep(34)
+            await here.cluster.kill(leader)
+            totals = []
+            for _ in range(20):
+                totals.append((await api.get("/api/overview"))["queue_totals"]["messages"])
+                await trio.sleep(0.2)
+            rate = (await api.get("/api/queues/%2F/q"))["message_stats"]["publish_details"]["rate"]
+            await trio.sleep(15)
+            of_queue = await api.get("/api/queues/%2F/q/history")
+            of_cluster = await api.get("/api/history")
+            nursery.cancel_scope.cancel()
+
+    for depths in (totals, of_queue["ready"], of_cluster["ready"]):
+        assert sorted(depths) == depths
+    assert totals[0] > 60
+    assert len(of_queue["published"]) >= 8
+    assert all(1 < one < 3 for one in (rate, *of_queue["published"]))

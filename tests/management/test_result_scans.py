@@ -86,5 +86,5 @@ async def test_a_stored_result_is_found_by_id_if_its_events_are_lost(
         stored = await here.api.get("/api/trace/fled")
         hidden = await here.api.as_user("ada").get("/api/trace/fled")
 
-    assert "The task flee failed with ValueError on w1 after 3.0 s." == stored["summary"]
+    assert "The task flee failed with ValueError on w1 after 3.0 s: a fox." == stored["summary"]
     assert [1, 1, 0] == [len(one["steps"]) for one in (recorded, stored, hidden)]

@@ -49,6 +49,13 @@ def test_an_operator_follows_a_message_on_the_command_line(tmp_path) -> None:
         published, *_, summary = ctl("trace m1").splitlines()
         assert 'through the binding "order.*" of the topic exchange "amq.topic"' in published
         assert summary == 'Moved from "orders" to "parked" by an operator.'
+        with pika.BlockingConnection(pika.URLParameters(broker.urls[0])) as connection:
+            for queue in ("workflow.order", "workflow.order/7"):
+                classic = {"x-queue-type": "classic"}
+                connection.channel().queue_declare(queue, durable=True, arguments=classic)
+        for command in ("purge_queue", "delete_queue"):
+            assert "It holds the history of a workflow run" in ctl(f"{command} workflow.order/7")
+        assert "warning" not in ctl("purge_queue parked")
         assert ctl("trace m7").startswith('Nothing is recorded about "m7".')
     finally:
         broker.kill()

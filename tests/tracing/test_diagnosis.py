@@ -161,3 +161,40 @@ async def test_an_unbalanced_leader_and_none_at_all(autojump_clock) -> None:
     assert list(unbalanced) == ["unbalanced_leader"]
     assert "this queue's leader, node-2" in unbalanced["unbalanced_leader"]
     assert list(alone) == ["no_leader", "publishers_held_back"]
+
+
+@pytest.mark.parametrize(
+    ("work_s", "has_second", "cause", "words"),
+    [
+        (3_600, False, "slow_consumers", "hold 900 messages, and acknowledged none"),
+        (0.1, False, "slow_consumers", "and acknowledged 10 a second"),
+        (0.1, True, "hoarding_consumer", "while other consumers have nothing to do"),
+    ],
+)
+async def test_a_consumer_without_a_prefetch_limit(
+    autojump_clock, work_s, has_second, cause, words
+) -> None:
+    async with opened(waiting=900) as (here, _, nursery):
+        nursery.start_soon(consume, here.cluster.url, 0, work_s)
+        await trio.sleep(2.02)
+        if has_second:
+            nursery.start_soon(consume, here.cluster.url, 0, work_s)
+        found = await causes(here.api)
+
+    assert list(found) == [cause]
+    assert words in found[cause]
+
+
+async def test_a_message_that_is_requeued_forever(autojump_clock) -> None:
+    async def refuse() -> None:
+        async for message in channel.consume("q", prefetch=1):
+            await trio.sleep(2)
+            await message.nack(requeue=True)
+
+    async with opened(waiting=3) as (here, channel, nursery):
+        nursery.start_soon(refuse)
+        await trio.sleep(13.5)
+        found = await causes(here.api)
+
+    assert list(found) == ["requeue_loop"]
+    assert "requeued 7 times" in found["requeue_loop"]

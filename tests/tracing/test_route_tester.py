@@ -70,3 +70,13 @@ async def test_an_expected_queue_is_explained(autojump_clock, queue, verdict) ->
 async def test_a_missing_queue_and_a_long_key_are_refused(autojump_clock) -> None:
     assert (await ask("topic", [], queue="nope")).status == 404
     assert (await ask("topic", [], routing_key="k" * 256)).status == 400
+
+
+async def test_the_tester_follows_cc_and_bcc(autojump_clock) -> None:
+    bindings = [("q", "paid", {}), ("other", "audit", {}), ("inner", "hidden", {})]
+    headers = {"CC": ["audit", "paid"], "BCC": ["hidden"]}
+    found = (await ask("direct", bindings, routing_key="paid", headers=headers)).fields
+    refused = await ask("direct", bindings, headers={"CC": "audit"})
+
+    assert (["deep", "other", "q"], 4) == (found["queues"], len(found["ways"]))
+    assert (400, True) == (refused.status, "must be a list" in refused.json["reason"])

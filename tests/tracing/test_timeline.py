@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from random import Random
 from urllib.parse import quote
 
@@ -172,7 +172,10 @@ async def test_the_failure_of_a_workflows_task_names_its_exception(autojump_cloc
         await trio.sleep(10)
         found = await texts(here.api, run.id)
 
-    assert found[-2:] == ["The step failed with KeyError", "The workflow pay failed"]
+    assert found[-2:] == [
+        f"The step failed with KeyError: {SECRET}",
+        f"The workflow pay failed: KeyError: {SECRET}",
+    ]
 
 
 async def test_a_policy_traces_other_messages_while_it_is_set(autojump_clock) -> None:
@@ -328,7 +331,7 @@ async def test_traced_traffic_does_not_displace_tasks_but_newer_tasks_do(autojum
         lost = await timeline(here.api, "old")
 
     assert (len(kept["steps"]), kept["forgotten_ms"]) == (1, 0)
-    assert lost["steps"] == []
+    assert [step["node"] for step in lost["steps"]] == [""]  # read from the queue, not recorded
     assert lost["forgotten_ms"] >= kept["steps"][0]["at_ms"]
 
 
@@ -415,3 +418,38 @@ async def test_a_busy_virtual_host_displaces_only_its_own_events(autojump_clock,
         assert (await timeline(second, "t0"))["forgotten_ms"]
         assert 1 == len(before["steps"])
         assert before == await timeline(first, "old")
+
+
+async def test_waiting_tasks_runs_and_errors_are_found_after_a_restart(autojump_clock) -> None:
+    app = App("shop", backend="rpc://", set_as_current=False)
+
+    @app.task(name="invoice", shared=False)
+    async def invoice():
+        raise ConnectionError("mailbox full")
+
+    @app.task(name="report", queue="reports", shared=False)
+    async def report(): ...
+
+    @app.workflow(name="order")
+    async def order(flow):
+        with suppress(ConnectionError):
+            await flow.call(invoice)
+        await flow.wait_for("approved")
+
+    async with managed() as here:
+        async with worker(app, here.cluster.url, queues=["celery"]):
+            ids = [(await one.send()).id for one in (invoice, report, order)]
+            await trio.sleep(3)
+        before = [await timeline(here.api, id_) for id_ in (*ids, "unknown")]
+        await here.cluster.restart(1)
+        after = [await timeline(here.api, id_) for id_ in (*ids, "unknown")]
+
+    for failed, waiting, run, _ in (before, after):
+        assert failed["summary"].startswith("The task invoice failed with ConnectionError")
+        assert failed["summary"].endswith(": mailbox full.")
+        assert 'It is waiting in "reports".' == waiting["summary"]
+        assert "The workflow order was started" == run["steps"][0]["text"]
+        assert any(step["text"].endswith(": mailbox full") for step in run["steps"])
+    assert abs(before[1]["steps"][0]["at_ms"] - after[1]["steps"][0]["at_ms"]) < 100
+    assert (0, True) == (before[3]["forgotten_ms"], before[3]["since_ms"] > 0)
+    assert after[3]["forgotten_ms"] == after[3]["since_ms"] > before[1]["steps"][0]["at_ms"]

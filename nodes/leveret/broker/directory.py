@@ -240,7 +240,12 @@ class ActorDirectory:
         headers = headers_of(batch.records[0]) if router.routes_per_message else {}
         alternate = self.policies.alternate_exchange
         routes = explain_routing(
-            self._routers, router, batch.routing_key, headers, alternate=alternate
+            self._routers,
+            router,
+            batch.routing_key,
+            headers,
+            alternate=alternate,
+            cc_keys=batch.cc_keys,
         )
         return describe_routes(routes, decode_arguments)
 
@@ -357,17 +362,6 @@ class ActorDirectory:
         """Return the number of unacknowledged messages in a queue that this node leads."""
         actor_state = self._actor_states.get(uid)
         return 0 if actor_state is None else actor_state.unacked
-
-    def message_counts(self) -> tuple[int, int]:
-        """Return the total numbers of ready and of unacknowledged messages.
-
-        Only queues that this node leads are counted, and no system queues. The cost is linear in
-        the number of queues.
-        """
-        system = self.system_queues
-        unacked = sum(one.unacked for uid, one in self._actor_states.items() if uid not in system)
-        # Approximate: the two counts are taken at different times, and omit messages being settled.
-        return max(self.logs.message_count(without=system) - unacked, 0), unacked
 
     def actor_counts(self) -> tuple[int, int]:
         """Return how many exchange and queue actors there are."""

@@ -39,9 +39,13 @@ class Event(msgspec.Struct, kw_only=True):
     step: str = ""
     state: str = ""
     at_ms: int
+    ready_ms: int | None = None
+    """When a function step became ready to run. Its `at_ms` is the time of its first outcome."""
     ended_ms: int | None = None
     due_ms: int | None = None
     key: str = ""
+    child: str = ""
+    """The run ID of a child workflow."""
     value: str = ""
     error: str = ""
     stack: str = ""
@@ -63,6 +67,7 @@ def timeline(history: History) -> list[Event]:
         )
     ]
     steps: dict[str, Event] = {}
+    times = {record.position: record.at_ms for record in history.events} | {0: start_record.at_ms}
     for record in history.events:
         if record.kind == records.SIGNAL:
             value = _body_preview(record)
@@ -72,6 +77,8 @@ def timeline(history: History) -> list[Event]:
         elif record.place not in steps:
             steps[record.place] = _step_event(record, history)
             events.append(steps[record.place])
+            if record.step == "function" and record.epoch.endswith(".0"):  # not after a retry
+                events[-1].ready_ms = times.get(record.after)
         if record.kind in _STATE_BY_KIND and steps[record.place].state != "done":
             _update_step_event(steps[record.place], record)
     if history.end_record is not None:
@@ -95,6 +102,8 @@ def failure_reason(record: Record) -> str:
 
 
 def _step_event(first_record: Record, history: History) -> Event:
+    has_key = first_record.step in _KINDS_WITH_IDEMPOTENCY_KEY
+    key = history.step_key(first_record.place) if has_key else ""
     return Event(
         kind=first_record.step,
         name=first_record.name,
@@ -102,9 +111,8 @@ def _step_event(first_record: Record, history: History) -> Event:
         state="waiting",
         at_ms=first_record.at_ms,
         due_ms=first_record.due_ms or None,
-        key=history.step_key(first_record.place)
-        if first_record.step in _KINDS_WITH_IDEMPOTENCY_KEY
-        else "",
+        key=key,
+        child=key if first_record.step == "workflow" else "",
     )
 
 

@@ -40,6 +40,7 @@ from leveret.management.control_socket import ControlServer
 from leveret.management.operations.application import add_app_operations
 from leveret.management.operations.cluster_rpc import ClusterRpc
 from leveret.management.operations.context import NodeContext
+from leveret.management.operations.depths import local_depths
 from leveret.management.operations.operation import register_operations
 from leveret.management.operations.queue_history import QueueStatsHistory
 from leveret.management.operations.rates import NodeRateMeter, RateTracker
@@ -193,7 +194,7 @@ async def _open_and_run(
         stack = build_consensus_stack(
             config, membership, environment, disk, journal, boot, exit_stack
         )
-        await _run_broker(stop, stack, exit_stack, on_ready, stop_app)
+        await _run_broker(stop, stack, exit_stack, on_ready, stop_app, has_run_before=last_boot > 0)
 
 
 def _journal_config(config: NodeConfig) -> JournalConfig:
@@ -247,6 +248,8 @@ async def _run_broker(
     exit_stack: ExitStack,
     on_ready: Callable[[Endpoints], None],
     stop_app: Callable[[], None] | None,
+    *,
+    has_run_before: bool,
 ) -> None:
     """Build the broker on the consensus stack, and run both until `stop` is set.
 
@@ -284,6 +287,7 @@ async def _run_broker(
             )
             await listeners.bind(exit_stack)
             context = _build_context(stack, services, listeners, supervisor, peer_address, rpc)
+            context.has_run_before = has_run_before
             register_operations(operations, context, OPERATIONS.values())
             if stop_app is not None:
                 add_app_operations(operations, context, stop_app)
@@ -292,7 +296,9 @@ async def _run_broker(
             if listeners.certificates is not None:
                 nursery.start_soon(listeners.certificates.watch_files)
             directory = services.directory
-            nursery.start_soon(context.rates.run, directory.now_ms, directory.message_counts)
+            nursery.start_soon(
+                context.rates.run, directory.now_ms, partial(local_depths, directory)
+            )
             nursery.start_soon(context.queue_history.run)
             nursery.start_soon(directory.recorder.run)
             if directory.recorder.spans is not None:

@@ -142,7 +142,7 @@ class PublishHandler:
                 reply_consumer=self._delivery_handler.reply_consumer,
             )
             if cc_keys:
-                _check_cc_keys(cc_keys)
+                check_cc_keys(cc_keys)
                 self.flush_batch()
                 for key in cc_keys:
                     # As in RabbitMQ 4.0 and later, each CC key needs the same permission as a
@@ -382,7 +382,7 @@ def no_exchange_error(vhost: str, name: str) -> errors.AmqpError:
     return errors.not_found(f"no exchange '{name}' in vhost '{vhost}'")
 
 
-def _check_cc_keys(keys: tuple[str, ...]) -> None:
+def check_cc_keys(keys: tuple[str, ...]) -> None:
     """Raise an error if routing all these CC and BCC keys would stall the node."""
     if len(keys) > CC_KEYS_MAX:
         raise errors.precondition_failed(

@@ -35,23 +35,29 @@ def explain_routing(
     headers: Mapping[str, object],
     *,
     alternate: Callable[[Exchange], str | None],
+    cc_keys: Iterable[str] = (),
 ) -> list[RoutingHop]:
     """Return the hops of a message that is published to `start`, nearest first.
 
     For an exchange that routes randomly or by properties, the result is one example.
+
+    cc_keys: the further routing keys in the headers CC and BCC.
     """
+    keys = list(dict.fromkeys((routing_key, *cc_keys)))
     hops: list[RoutingHop] = []
     seen = {start.exchange.name}
     routers_to_visit = [start]
     for router in routers_to_visit:  # The list grows during the loop.
         exchange = router.exchange
         if exchange.name == "":
-            found = [RoutingHop(exchange, "queue", routing_key)]
+            found = [RoutingHop(exchange, "queue", key) for key in keys]
         else:
             view = headers if router.matcher.routes_by == "headers" else {}
+            used = keys if router.matcher.routes_by == "keys" else keys[:1]
+            matches = (binding for key in used for binding in router.matcher.match(key, view))
             found = [
                 RoutingHop(exchange, binding.kind, binding.destination, binding)
-                for binding in router.matcher.match(routing_key, view)
+                for binding in dict.fromkeys(matches)
             ]
             if not found and (other := alternate(exchange)) is not None:
                 found = [RoutingHop(exchange, "exchange", other)]

@@ -128,6 +128,7 @@ class TraceRecorder:
 
         The key is the virtual host, and whether a policy selected the events."""
         self._pack = msgpack.Packer(unicode_errors="replace").pack
+        self.started_ms = now_ms()
         self.archive = TraceArchive(memory_bytes)
         self._replicator: TraceReplicator | None = None
         if self.is_enabled:

@@ -75,6 +75,8 @@ class NodeContext:
     step_tasks: StepTaskIndex
     endpoints: Endpoints
     phase: NodePhase = "starting"
+    has_run_before: bool = False
+    """Whether the node was restarted, and so has lost what it kept only in memory."""
 
     @property
     def cluster_name(self) -> str:

@@ -9,8 +9,10 @@ import click
 import msgspec
 from msgspec.structs import asdict
 
+from leveret.amqp.errors import AmqpError
 from leveret.amqp.fields import SHORTSTR_MAX
 from leveret.broker.arguments import decode_arguments
+from leveret.broker.channels.publish_handler import check_cc_keys
 from leveret.broker.routing.explain import RoutingHop, describe_routes, explain_routing
 from leveret.broker.routing.near_misses import RoutedMessage, find_near_misses
 from leveret.broker.routing.router import RouterRegistry
@@ -90,7 +92,10 @@ async def explain_route(
             f'exchange "{exchange}" does not exist',
             remedy="see `leveret ctl list_exchanges`",
         )
-    found = explain_routing(routers, start, routing_key, headers or {}, alternate=alternate)
+    cc_keys = _cc_keys(headers or {})
+    found = explain_routing(
+        routers, start, routing_key, headers or {}, alternate=alternate, cc_keys=cc_keys
+    )
     ways = [
         way
         for way in found
@@ -134,6 +139,25 @@ async def show_route(
         headers=headers,
         queue=queue,
     )
+
+
+def _cc_keys(headers: Mapping[str, object]) -> list[str]:
+    """Return the routing keys in the headers CC and BCC."""
+    keys: list[str] = []
+    for name in ("CC", "BCC"):
+        value = headers.get(name)
+        if not isinstance(value, list | None):
+            raise OperationError(
+                "refused", f'the header {name} must be a list of routing keys, such as ["audit"]'
+            )
+        keys += (key for key in value or () if isinstance(key, str))
+    try:
+        check_cc_keys(tuple(keys))
+    except AmqpError as error:
+        raise OperationError("refused", str(error)) from None
+    if any(len(key.encode(errors="replace")) > SHORTSTR_MAX for key in keys):
+        raise OperationError("refused", f"a routing key can have at most {SHORTSTR_MAX} bytes")
+    return keys
 
 
 def _summarize_routing(

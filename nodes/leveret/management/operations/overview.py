@@ -26,6 +26,7 @@ from .clients import list_clients
 from .cluster.node import listener_addresses_of, status
 from .cluster_wide import call_all_nodes
 from .context import NodeContext
+from .depths import GroupDepth, cluster_totals, local_depths
 from .exchanges import list_exchanges
 from .http_call import ApiCall, not_found
 from .operation import operation
@@ -104,6 +105,8 @@ class NodeDetails(msgspec.Struct, frozen=True, kw_only=True):
     read_bytes: int = 0
     """The number of bytes read from disk."""
     written_bytes: int = 0
+    depths: list[GroupDepth] = []
+    """The message counts by Raft group. Earlier versions don't report them."""
 
 
 class ClusterSample(NamedTuple):
@@ -165,6 +168,12 @@ async def get_local_history(context: NodeContext, after: int = 0) -> list[NodeSa
     return [sample for sample in context.rates.history if sample.slot > after]
 
 
+@operation(name="node depth_history")
+async def get_local_depths(context: NodeContext, after: int) -> list[tuple[int, list[GroupDepth]]]:
+    """Return this node's message counts by Raft group, for each time slot after `after`."""
+    return [one for one in context.rates.depth_history if one[0] > after]
+
+
 @operation(access=MONITORING)
 async def history(context: NodeContext, after: int = 0) -> list[ClusterSample]:
     """Return the samples after the time slot `after`, summed over all nodes."""
@@ -178,12 +187,21 @@ async def history(context: NodeContext, after: int = 0) -> list[ClusterSample]:
     for node in reported.values():
         for sample in node:
             by_slot.setdefault(sample.slot, []).append(sample)
-    return [
-        ClusterSample(
-            len(samples), NodeSample(slot, *map(sum, list(zip(*samples, strict=True))[1:]))
-        )
-        for slot, samples in sorted(by_slot.items())
-    ]
+    # Ask only the nodes that have just answered, so that a frozen node delays the reply only once.
+    depths: dict[int, list[list[GroupDepth]]] = {}
+    for number in reported:
+        with suppress(OperationError):  # an earlier version
+            for slot, report in await context.rpc.call(
+                NodeId(number), get_local_depths, timeout_s=RPC_TIMEOUT_S, after=after
+            ):
+                depths.setdefault(slot, []).append(report)
+    summed = []
+    for slot, samples in sorted(by_slot.items()):
+        total = NodeSample(slot, *map(sum, list(zip(*samples, strict=True))[1:]))
+        if len(depths.get(slot, ())) >= len(samples):
+            total = NodeSample(*total[:4], *cluster_totals(depths[slot]))
+        summed.append(ClusterSample(len(samples), total))
+    return summed
 
 
 @operation(name="node describe", access=MONITORING)
@@ -194,6 +212,7 @@ async def describe_local_node(context: NodeContext) -> NodeDetails:
     led = [group.group_id for group in groups if group.group_id and group.is_leader]
     return NodeDetails(
         status=await status(context),
+        depths=local_depths(context.directory),
         python=platform.python_version(),
         processors=os.cpu_count() or 1,
         descriptors=_count_open_descriptors(),
@@ -262,15 +281,16 @@ async def show_overview(call: ApiCall) -> JsonObject:
     summary = await call.invoke(overview)
     statuses = [node.status for node in summary.nodes]
     counters = [(status.totals, status.rates) for status in statuses]
+    ready = sum(status.messages_ready for status in statuses)
+    unacknowledged = sum(status.messages_unacked for status in statuses)
+    if all(node.depths for node in summary.nodes):
+        ready, unacknowledged = cluster_totals(node.depths for node in summary.nodes)
     here = next(node for node in summary.nodes if node.status.name == summary.asked)
     return result | {
         "erlang_version": f"n/a (Python {here.python})",
         "erlang_full_version": f"n/a (Python {here.python})",
         **await _stats_with_history(
-            call,
-            stats_json(MESSAGE_STATS, counters),
-            sum(status.messages_ready for status in statuses),
-            sum(status.messages_unacked for status in statuses),
+            call, stats_json(MESSAGE_STATS, counters), ready, unacknowledged
         ),
         "churn_rates": stats_json(CHURN_STATS, counters),
         "object_totals": {

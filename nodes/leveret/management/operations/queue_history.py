@@ -1,7 +1,8 @@
 """Keeps 15 minutes of statistics for each queue, for rates, averages and charts.
 
-Every five seconds, each node samples the queues that it leads and its deliveries to its own
-clients, and stores the samples that changed. Rates are thus available on the very first request.
+Every five seconds, each node samples its replicas of queues and its deliveries to its own clients,
+and stores the samples that changed. Rates are thus available on the very first request, also on a
+new leader.
 """
 
 from __future__ import annotations
@@ -36,7 +37,8 @@ _delivery_counts_of: Final = attrgetter(*DeliveryCounts.__slots__)
 class QueueSample(NamedTuple):
     """One node's counts for a queue. All but `ready` and `unacknowledged` only increase.
 
-    `arrived` is -1 if another node leads the queue.
+    If another node leads the queue, `arrived` is -1 minus the count of this node's replica, and
+    all messages of the replica count as ready. Without a replica, `arrived` is -1.
     """
 
     arrived: int
@@ -49,6 +51,11 @@ class QueueSample(NamedTuple):
     got_empty: int = 0
     got_no_ack: int = 0
     redelivered: int = 0
+
+    @property
+    def arrivals(self) -> int:
+        """The number of messages that have arrived, whichever role the node has."""
+        return self.arrived if self.arrived >= 0 else -1 - self.arrived
 
 
 NOT_LEADER_COUNTS: Final = (-1, 0, 0)
@@ -78,8 +85,11 @@ class QueueStatsHistory:
 
     async def _sample_all(self, slot: int) -> None:
         directory, counters = self._directory, self._counters.queues
-        uids = {*directory.queue_actors, *counters, *self._histories}
+        uids = {*directory.queue_actors, *self.active_queues()}
         samples_max = max(TOTAL_SAMPLES_MAX // (len(uids) or 1), SAMPLES_PER_QUEUE_MIN)
+        uids.update(self._histories)
+        for shard in directory.logs.shards.values():
+            uids |= shard.queue_uids - directory.system_queues.keys()
         for index, uid in enumerate(uids):
             if index % ROWS_PER_STEP == ROWS_PER_STEP - 1:
                 await trio.lowlevel.checkpoint()
@@ -103,9 +113,11 @@ class QueueStatsHistory:
         directory = self._directory
         counts = self._counters.queues.get(queue.uid)
         sent = () if counts is None else _delivery_counts_of(counts)
-        if not directory.logs.is_leader_of(queue):
-            return QueueSample(*NOT_LEADER_COUNTS, *sent)
         state, unacknowledged = directory.queue_state(queue.uid), directory.unacked_count(queue.uid)
+        if not directory.logs.is_leader_of(queue):
+            if state is None:
+                return QueueSample(*NOT_LEADER_COUNTS, *sent)
+            return QueueSample(-state.next_sequence, state.live_count, 0, *sent)
         if state is None:
             return QueueSample(0, 0, 0, *sent)
         ready = max(state.live_count - unacknowledged, 0)
@@ -128,7 +140,7 @@ class QueueStatsHistory:
         if not history:
             return 0, float(not self.current_sample(queue).ready)
         # Messages from the last 100 ms may just be passing through, so they aren't a backlog.
-        came = history[-1][1].arrived - history[0][1].arrived
+        came = history[-1][1].arrivals - history[0][1].arrivals
         passing = 1 + came * 100 // HISTORY_INTERVAL_MS // max(slot - history[0][0], 1)
         free = 0
         for since, sample in reversed(history):
@@ -155,7 +167,10 @@ class QueueStatsHistory:
             return now, (0.0,) * len(now)
         since, before = next((one for one in reversed(history) if one[0] <= slot), history[0])
         span_s = max(now_ms / 1000 - max(since, slot) * HISTORY_INTERVAL_MS / 1000, 1.0)
-        if now.arrived < 0 or before.arrived < 0:  # this node wasn't the leader throughout
+        if now.arrived < 0 or before.arrived == -1:  # only a leader with a replica's past has rates
             before = QueueSample(*now[:3], *before[3:])
+        elif before.arrived < 0:  # this node was a follower
+            ready = before.ready - now.unacknowledged
+            before = QueueSample(before.arrivals, ready, now.unacknowledged, *before[3:])
         pairs = zip(now, before, strict=True)
         return now, tuple((after - first) / span_s for after, first in pairs)

@@ -15,6 +15,7 @@ from leveret.catalog.model import Queue
 from leveret.consensus import Group
 from leveret.storage import Journal
 
+from .depths import GroupDepth, led_totals
 from .replies import ActivityCounts, Rates, Totals
 
 RATE_INTERVAL_S: Final = 5.0
@@ -69,23 +70,24 @@ class NodeRateMeter:
         self._commit_latencies_s: dict[int, float] = {}
         self._samples: deque[tuple[float, Totals]] = deque(maxlen=WINDOW_POLLS + 1)
         self.history: deque[NodeSample] = deque(maxlen=HISTORY_SLOTS_MAX)
+        self.depth_history: deque[tuple[int, list[GroupDepth]]] = deque(maxlen=HISTORY_SLOTS_MAX)
+        """The message counts by Raft group for each time slot."""
         catalog.on_change(self._on_catalog_change)
         journal.on_durable(self._on_sync)
 
     async def run(
-        self, now_ms: Callable[[], int], get_queue_depth: Callable[[], tuple[int, int]]
+        self, now_ms: Callable[[], int], get_depths: Callable[[], list[GroupDepth]]
     ) -> None:
-        """Sample the counters periodically, until cancelled.
-
-        get_queue_depth: returns the numbers of ready and unacknowledged messages.
-        """
+        """Sample the counters periodically, until cancelled."""
         while True:
             self._samples.append((trio.current_time(), self.totals()))
             slot = now_ms() // HISTORY_INTERVAL_MS
             if not self.history or self.history[-1].slot != slot:
                 rates = self.rates()
                 flows = (rates.published, rates.delivered, rates.acknowledged)
-                self.history.append(NodeSample(slot, *flows, *get_queue_depth()))
+                depths = get_depths()
+                self.history.append(NodeSample(slot, *flows, *led_totals(depths)))
+                self.depth_history.append((slot, depths))
             await trio.sleep(POLL_INTERVAL_S)
 
     def measure_commit_latencies(self, groups: Iterable[Group]) -> Mapping[int, float]:

@@ -45,6 +45,15 @@ const PAGES = {
   vhosts: ["Virtual hosts", VirtualHosts],
   definitions: ["Definitions", Definitions],
 };
+/** The menu: `[heading, pages]` for each group. */
+const MENU = [
+  ["", ["overview", "trace"]],
+  ["Messages", ["queues", "exchanges", "search", "dead", "delayed", "processors"]],
+  ["Work", ["tasks", "workflows"]],
+  ["Clients", ["connections", "channels"]],
+  ["Nodes", ["cluster", "log"]],
+  ["Administration", ["policies", "users", "vhosts", "definitions"]],
+];
 /** A user needs one of the listed tags to see these pages in the menu. */
 const REQUIRED_TAGS = {
   cluster: ["monitoring", "administrator"],
@@ -134,9 +143,7 @@ function Layout({ user, route }) {
       <a class="brand" href=${pageUrl(["overview"])}><img src="icon.svg" alt="" /> Leveret</a>
       <button type="button" class="menu" aria-expanded=${isMenuOpen} onClick=${() => setMenuOpen(!isMenuOpen)}>Menu</button>
       <nav aria-label="Pages">
-        ${Object.entries(PAGES).filter(([key]) => !REQUIRED_TAGS[key] || REQUIRED_TAGS[key].some((tag) => user.tags.includes(tag))).map(
-          ([key, [text]]) => html`<a key=${key} href=${pageUrl([key])} aria-current=${key === name ? "page" : undefined}>${text}</a>`,
-        )}
+        ${MENU.map(([heading, keys]) => html`<${MenuGroup} key=${heading} heading=${heading} keys=${keys} current=${name} user=${user} />`)}
       </nav>
       <div class="user">
         <span title=${`Tags: ${user.tags.join(", ")}`}><${Name} value=${user.name} /></span>
@@ -149,6 +156,14 @@ function Layout({ user, route }) {
       <${Page} key=${route.names.join("/")} ...${route} user=${user} />
     </main>
     <${Toast} />`;
+}
+
+function MenuGroup({ heading, keys, current, user }) {
+  const allowed = keys.filter((key) => !REQUIRED_TAGS[key] || REQUIRED_TAGS[key].some((tag) => user.tags.includes(tag)));
+  return allowed.length > 0 && html`<div role="group" aria-label=${heading || undefined}>
+    ${heading && html`<small aria-hidden="true">${heading}</small>`}
+    ${allowed.map((key) => html`<a key=${key} href=${pageUrl([key])} aria-current=${key === current ? "page" : undefined}>${PAGES[key][0]}</a>`)}
+  </div>`;
 }
 
 const NotFound = () => html`<h1>Not found</h1><p>There is no such page. <a href=${pageUrl(["overview"])}>Go to the overview</a>.</p>`;

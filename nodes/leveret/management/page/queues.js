@@ -70,7 +70,7 @@ const COLUMNS = [
   { name: "Ready", sort: "messages_ready", isNumber: true, render: (queue) => formatNumber(queue.messages_ready) },
   { name: "Unacked", sort: "messages_unacknowledged", isNumber: true, render: (queue) => formatNumber(queue.messages_unacknowledged) },
   { name: "Size", sort: "message_bytes", isNumber: true, isWideOnly: true, render: (queue) => formatSize(queue.message_bytes) },
-  { name: "Trend", isWideOnly: true, render: (queue) => html`<${Sparkline} values=${recordSample(`queue ${encodePath(queue.vhost, queue.name)}`, [queue.messages ?? 0])[1]} />` },
+  { name: "Trend", isWideOnly: true, render: (queue) => html`<${Sparkline} values=${recordSample(`queue ${encodePath(queue.vhost, queue.name)}`, [queue.messages ?? null])[1]} />` },
   { name: "In", sort: "message_stats.publish_details.rate", isNumber: true, isWideOnly: true, render: (queue) => formatRate(queue.message_stats?.publish_details.rate) },
   { name: "Out", sort: "message_stats.deliver_get_details.rate", isNumber: true, isWideOnly: true, render: (queue) => formatRate(queue.message_stats?.deliver_get_details.rate) },
   { name: "Consumers", sort: "consumers", isNumber: true, isWideOnly: true, render: (queue) => formatNumber(queue.consumers) },

@@ -27,7 +27,7 @@ export function Trace({ query: { id = "" } }) {
     location.hash = pageUrl(["trace"], { id: values.id.trim() });
     setSearchCount(searchCount + 1);
   };
-  const field = { name: "id", label: "Task ID, message ID, correlation ID, or the value of a header", value: id, isRequired: true };
+  const field = { name: "id", label: "Task ID, run ID, message ID, correlation ID, or the value of a header", value: id, isRequired: true };
   return html`<h1>Find a task or message</h1>
     <section><${Form} key=${id} fields=${[field]} submitLabel="Find" action=${find} /></section>
     <${ErrorMessage} error=${error} />
@@ -36,18 +36,23 @@ export function Trace({ query: { id = "" } }) {
     ${timeline?.silent.length > 0 && html`<p class="quiet">${timeline.silent.join(", ")} did not answer. Each event is kept on two nodes, so the timeline is complete if only one is down.</p>`}`;
 }
 
+const RecordsBegin = ({ timeline: { since_ms, forgotten_ms } }) =>
+  since_ms > 0 && `The records begin on ${formatDateTime(since_ms)}.${forgotten_ms > 0 ? " Earlier events were lost in a restart, or dropped to make room." : ""}`;
+
 const NoTrace = ({ id, timeline }) => html`<${Empty}>
   <p>Nothing is recorded about <b><${Name} value=${id} /></b> in the queues that you may read.</p>
-  <p>Tasks and dead letters are always recorded${timeline.forgotten_ms > 0 && `, but events before ${formatDateTime(timeline.forgotten_ms)} were dropped to make room`}.
-    To trace other messages, set a <${Link} to=${["policies"]}>policy</${Link}> such as <code>{"trace": 100}</code> for their queues.</p>
+  <p>Tasks and dead letters are always recorded. <${RecordsBegin} timeline=${timeline} /></p>
+  <p>To trace other messages, set a <${Link} to=${["policies"]}>policy</${Link}> such as <code>{"trace": 100}</code> for their queues.</p>
 </${Empty}>`;
 
-function Timeline({ timeline: { summary, steps, is_cut } }) {
+function Timeline({ timeline }) {
+  const { summary, steps, is_cut } = timeline;
   const ownSteps = steps.filter((step) => !step.is_child);
   const parent = ownSteps.find((step) => step.parent_id)?.parent_id;
   const hasSeveralIds = new Set(ownSteps.map((step) => step.id)).size > 1;
   return html`<section><h2 role="status">${summary}</h2>
     <p class="quiet">The first step was on ${formatDateTime(steps[0].at_ms)}.${is_cut && " Older steps may be missing, because the search was cut short."}
+      ${steps[0].at_ms < timeline.since_ms && html` <${RecordsBegin} timeline=${timeline} /> Older steps were read from the queues.`}
       ${parent && html` It was called by <${TraceLink} id=${parent} />.`}</p>
     <ol class="timeline">${steps.map((step) => html`<${Step} key=${step.serial.join()} step=${step} first=${steps[0]} showId=${hasSeveralIds || step.is_child} />`)}</ol>
   </section>`;

@@ -28,6 +28,12 @@ class QueueObservation(NamedTuple):
     oldest_ms: int = 0
     """When the oldest unacknowledged message was delivered, or 0 if there is none."""
     slows_publishers: bool = False
+    most_held: int = 0
+    """The largest number of unacknowledged messages that one consumer holds."""
+    idle_consumers: int = 0
+    """The number of consumers that hold no message, although they could get one."""
+    requeues: int = 0
+    """How often the message that was requeued most often has been requeued."""
 
 
 class ObserveQueue(LeaderAction[QueueObservation]):
@@ -41,6 +47,8 @@ class ObserveQueue(LeaderAction[QueueObservation]):
         full = [one for one in consumers if not one.available_credit()]
         at_limit = [one for one in full if one.paused or 0 < one.prefetch <= len(one.held_messages)]
         since = (next(iter(one.held_messages.values())) for one in consumers if one.held_messages)
+        held = [len(one.held_messages) for one in consumers if one.held_messages]
+        is_shared = not messages.features.single_active_consumer
         self.reply(
             QueueObservation(
                 arrived=state.next_sequence - 1,
@@ -56,6 +64,9 @@ class ObserveQueue(LeaderAction[QueueObservation]):
                 ),
                 oldest_ms=min(since, default=0),
                 slows_publishers=leader.lag.is_behind,
+                most_held=max(held, default=0),
+                idle_consumers=max(dispatcher.subscribed_count - len(held), 0) if is_shared else 0,
+                requeues=leader.requeue_sample.highest_count(state),
             )
         )
 

@@ -31,6 +31,7 @@ from .dispatch import Dispatcher
 from .incremental import STEP_MESSAGES_MAX, IncrementalWork, PendingRequeues, WakeTimer
 from .limits import BodySizeMeasurer
 from .read_ahead import ReadAhead
+from .requeue_sample import RequeueSample
 from .settler import Settler
 from .single_active import REATTACH_GRACE_MS
 
@@ -87,6 +88,7 @@ class QueueLeader:
         self.messages = self.dispatcher.messages
         self.messages.scan_new_messages(log.now_ms())
         self.lag = ConsumerLag()
+        self.requeue_sample = RequeueSample()
         self._read_ahead = ReadAhead(self.dispatcher, self._sender)
         self._may_read_ahead = False
         """Whether any remote consumer has asked for read-ahead. If not, its bookkeeping is
@@ -252,9 +254,11 @@ class QueueLeader:
     # Requeues and timers
 
     def _requeue(
-        self, consumer: Consumer, sequences: Iterable[int], *, delivered: bool, failed: bool = False
+        self, consumer: Consumer, sequences: Sequence[int], *, delivered: bool, failed: bool = False
     ) -> None:
         """Requeue messages that a consumer returned, or held when it failed."""
+        if delivered:
+            self.requeue_sample.record(self._state, sequences)
         retry = self._features.delayed_retry
         if retry is not None and not retry.applies_to(failed=failed):
             retry = None

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container
+from collections.abc import Callable
 from functools import partial
 
 from leveret.broker.queues.interfaces import QueueLog
@@ -110,17 +110,6 @@ class QueueLogs:
         """Return this node's replica of a queue's state, or None if it has no replica."""
         log = self.shards[queue.shard] if queue.shard else self._transient_logs.get(queue.uid)
         return None if log is None else log.queue_state(queue.uid)
-
-    def message_count(self, without: Container[int]) -> int:
-        """Return how many messages there are in the queues that this node leads.
-
-        The cost is linear in the number of queues.
-
-        without: the uids of replicated queues to leave out.
-        """
-        messages = sum(one.message_count(without) for one in self.shards.values() if one.is_leader)
-        homes = (log for log in self._transient_logs.values() if isinstance(log, LocalTransientLog))
-        return messages + sum(log.message_count for log in homes)
 
     def on_peer_message(self, node: int, uid: int, message: ApplyCommand | CommandApplied) -> None:
         """Apply another node's command to a local transient queue, or handle its reply."""

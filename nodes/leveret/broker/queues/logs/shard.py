@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Container, Iterable
+from collections.abc import Callable, Collection, Container, Iterable, KeysView
 from typing import Protocol
 
 from leveret.broker.queues.replicated import machine
@@ -146,6 +146,11 @@ class Shard:
     def queue_state(self, uid: int) -> QueueState | None:
         """Return this node's replica of a queue's state, or None before its first message."""
         return self._machine.queues.get(uid)
+
+    @property
+    def queue_uids(self) -> KeysView[int]:
+        """The uids of the queues that have ever had a message, if this node has a replica."""
+        return self._machine.queues.keys()
 
     def message_count(self, without: Container[int]) -> int:
         """Return the number of messages in the shard, except in the queues with these uids."""

@@ -99,12 +99,6 @@ class LocalTransientLog:
         """Return the queue's state; None before its first message."""
         return self._machine.queues.get(uid)
 
-    @property
-    def message_count(self) -> int:
-        """How many messages the queue holds."""
-        state = self._machine.queues.get(self._uid)
-        return 0 if state is None else state.live_count
-
     def read(self, entry: int) -> memoryview:
         """Return the command stored at index `entry`."""
         return memoryview(self._entries[entry])

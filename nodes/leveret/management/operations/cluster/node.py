@@ -20,6 +20,7 @@ from leveret.consensus import GroupStatus
 from leveret.management.operations.access_rules import MANAGEMENT, MONITORING
 from leveret.management.operations.catalog_access import ChangeOutcome
 from leveret.management.operations.context import NodeContext
+from leveret.management.operations.depths import led_totals, local_depths
 from leveret.management.operations.http_call import ApiCall, HttpReply, bad_request
 from leveret.management.operations.number_validation import is_whole_number
 from leveret.management.operations.operation import operation
@@ -50,7 +51,7 @@ async def status(context: NodeContext) -> NodeStatus:
     """
     config, endpoints, model = context.config, context.endpoints, context.catalog.model
     me = context.identity
-    ready, unacked = context.directory.message_counts()
+    ready, unacked = led_totals(local_depths(context.directory))
     totals = context.rates.totals()
     return NodeStatus(
         node=me.node,

@@ -738,7 +738,7 @@ def _add_queue_history(
 ) -> None:
     """Add the requested historical samples to a queue's JSON."""
     samples, end = series.samples, series.last_slot
-    publishes = {"publish": [max(one.arrived, 0) for one in samples]}
+    publishes = {"publish": [one.arrived for one in samples]}
     deliveries = {
         name: [int(net_count(one, counter_names)) for one in samples]
         for name, counter_names in DELIVERY_STATS.items()

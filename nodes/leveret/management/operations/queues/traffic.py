@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import pairwise
-from operator import attrgetter
 from typing import Final, NamedTuple
 
 import msgspec
@@ -125,9 +124,17 @@ async def get_queue_history(context: NodeContext, vhost: str, queue: str) -> Que
     first = min((history[0][0] for history in histories), default=last)
     slots = range(max(min(first, last), last - HISTORY_SLOTS_MAX + 1), last + 1)
     of_nodes = [_resample(history, slots) for history in histories]
-    return QueueTimeSeries(
-        last, [_merge_samples(samples) for samples in zip(*of_nodes, strict=True)]
-    )
+    merged: list[QueueSample] = []
+    for slot, samples in zip(slots, zip(*of_nodes, strict=True), strict=True):
+        # A node that has restarted or has only just got a replica doesn't know the earlier depths.
+        known = [
+            one
+            for one, history in zip(samples, histories, strict=True)
+            if history[0][0] <= slot and one.arrived != -1
+        ]
+        if known or merged or slot == last:
+            merged.append(_merge_samples(known or merged[-1:] or samples, samples))
+    return QueueTimeSeries(last, merged)
 
 
 @get_queue_history.route("GET /api/queues/{vhost}/{queue}/history")
@@ -139,7 +146,7 @@ async def show_queue_history(_: ApiCall, reply: QueueTimeSeries) -> JsonObject:
     samples, every_s = reply.samples, HISTORY_INTERVAL_MS / 1000
 
     def rates_of(name: str) -> list[float]:
-        counts = [max(getattr(one, name), 0) for one in samples]
+        counts = [getattr(one, name) for one in samples]
         return [max(after - before, 0) / every_s for before, after in pairwise(counts)]
 
     first = reply.last_slot - len(samples) + 2
@@ -164,9 +171,9 @@ def _resample(history: QueueHistory, slots: range) -> list[QueueSample]:
     return samples
 
 
-def _merge_samples(samples: Sequence[QueueSample]) -> QueueSample:
-    """Merge the nodes' samples: take the depths from the leader, and sum the other counts."""
-    leader = max(samples, key=attrgetter("arrived"))
+def _merge_samples(replicas: Sequence[QueueSample], samples: Sequence[QueueSample]) -> QueueSample:
+    """Take the depths from the leader or else the newest replica, and sum the other counts."""
+    best = max(replicas, key=lambda one: (one.arrived >= 0, one.arrivals))
     return QueueSample(
-        *leader[:3], *(sum(counts) for counts in list(zip(*samples, strict=True))[3:])
+        best.arrivals, *best[1:3], *(sum(counts) for counts in list(zip(*samples, strict=True))[3:])
     )

@@ -29,6 +29,12 @@ NETWORK_ROUND_TRIP_S: Final = 0.005
 than by their own work."""
 SUFFICIENT_PREFETCH: Final = 100
 """A prefetch larger than this doesn't make a consumer faster."""
+HELD_BACKLOG_MIN: Final = 10
+"""The number of messages from which one consumer has a backlog of its own, if it holds them for
+`HELD_BACKLOG_S`. Fewer messages count only after `HELD_TOO_LONG_S`."""
+HELD_BACKLOG_S: Final = 1.0
+HELD_TOO_LONG_S: Final = 60.0
+REQUEUE_LOOP_MIN: Final = 5
 SLOW_SYNC_S: Final = 0.02
 OVERLOAD_DELAY_S: Final = 0.02
 """A node is overloaded if its timers are usually this late."""
@@ -175,11 +181,21 @@ def _consumer_bottlenecks(
     if any(one.slows_publishers for one in observations):
         text = "Publishers are slowed down a little, so that the consumers can keep up."
         yield Bottleneck("publishers_held_back", text, "Add consumers, or raise their prefetch.")
+    if last.requeues >= REQUEUE_LOOP_MIN:
+        text = (
+            f"A message has been requeued {last.requeues:,} times, because its consumers reject "
+            "it or disconnect without acknowledging it."
+        )
+        remedy = "Fix the consumer, or set a delivery limit and a dead-letter exchange."
+        yield Bottleneck("requeue_loop", text, remedy)
+        if not out_rate and last.consumers:
+            return
     waiting = f"{last.ready:,} message{' is' if last.ready == 1 else 's are'} waiting"
     if not last.ready or median(one.ready for one in observations) == 0:
         if last.delayed and not last.ready and not out_rate:
             text = f"The queue has {last.delayed:,} delayed messages, and none is due yet."
             yield Bottleneck("delayed", text, "They are delivered when they are due.")
+        yield from _held_message_bottlenecks(observations, out_rate, now_ms)
         return
     if not last.consumers:
         if out_rate and last.held:
@@ -224,6 +240,37 @@ def _consumer_bottlenecks(
         remedy = "Add consumers, or make them faster."
         if out_rate > in_rate:
             remedy += f" At this rate they catch up in {last.ready / (out_rate - in_rate):,.0f} s."
+        yield Bottleneck("slow_consumers", text, remedy)
+
+
+def _held_message_bottlenecks(
+    observations: Sequence[QueueObservation], out_rate: float, now_ms: int
+) -> Iterator[Bottleneck]:
+    """Yield the reasons why messages are waiting in consumers, although none is ready."""
+    last = observations[-1]
+    held_s = (now_ms - last.oldest_ms) / 1000 if last.oldest_ms else 0.0
+    has_backlog = last.most_held >= HELD_BACKLOG_MIN and held_s >= HELD_BACKLOG_S
+    oldest = f"The oldest was delivered {held_s:,.0f} s ago."
+    if has_backlog and median(one.idle_consumers for one in observations) >= 1:
+        text = (
+            f"One consumer holds {last.most_held:,} unacknowledged messages, while other consumers "
+            f"have nothing to do. {oldest}"
+        )
+        remedy = (
+            "Give the consumers a small prefetch limit (basic.qos), so that they share the work."
+        )
+        yield Bottleneck("hoarding_consumer", text, remedy)
+    elif has_backlog or (held_s >= HELD_TOO_LONG_S and not out_rate):
+        pace = f"{out_rate:,.0f} a second" if out_rate else "none in the last second"
+        text = (
+            f"The consumers hold {last.held:,} message{'' if last.held == 1 else 's'}, and "
+            f"acknowledged {pace}. {oldest}"
+        )
+        remedy = (
+            "Add consumers, and give them a prefetch limit (basic.qos) so that they share the work."
+            if out_rate
+            else "Check that your consumers acknowledge their messages, and don't hang."
+        )
         yield Bottleneck("slow_consumers", text, remedy)
 
 

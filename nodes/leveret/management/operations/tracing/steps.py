@@ -37,8 +37,9 @@ _STATE_TEXTS: Final = {
     "REVOKED": "was revoked",
 }
 _FINAL_STATES: Final = frozenset({"SUCCESS", "FAILURE", "REVOKED"})
+STARTED_TEXT: Final = "was started"
 _WORKFLOW_TEXTS: Final = {
-    records.START: "was started",
+    records.START: STARTED_TEXT,
     records.SIGNAL: "got a signal",
     records.CANCEL: "was asked to cancel",
     records.RESTART: "restarted",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 import zlib
 from collections import deque
@@ -14,10 +15,12 @@ from typing import Annotated, Final, NamedTuple
 import msgspec
 import trio
 
+from leveret.actors import paced
 from leveret.broker.access import AccessRight, ResourceKind, ResourceRefused
 from leveret.broker.stream_keys import KEY_ARGUMENT, STREAM_KEYS_FORMAT
 from leveret.broker.tracing.archive import TracePageKey, unpack_event_groups
 from leveret.broker.tracing.fingerprints import parse_fingerprint
+from leveret.histories.records import is_history_queue
 from leveret.management.operations.access_rules import VhostAccess, has_tag
 from leveret.management.operations.cluster_wide import call_all_nodes
 from leveret.management.operations.context import NodeContext
@@ -29,11 +32,14 @@ from leveret.management.operations.table import (
     Principal,
     current_principal,
 )
+from leveret.management.operations.task_index import task_queues
+from leveret.management.operations.workflows.history import is_run
 from leveret.tasks.endpoint.result_queue import RESULT_STREAM
 from leveret.tasks.states import READY_STATES
 from leveret.transport import NodeId
 
 from .steps import (
+    STARTED_TEXT,
     TimelineStep,
     is_step_result,
     matches_any,
@@ -44,6 +50,7 @@ from .steps import (
     summarize_timeline,
     to_timeline_step,
 )
+from .stored import Errors, find_runs, read_run, result_error, waiting_task_steps, with_errors
 
 SUBJECT: Final = "Messages"
 
@@ -71,7 +78,9 @@ class Timeline(msgspec.Struct, frozen=True, kw_only=True):
     is_cut: bool = False
     """Whether older steps may be missing, because of the step limit or the search timeout."""
     forgotten_ms: int = 0
-    """The time up to which trace events may have been evicted to free memory, or 0 if none were."""
+    """The time up to which trace events may have been evicted or lost in a restart, or else 0."""
+    since_ms: int = 0
+    """The time at which the recorded events begin. Earlier steps are read from the queues."""
     silent: list[str] = []
     """Nodes that didn't answer. Other nodes have copies of their events."""
 
@@ -192,38 +201,109 @@ async def trace(
                 steps.append(step)
             elif step.state in {"SUCCESS", "FAILURE", "REVOKED"} or step.kind == "dead_lettered":
                 steps.append(_replace(step, is_child=True))
-    if not any(step.state in READY_STATES and not step.is_child for step in steps):
-        # Events are kept only in memory, but a task's result may still be stored.
-        recorded = {(step.vhost, step.id, step.state) for step in steps}
-        stored = await _stored_states(scope, values)
-        steps += (step for step in stored if (step.vhost, step.id, step.state) not in recorded)
-    steps = sort_steps(scope.filter_readable(steps))
+    # A node that has restarted gets its events back from another node, if that one kept running.
+    oldest = min(found, key=lambda one: one.since_ms or math.inf, default=Timeline(steps=[]))
+    forgotten_ms = max(
+        (one.forgotten_ms for one in found if one is oldest or one.forgotten_ms != one.since_ms),
+        default=0,
+    )
+    steps, errors = await _add_stored_steps(scope, values, scope.filter_readable(steps))
+    if not any(
+        step.kind in {"published", "workflow", "unroutable"} or step.state in READY_STATES
+        for step in steps
+    ):
+        waiting, _ = await call_all_nodes(
+            context,
+            find_local_waiting_tasks,
+            timeout_s=SCAN_TIMEOUT_S + 1,
+            values=values,
+            vhost=vhost,
+            user=scope.user,
+        )
+        found += waiting.values()
+        steps += (step for one in waiting.values() for step in one.steps)
+    steps = with_errors(sort_steps(scope.filter_readable(steps)), errors)
     return Timeline(
         summary=summarize_timeline(steps),
         steps=steps[-TIMELINE_STEPS_MAX:],
         is_cut=len(steps) > TIMELINE_STEPS_MAX
         or len(tasks) > RELATED_TASKS_MAX
         or any(one.is_cut for one in found),
-        forgotten_ms=max((one.forgotten_ms for one in found), default=0),
+        forgotten_ms=forgotten_ms,
+        since_ms=max(oldest.since_ms, forgotten_ms),
         silent=silent,
     )
 
 
-async def _stored_states(scope: _SearchScope, ids: list[str]) -> list[TimelineStep]:
-    """Return the stored states of the tasks with these IDs, as far as they are found in time."""
+async def _add_stored_steps(
+    scope: _SearchScope, values: list[str], steps: list[TimelineStep]
+) -> tuple[list[TimelineStep], Errors]:
+    """Complete the recorded steps from the stored results and histories, and find their errors."""
+    context, errors = scope.context, Errors()
+    failed = [step for step in steps if step.state in {"FAILURE", "RETRY"}][-RELATED_TASKS_MAX:]
+    ids = {step.id for step in failed if not is_history_queue(step.queue)}
+    has_ended = any(step.state in READY_STATES and not step.is_child for step in steps)
+    if ids or not has_ended:
+        stored = await _stored_states(scope, sorted(ids | {*values}), errors)
+        recorded = {(step.vhost, step.id, step.state) for step in steps}
+        new = (step for step in stored if (step.vhost, step.id, step.state) not in recorded)
+        steps += (step for step in new if step.id in values and not has_ended)
+    started = {(one.vhost, one.queue) for one in steps if one.text.endswith(STARTED_TEXT)}
+    runs = find_runs(context, values, scope.can_read_queue)
+    forgotten = [queue for queue in runs if (queue.vhost, queue.name) not in started]
+    histories = (context.catalog.model.queue(one.vhost, one.queue) for one in failed)
+    with trio.move_on_after(SCAN_TIMEOUT_S):
+        for queue in dict.fromkeys((*forgotten, *histories)):
+            if queue is not None and is_run(context, queue):
+                with suppress(OperationError):
+                    run_steps, run_errors = await read_run(context, queue)
+                    errors |= run_errors
+                    if queue in forgotten:
+                        place = queue.vhost, queue.name
+                        steps = [one for one in steps if (one.vhost, one.queue) != place]
+                        steps += run_steps
+    return steps, errors
+
+
+@operation(name="node find_waiting_tasks")
+async def find_local_waiting_tasks(
+    context: NodeContext, values: list[str], vhost: str | None, user: str | None
+) -> Timeline:
+    """Return the steps of the tasks with these IDs that are in the queues that this node leads."""
+    scope, steps = _SearchScope(context, user, vhost), []
+    with trio.move_on_after(SCAN_TIMEOUT_S) as timeout:
+        async for queue in paced(task_queues(context.directory)):
+            for value in values if scope.can_read_queue(queue.vhost, queue.name) else ():
+                steps += await waiting_task_steps(context, queue, value)
+    return Timeline(steps=steps, is_cut=timeout.cancelled_caught)
+
+
+async def _stored_states(scope: _SearchScope, ids: list[str], errors: Errors) -> list[TimelineStep]:
+    """Return the stored states of the tasks with these IDs, as far as they are found in time.
+
+    Their error messages are added to `errors`.
+    """
     model, steps = scope.context.catalog.model, deque[TimelineStep](maxlen=TIMELINE_STEPS_MAX)
-    if scope.user is None or not scope.context.directory.supports_format(STREAM_KEYS_FORMAT):
-        return []  # reading a stream needs a user
+    if not scope.context.directory.supports_format(STREAM_KEYS_FORMAT):
+        return []
+    # A channel needs a user. The node's owner may act as any of them.
+    users = [one.name for one in model.users()] if scope.user is None else [scope.user]
     vhosts = [one.name for one in model.vhosts() if model.queue(one.name, RESULT_STREAM)]
     with trio.move_on_after(SCAN_TIMEOUT_S):
         for vhost in vhosts:
-            if not scope.can_read_queue(vhost, RESULT_STREAM):
+            scopes = (scope._replace(user=user) for user in users)
+            reader = next((one for one in scopes if one.can_read_queue(vhost, RESULT_STREAM)), None)
+            if reader is None:
                 continue
             with suppress(OperationError):
-                async with direct_channel(scope.context, vhost, scope.user) as channel:
+                async with direct_channel(scope.context, vhost, reader.user) as channel:
                     await channel.consume_stream(RESULT_STREAM, {KEY_ARGUMENT: ids})
                     while (batch := await channel.next_stored_batch()) is not None:
-                        steps += filter(None, (stored_state_step(vhost, *one) for one in batch))
+                        for offset, result in batch:
+                            if step := stored_state_step(vhost, offset, result):
+                                steps.append(step)
+                                if step.state in {"FAILURE", "RETRY"}:
+                                    errors[vhost, step.id, step.state] = result_error(result)
     return list(steps)
 
 
@@ -274,8 +354,9 @@ async def trace_local_events(
     user: str | None = None,
 ) -> Timeline:
     """Return the matching steps in this node's own events and in its copies of others'."""
-    context.directory.recorder.flush()
-    archive, scope = context.directory.recorder.archive, _SearchScope(context, user, vhost)
+    recorder = context.directory.recorder
+    recorder.flush()
+    archive, scope = recorder.archive, _SearchScope(context, user, vhost)
     needles = _search_patterns(values)
     steps: list[TimelineStep] = []
     began_s = slice_start_s = trio.current_time()
@@ -305,10 +386,13 @@ async def trace_local_events(
         if trio.current_time() > slice_start_s + TIME_SLICE_S:
             await trio.lowlevel.checkpoint()
             slice_start_s = trio.current_time()
-    forgotten = (
+    began = [key.started_ms for key, name in archive.vhost_by_page.items() if name in visible]
+    begins_ms = min([recorder.started_ms, *began])
+    forgotten = [
         at_ms for name, at_ms in archive.evicted_until_ms.items() if scope.can_see_vhost(name)
-    )
-    return Timeline(steps=steps, is_cut=is_cut, forgotten_ms=max(forgotten, default=0))
+    ]
+    forgotten_ms = max([begins_ms if context.has_run_before else 0, *forgotten])
+    return Timeline(steps=steps, is_cut=is_cut, forgotten_ms=forgotten_ms, since_ms=begins_ms)
 
 
 def _search_patterns(values: Sequence[str]) -> list[bytes]:
@@ -365,15 +449,15 @@ def _timeline_lines(timeline: Timeline, value: str) -> Iterator[str]:
     for step in timeline.steps:
         child = f"  [{step.id}] " if step.is_child else ""
         by = ", ".join(filter(None, (step.user, step.client, step.node)))
-        yield f"{_format_local_time(step.at_ms)}  {child}{step.text} ({by})"
+        yield f"{_format_local_time(step.at_ms)}  {child}{step.text}{by and f' ({by})'}"
     if timeline.steps:
         yield timeline.summary
         return
     yield f'Nothing is recorded about "{value}". Tasks and dead letters are always recorded.'
-    if timeline.forgotten_ms:
-        yield (
-            f"Events before {_format_local_time(timeline.forgotten_ms)} were dropped to make room."
-        )
+    if timeline.since_ms:
+        lost = " Earlier events were lost in a restart, or dropped to make room."
+        begin = f"The records begin at {_format_local_time(timeline.since_ms)}."
+        yield begin + lost if timeline.forgotten_ms else begin
     yield "To trace other messages: leveret ctl set_operator_policy trace QUEUE '{\"trace\": 100}'"
 
 

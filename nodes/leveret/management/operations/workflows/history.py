@@ -11,6 +11,8 @@ from leveret.amqp import Properties
 from leveret.amqp.delivery import Record as Message
 from leveret.amqp.errors import AmqpError
 from leveret.broker.queues.actions.action import LeaderAction
+from leveret.broker.queues.interfaces import read_record
+from leveret.broker.queues.replicated.state import Location
 from leveret.catalog.model import Queue
 from leveret.histories import records
 from leveret.histories.history import History
@@ -104,6 +106,15 @@ async def read_history(
     if queue is None or not queue.shard:
         return []
     return await call_queue_leader(context, queue, read_local_history, first=first, is_whole=True)
+
+
+def read_local_record(context: NodeContext, queue: Queue, location: Location) -> Record:
+    """Read a record from this node's replica. Only a restart record gets its body."""
+    message = Message(read_record(context.directory.logs.log_for(queue), location))
+    record = HistoryMessage(0, message.header, b"").to_record()
+    if record.kind == records.RESTART:
+        record.body = bytes(message.body)
+    return record
 
 
 def is_run(context: NodeContext, queue: Queue) -> bool:

@@ -19,9 +19,7 @@ from typing import Final, Literal, NamedTuple
 import trio
 
 from leveret.actors import paced
-from leveret.amqp.delivery import Record as Message
 from leveret.amqp.fields import encode_table
-from leveret.broker.queues.interfaces import read_record
 from leveret.broker.queues.messages import GetCounts
 from leveret.catalog.commands import Bind, DeclareExchange, Unbind
 from leveret.catalog.model import Binding, Queue
@@ -33,11 +31,11 @@ from leveret.management.operations.context import NodeContext
 from leveret.management.operations.queues.leaders import ask_queue_actor
 from leveret.management.operations.table import OperationError
 
-from .history import HistoryMessage
+from .history import read_local_record
 from .publishing import publish_records
 from .runs import listed_run_state
 from .step_tasks import missing_tasks
-from .waits import NO_WAITS, Waits, waits_of
+from .waits import NO_WAITS, STUCK_PAUSE_NAME, Waits, waits_of
 
 log = logging.getLogger(__name__)
 
@@ -58,7 +56,6 @@ BACKLOG_WAKEUPS_MAX: Final = 100
 wake-ups of such runs are usually in that backlog."""
 CONCURRENT_PAUSES_MAX: Final = 200
 CHANGE_TIMEOUT_S: Final = 10.0
-PAUSE_NAME: Final = "Stuck"
 
 _NO_ARGUMENTS: Final = encode_table({})
 _RETRY_OR_CANCEL: Final = "Retry the run from this step, or cancel the run."
@@ -172,15 +169,12 @@ class RunWatchdog:
         if listed == records.SUCCESS and not self._is_listed_as_paused(queue):
             watch.is_read = True
             return
-        logs, history, last, has_marker = self._directory.logs, History(), Record(""), False
-        state = logs.state(queue)
+        history, last, has_marker = History(), Record(""), False
+        state = self._directory.logs.state(queue)
         async for sequence, location in paced([] if state is None else list(state.live_from(1))):
             if not self._is_unchanged(queue, watch):
                 return
-            message = Message(read_record(logs.log_for(queue), location))
-            last = HistoryMessage(sequence, message.header, b"").to_record()
-            if last.kind == records.RESTART:
-                last.body = bytes(message.body)
+            last = read_local_record(self._context, queue, location)
             has_marker |= last.kind == records.WORKER_MARKER
             watch.last_sequence = sequence
             history.add(last)
@@ -264,7 +258,7 @@ class RunWatchdog:
         async def pause(queue: Queue, reason: str) -> None:
             watch = self._watches[queue.uid]
             record = Record(
-                records.PAUSED, name=PAUSE_NAME, epoch=watch.epoch, body=reason.encode()
+                records.PAUSED, name=STUCK_PAUSE_NAME, epoch=watch.epoch, body=reason.encode()
             )
             if self._is_unchanged(queue, watch):
                 with trio.move_on_after(CHANGE_TIMEOUT_S), suppress(OperationError):

@@ -1,0 +1,117 @@
+"""Adds to a timeline what the queues themselves know: waiting tasks, runs and error messages.
+
+Trace events are lost in a restart, and never contain the text of an error.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from typing import Final
+
+import msgspec
+
+from leveret.amqp.delivery import Record
+from leveret.broker.queues.actions.criteria import CriteriaMatcher, SearchCriteria
+from leveret.broker.queues.actions.peek import PeekedMessage
+from leveret.broker.queues.actions.search import SearchStep
+from leveret.broker.tracing.archive import EventGroup, EventKind
+from leveret.broker.tracing.fingerprints import parse_fingerprint
+from leveret.catalog.model import Queue
+from leveret.consensus.entries import payload_timestamp
+from leveret.histories import records
+from leveret.histories.timeline import failure_reason
+from leveret.management.operations.context import NodeContext
+from leveret.management.operations.queues.leaders import run_as_leader
+from leveret.management.operations.table import OperationError
+from leveret.management.operations.workflows.history import is_run, read_history_messages
+
+from .steps import TimelineStep, is_step_result, to_timeline_step
+
+ERROR_LENGTH_MAX: Final = 300
+MATCHES_MAX: Final = 20
+Errors = dict[tuple[str, str, str], str]
+"""The latest error message, by virtual host, ID and state."""
+QueueFilter = Callable[[str, str], bool]
+"""A function of a virtual host and a queue that returns whether the user may read the queue."""
+
+
+async def waiting_task_steps(context: NodeContext, queue: Queue, id_: str) -> list[TimelineStep]:
+    """Return the steps of the tasks with this ID in a queue that this node leads."""
+    matcher, steps = CriteriaMatcher(SearchCriteria(header=f"id={id_}")), list[TimelineStep]()
+    after, until = 0, None
+    with suppress(OperationError):  # The queue was deleted, or its leader is changing.
+        while (until is None or after < until) and len(steps) < MATCHES_MAX:
+            search = SearchStep(
+                matcher, after=after, until=until, count=1, body_bytes=0, is_replicated=False
+            )
+            found = await run_as_leader(context, queue.uid, search)
+            after, until = found.last, found.until
+            steps += (step for one in found.shown for step in _message_steps(context, queue, one))
+    return steps
+
+
+def _message_steps(
+    context: NodeContext, queue: Queue, message: PeekedMessage
+) -> Iterator[TimelineStep]:
+    logs, arrived_ms = context.directory.logs, context.directory.now_ms()
+    state = logs.state(queue)
+    if queue.shard and state is not None and (location := state.locate(message.sequence)):
+        arrived_ms = payload_timestamp(logs.log_for(queue).read(location.entry))
+    events: list[tuple[EventKind, int]] = [("published", arrived_ms)]
+    if message.holder is not None:
+        events.append(("delivered", message.held_since_ms))
+    for index, (kind, at_ms) in enumerate(events):
+        if step := _stored_step(queue, kind, at_ms, message.header, (message.sequence, index)):
+            yield step
+
+
+def find_runs(context: NodeContext, ids: list[str], can_read: QueueFilter) -> list[Queue]:
+    """Return the histories of the runs of any workflow that have one of these IDs."""
+    model, kinds = context.catalog.model, context.directory.system_queues
+    wakeups = (model.queue_by_uid(uid) for uid, kind in kinds.items() if kind == "timers")
+    found = (model.queue(one.vhost, f"{one.name}/{id_}") for one in wakeups if one for id_ in ids)
+    return [one for one in found if one and is_run(context, one) and can_read(one.vhost, one.name)]
+
+
+async def read_run(context: NodeContext, queue: Queue) -> tuple[list[TimelineStep], Errors]:
+    """Return the main steps of a run according to its history, and the errors in it."""
+    steps, errors = [], Errors()
+    for stored in await read_history_messages(context, queue):
+        record = stored.to_record()
+        step = _stored_step(queue, "published", record.at_ms, stored.header, (stored.sequence, 0))
+        if step is not None:
+            steps.append(step)
+            if step.state in {"FAILURE", "RETRY"}:
+                errors[step.vhost, step.id, step.state] = failure_reason(record)
+    return steps, errors
+
+
+def _stored_step(
+    queue: Queue, kind: EventKind, at_ms: int, header: bytes, place: tuple[int, int]
+) -> TimelineStep | None:
+    fingerprint = parse_fingerprint(header)
+    group = EventGroup(0, at_ms, kind, queue.vhost, queue.name, "", "", (), ())
+    step = to_timeline_step(group, fingerprint, "", is_child=is_step_result(fingerprint))
+    return None if step is None else msgspec.structs.replace(step, serial=(-2, queue.uid, *place))
+
+
+def result_error(result: Record) -> str:
+    """Return the error in a task's stored result, or "" if there is none or it isn't JSON."""
+    body = result.body_start(1 << 16)
+    error = failure_reason(
+        records.Record(records.STEP_FAILED, content_type="application/json", body=body)
+    )
+    return "" if error.startswith(("{", "null")) or not body.startswith(b"{") else error
+
+
+def with_errors(steps: list[TimelineStep], errors: Errors) -> list[TimelineStep]:
+    """Append each error's message to the last of the sorted steps that it can belong to."""
+    result = []
+    for step in reversed(steps):
+        error = errors.pop((step.vhost, step.id, step.state), "")
+        name, _, message = error.partition(": ")
+        text = message if f" {name}" in step.text or f"({name})" in step.text else error
+        text = " ".join(text.split())[:ERROR_LENGTH_MAX].rstrip(".")
+        result.append(msgspec.structs.replace(step, text=f"{step.text}: {text}") if text else step)
+    return result[::-1]
