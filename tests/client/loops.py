@@ -16,7 +16,6 @@ from types import SimpleNamespace
 
 import trio
 import trio.testing
-import uvloop
 
 on_trio = trio.lowlevel.in_trio_task
 
@@ -58,6 +57,12 @@ def run_with_jumping_clock(coroutine):
         return runner.run(coroutine)
 
 
+def run_on_uvloop(coroutine):
+    import uvloop  # noqa: PLC0415 - few tests need it
+
+    return uvloop.run(coroutine)
+
+
 @dataclass(eq=False)
 class AsyncFixture:
     """Stands for an async fixture's value until the test's loop runs."""
@@ -95,7 +100,7 @@ def as_plain_test(test, loop_name, fixtures):
         if "autojump_clock" in fixtures:
             run_with_jumping_clock(main(arguments))
         elif loop_name == "uvloop":
-            uvloop.run(main(arguments))
+            run_on_uvloop(main(arguments))
         else:
             asyncio.run(main(arguments))
 

@@ -13,7 +13,6 @@ from pathlib import Path
 import pytest
 import trio
 import trustme
-import uvloop
 
 from leveret.client import ConnectFailed, connect
 from leveret.client.blocking import connect as connect_blocking
@@ -201,7 +200,7 @@ def test_a_handshake_that_fails_is_explained_on_both_sides(
         {
             "trio": lambda: trio.run(enter),
             "asyncio": lambda: asyncio.run(enter()),
-            "uvloop": lambda: uvloop.run(enter()),
+            "uvloop": lambda: loops.run_on_uvloop(enter()),
             "blocking": lambda: connect_blocking(url, tls=tls),
         }[face]()
 
