@@ -68,6 +68,19 @@ async def test_a_policy_spares_a_run_but_not_queues_with_similar_names(autojump_
     assert ["charge", "ship"] == [name for name, _ in shop.done]
 
 
+async def test_only_a_policy_that_names_the_results_limits_them(autojump_clock) -> None:
+    found = []
+    async with managed() as here:
+        await declare(here.api, "celery.results", {"x-queue-type": "stream"})
+        for pattern in (".*", r"^celery\.results$"):
+            body = {"pattern": pattern, "definition": {"max-age": "1h"}}
+            await here.api.call("PUT", "/api/policies/%2F/tidy", body)
+            stream = await here.api.get("/api/queues/%2F/celery.results")
+            found.append((stream["policy"], stream["effective_policy_definition"]))
+
+    assert [(None, {}), ("tidy", {"max-age": "1h"})] == found
+
+
 async def test_records_outlive_the_expiry_that_an_earlier_version_gave_them(autojump_clock):
     async with shop_on() as (shop, here), connect(here.cluster.url) as connection:
         await shop.start()

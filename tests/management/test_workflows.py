@@ -144,7 +144,14 @@ async def test_a_cancelled_run_can_be_continued_from_the_step_where_it_waited(
         with pytest.raises(Cancelled):
             await run
         await trio.sleep(3)
-        assert ("wait for approved", "cancelled") in outline(await here.api.get(place))
+        seen, [listed] = await here.api.get(place), await here.api.get(RUNS)
+        assert {("wait for approved", "cancelled"), ("end", "cancelled")} <= set(outline(seen))
+        assert ("CANCELLED", "") == (listed["state"], seen["reason"])
+        assert seen["events"][0]["at_ms"] == listed["started_ms"] == seen["started_ms"]
+        assert 3 == round(listed["duration_s"]) == round(seen["duration_s"])
+        assert (
+            "The workflow order was cancelled." == (await here.api.get("/api/trace/7"))["summary"]
+        )
 
         await here.api.call("POST", f"{place}/retry", {"step": "2"})
         await here.api.call("POST", f"{place}/signal", {"name": "approved", "payload": "yes"})

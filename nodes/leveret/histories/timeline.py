@@ -20,6 +20,11 @@ _STATE_BY_KIND: Final = {
     records.ATTEMPT_FAILED: "retrying",
     records.STEP_CLOSED: "done",
 }
+_STATE_BY_ERROR: Final = {
+    "Cancelled": "cancelled",
+    "TaskRevokedError": "cancelled",
+    "TimedOut": "timed out",
+}
 
 
 class Event(msgspec.Struct, kw_only=True):
@@ -27,8 +32,8 @@ class Event(msgspec.Struct, kw_only=True):
 
     Times are in milliseconds since 1970.
 
-    kind: start, restart, function, task, workflow, sleep, signal (a wait for one), answer,
-    received (a signal or an update), cancel, version or end.
+    kind: start, restart, function, task, workflow, sleep, signal (a wait for one), condition,
+    send, answer, received (a signal or an update), cancel, timeout, version or end.
     state: for a step, one of waiting, retrying, done, failed, timed out or cancelled.
     """
 
@@ -72,6 +77,10 @@ def timeline(history: History) -> list[Event]:
         if record.kind == records.SIGNAL:
             value = _body_preview(record)
             events.append(Event(kind="received", name=record.name, at_ms=record.at_ms, value=value))
+        elif record.kind == records.CANCEL and record.step == records.TIMEOUT:
+            events.append(Event(kind="timeout", at_ms=record.at_ms))
+        elif record.kind == records.VERSION and record.name.startswith("leveret:"):
+            continue  # Leveret's own version marks mean nothing to users.
         elif not record.place:
             events.append(Event(kind=record.kind, name=record.name, at_ms=record.at_ms))
         elif record.place not in steps:
@@ -85,9 +94,14 @@ def timeline(history: History) -> list[Event]:
         state = "done" if history.end_record.name == records.SUCCESS else "failed"
         events.append(Event(kind="end", state=state, at_ms=history.end_record.at_ms))
         _add_outcome(events[-1], history.end_record)
+        if history.state == records.CANCELLED:
+            events[-1].state, events[-1].error, events[-1].stack = "cancelled", "", ""
+        for event in events:
+            if event.is_open:  # A forced cancel doesn't wait for the steps.
+                event.state, event.ended_ms = "cancelled", history.end_record.at_ms
     for event in events:
         # The names of these steps already contain their kind.
-        has_kind = event.kind in {"sleep", "signal", "answer"}
+        has_kind = event.kind in {"sleep", "signal", "condition", "send", "answer"}
         event.title = event.name if has_kind else f"{event.kind} {event.name}".strip()
     return events
 
@@ -112,7 +126,7 @@ def _step_event(first_record: Record, history: History) -> Event:
         at_ms=first_record.at_ms,
         due_ms=first_record.due_ms or None,
         key=key,
-        child=key if first_record.step == "workflow" else "",
+        child=(first_record.child or key) if first_record.step == "workflow" else "",
     )
 
 
@@ -120,12 +134,16 @@ def _update_step_event(event: Event, record: Record) -> None:
     event.state = _STATE_BY_KIND[record.kind]
     if record.kind == records.STEP_CLOSED and record.step == records.CANCEL:
         event.state = "cancelled"
-    elif record.kind == records.STEP_DONE and event.kind == "signal":
+    elif record.kind == records.STEP_DONE and event.kind in {"signal", "condition"}:
         event.state = "timed out"
     event.ended_ms = None if event.is_open else record.at_ms
     event.error = event.stack = ""
     if record.body:
         _add_outcome(event, record)
+    if record.kind == records.ATTEMPT_FAILED:
+        event.due_ms = record.due_ms or event.due_ms
+    elif event.state == "failed":
+        event.state = _STATE_BY_ERROR.get(event.error.partition(":")[0], "failed")
 
 
 def _add_outcome(event: Event, outcome: Record) -> None:

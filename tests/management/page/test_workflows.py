@@ -28,11 +28,23 @@ async def test_an_operator_approves_an_order_sees_it_fail_and_retries_it(driver)
         visitor.click("Retry from the failed step")
         visitor.click("Retry")
         visitor.see("succeeded")
+        visitor.find("//summary[contains(., 'task ship')]//*[name()='rect']")
+
+        visitor.go("/queues/%2F/workflow.order%2F8")
+        visitor.click("Purge")
+        visitor.see("This is a system queue", "//dialog")
+        visitor.click("Cancel")
+        visitor.go("/workflows/%2F/order/8")
+        visitor.click("Cancel the run")
+        visitor.find("//input[@name='force']").click()
+        visitor.click("Cancel it")
+        visitor.see("cancelled", "//dl")
 
     shop = Shop()
     shop.is_closed = True
     async with visited(driver) as here, worker(shop.app, here.broker.url):
         await shop.order.start_async("<i>7", 7)
+        await shop.order.start_async("8", 8)
         await here.does(steps)
 
-    assert ["charge", "ship", "refund", "ship"] == [name for name, _ in shop.done]
+    assert 2 == [name for name, _ in shop.done].count("ship")

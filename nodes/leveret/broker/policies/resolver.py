@@ -18,7 +18,7 @@ from leveret.broker.patterns import Pattern
 from leveret.catalog.model import CatalogModel, Exchange, Policy, Queue
 
 from .merge import EMPTY_DEFINITION, merge_policies
-from .system_queues import SystemQueues, without_harmful_settings
+from .system_queues import SystemQueues, is_retention_policy, without_harmful_settings
 
 CACHED_ALTERNATES_MAX: Final = 16_384
 """The maximum number of cached alternate exchange lookups. The cache is cleared when it is full."""
@@ -106,7 +106,7 @@ class _CompiledPolicy:
         self.definition: Mapping[str, object] = msgspec.json.decode(
             policy.definition, type=dict[str, object]
         )
-        self.affects_system_queues = bool(without_harmful_settings(self.definition))
+        self._harmless_definition = without_harmful_settings(self.definition)
         self.pattern: Pattern | None
         try:
             self.pattern = Pattern(policy.pattern)
@@ -118,6 +118,12 @@ class _CompiledPolicy:
             for kind in _KINDS_BY_APPLY_TO[policy.apply_to]
             if self.definition.keys().isdisjoint(_UNSUPPORTED_SETTINGS.get(kind, ()))
         )
+
+    def for_system_queue(self, queue: Queue) -> Mapping[str, object]:
+        """Return the settings that apply to a system queue."""
+        if is_retention_policy(self.policy.pattern, queue):
+            return self.definition
+        return self._harmless_definition
 
     def matches(self, name: str) -> bool:
         return self.pattern is not None and self.pattern.matches(name)
@@ -160,12 +166,16 @@ class PolicyResolver:
         in_force = self.for_queue(queue)
         if in_force == NO_POLICIES:
             return EMPTY_DEFINITION
+        if queue.uid in self.system_queues.kinds:
+            return merge_policies(
+                *(self._compile(one).for_system_queue(queue) if one else {} for one in in_force)
+            )
         merged = self._merged_definitions.get(in_force)
         if merged is None:
             merged = self._merged_definitions[in_force] = merge_policies(
                 self._definition(in_force.policy), self._definition(in_force.operator_policy)
             )
-        return without_harmful_settings(merged) if queue.uid in self.system_queues.kinds else merged
+        return merged
 
     def for_exchange(self, exchange: Exchange) -> Policy | None:
         """Return the policy that is in force for `exchange`."""
@@ -217,7 +227,7 @@ class PolicyResolver:
     def _first_match_for_queue(self, rules: list[_CompiledPolicy], queue: Queue) -> Policy | None:
         kind, is_system = "", queue.uid in self.system_queues.kinds
         for rule in rules:
-            if is_system and not rule.affects_system_queues:
+            if is_system and not rule.for_system_queue(queue):
                 continue
             if rule.kinds.isdisjoint(QUEUE_KINDS) or not rule.matches(queue.name):
                 continue

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
+from functools import lru_cache
 from typing import Final, Literal
 
 from leveret.broker.arguments import decode_arguments
@@ -42,8 +43,9 @@ _HARMFUL_SETTINGS: Final = frozenset(
         "stream-compact",
     }
 )
+_RESULT_STREAM: Final = "celery.results"
 _STREAM_KINDS: Final[Mapping[str, SystemKind]] = {
-    "celery.results": "results",
+    _RESULT_STREAM: "results",
     "celery.revoked": "results",
     "celery.chords": "chord",
 }
@@ -52,6 +54,7 @@ _LOCK_EXCHANGE: Final = "celery.unique."
 _CHORD_ARGUMENTS: Final = frozenset({"x-max-length", "x-overflow", "x-expires"})
 _UUID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _PREFIXES: Final = (records.QUEUE_PREFIX, "celery.")
+_decode_cached: Final = lru_cache(maxsize=16)(decode_arguments)
 SCHEDULER_PREFIXES: Final = ("celery.beat.", "celery.periodic.")
 """The prefixes of the scheduler's queues. Unlike task queues, they never have bindings."""
 
@@ -59,6 +62,11 @@ SCHEDULER_PREFIXES: Final = ("celery.beat.", "celery.periodic.")
 def without_harmful_settings(definition: Mapping[str, object]) -> dict[str, object]:
     """Remove the settings that would drop, refuse or reorder messages, or delete the queue."""
     return {key: value for key, value in definition.items() if key not in _HARMFUL_SETTINGS}
+
+
+def is_retention_policy(pattern: str, queue: Queue) -> bool:
+    """Return whether a policy names the stream of task results, and so may limit its retention."""
+    return queue.name == _RESULT_STREAM and "results" in pattern
 
 
 def is_listing_exchange(name: str, *, is_internal: bool) -> bool:
@@ -150,4 +158,4 @@ class SystemQueues:
 def _declared_kind(queue: Queue) -> SystemKind | None:
     if not queue.shard or not queue.name.startswith(_PREFIXES):
         return None
-    return kind_by_declaration(queue.name, decode_arguments(queue.arguments))
+    return kind_by_declaration(queue.name, _decode_cached(queue.arguments))

@@ -6,7 +6,7 @@ import { Badge, Empty, ErrorMessage, Form, Link, Name, pageUrl } from "./compone
 import { formatDateTime, formatDuration, formatTime } from "./format.js";
 
 const FAILURE_STEPS = new Set(["refused", "unroutable", "timed_out", "rejected", "dead_lettered", "dropped", "FAILURE"]);
-const WARNING_STEPS = new Set(["redelivered", "requeued", "returned", "purged", "deleted", "RETRY", "REVOKED"]);
+const WARNING_STEPS = new Set(["redelivered", "requeued", "returned", "purged", "deleted", "RETRY", "REVOKED", "CANCELLED"]);
 
 /** A link to the timeline of a task or message. */
 export const TraceLink = ({ id, children }) => html`<a href=${pageUrl(["trace"], { id })}>${children ?? html`<${Name} value=${id} />`}</a>`;

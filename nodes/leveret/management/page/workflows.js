@@ -8,18 +8,25 @@ import { useVhosts } from "./queues.js";
 import { formatDateTime, formatDuration, formatNumber, pluralize } from "./format.js";
 import { parseJson, toText } from "./values.js";
 
-const STATES = { RUNNING: ["running", ""], PAUSED: ["paused", "warning"], FAILURE: ["failed", "bad"], SUCCESS: ["succeeded", "good"] };
+const STATES = { RUNNING: ["running", ""], PAUSED: ["paused", "warning"], FAILURE: ["failed", "bad"], SUCCESS: ["succeeded", "good"], CANCELLED: ["cancelled", ""] };
 const STEP_BADGE_KINDS = { done: "good", failed: "bad", retrying: "warning", cancelled: "warning", "timed out": "warning" };
 const RUNS_MAX = 100;
 const EVENTS_MAX = 200;
 
 const StateBadge = ({ state }) => html`<${Badge} kind=${STATES[state]?.[1]}>${STATES[state]?.[0] ?? toText(state)}</${Badge}>`;
 
+const isOpen = (run) => run.state === "RUNNING" || run.state === "PAUSED";
+const formatSpan = (ms) => (ms < 1000 ? `${Math.max(ms, 0)} ms` : ms < 10_000 ? `${(ms / 1000).toFixed(1)} s` : formatDuration(ms));
+const runEndMs = (run) => (run.started_ms ?? 0) + Math.round(run.duration_s * 1000);
+const runDuration = (run) => (run.duration_s == null ? "" : formatSpan(Math.round(run.duration_s * 1000)));
+
 const RUN_COLUMNS = [
   { name: "Run", render: (run) => html`<${Link} to=${["workflows", run.vhost, run.workflow, run.run]} name=${run.run} />` },
   { name: "Workflow", isWideOnly: true, render: (run) => run.workflow },
   { name: "State", render: (run) => html`<${StateBadge} state=${run.state} />` },
-  { name: "Reason", isLong: true, render: (run) => run.reason },
+  { name: "Started", isWideOnly: true, render: (run) => run.started_ms && formatDateTime(run.started_ms) },
+  { name: "Duration", isNumber: true, render: runDuration },
+  { name: "Reason", isLong: true, isWideOnly: true, render: (run) => run.reason },
 ];
 
 export function Workflows({ query: { vhost = "", workflow = "", state = "", text = "" } }) {
@@ -45,7 +52,7 @@ function Runs({ vhost, query }) {
     ...Object.entries(STATES).map(([key, [label]]) => {
       const field = key.toLowerCase();
       const show = (row) => (row[field] ? html`<a href=${urlWith({ workflow: row.workflow, state: field })}>${formatNumber(row[field])}</a>` : "0");
-      return { name: label[0].toUpperCase() + label.slice(1), isNumber: true, render: show };
+      return { name: label[0].toUpperCase() + label.slice(1), isNumber: true, isWideOnly: key === "SUCCESS" || key === "CANCELLED", render: show };
     }),
   ];
   return html`<${Loaded} response=${workflows}>${(allWorkflows) => !allWorkflows.length
@@ -76,44 +83,66 @@ export function WorkflowRun({ names: [, vhost, workflow = "", id = ""], query })
   const [response] = useLive(`${apiPath}?count=${eventCount}`);
   return html`<h1>Run <${Name} value=${id} /></h1>
     <${Loaded} response=${response}>${(run) => {
-      const isUnfinished = run.state === "RUNNING" || run.state === "PAUSED";
-      const mayRetry = run.state === "FAILURE" || run.state === "PAUSED";
+      const isUnfinished = isOpen(run);
+      const mayResume = run.state === "FAILURE" || run.state === "PAUSED";
+      const mayRetry = mayResume || run.state === "CANCELLED";
+      const fromMs = run.events[0]?.at_ms ?? 0;
+      const span = { fromMs, toMs: Math.max(runEndMs(run), fromMs + 1, ...run.events.slice(-1).map((item) => item.at_ms)) };
       const waits = run.waits_for.map((item) => `${item.title}${item.due_ms ? `, until ${formatDateTime(item.due_ms)}` : ""}`);
       return html`<${DetailList} entries=${[
           ["Workflow", html`<a href=${pageUrl(["workflows"], { vhost, workflow })}><${Name} value=${workflow} /></a>`],
           ["State", html`<${StateBadge} state=${run.state} />`],
+          ["Started", run.started_ms && formatDateTime(run.started_ms)],
+          ["Duration", runDuration(run)],
           ["Current step", isUnfinished && (waits.slice(0, 3).join("; ") || (run.is_in_worker ? "a function in its worker" : run.state === "RUNNING" && "waiting for a worker"))],
           ["Restarts", run.restarts > 0 && formatNumber(run.restarts)],
           ["Retries", run.retries > 0 && formatNumber(run.retries)],
         ]} />
-        ${run.reason && html`<div class="failure"><strong>${toText(run.reason.split("\n")[0])}</strong>
+        ${run.reason && html`<div class="failure spaced"><strong>${toText(run.reason.split("\n")[0])}</strong>
           ${run.reason.includes("\n") && html`<pre>${toText(run.reason.slice(run.reason.indexOf("\n") + 1))}</pre>`}
-          ${run.state === "PAUSED" && html`<p>Correct the code and restart the workers, or retry the run from an earlier step.</p>`}</div>`}
+          ${run.state === "PAUSED" && !run.is_stuck && html`<p>Correct the code and restart the workers, or retry the run from an earlier step.</p>`}</div>`}
+        ${run.warnings?.length > 0 && html`<ul class="attention">${run.warnings.map((text) => html`<li key=${text}>${toText(text)}</li>`)}</ul>`}
         ${isUnfinished && run.workers === 0 && html`<p class="failure">No worker is available for this workflow. To continue the run, start a worker that imports the workflow.</p>`}
-        <div class="buttons">
+        <div class="buttons spaced">
           ${isUnfinished && html`<${SendSignal} apiPath=${apiPath} waits=${run.waits_for} />`}
-          ${run.state === "PAUSED" && html`<${ResumeRun} apiPath=${apiPath} />`}
-          ${mayRetry && run.events.some((item) => item.step && item.state === "failed") && html`<${RetryRun} apiPath=${apiPath} />`}
+          ${mayResume && html`<${ResumeRun} apiPath=${apiPath} hasFailed=${run.state === "FAILURE"} />`}
+          ${mayRetry && run.events.some((item) => item.step && item.error && item.state !== "retrying") && html`<${RetryRun} apiPath=${apiPath} />`}
           ${isUnfinished && html`<${CancelRun} apiPath=${apiPath} />`}
         </div>
         <section><h2>Timeline</h2>
           ${run.earlier > 0 && html`<p><a href=${pageUrl(["workflows", vhost, workflow, id], { count: 5 * eventCount })}>Show more of the ${pluralize(run.earlier, "earlier event")}</a></p>`}
-          ${run.events.map((item, index) => html`<${RunEvent} key=${run.earlier + index} event=${item} vhost=${vhost} apiPath=${apiPath} mayRetry=${mayRetry} />`)}
+          ${run.events.length > 0 && html`<div class="axis quiet" aria-hidden="true"><span><small>0</small><small>${formatSpan(span.toMs - span.fromMs)}</small></span></div>`}
+          ${run.events.map((item, index) => html`<${RunEvent} key=${run.earlier + index} span=${span} event=${item} vhost=${vhost} apiPath=${apiPath} mayRetry=${mayRetry} />`)}
         </section>`;
     }}</${Loaded}>`;
 }
 
-function RunEvent({ event, vhost, apiPath, mayRetry }) {
-  const ms = event.ended_ms && event.ended_ms - event.at_ms;
-  const durationText = ms > 0 && (ms < 1000 ? `${ms} ms` : formatDuration(ms));
+/** Shows when an event happened within the run. An instant gets the smallest visible width. */
+function TimeBar({ fromMs, toMs, span, kind = "" }) {
+  const percent = (ms) => (100 * (ms - span.fromMs)) / (span.toMs - span.fromMs);
+  const left = Math.min(Math.max(percent(fromMs), 0), 99);
+  return html`<svg class=${`track ${kind}`} viewBox="0 0 100 1" preserveAspectRatio="none" aria-hidden="true">
+    <rect x=${left} width=${Math.max(percent(toMs) - left, 1)} height="1" /></svg>`;
+}
+
+function RunEvent({ event, span, vhost, apiPath, mayRetry }) {
+  const isWaiting = event.state === "waiting" || event.state === "retrying";
+  const toMs = isWaiting ? span.toMs : (event.ended_ms ?? event.at_ms);
+  const fromMs = event.ready_ms ?? event.at_ms;
+  const durationText = toMs > fromMs && formatSpan(toMs - fromMs);
   const value = event.value !== "null" && event.value;
-  return html`<details class="message">
-    <summary><span class="quiet">${formatDateTime(event.at_ms)}</span> <b><${Name} value=${event.title} /></b>${" "}
-      ${event.state && html`<${Badge} kind=${STEP_BADGE_KINDS[event.state]}>${event.state}</${Badge}>`}
-      <span class="quiet">${[event.step && `step ${event.step}`, durationText].filter(Boolean).join(", ")}</span> <code>${toText(event.error || value || "")}</code></summary>
+  return html`<details class="message event">
+    <summary>
+      <span><b><${Name} value=${event.title} /></b>${" "}
+        ${event.state && html`<${Badge} kind=${STEP_BADGE_KINDS[event.state]}>${event.state}</${Badge}>`}
+        ${event.step && html`<small>step ${event.step}</small>`}</span>
+      <${TimeBar} fromMs=${fromMs} toMs=${toMs} span=${span} kind=${STEP_BADGE_KINDS[event.state]} />
+      <span class="took quiet">${durationText}</span>
+      ${(event.error || value) && html`<code>${toText(event.error || value)}</code>`}
+    </summary>
     <${DetailList} entries=${[
-      ["Time", formatDateTime(event.at_ms)], ["Ended", durationText && formatDateTime(event.ended_ms)], ["Due", event.due_ms && formatDateTime(event.due_ms)],
-      ["Idempotency key", event.key], ["Child run", event.kind === "workflow" && html`<${Link} to=${["workflows", vhost, event.name, event.key]} name=${event.key} />`],
+      ["Time", formatDateTime(fromMs)], ["Ended", durationText && event.ended_ms && formatDateTime(event.ended_ms)], ["Due", event.due_ms && formatDateTime(event.due_ms)],
+      ["Idempotency key", event.key], ["Child run", event.kind === "workflow" && html`<${Link} to=${["workflows", vhost, event.name, event.child]} name=${event.child} />`],
     ]} />
     ${value && html`<pre>${toText(value)}</pre>`}
     ${event.stack && html`<h3>Traceback</h3><pre>${toText(event.stack)}</pre>`}
@@ -143,11 +172,11 @@ function SendSignal({ apiPath, waits }) {
 function CancelRun({ apiPath }) {
   const run = async ({ force }) => {
     await request("POST", `${apiPath}/cancel`, { force: force === "on" });
-    return "The run was asked to cancel itself.";
+    return force === "on" ? "The run will end within seconds." : "The run was asked to cancel itself.";
   };
   return html`<${DialogButton} label="Cancel the run" title="Cancel this run?" submitLabel="Cancel it" isDangerous action=${run}
     text="The workflow gets the exception Cancelled, and can undo what it has done."
-    fields=${[{ name: "force", label: "Don't wait for the calls that are under way", type: "checkbox" }]} />`;
+    fields=${[{ name: "force", label: "Force: end the run within seconds, whatever it is doing", type: "checkbox" }]} />`;
 }
 
 function RetryRun({ apiPath, step }) {
@@ -156,10 +185,13 @@ function RetryRun({ apiPath, step }) {
     text="The run does this step and all later ones again, with new idempotency keys. What those steps did the first time, such as a refund, isn't undone." />`;
 }
 
-function ResumeRun({ apiPath }) {
+function ResumeRun({ apiPath, hasFailed }) {
   const run = async () => {
     await request("POST", `${apiPath}/resume`);
     return "A worker will try the run again.";
   };
-  return html`<${DialogButton} label="Resume" title="Resume this run?" action=${run} text="A worker tries the run again now. If the cause is still there, the run stays paused." />`;
+  return html`<${DialogButton} label="Resume" title="Resume this run?" action=${run}
+    text=${hasFailed
+      ? "A worker continues the run on the current code. Completed steps aren't repeated. If you haven't corrected the code, the run fails again."
+      : "A worker tries the run again now. If the cause is still there, the run stays paused."} />`;
 }

@@ -35,8 +35,9 @@ _STATE_TEXTS: Final = {
     "FAILURE": "failed",
     "RETRY": "asked for a retry",
     "REVOKED": "was revoked",
+    records.CANCELLED: "was cancelled",
 }
-_FINAL_STATES: Final = frozenset({"SUCCESS", "FAILURE", "REVOKED"})
+_FINAL_STATES: Final = frozenset({"SUCCESS", "FAILURE", "REVOKED", records.CANCELLED})
 STARTED_TEXT: Final = "was started"
 _WORKFLOW_TEXTS: Final = {
     records.START: STARTED_TEXT,
@@ -146,6 +147,8 @@ def to_timeline_step(
         elif fingerprint.type in _WORKFLOW_TEXTS:
             task, id_ = records.split_history_queue_name(group.queue)
             state = fingerprint.header_text("name") if fingerprint.type == records.ENDED else ""
+            if state and fingerprint.header_text("step") == records.CANCEL:
+                state = records.CANCELLED
             kind, words = "workflow", _STATE_TEXTS.get(state) or _WORKFLOW_TEXTS[fingerprint.type]
             text = f"The workflow {task} {words}"
         else:

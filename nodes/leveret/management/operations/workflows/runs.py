@@ -17,6 +17,7 @@ from leveret.histories import records
 from leveret.histories.timeline import Event, failure_reason, timeline
 from leveret.management.operations.access_rules import ReadableQueueAccess, WorkflowRunAccess
 from leveret.management.operations.catalog_access import read_catalog_requiring
+from leveret.management.operations.cluster_wide import call_all_nodes
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.operation import (
     CommandTarget,
@@ -30,6 +31,8 @@ from leveret.management.operations.rows import ROWS_PER_STEP
 from leveret.management.operations.table import OperationError
 
 from .history import find_run, is_run, load_history, read_history_messages
+from .times import local_run_times
+from .waits import STUCK_PAUSE_NAME
 
 SUBJECT: Final = "Workflows"
 OPEN_STATE: Final = "open"
@@ -37,10 +40,13 @@ RUN_STATES: Final = (
     OPEN_STATE,
     *(state.lower() for state in (records.STATE_RUNNING, *records.LISTED_STATES)),
 )
+_STATES_WITH_REASON: Final = frozenset({records.STATE_PAUSED, records.FAILURE})
 RUNS_WITH_REASON_MAX: Final = 100
 """A listing shows why a workflow run is paused or has failed, but only for this many runs. Finding
 the reason is expensive, because the run's history must be read."""
 REASONS_TIMEOUT_S: Final = 3.0
+RUNS_WITH_TIMES_MAX: Final = 1_000
+TIMES_TIMEOUT_S: Final = 1.5
 EVENTS_MAX: Final = 200
 REASON_TAIL_RECORDS: Final = 8
 """The number of records at the end of a history that are searched first for the reason why a run
@@ -73,6 +79,18 @@ class RunSummary(msgspec.Struct, kw_only=True):
     queue: str
     state: str
     reason: str = ""
+    started_ms: int | None = None
+    """When the run started, in milliseconds since 1970. None if that is unknown."""
+    ended_ms: int | None = None
+    duration_s: float | None = None
+    """How long the run took, or has been open."""
+
+    def set_times(self, started_ms: int | None, ended_ms: int | None, now_ms: int) -> None:
+        """Set the times. An open run has no end, even if it ended before a retry."""
+        is_open = self.state in {records.STATE_RUNNING, records.STATE_PAUSED}
+        self.started_ms, self.ended_ms = started_ms, None if is_open else ended_ms
+        if started_ms and (until_ms := now_ms if is_open else ended_ms):
+            self.duration_s = max(until_ms - started_ms, 0) / 1000
 
 
 class RunDetails(RunSummary, kw_only=True):
@@ -80,6 +98,10 @@ class RunDetails(RunSummary, kw_only=True):
 
     workers: int | None
     is_in_worker: bool
+    is_stuck: bool = False
+    """Whether a node has paused the run, because nothing would wake it up."""
+    warnings: list[str] = []
+    """The reports of steps that got other arguments in a replay than before."""
     restarts: int
     retries: int
     waits_for: list[Event]
@@ -124,7 +146,6 @@ async def list_workflows(context: NodeContext, vhost: VhostArgument) -> list[Wor
 @operation(
     access=ReadableQueueAccess(),
     http="GET /api/workflow-runs/{vhost}",
-    columns=("workflow", "run", "state", "reason"),
 )
 async def list_runs(
     context: NodeContext,
@@ -166,9 +187,15 @@ async def list_runs(
             found.append((queue, row))
             if len(found) == count:
                 break
+    rows = {queue.uid: row for queue, row in found[:RUNS_WITH_TIMES_MAX]}
+    replies, _ = await call_all_nodes(
+        context, local_run_times, timeout_s=TIMES_TIMEOUT_S, uids=list(rows)
+    )
+    for uid, started_ms, ended_ms in (one for times in replies.values() for one in times):
+        rows[uid].set_times(started_ms, ended_ms, context.directory.now_ms())
     with trio.move_on_after(REASONS_TIMEOUT_S):
         for queue, row in found[:RUNS_WITH_REASON_MAX]:
-            if row.state in {records.STATE_PAUSED, records.FAILURE}:
+            if row.state in _STATES_WITH_REASON:
                 with suppress(OperationError):
                     row.reason = (await _read_failure_reason(context, queue, row.state)).partition(
                         "\n"
@@ -199,21 +226,26 @@ async def show_run(
     history = await load_history(context, queue)
     events = timeline(history)
     last = history.pause_record if history.end_record is None else history.end_record
-    return RunDetails(
+    details = RunDetails(
         vhost=vhost,
         workflow=workflow,
         run=run,
         queue=queue.name,
         state=history.state,
-        reason="" if last is None or history.state == records.SUCCESS else failure_reason(last),
+        reason=failure_reason(last) if last and history.state in _STATES_WITH_REASON else "",
+        warnings=[one.body.decode(errors="replace") for one in history.warnings.values()][:count],
         workers=await _consumer_count(context, vhost, records.wakeup_queue_name(workflow)),
         is_in_worker=bool(await _consumer_count(context, vhost, queue.name)),
+        is_stuck=last is not None and last.name == STUCK_PAUSE_NAME,
         restarts=history.restart_count,
         retries=history.retry_count,
         waits_for=[event for event in events if event.is_open][:count],
         earlier=max(len(events) - count, 0),
         events=events[-count:],
     )
+    start_ms, end_ms = (one.at_ms if one else None for one in (history.start, history.end_record))
+    details.set_times(start_ms, end_ms, context.directory.now_ms())
+    return details
 
 
 def run_counts_by_state(model: CatalogModel, vhost: str) -> Iterator[tuple[str, str, int]]:
@@ -269,6 +301,18 @@ async def _read_failure_reason(context: NodeContext, queue: Queue, state: str) -
     return ""
 
 
+@list_runs.command()
+def _print_runs(target: CommandTarget, reply: list[RunSummary]) -> None:
+    # Scripts read the columns by position, so their output keeps its four.
+    columns = ("workflow", "run", "state", "reason", "started", "duration_s")
+    rows = [
+        msgspec.structs.asdict(run)
+        | {"started": run.started_ms and _format_utc_time(run.started_ms)}
+        for run in reply
+    ]
+    target.print_table(rows, columns if target.as_json or target.is_table_output else columns[:4])
+
+
 @show_run.command()
 def _print_run(target: CommandTarget, reply: RunDetails) -> None:
     if not target.as_json:
@@ -292,6 +336,7 @@ def _event_row(event: Event) -> dict[str, str]:
 
 def _summary_lines(details: RunDetails) -> list[str]:
     lines = [f"{details.state}: {details.reason}" if details.reason else details.state]
+    lines += (f"Warning: {text}" for text in details.warnings)
     if details.earlier:
         lines.append(f"{details.earlier} earlier events are not shown; see --count.")
     for event in details.waits_for:
@@ -303,7 +348,7 @@ def _summary_lines(details: RunDetails) -> list[str]:
             "imports the workflow."
         )
     failed = [event for event in details.events if event.stack]
-    if details.state != "SUCCESS" and failed:
+    if details.state not in {records.SUCCESS, records.CANCELLED} and failed:
         # Prefer a step's traceback, which shows the cause. The run's own traceback shows only where
         # the step was called.
         lines.append(next((one for one in reversed(failed) if one.step), failed[-1]).stack)
