@@ -6,7 +6,7 @@ costs more than running a short task, so both loops hand over their jobs in batc
 
 from __future__ import annotations
 
-import _thread
+import importlib
 import os
 import sys
 import threading
@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import sniffio
 import trio
-from outcome import Error, Outcome, Value, acapture
+from outcome import Error, Outcome, Value, acapture, capture
 
 if TYPE_CHECKING:
     import asyncio
@@ -167,23 +167,53 @@ class _Dispatcher:
 
 def _get_loop() -> asyncio.AbstractEventLoop:
     """Return this process's shared loop, starting it on first use."""
-    import asyncio  # noqa: PLC0415 - for programs that use it
-
     with _lock:
         if os.getpid() not in _loops_by_pid:
-            loop = _loops_by_pid[os.getpid()] = asyncio.new_event_loop()
-            monkey = sys.modules.get("gevent.monkey")
-            if monkey is not None and monkey.is_module_patched("threading"):
-                # In a greenlet, the loop would seem to be running in all other greenlets too.
-                monkey.get_original(_thread.__name__, "start_new_thread")(_run_forever, (loop,))
-            else:
-                name = "leveret asyncio"
-                threading.Thread(target=_run_forever, args=[loop], name=name, daemon=True).start()
+            # Use a real thread even under gevent. In a greenlet, the loop would seem to be running
+            # in all other greenlets too.
+            created = _unpatched("queue", "SimpleQueue")()
+            _unpatched("_thread", "start_new_thread")(_run_loop, (created.put,))
+            _loops_by_pid[os.getpid()] = created.get().unwrap()
         return _loops_by_pid[os.getpid()]
 
 
-def _run_forever(loop: asyncio.AbstractEventLoop) -> None:
+def _unpatched(module: str, name: str) -> Any:
+    """Return a name of the standard library as it was before gevent patched it."""
+    if (monkey := sys.modules.get("gevent.monkey")) is not None:
+        return monkey.get_original(module, name)
+    return getattr(importlib.import_module(module), name)
+
+
+def _create_loop() -> asyncio.AbstractEventLoop:
+    import asyncio  # noqa: PLC0415 - for programs that use it
+    from concurrent.futures import Future, ThreadPoolExecutor  # noqa: PLC0415 - likewise
+
+    class RealThreads(ThreadPoolExecutor):
+        """Python can't join the greenlets of another thread, so it would hang at its exit."""
+
+        def submit(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
+            future: Future[T] = Future()
+
+            def run() -> None:
+                if future.set_running_or_notify_cancel():
+                    try:
+                        future.set_result(function(*args, **kwargs))
+                    except BaseException as error:  # noqa: BLE001 - raised in the caller
+                        future.set_exception(error)
+
+            _unpatched("_thread", "start_new_thread")(run, ())
+            return future
+
+    loop = asyncio.new_event_loop()
+    if "gevent.monkey" in sys.modules:
+        loop.set_default_executor(RealThreads())
+    return loop
+
+
+def _run_loop(report: Callable[[Outcome[asyncio.AbstractEventLoop]], None]) -> None:
     sniffio.thread_local.name = "asyncio"  # the jobs' contexts come from trio
-    while True:  # a task's `sys.exit` or `loop.stop` must not end the other tasks
+    created = capture(_create_loop)
+    report(created)
+    while isinstance(created, Value):  # a task's `sys.exit` or `loop.stop` must not end the others
         with suppress(SystemExit, KeyboardInterrupt):
-            loop.run_forever()
+            created.value.run_forever()
