@@ -18,6 +18,7 @@ from leveret.tasks.exceptions import (
     TimeLimitExceeded,
 )
 from leveret.tasks.runtime.async_library import choose_library
+from leveret.tasks.signals import Signal
 from leveret.tasks.worker import Worker
 from leveret.testing import blocking
 
@@ -90,6 +91,15 @@ async def test_a_failed_startup_hook_stops_the_worker(app, leveret_worker):
             pass
     with pytest.raises(TypeError, match="async def"):
         app.on_startup(lambda: None)
+
+
+def test_an_async_signal_handler_is_pointed_to_the_hooks(caplog):
+    async def open_pool(**_): ...
+
+    signal = Signal("worker_process_init")
+    signal.connect(open_pool)
+    signal.send()
+    assert "@app.on_startup" in caplog.text
 
 
 @pytest.mark.parametrize(

@@ -18,6 +18,7 @@ import threading
 import weakref
 from collections.abc import Callable, Hashable
 from functools import partial
+from types import CoroutineType
 from typing import Any, Final, NamedTuple, TypeVar, overload
 
 from .support.introspection import signature_of
@@ -26,6 +27,10 @@ log = logging.getLogger(__name__)
 
 Handler = Callable[..., object]
 F = TypeVar("F", bound=Handler)
+_USE_HOOKS: Final = (
+    "a signal handler is not awaited, so it must be a plain `def`. For async code at a worker's "
+    "start and end, use @app.on_startup and @app.on_shutdown"
+)
 
 
 def _identity_key(target: object) -> Hashable:
@@ -141,6 +146,9 @@ class Signal:
         for handler in self._handlers_for(sender) if self.receivers else ():
             try:
                 response = handler(signal=self, sender=sender, **said)
+                if type(response) is CoroutineType and self.name.startswith("worker_"):
+                    response.close()
+                    raise TypeError(_USE_HOOKS)  # noqa: TRY301 - logged like the handler's errors
             except (Exception, SystemExit) as error:
                 if self._may_exit and isinstance(error, SystemExit):
                     log.error(  # noqa: TRY400

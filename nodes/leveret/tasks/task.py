@@ -236,7 +236,9 @@ class Task(RunnableTask[P, R, T]):
             if self.is_async:  # it may need the caller's loop
                 return await run_in_thread(partial(self.apply_async, args, kwargs))
             return self.apply_async(args, kwargs)
-        return cast("AsyncResult[T]", await self.app.call_async(self.signature(args, kwargs)))
+        call = self.signature(args, kwargs)
+        call.is_through = not self.calls_itself
+        return cast("AsyncResult[T]", await self.app.call_async(call))
 
     def apply(
         self,

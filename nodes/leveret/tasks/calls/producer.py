@@ -45,6 +45,11 @@ def _parent_request() -> Request | None:
     return None if call is None or call[1].called_directly else call[1]
 
 
+def _is_plain_call(task: Signature) -> bool:
+    """Return whether a signature comes from `delay` or `send`, outside a task."""
+    return task.is_through and not (current_call.get() or capturing_batch.get())
+
+
 def _record_child_result(result: AnyResult, options: Mapping[str, Any]) -> None:
     """Add a result to the running task's children, unless `trail` or `add_to_parent` is off."""
     call = current_call.get()
@@ -196,9 +201,7 @@ class Producer(SignatureApp):
         **options: Any,
     ) -> Any:
         """Send a signature, and return its result once the broker has confirmed the messages."""
-        if task.is_through and not (
-            options or args or kwargs or current_call.get() or capturing_batch.get()
-        ):
+        if _is_plain_call(task) and not (options or args or kwargs):
             result, batch, key = self._build_simple_batch(task)
         else:
             result, batch, key = run_to_end(self._build_batch(task, args, kwargs, options))
@@ -224,7 +227,11 @@ class Producer(SignatureApp):
     ) -> Any:
         """Send a signature from trio or asyncio code, and return its result once confirmed."""
         await self._prepare_reply_to()
-        result, batch, key = await run_cooperatively(self._build_batch(task, args, kwargs, options))
+        if _is_plain_call(task) and not (options or args or kwargs):
+            result, batch, key = self._build_simple_batch(task)
+        else:
+            work = self._build_batch(task, args, kwargs, options)
+            result, batch, key = await run_cooperatively(work)
         if key is not None:
             return await unique.send_unique_async(self, batch, key, result)
         await self._send_async(batch)
