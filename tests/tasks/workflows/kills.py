@@ -44,6 +44,24 @@ MISTAKES = {
             "leveret.histories.history:History.key_named", "self.start.id,", "f'{id(self)}',"
         ),
     ),
+    "branches share a key": (
+        "none",
+        SourceEdit(f"{HERE}.flow:StepCaller._key_name", "branch.key.is_taken and", "False and"),
+    ),
+    "a retry has a new key": (
+        "none",
+        SourceEdit(
+            "leveret.histories.history:History.key_named",
+            'name + self._key_renewals.get(name, "")',
+            "name + str(first is None)",
+        ),
+    ),
+    "a cancel waits for the next attempt": (
+        "none",
+        SourceEdit(
+            f"{HERE}.steps:StepExecutor._next_function_action", "step.is_cancelled and", "False and"
+        ),
+    ),
     "two workers share a run": (
         "none",
         SourceEdit(
@@ -176,7 +194,8 @@ class Scenario:
         expected = {number: items_of(number) for number in numbers}
         self.wrong += self.payments.problems(expected)
         self.calls = self.payments.count()
-        if self.fault == "none" and self.calls != sum(map(len, expected.values())):
+        # One payment of each order is retried.
+        if self.fault == "none" and self.calls != sum(len(one) + 1 for one in expected.values()):
             self.wrong.append("a step ran twice, although nothing failed")
 
 

@@ -16,9 +16,9 @@ import trio
 
 from leveret.client import Channel
 from leveret.tasks import App
-from leveret.tasks.workflows import Cancelled, activation
+from leveret.tasks.workflows import Cancelled, activation, current_step
 
-ITEMS = ("card", "task", "branch", "child", "block", "second round")
+ITEMS = ("card", "task", "branch", "child", "block", "retried", "second round")
 """What each order pays for, once. An order that is cancelled gets a refund in place of the last."""
 WORDS = ["first", "second"]
 
@@ -72,6 +72,12 @@ def shop(url: str, payments: Payments, *, nap_s: float, work_s: Callable[[], flo
         await trio.sleep(work_s())
         return receipt
 
+    async def pay_at_second_attempt(key, number, item):
+        receipt = await pay(key, number, item) if item == "retried" else None
+        if current_step().attempt == 1:
+            raise ConnectionError("the reply was lost")
+        return receipt or await pay(key, number, item)
+
     @app.task(name="pay", bind=True, shared=False)
     async def pay_task(self, number, item, quote):
         return await pay(self.request.id, number, item, quote)
@@ -94,11 +100,18 @@ def shop(url: str, payments: Payments, *, nap_s: float, work_s: Callable[[], flo
         quote = await flow.call(pay_task, number, "task", card)
         async with flow.open_nursery() as nursery:
             nursery.start_soon(branch, flow, number, card)
+            retrying = flow.with_options(retries=math.inf, backoff=nap_s, backoff_factor=1)
+            nursery.start_soon(retrying.call, pay_at_second_attempt, flow.key, number, "retried")
             nursery.start_soon(flow.call, child, number, quote)
             quote = await flow.call(pay, flow.key, number, "block", quote)
         try:
             await flow.answer(await flow.wait_for("ready", timeout=3600))
-            words = [await flow.wait_for("word", timeout=3600)]
+            # The word or the cancel comes first, and so the second attempt never starts.
+            patient = flow.with_options(retries=math.inf, backoff=3600)
+            _, *words = await flow.first(
+                patient.call(pay_at_second_attempt, flow.key, number, "late fee"),
+                flow.wait_for("word", timeout=3600),
+            )
         except Cancelled:
             await flow.call(pay, flow.key, number, "refund", quote)
             return "refunded"

@@ -2,6 +2,7 @@
 
 python -m tests.tasks.workflows.real_kills points       # a worker dies at each of its writes
 python -m tests.tasks.workflows.real_kills nodes 100    # three nodes and the workers die in turn
+python -m tests.tasks.workflows.real_kills freezes 2000 # they also get SIGSTOP, for up to 15 s
 python -m tests.tasks.workflows.real_kills deploy 1000  # new code while so many runs are open
 """
 
@@ -16,8 +17,9 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, nullcontext
+from functools import partial
 from pathlib import Path
 
 import trio
@@ -31,6 +33,9 @@ from tests.tasks.workflows.orders import Payments, customer, dying_at_each_write
 
 ROOT = Path(__file__).parents[3]
 WITHIN_S = 300.0
+FREEZE_MAX_S = 15.0
+OPEN_ORDERS_MAX = 100
+"""How many orders are open at a time while processes are frozen."""
 LEVERET = (sys.executable, "-m", "leveret.cli.main")
 
 
@@ -66,6 +71,11 @@ def _work(folder: Path, url: str, how: str) -> None:
                 is_new(f"worker {os.getpid()}")
                 await die()
 
+            elif how == "freezes":
+                await trio.sleep(random.uniform(10, 60))
+                is_new(f"worker {os.getpid()}")
+                await die()
+
     activation.WORKER_CRASHES_MAX = math.inf  # or runs are paused as the cause of these deaths
     parent = os.getppid()
     while parent == os.getppid():
@@ -90,8 +100,9 @@ def _process(*command: object, **options: object) -> Iterator[subprocess.Popen]:
 
 def kill(folder: Path, how: str, orders: int = 1) -> tuple[int, list[str]]:
     """Take orders to their ends; return how many processes were killed, and what went wrong."""
-    wrong, killed = [], []
-    cluster = Nodes(how, nodes.members(folder) if how == "nodes" else [nodes.node(folder)])
+    wrong, killed, frozen, workers = [], [], [], []
+    cluster = Nodes(how, [nodes.node(folder)] if how == "points" else nodes.members(folder))
+    open_orders = trio.Semaphore(OPEN_ORDERS_MAX if how == "freezes" else orders)
     (folder / "points").touch()
 
     async def order(app: App, number: int) -> None:
@@ -99,8 +110,34 @@ def kill(folder: Path, how: str, orders: int = 1) -> tuple[int, list[str]]:
         # However slowly nodes restart, some orders begin at the death of each node.
         while how == "nodes" and len(killed) < number * 4 // orders:  # noqa: ASYNC110 - simpler than events
             await trio.sleep(0.1)
-        with trio.fail_after(WITHIN_S):
-            wrong.extend(await customer(app, number, lambda: random.random() * spread_s))
+        async with open_orders:
+            if how == "freezes" and not number % OPEN_ORDERS_MAX:
+                print(f"{time.strftime('%X')}: order {number} begins", *wrong, flush=True)
+            with trio.move_on_after(WITHIN_S):
+                wrong.extend(await customer(app, number, lambda: random.random() * spread_s))
+                return
+            wrong.append(f"order {number} did not end")
+
+    async def freeze(send_signal: Callable[[signal.Signals], None]) -> None:
+        frozen.append(random.choice((FREEZE_MAX_S, random.uniform(1, FREEZE_MAX_S))))
+        send_signal(signal.SIGSTOP)
+        try:
+            await trio.sleep(frozen[-1])
+        finally:
+            send_signal(signal.SIGCONT)
+
+    async def freeze_workers() -> None:
+        while True:
+            await trio.sleep(random.uniform(5, 30))
+            await freeze(partial(os.killpg, random.choice(workers).pid))
+
+    async def freeze_and_kill_nodes() -> None:
+        while True:
+            await trio.sleep(random.uniform(15, 40))
+            await freeze(random.choice(cluster.members).signal)
+            await trio.sleep(random.uniform(15, 40))
+            killed.append((member := random.choice(cluster.members)).pid)
+            await trio.to_thread.run_sync(member.restart)
 
     async def kill_nodes() -> None:
         while True:
@@ -117,6 +154,9 @@ def kill(folder: Path, how: str, orders: int = 1) -> tuple[int, list[str]]:
         async with app.open(), trio.open_nursery() as harming:
             if how == "nodes":
                 harming.start_soon(kill_nodes)
+            elif how == "freezes":
+                harming.start_soon(freeze_workers)
+                harming.start_soon(freeze_and_kill_nodes)
             async with trio.open_nursery() as ordering:
                 for number in range(orders):
                     ordering.start_soon(order, app, number)
@@ -127,11 +167,14 @@ def kill(folder: Path, how: str, orders: int = 1) -> tuple[int, list[str]]:
         stack.callback(cluster.stop)
         cluster.start()
         work = (sys.executable, "-m", __spec__.name, "work", folder, cluster.url, how)
-        for _ in range(2 if how == "nodes" else 1):
+        workers += (
             stack.enter_context(_process(*work, cwd=ROOT))
+            for _ in range(1 if how == "points" else 2)
+        )
         trio.run(main, _app(cluster.url, payments))
         wrong += payments.problems({number: items_of(number) for number in range(orders)})
         print(f"{len(killed)} nodes were killed; {payments.count()} calls of the payment service")
+        print(f"{len(frozen)} processes were frozen, for {sum(frozen):.0f} s in all")
     return len(killed) + len((folder / "points").read_text().splitlines()), wrong
 
 
