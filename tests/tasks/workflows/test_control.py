@@ -8,8 +8,10 @@ import trio
 
 from leveret.histories import records
 from leveret.histories.records import Record
+from leveret.tasks import App
 from leveret.tasks.workflows import Cancelled, TimedOut, current_step, steps
 from leveret.testing.tasks import worker
+from tests.tasks.workflows.lives import Life
 
 KILLS = pytest.mark.parametrize("kill", [None, "after_step"])
 
@@ -286,3 +288,34 @@ async def test_a_wrong_option_is_explained(app, leveret_worker, autojump_clock, 
     async with leveret_worker(app):
         with pytest.raises((TypeError, ValueError), match=text):
             await (await main.send())
+
+
+async def test_a_function_whose_worker_died_is_repeated_after_a_cancel(
+    app, leveret_broker, autojump_clock, note, done
+):
+    async def charge():
+        done.append("charge")
+        await trio.sleep(10)
+        return "payment"
+
+    @app.workflow
+    async def order(flow):
+        payment = await flow.call(charge)
+        try:
+            await flow.call(note, "ship")
+        except Cancelled:
+            await flow.call(note, f"refund {payment}")
+
+    app.conf.broker_url = leveret_broker.url
+    caller = App("caller", broker=leveret_broker.url, backend="rpc://", set_as_current=False)
+    async with caller.open(), trio.open_nursery() as nursery:
+        await nursery.start((first := Life(app)).run)
+        run = await caller.workflow(name=order.name)(order.function).send()
+        await trio.sleep(5)
+        first.kill()
+        await run.cancel_async()
+        await nursery.start((second := Life(app)).run)
+        await run
+        second.kill()
+
+    assert ["charge", "charge", "refund payment"] == done

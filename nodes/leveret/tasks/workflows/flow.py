@@ -115,9 +115,9 @@ class StepCaller:
         return workflow.run(await self._await_step("send", name, call=call, arguments=digest))
 
     async def _call(self, call: partial[Any], key_name: str, *, on_asyncio: bool = False) -> Any:
-        target, former_name = call.func, ""
+        target, former_name = call.func, calls.short_name(call.func)
         if isinstance(target, Signature) and target.subtask_type is None:
-            merged, former_name = target.clone(call.args, call.keywords), type(target).__name__
+            merged = target.clone(call.args, call.keywords)
             target = self._workflow_named(merged.task) or merged
             call = partial(target, *merged.args, **merged.kwargs)
         kind: StepKind = "function"

@@ -56,7 +56,7 @@ class Step:
     qualname: str = ""
     """The qualified name of the step's function, which a replay compares too."""
     former_name: str = ""
-    """The name under which earlier releases recorded this step."""
+    """The name under which earlier releases recorded a signature, or a task in a `partial`."""
     arguments: str = ""
     """A digest of the arguments."""
     key_name: str = ""
@@ -193,7 +193,8 @@ class BranchScheduler:
         if step_id in self._finished_step_ids:
             return None
         step = self.open_steps.get(step_id)
-        if step is None or record.name not in {step.name, step.former_name}:
+        is_former = step is not None and not record.format and record.name == step.former_name
+        if step is None or not (record.name == step.name or is_former):
             raise Mismatch(self._describe_mismatch(step_id, record.name, step))
         if record.qualname and record.qualname != step.qualname:
             raise Mismatch(
