@@ -9,7 +9,7 @@ import trio
 from leveret.histories import records
 from leveret.histories.records import Record
 from leveret.tasks import App
-from leveret.tasks.workflows import Cancelled, TimedOut, current_step, steps
+from leveret.tasks.workflows import Cancelled, TimedOut, UnknownRun, current_step, steps
 from leveret.testing.tasks import worker
 from tests.tasks.workflows.lives import Life
 
@@ -319,3 +319,22 @@ async def test_a_function_whose_worker_died_is_repeated_after_a_cancel(
         second.kill()
 
     assert ["charge", "charge", "refund payment"] == done
+
+
+async def test_a_run_starts_when_the_transaction_commits(app, leveret_worker, monkeypatch):
+    on_commit = []
+    monkeypatch.setattr("leveret.tasks.task._outboxes", [])
+    monkeypatch.setattr(
+        "django.db.transaction.on_commit", lambda send, using: on_commit.append(send)
+    )
+
+    @app.workflow
+    async def order(flow, number):
+        return flow.id, number
+
+    async with leveret_worker(app):
+        run = order.start_on_commit("order-7", 7)
+        with pytest.raises(UnknownRun):
+            await run.status_async()
+        await trio.to_thread.run_sync(*on_commit)
+        assert ["order-7", 7] == await run

@@ -2,6 +2,7 @@
 
 import json
 import logging
+import pickle
 import subprocess
 from dataclasses import dataclass
 from enum import Enum
@@ -15,6 +16,7 @@ import trio
 
 from leveret.tasks import signals
 from leveret.tasks.endpoint.result_cache import decoded_result
+from leveret.tasks.execution.step_errors import PickledByState
 from leveret.tasks.protocol import serialization
 from leveret.tasks.utils.log import get_task_logger
 from leveret.tasks.workflows import current_step
@@ -136,11 +138,12 @@ def raised(function, *args, **kwargs):
 def test_an_error_keeps_its_class_text_and_attributes(error, attributes):
     meta = failure_meta(error)
     meta.result = serialization.from_json(serialization.encode(meta.result, "json").body)
-    rebuilt = decoded_result(meta)
 
-    assert (type(error), str(error)) == (type(rebuilt), str(rebuilt))
-    for name in attributes.split():
-        assert getattr(error, name) == getattr(rebuilt, name)
+    # A task's child process sends its error to the worker with pickle.
+    for rebuilt in (decoded_result(meta), pickle.loads(pickle.dumps(PickledByState(error)))):
+        assert (type(error), str(error)) == (type(rebuilt), str(rebuilt))
+        for name in attributes.split():
+            assert getattr(error, name) == getattr(rebuilt, name)
 
 
 def test_an_http_error_keeps_its_response_but_no_credentials():

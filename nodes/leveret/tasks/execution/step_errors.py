@@ -5,12 +5,23 @@ from __future__ import annotations
 from typing import Any, Final
 
 from leveret.histories.records import is_history_queue
-from leveret.tasks.protocol.error_state import STATE_KEY, error_state, safe_text
+from leveret.tasks.protocol.error_state import STATE_KEY, error_from_state, error_state, safe_text
 from leveret.tasks.protocol.message import Request
 
 from .runner import exception_to_dict
 
 BRIEF_TEXT_LENGTH_MAX: Final = 500
+
+
+class PickledByState:
+    """Unpickles as the given exception, without calling its constructor."""
+
+    def __init__(self, error: Exception) -> None:
+        self._error = error
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        state = step_error_to_dict(self._error).get(STATE_KEY)
+        return self._error.__reduce__() if state is None else (error_from_state, (state,))  # type: ignore[return-value]
 
 
 def is_step(request: Request) -> bool:

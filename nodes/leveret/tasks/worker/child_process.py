@@ -30,7 +30,7 @@ from leveret.tasks.execution.runner import (
     run_task,
     run_with_time_limits,
 )
-from leveret.tasks.execution.step_errors import is_step, step_error_to_dict
+from leveret.tasks.execution.step_errors import PickledByState, is_step
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.signature import signature
 
@@ -224,8 +224,8 @@ def _pickle_outcome(request: Request, outcome: TaskOutcome) -> bytes:
         return pickle.dumps((OUTCOME_MESSAGE, (values, memory_kib, changes)))
 
     value = outcome.value
-    if outcome.is_failure and is_step(request) and not isinstance(value, Reject):
-        value = _UnpicklableError(step_error_to_dict(value))  # pickle would call its constructor
+    if outcome.is_failure and is_step(request) and isinstance(value, Exception):
+        value = PickledByState(value)
     try:
         pickled = dumps(outcome.state, value, outcome.traceback)
         if not isinstance(value, int | float | None):
