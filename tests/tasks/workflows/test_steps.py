@@ -1,7 +1,6 @@
 """A step's key, arguments, name, errors and surroundings."""
 
 import json
-import logging
 import pickle
 import subprocess
 from dataclasses import dataclass
@@ -325,5 +324,5 @@ async def test_a_function_gets_the_signals_and_the_log_context_of_a_task(
         signal.disconnect(note)
 
     assert [(key, "begins"), (key, "SUCCESS")] == done
-    warnings = [one for one in caplog.records if one.levelno == logging.WARNING]
+    warnings = [one for one in caplog.records if one.name in {__name__, "steps"}]
     assert [("beginning", run.id), ("working", key)] == [(one.msg, one.task_id) for one in warnings]
