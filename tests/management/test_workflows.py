@@ -248,3 +248,26 @@ async def test_the_actor_of_a_sleeping_run_is_freed_without_the_garbage_collecto
         finally:
             gc.enable()
         assert "RUNNING" == await run.status_async()
+
+
+async def test_a_run_that_failed_on_a_bug_is_resumed_and_listed_again(autojump_clock) -> None:
+    shop, code = Shop(), {}
+
+    @shop.app.workflow(name="buggy")
+    async def buggy(flow):
+        await flow.sleep(1)
+        return await flow.wait_for(code["signal"])
+
+    async def states(here):
+        await trio.sleep(3)
+        return [row["state"] for row in await here.api.get(RUNS)]
+
+    async with managed(1) as here, worker(shop.app, here.cluster.url):
+        await buggy.start_async(7)
+        seen = await states(here)
+        for _ in range(2):  # before and after the correction
+            await here.api.call("POST", f"{RUNS}/buggy/7/resume")
+            seen += await states(here)
+            code["signal"] = "approved"
+
+    assert ["FAILURE", "FAILURE", "RUNNING"] == seen
