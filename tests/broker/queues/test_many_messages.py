@@ -14,6 +14,7 @@ from leveret.amqp import spec
 from leveret.amqp.events import ContentReceived
 from leveret.amqp.method import Method
 from leveret.broker.queues.leader.incremental import STEP_MESSAGES_MAX
+from leveret.broker.queues.leader.tracker import MessageTracker
 from leveret.broker.queues.messages import FeaturesChanged
 from leveret.broker.queues.protocol import LinkMessage
 from leveret.broker.queues.replicated import machine, ranges
@@ -72,6 +73,22 @@ async def test_a_purge_goes_in_parts_and_says_how_many_there_were() -> None:
 
         assert [STEP_MESSAGES_MAX] * 3 + [10] == parts(node)
         assert await messages(client) == 0
+
+
+async def test_a_purge_visits_no_single_message_and_spares_the_held_one(monkeypatch) -> None:
+    async with lab() as node:
+        client = await filled(node)
+        client.says(1, spec.BasicGet(queue="q"))
+        await client.hears()
+        visited: list[int] = []
+        monkeypatch.setattr(MessageTracker, "withdraw", lambda _, some: visited.extend(some))
+
+        purged = await one(client, spec.QueuePurge(queue="q"))
+        client.says(1, spec.BasicReject(delivery_tag=1, requeue=True))
+        await client.hears()
+
+        assert (spec.QueuePurgeOk(message_count=COUNT - 1), []) == (purged, visited)
+        assert await messages(client) == 1
 
 
 async def test_what_expires_at_one_moment_ends_in_parts_and_none_of_it_is_handed_out(

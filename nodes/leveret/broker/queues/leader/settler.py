@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from leveret.broker.queues.dead_letters import DeadLetterReason
     from leveret.broker.queues.interfaces import QueueContext, QueueLog
     from leveret.broker.queues.messages import LeaderEvent
-    from leveret.broker.queues.replicated.state import QueueState
+    from leveret.broker.queues.replicated.state import QueueState, Range
     from leveret.broker.tracing.archive import EventKind
     from leveret.broker.tracing.recorder import TraceRecorder
     from leveret.consensus import Durability
@@ -86,6 +86,15 @@ class Settler:
         durability = durability or self._messages.features.durability
         self._log.submit(command, self.track_removal(sequences), durability)
 
+    def _purge_ranges(self, ranges: list[Range]) -> int:
+        """Remove withdrawn messages without visiting each of them. Return their number."""
+        if ranges:
+            sequences = (one for low, high in ranges for one in range(low, high + 1))
+            self.prepare_removal_trace(sequences).report("purged")
+            durability = self._messages.features.durability
+            self._log.submit(machine.settle(self._uid, ranges), lambda _: None, durability)
+        return sum(high - low + 1 for low, high in ranges)
+
     def track_removal(self, sequences: Sequence[int]) -> Callable[[object], None]:
         """Note that the next command removes these messages. Return the callback for its reply."""
         if self._messages.features.publish_limit is None:
@@ -143,6 +152,11 @@ class Settler:
         counts: list[int] = []
 
         def remove(sequences: Sequence[int]) -> None:
+            if isinstance(sequences, range):
+                ranges = self._messages.withdraw_fresh_range(sequences)
+                if ranges is not None:
+                    counts.append(self._purge_ranges(ranges))
+                    return
             ready = self._messages.ready_among(sequences)
             if ready:
                 self._messages.withdraw(ready)

@@ -22,6 +22,7 @@ from heapq import heappop, heappush, nsmallest
 from typing import Final
 
 from leveret.broker.queues.features import QueueFeatures
+from leveret.broker.queues.replicated.ranges import to_ranges
 from leveret.broker.queues.replicated.state import QueueState, Range
 
 from .consumer import Consumer, Delivery
@@ -465,6 +466,26 @@ class MessageTracker:
             if self._returned.pop(sequence, None) is None and sequence >= self.cursor:
                 self._taken_after_cursor.add(sequence)
             self._settling[sequence] = SETTLED_BY_LEADER
+
+    def withdraw_fresh_range(self, sequences: range) -> list[Range] | None:
+        """Take the ready messages of a range out of delivery, by moving the cursor past them.
+
+        Return their ranges, or None if each message must be withdrawn separately.
+        """
+        features = self.features
+        if (
+            self.cursor not in sequences
+            or self.has_attributes
+            or features.publish_limit is not None
+            or features.max_length_bytes is not None
+        ):
+            return None
+        if not self._taken_after_cursor or self._taken_after_cursor.isdisjoint(sequences):
+            ranges = self.state.live_ranges(self.cursor, sequences[-1])
+        else:
+            ranges = to_ranges(self.ready_among(range(self.cursor, sequences.stop)))
+        self._advance_cursor(sequences.stop)
+        return ranges
 
     def withdraw_delayed(self, sequences: Iterable[int]) -> None:
         """Take delayed messages out of delivery, because they are about to be removed."""
