@@ -169,7 +169,8 @@ def test_the_pages_name_only_source_files_and_folders_that_exist() -> None:
 
 
 def test_nothing_is_installed_by_a_name_that_is_not_published() -> None:
-    files = [*PAGES, *(ROOT / "nodes").rglob("*.py"), *(ROOT / "docs/examples/deploy").iterdir()]
+    deployment = [one for one in (ROOT / "docs/examples/deploy").rglob("*") if one.is_file()]
+    files = [*PAGES, *(ROOT / "nodes").rglob("*.py"), *deployment]
     by_name = re.compile(r"pip install (?:-\S+ )*[\"']?leveret")
 
     assert [] == [name(file) for file in files if by_name.search(file.read_text(encoding="utf-8"))]

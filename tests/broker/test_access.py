@@ -51,13 +51,13 @@ def rabbitmq_hash(algorithm: str) -> PasswordHash:
 class World:
     """A catalog and the access that reads it."""
 
-    def __init__(self, *, loopback_only_users: bool = True) -> None:
+    def __init__(self, *, loopback_users: tuple[str, ...] | None = None) -> None:
         self.machine = CatalogMachine()
         self.access = AccessControl(
             self.machine.model,
             cache_key=b"k" * 32,
             in_thread=SYSTEM_ENVIRONMENT.in_thread,
-            loopback_only_users=loopback_only_users,
+            loopback_users=loopback_users,
         )
         self.do(c.Bootstrap("lab", 1, "guest", GUEST))
         self.do(c.PutUser("bob", GUEST, ()))
@@ -159,7 +159,7 @@ async def test_guest_logs_in_from_loopback_only(world: World) -> None:
 
 
 async def test_the_node_may_let_loopback_only_users_in_from_anywhere() -> None:
-    world = World(loopback_only_users=False)
+    world = World(loopback_users=())
 
     user = await world.access.authenticate("guest", b"guest", is_loopback=False)
 

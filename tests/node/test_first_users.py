@@ -14,7 +14,7 @@ from leveret.broker.passwords import (
     is_slow_to_verify,
 )
 from leveret.catalog import ChangeRefused
-from leveret.catalog.commands import PutUser, RehashPassword
+from leveret.catalog.commands import DeleteUser, PutUser, RehashPassword
 from leveret.server import boot
 from tests.support.http_api import managed
 
@@ -137,3 +137,33 @@ async def test_a_rehash_does_not_undo_a_change_of_password():
             await catalog.change(
                 RehashPassword("ada", QUICK, hash_without_quick_digest(b"secret", b"s")), 10
             )
+
+
+@pytest.mark.parametrize(("nodes", "name"), [(3, "ada"), (1, "guest")])
+async def test_the_first_user_comes_from_the_settings_only_once(nodes, name):
+    settings = {
+        "node.default_user": name,
+        "node.default_password": "secret",
+        "node.default_vhost": "shop",
+        "node.loopback_users": name,
+    }
+    async with managed(nodes, **settings) as here:
+        catalog, access = here.parts[1].catalog, here.parts[1].access
+        assert [name] == names(here)
+        assert ("administrator",) == (await log_in(here, name)).tags
+        assert catalog.model.permission(name, "shop") is not None
+        assert catalog.model.permission(name, "/") is None
+        with pytest.raises(LoginRefused, match="localhost"):
+            await access.authenticate(name, b"secret", is_loopback=False)
+
+        await catalog.change(DeleteUser(name), 10)
+        await here.cluster.restart(1)
+        assert [] == names(here)
+
+
+async def test_a_folder_of_definitions_is_imported(tmp_path):
+    (tmp_path / "a.json").write_text(json.dumps({"permissions": [{"user": "ada", **EVERYTHING}]}))
+    (tmp_path / "b.json").write_text(json.dumps({"users": [ADA]}))
+    async with managed(**{"node.definitions": str(tmp_path), "node.default_user": ""}) as here:
+        assert ["ada"] == names(here)
+        assert here.parts[1].catalog.model.permission("ada", "/") is not None

@@ -8,7 +8,7 @@ clients' test suites match on them.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import ClassVar, Final, Literal, Protocol, TypeVar
@@ -123,7 +123,7 @@ class AccessControl:
         in_thread: ThreadRunner,
         hash_password: PasswordHasher = hash_password,
         catalog: Catalog | None = None,
-        loopback_only_users: bool = True,
+        loopback_users: Collection[str] | None = None,
     ) -> None:
         """Check access against the users and permissions in `model`.
 
@@ -131,7 +131,8 @@ class AccessControl:
         in_thread: runs the password hashing.
         hash_password: hashes new passwords.
         catalog: stores passwords that are rehashed at login. None disables rehashing.
-        loopback_only_users: if False, loopback-only users may connect from anywhere.
+        loopback_users: the users who may log in only from this machine. None means the users that
+            the catalog marks as loopback-only.
         """
         self._model = model
         self._in_thread = in_thread
@@ -139,7 +140,7 @@ class AccessControl:
         self._catalog = catalog
         self._last_rehash_s: dict[str, float] = {}
         """For each user, when this node last tried to replace the password hash."""
-        self._enforces_loopback_only = loopback_only_users
+        self._loopback_users = loopback_users
         self._password_checker = PasswordChecker(
             model, secret=cache_key, verify=self._verify_password
         )
@@ -231,7 +232,8 @@ class AccessControl:
         user = self._model.user(name)
         if user is None:
             raise LoginRefused(f"user '{name}' - invalid credentials")
-        if user.loopback_only and self._enforces_loopback_only and not is_loopback:
+        listed = self._loopback_users
+        if not is_loopback and (user.loopback_only if listed is None else name in listed):
             raise LoginRefused(f"user '{name}' can only connect via localhost")
         return user
 

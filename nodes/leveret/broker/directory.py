@@ -94,12 +94,14 @@ class ActorDirectory:
         record_of: Callable[[str, bytes, str | None, AllowedUserId], bytes],
         parks_dead_letters: bool = False,
         durability: str = "synced",
+        default_delivery_limit: int = -1,
         trace_bytes: int = 0,
         spans: SpanCollector | None = None,
     ) -> None:
         """Create the node's broker services.
 
         durability: the durability mode of queues for which no argument or policy sets one.
+        default_delivery_limit: likewise, the delivery limit of quorum queues. -1 means no limit.
         trace_bytes: the memory limit for recorded message traces.
         spans: collects tracing spans, if given.
         """
@@ -107,6 +109,7 @@ class ActorDirectory:
         self._timers = timers
         self._compile_selector = compile_selector
         self._durability = durability
+        self._default_delivery_limit = default_delivery_limit
         self._wall_clock_ms = wall_clock_ms
         self.node = node
         self.boot = boot
@@ -479,6 +482,10 @@ class ActorDirectory:
             name=queue.name,
             auto_delete=queue.auto_delete,
             durability=self._durability,
+            # A limit would drop what a system queue must keep.
+            default_delivery_limit=-1
+            if self.system_queues.get(queue.uid)
+            else self._default_delivery_limit,
             ignores_deadlines=self.system_queues.get(queue.uid) in KINDS_WITHOUT_EXPIRY,
         )
 

@@ -50,7 +50,11 @@ def node_banner(
     name = endpoints.member.name if endpoints.member is not None else config.node.name
     urls = [local_client_url(address) for address in endpoints.amqp]
     urls += [local_client_url(address, tls=True) for address in endpoints.amqp_tls]
-    if not endpoints.has_guest:
+    if (
+        not endpoints.has_guest
+        or config.node.default_password
+        or config.node.loopback_users is not None
+    ):
         urls = [url.replace("guest:guest", "USER:PASSWORD") for url in urls]
     rows = [
         ("clients", ", ".join(map(str, [*endpoints.amqp, *endpoints.amqp_tls]))),

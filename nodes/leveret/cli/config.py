@@ -3,11 +3,19 @@
 from __future__ import annotations
 
 import json
+import os
 from pathlib import Path
 
 import click
 
+from leveret.cli.exits import BadConfiguration
 from leveret.cli.options import configuration_options, read_configuration
+from leveret.node.configuration.rabbitmq.conversion import convert_settings
+from leveret.node.configuration.rabbitmq.files import (
+    RabbitmqFileError,
+    read_conf_files,
+    read_plugins,
+)
 from leveret.node.configuration.sections import SECTIONS, SETTINGS, environment_name
 from leveret.node.configuration.settings import Setting, settings_of
 
@@ -49,6 +57,43 @@ def show(config_file: Path | None, assignments: tuple[str, ...], *, as_json: boo
         click.secho(f"{row['name']} = {row['value'] or '(none)'}", nl=False, bold=True)
         click.echo(f"  ({row['origin']})")
         click.echo(f"    {row['description']}")
+
+
+@config.command()
+@click.argument(
+    "files",
+    metavar="FILE…",
+    nargs=-1,
+    required=True,
+    type=click.Path(path_type=Path),
+)
+@click.option(
+    "--plugins",
+    metavar="FILE",
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    help="RabbitMQ's enabled_plugins [default: the one beside the first FILE].",
+)
+def convert(files: tuple[Path, ...], plugins: Path | None) -> None:
+    """Turn a rabbitmq.conf into a leveret.toml.
+
+    The command prints the new file. It lists the settings that have no effect, both in the file
+    and on stderr. A FILE can also be a folder, such as conf.d. Later files override earlier ones.
+
+    \b
+    Examples:
+      leveret config convert /etc/rabbitmq/rabbitmq.conf > leveret.toml
+      leveret config convert rabbitmq.conf conf.d --plugins enabled_plugins
+    """  # noqa: D301 - click's marker against rewrapping
+    try:
+        conversion = convert_settings(
+            read_conf_files(files, os.environ),
+            read_plugins(plugins or files[0].parent / "enabled_plugins"),
+        )
+    except RabbitmqFileError as error:
+        raise BadConfiguration(str(error)) from error
+    click.echo(conversion.to_toml(), nl=False)
+    for notice in conversion.notices:
+        click.echo(f"leveret: {notice}", err=True)
 
 
 @config.command()

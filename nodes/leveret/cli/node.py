@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import signal
 import sys
@@ -21,6 +22,7 @@ from leveret.cli.lifetime import exit_with_parent, stop_on_signals
 from leveret.cli.local.children import NODE_COMMAND
 from leveret.cli.local.free_ports import bind_errno
 from leveret.cli.options import configuration_options, read_configuration
+from leveret.cli.systemd import notify_systemd
 from leveret.management.http.ports import ManagementSockets, bind_management_ports
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.table import OperationTable
@@ -34,6 +36,8 @@ from leveret.node.recent_log import install_recent_log_handler
 from leveret.node.version import version
 from leveret.server.processes import ReusePortSockets, process_config
 from leveret.transport.identity import Address
+
+log = logging.getLogger(__name__)
 
 STOP_GRACE_S = 1.0
 """Extra time after the node's stop timeout, after which the process is forced to exit."""
@@ -115,6 +119,8 @@ def node(
     config = read()
     section = config.logging
     set_up_logging(section.level, format=section.format, color=section.color, process=process)
+    for notice in config.notices if process is None else ():
+        log.warning("%s", notice)
     if process is None and (
         config.node.processes != 1 or extra_process_numbers(config.node.data_dir)
     ):
@@ -242,6 +248,9 @@ def run_until_signal(
     is_managed = bool(section.listen or section.tls_listen or section.metrics_listen)
     environment = replace(
         SYSTEM_ENVIRONMENT,
+        shut_down=partial(
+            os.kill, parent_pid if is_child and parent_pid else os.getpid(), signal.SIGTERM
+        ),
         management=_serve_management if is_managed else None,
         client_sockets=ReusePortSockets() if is_child else SYSTEM_ENVIRONMENT.client_sockets,
     )
@@ -252,6 +261,7 @@ def run_until_signal(
     def on_ready(endpoints: Endpoints) -> None:
         if is_child:
             return
+        notify_systemd()
         banner = node_banner(
             config,
             endpoints,

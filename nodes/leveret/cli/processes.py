@@ -32,6 +32,7 @@ from leveret.cli.failures import explain_node_error, find_unusable_port
 from leveret.cli.lifetime import stop_on_signals
 from leveret.cli.local.children import POLL_INTERVAL_S, ChildProcess, ProcessState, stop_children
 from leveret.cli.local.free_ports import bind_errno
+from leveret.cli.systemd import notify_systemd
 from leveret.management.operations.replies import ClusterStatus, NodeStatus
 from leveret.node.configuration.sections import NodeConfig
 from leveret.node.machine.folder import FolderUnusable, lock_folder, process_folder
@@ -301,6 +302,7 @@ def run_processes(
             )
 
             async def on_ready() -> None:
+                notify_systemd()
                 if config.logging.format == "text":
                     pids = [child.pid for child in supervisor.children if child.pid is not None]
                     click.echo(

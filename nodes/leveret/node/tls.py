@@ -15,7 +15,7 @@ from .configuration.text_files import find_pem_problem
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from .configuration.sections import AmqpSection
+    from .configuration.sections import AmqpSection, ManagementSection
 
 log = logging.getLogger(__name__)
 
@@ -74,7 +74,9 @@ class ClientCertificates:
     in use.
     """
 
-    def __init__(self, config: AmqpSection, *, has_websockets: bool = False) -> None:
+    def __init__(
+        self, config: AmqpSection, management: ManagementSection, *, has_websockets: bool
+    ) -> None:
         """Read the files.
 
         has_websockets: MQTT or STOMP clients connect to the HTTPS port, too.
@@ -89,6 +91,14 @@ class ClientCertificates:
         self._https_config = replace(
             config, tls_verify="optional" if requests_certificate else "none"
         )
+        if management.tls_certificate is not None:
+            self._https_config = replace(
+                self._https_config,
+                tls_certificate=management.tls_certificate,
+                tls_key=management.tls_key,
+            )
+        if config.tls_certificate is None or config.tls_key is None:  # only HTTPS uses TLS
+            self._config = self._https_config
         self._load_contexts()
 
     def context(self) -> ssl.SSLContext:
@@ -133,7 +143,7 @@ class ClientCertificates:
     def _file_signatures(self) -> list[tuple[int, int, int] | None]:
         """Return the inode, modification time and size of each file; None for a missing file."""
         signatures: list[tuple[int, int, int] | None] = []
-        for path in _tls_file_paths(self._config):
+        for path in (*_tls_file_paths(self._config), *_tls_file_paths(self._https_config)):
             try:
                 status = path.stat()
             except OSError:

@@ -13,7 +13,10 @@ from functools import partial
 import trio
 
 from leveret.management.control_socket import ControlServer
-from leveret.management.operations.application import stopped_node_operations
+from leveret.management.operations.application import (
+    add_shutdown_operation,
+    stopped_node_operations,
+)
 from leveret.node.configuration.sections import NodeConfig
 from leveret.node.endpoints import Endpoints
 
@@ -61,7 +64,7 @@ async def _run_until_shutdown(
                 "the node has stopped serving clients. To start it again, run `leveret ctl "
                 "start_app`"
             )
-            if not await _wait_for_start_app(stop, config):
+            if not await _wait_for_start_app(stop, config, environment):
                 break
     caller_scope.cancel()
 
@@ -106,9 +109,14 @@ async def _serve_until_stopped(
     return is_stopped_by_operator and not stop.is_set()
 
 
-async def _wait_for_start_app(stop: trio.Event, config: NodeConfig) -> bool:
+async def _wait_for_start_app(
+    stop: trio.Event, config: NodeConfig, environment: Environment
+) -> bool:
     """Wait for `start_app`. Return False if the process must exit instead."""
     start = trio.Event()
+    operations = stopped_node_operations(start.set)
+    if environment.shut_down is not None:
+        add_shutdown_operation(operations, environment.shut_down)
     async with trio.open_nursery() as nursery:
 
         async def watch_stop_event() -> None:
@@ -116,9 +124,7 @@ async def _wait_for_start_app(stop: trio.Event, config: NodeConfig) -> bool:
             nursery.cancel_scope.cancel()
 
         nursery.start_soon(watch_stop_event)
-        await nursery.start(
-            ControlServer(config.node.data_dir, stopped_node_operations(start.set)).run
-        )
+        await nursery.start(ControlServer(config.node.data_dir, operations).run)
         await start.wait()
         nursery.cancel_scope.cancel()
     return start.is_set() and not stop.is_set()

@@ -37,7 +37,7 @@ from leveret.broker.tracing.spans import SpanCollector
 from leveret.consensus import Replicas
 from leveret.management.amqp10_management import handle_management_request
 from leveret.management.control_socket import ControlServer
-from leveret.management.operations.application import add_app_operations
+from leveret.management.operations.application import add_app_operations, add_shutdown_operation
 from leveret.management.operations.cluster_rpc import ClusterRpc
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.depths import local_depths
@@ -127,6 +127,7 @@ async def serve_until(
         environment = replace(environment, hash_password=hash_as_rabbitmq)
     elif config.node.password_hash == "slow_scrypt":  # noqa: S105 - not a password
         environment = replace(environment, hash_password=hash_without_quick_digest)
+    config = _with_absolute_disk_limit(config, environment)
     disk = environment.open_disk(config)
     try:
         load_membership = partial(
@@ -157,6 +158,15 @@ async def serve_until(
                 raise again.reason from None
     finally:
         disk.close()
+
+
+def _with_absolute_disk_limit(config: NodeConfig, environment: Environment) -> NodeConfig:
+    storage = config.storage
+    if not storage.disk_free_limit_relative:
+        return config
+    relative_bytes = storage.disk_free_limit_relative * (environment.memory.total_bytes() or 0)
+    limit_bytes = max(storage.disk_free_limit_bytes, int(relative_bytes))
+    return replace(config, storage=replace(storage, disk_free_limit_bytes=limit_bytes))
 
 
 async def _open_and_run(
@@ -271,6 +281,7 @@ async def _run_broker(
         links=stack.peers,
         peer_metadata=introductions,
         on_removed=partial(_on_removed, stop),
+        listed_members=config.node.cluster,
     )
     timers = TimerWheel()
     async with trio.open_nursery() as nursery:
@@ -291,6 +302,8 @@ async def _run_broker(
             register_operations(operations, context, OPERATIONS.values())
             if stop_app is not None:
                 add_app_operations(operations, context, stop_app)
+            if stack.environment.shut_down is not None:
+                add_shutdown_operation(operations, stack.environment.shut_down)
             nursery.start_soon(timers.run)
             nursery.start_soon(context.alarms.run)
             if listeners.certificates is not None:
@@ -410,6 +423,7 @@ def _build_services(
         record_of=to_stored_record,
         parks_dead_letters=config.node.park_dead_letters,
         durability=config.storage.durability,
+        default_delivery_limit=config.limits.default_delivery_limit,
         trace_bytes=config.tracing.memory_bytes,
         spans=SpanCollector(environment.secure_random_bytes) if config.tracing.otlp_url else None,
     )
@@ -425,6 +439,7 @@ def _build_services(
             in_thread=environment.in_thread,
             hash_password=environment.hash_password,
             catalog=catalog,
+            loopback_users=config.node.loopback_users,
         ),
         timers=timers,
         random_bytes=environment.secure_random_bytes,

@@ -82,6 +82,7 @@ class Environment:
     memory: measures the memory of the node's process.
     has_control_socket: whether to open a control socket in the data folder.
     management: the HTTP server, or None to run without one.
+    shut_down: ends the node's process as SIGTERM does, for `leveret ctl shutdown`.
     keeps_guest: whether a new cluster keeps `guest` even if its definitions have users.
     watch_stalls: reports event loop stalls until cancelled; None disables this.
     newest_format: the newest data format that the node supports; simulations lower it.
@@ -99,6 +100,7 @@ class Environment:
     hash_password: Callable[[bytes, bytes], PasswordHash] = hash_password
     memory: ProcessMemory = field(default_factory=UnknownMemory)
     has_control_socket: bool = False
+    shut_down: Callable[[], None] | None = None
     keeps_guest: bool = False
     management: ManagementServer | None = None
     watch_stalls: Callable[[Callable[[], None]], Awaitable[None]] | None = None

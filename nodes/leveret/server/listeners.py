@@ -12,7 +12,7 @@ from leveret.broker.connections.certificates import UserNameSource
 from leveret.broker.connections.listener import Listener, ListenerConfig
 from leveret.broker.connections.protocol_handler import ProtocolHandler
 from leveret.broker.connections.server_info import ServerInfo
-from leveret.node.configuration.sections import is_wildcard_host
+from leveret.node.configuration.sections import is_ipv6_only, is_wildcard_host
 from leveret.node.definitions.global_parameters import cluster_display_name
 from leveret.node.endpoints import Endpoints
 from leveret.node.machine.descriptor_limit import descriptors_needed
@@ -28,7 +28,7 @@ from leveret.protocols.stream.hub import StreamHub
 from leveret.transport import Address
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Sequence
 
     import trio
 
@@ -89,6 +89,7 @@ class ClientListeners:
             self._handlers["mqtt"] = make_mqtt_handler(
                 services.directory,
                 stack.peers,
+                exchange=config.mqtt.exchange,
                 session_expiry_max_s=config.mqtt.session_expiry_max_s,
                 lost_after_s=config.node.lost_after_s,
                 nursery=nursery,
@@ -113,9 +114,12 @@ class ClientListeners:
             OSError: an address is in use or not local, or a certificate can't be used.
         """
 
-        async def bound(addresses: Iterable[Address]) -> list[trio.socket.SocketType]:
+        async def bound(addresses: Sequence[Address]) -> list[trio.socket.SocketType]:
             return [
-                exit_stack.enter_context(closing(await self.listener.bind(*at))) for at in addresses
+                exit_stack.enter_context(
+                    closing(await self.listener.bind(*at, is_ipv6_only=is_ipv6_only(at, addresses)))
+                )
+                for at in addresses
             ]
 
         config = self._config
@@ -135,7 +139,9 @@ class ClientListeners:
             port.tls for port in self._sockets_by_protocol.values()
         ):
             has_websockets = config.mqtt.websocket or config.stomp.websocket
-            self.certificates = ClientCertificates(config.amqp, has_websockets=has_websockets)
+            self.certificates = ClientCertificates(
+                config.amqp, config.management, has_websockets=has_websockets
+            )
 
     def websocket_handler(self, name: str) -> ProtocolHandler | None:
         """Return the protocol's handler for WebSocket clients, or None if that is disabled."""
@@ -170,13 +176,15 @@ class ClientListeners:
             plain=self._advertised_address(wanted.advertise or endpoints.stream),
             tls=self._advertised_address(wanted.tls_advertise or endpoints.stream_tls),
         )
-        for handler, plain, secured in self._sockets_by_protocol.values():
+        for name, (handler, plain, secured) in self._sockets_by_protocol.items():
+            proxies = self._config.proxy.trusted_at(name.removesuffix("_tls"))
+            serve = partial(self.listener.serve, handler=handler, proxies=proxies)
             for bound in plain:
-                await nursery.start(partial(self.listener.serve, bound, handler=handler))
+                await nursery.start(serve, bound)
             for bound in secured:
                 assert self.certificates is not None, "TLS listeners have certificates"
                 tls = self.certificates.context
-                await nursery.start(partial(self.listener.serve, bound, handler=handler, tls=tls))
+                await nursery.start(partial(serve, bound, tls=tls))
 
     def _advertised_address(self, addresses: tuple[Address, ...]) -> Address | None:
         """Return the address to announce to stream clients, replacing a wildcard host."""
@@ -268,4 +276,6 @@ def _server_info(
         refused_login_delay_s=config.limits.refused_login_delay_s,
         anonymous_user=config.node.anonymous_user,
         mechanisms=config.amqp.login_mechanisms,
+        default_vhost=config.node.default_vhost,
+        mqtt_vhost=config.mqtt.vhost or config.node.default_vhost,
     )

@@ -15,8 +15,10 @@ import trio
 from leveret.broker.passwords import hasher_for
 from leveret.catalog import Catalog, CatalogTimeout, ChangeRefused
 from leveret.catalog.commands import (
+    AddVirtualHost,
     AnyCommand,
     Bootstrap,
+    ClearPermission,
     DeleteUser,
     PutUser,
     Refusal,
@@ -25,9 +27,15 @@ from leveret.catalog.commands import (
     ReportNodeVersion,
     SetPermission,
 )
+from leveret.catalog.model import PasswordHash
 from leveret.consensus import Replicas
 from leveret.management.operations.catalog_access import refusal_to_error
-from leveret.node.configuration.sections import AmqpSection, NodeConfig, is_wildcard_host
+from leveret.node.configuration.sections import (
+    AmqpSection,
+    NodeConfig,
+    NodeSection,
+    is_wildcard_host,
+)
 from leveret.node.definitions.files import read_definitions
 from leveret.node.definitions.merge import already_exists, is_supported_by_all, submit_all
 from leveret.node.definitions.schema import (
@@ -97,10 +105,7 @@ async def register_node(
         try:
             await catalog.barrier(WAIT_LOG_INTERVAL_S)
             if catalog.model.cluster is None:
-                hasher = hasher_for(["administrator"], environment.hash_password)
-                password = await environment.in_thread(
-                    partial(hasher, b"guest", environment.secure_random_bytes(16))
-                )
+                password = await _hash_default_password(config.node, environment)
                 await catalog.change(
                     Bootstrap(membership.cluster, config.consensus.shards, GUEST, password),
                     WAIT_LOG_INTERVAL_S,
@@ -108,8 +113,10 @@ async def register_node(
             _check_shard_count(config, catalog)
             # Only a cluster's initial members are not yet in the catalog at this point. `guest` is
             # deleted before they register, so that a crash in between can't leave `guest` in place.
-            if is_guest_replaced and catalog.model.node(membership.node) is None:
-                await catalog.change(DeleteUser(GUEST), WAIT_LOG_INTERVAL_S)
+            if catalog.model.node(membership.node) is None:
+                await _create_first_user(
+                    config.node, catalog, environment, is_guest_replaced=is_guest_replaced
+                )
             await catalog.change(
                 RegisterNode(
                     membership.node,
@@ -139,6 +146,42 @@ async def register_node(
             await trio.sleep_forever()
         else:
             return deferred
+
+
+async def _hash_default_password(node: NodeSection, environment: Environment) -> PasswordHash:
+    hasher = hasher_for(["administrator"], environment.hash_password)
+    password = (node.default_password or GUEST).encode(errors="surrogateescape")
+    return await environment.in_thread(
+        partial(hasher, password, environment.secure_random_bytes(16))
+    )
+
+
+async def _create_first_user(
+    node: NodeSection, catalog: Catalog, environment: Environment, *, is_guest_replaced: bool
+) -> None:
+    """Turn a new cluster's `guest` into the configured first user. Repeating this is harmless.
+
+    is_guest_replaced: the definitions file has users of its own.
+    """
+
+    async def change(command: AnyCommand) -> None:
+        await catalog.change(command, WAIT_LOG_INTERVAL_S)
+
+    name, vhost, tags = node.default_user, node.default_vhost, node.default_user_tags
+    if vhost != "/":
+        await change(AddVirtualHost(vhost))
+    if name and name != GUEST:
+        await change(PutUser(name, await _hash_default_password(node, environment), tags, "new"))
+        await change(SetPermission(name, vhost, *node.default_permissions))
+    if name != GUEST or (is_guest_replaced and not node.default_password):
+        await change(DeleteUser(GUEST))
+    elif (guest := catalog.model.user(GUEST)) is not None:
+        if tags != guest.tags:
+            await change(PutUser(GUEST, None, tags, "tags"))
+        if vhost != "/":
+            await change(ClearPermission(GUEST, "/"))
+        if vhost != "/" or node.default_permissions != NodeSection().default_permissions:
+            await change(SetPermission(GUEST, vhost, *node.default_permissions))
 
 
 async def remove_other_nodes(config: NodeConfig, membership: Membership, catalog: Catalog) -> None:

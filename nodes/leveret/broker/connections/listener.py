@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ipaddress
 import logging
 import socket
 import ssl
@@ -30,6 +29,7 @@ from .login import HandshakeFailed, LoginBase
 from .messages import Blocked, Shutdown
 from .peer_info import PeerInfo, publish_closed_event
 from .protocol_handler import ProtocolHandler
+from .proxy_protocol import Networks, is_loopback_address, is_trusted, read_proxy_header
 from .reader import serve_connection
 from .server_info import ServerInfo
 from .sockets import DISCONNECT_ERRORS, ClientStream, TcpStream, TlsStream
@@ -123,8 +123,12 @@ class Listener:
         """Return the connected clients, oldest first."""
         return list(self._connections.values())
 
-    async def bind(self, host: str, port: int) -> trio.socket.SocketType:
+    async def bind(
+        self, host: str, port: int, *, is_ipv6_only: bool = False
+    ) -> trio.socket.SocketType:
         """Return a socket bound to an address. It accepts no clients until `serve` is called.
+
+        is_ipv6_only: an IPv6 socket leaves IPv4 clients to another socket.
 
         Raises:
             OSError: the address is in use or doesn't belong to this machine.
@@ -136,6 +140,8 @@ class Listener:
         listening_socket = self._sockets.socket(family, kind, protocol)
         try:
             listening_socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            if is_ipv6_only and family == socket.AF_INET6:
+                listening_socket.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
             await listening_socket.bind(address)
         except BaseException:
             listening_socket.close()
@@ -148,11 +154,13 @@ class Listener:
         *,
         handler: ProtocolHandler,
         tls: Callable[[], ssl.SSLContext] | None = None,
+        proxies: Networks = (),
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
         """Serve clients on a bound socket, until it is closed and they have disconnected.
 
         tls: returns the TLS context for each new client. None disables TLS.
+        proxies: connections from these networks begin with a PROXY header.
         """
         listening_socket.listen(self._config.backlog)
         task_status.started()
@@ -176,6 +184,7 @@ class Listener:
                     may_start,
                     None if tls is None else tls(),
                     handler,
+                    proxies,
                 )
 
             await accept_connections(listening_socket, on_accept)
@@ -252,9 +261,19 @@ class Listener:
         may_start: trio.Event,
         tls: ssl.SSLContext | None,
         handler: ProtocolHandler,
+        proxies: Networks,
     ) -> None:
         try:
-            await self._serve_socket(client, address, may_start, tls, handler)
+            ends = _host_and_port(address), _host_and_port(client.getsockname())
+            if is_trusted(address[0], proxies):
+                proxied = None
+                with self.connection_limiter.unauthenticated_slot():
+                    proxied = await read_proxy_header(client, *ends)
+                if proxied is None:
+                    return
+                ends = proxied
+            peer_info = PeerInfo(handler, *ends, tls is not None)
+            await self._serve_socket(client, peer_info, may_start, tls)
         except Exception:  # A bug should close only this connection, not stop the node.
             log.exception(
                 "an error in Leveret ended a client's connection; please report the stack trace",
@@ -266,10 +285,9 @@ class Listener:
     def _serve_socket(
         self,
         client: trio.socket.SocketType,
-        address: tuple[str, int],
+        peer_info: PeerInfo,
         may_start: trio.Event,
         tls: ssl.SSLContext | None,
-        handler: ProtocolHandler,
     ) -> Awaitable[None]:
         """Return the coroutine that serves a client's socket.
 
@@ -295,10 +313,8 @@ class Listener:
                 user_from_certificate, secured.certificate, self._config.login_from
             )
 
-        peer_info = PeerInfo(
-            handler, _host_and_port(address), _host_and_port(client.getsockname()), tls is not None
-        )
-        return self._log_in_and_serve(connect, peer_info, is_loopback=_is_loopback(address[0]))
+        is_loopback = is_loopback_address(peer_info.peer[0])
+        return self._log_in_and_serve(connect, peer_info, is_loopback=is_loopback)
 
     async def serve_stream(
         self,
@@ -441,15 +457,6 @@ def _log_failed_handshake(name: str, error: BaseException, *, has_received_data:
         "a client did not complete its login",
         extra={"connection": name, "reason": describe_handshake_error(error)},
     )
-
-
-def _is_loopback(host: str) -> bool:
-    try:
-        address = ipaddress.ip_address(host.partition("%")[0])
-    except ValueError:
-        return False
-    mapped = getattr(address, "ipv4_mapped", None)
-    return (mapped or address).is_loopback
 
 
 def _host_and_port(address: object) -> tuple[str, int]:

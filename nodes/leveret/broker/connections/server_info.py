@@ -37,11 +37,14 @@ class ServerInfo:
         refused_login_delay_s: float,
         anonymous_user: str,
         mechanisms: Collection[str],
+        default_vhost: str = "/",
+        mqtt_vhost: str = "/",
     ) -> None:
         """Store the values to announce.
 
         anonymous_user: the user for clients that give no credentials, or "" to refuse them.
         mechanisms: the allowed SASL mechanisms.
+        default_vhost, mqtt_vhost: the virtual host for clients that name none.
         addresses: returns the current client URLs of the cluster's nodes.
         """
         self._addresses = addresses
@@ -64,6 +67,8 @@ class ServerInfo:
         self.refused_login_delay_s = refused_login_delay_s
         self.anonymous_user = anonymous_user
         self.mechanisms = mechanisms
+        self.default_vhost = default_vhost
+        self.mqtt_vhost = mqtt_vhost
 
     @property
     def properties(self) -> dict[str, Value]:

@@ -139,11 +139,13 @@ def resolve_features(
     auto_delete: bool,
     durability: str = "synced",
     ignores_deadlines: bool = False,
+    default_delivery_limit: int = -1,
 ) -> QueueFeatures:
     """Return the features of a queue that was declared with the validated `arguments`.
 
     definition: the merged definition of its policies, whose keys lack the "x-" prefix.
     durability: the default if neither the arguments nor the policies set one.
+    default_delivery_limit: likewise, but only for quorum queues. -1 means no limit.
     """
     if not definition and (not arguments or arguments == _CLASSIC):
         return QueueFeatures(
@@ -176,6 +178,8 @@ def resolve_features(
             ),
         )
     limit = number("x-delivery-limit")
+    if limit is None and arguments.get("x-queue-type") == "quorum":
+        limit = default_delivery_limit
     overflow = cast("Overflow", text("x-overflow") or "drop-head")
     return QueueFeatures(
         vhost=vhost,

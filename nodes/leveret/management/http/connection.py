@@ -27,6 +27,7 @@ from starlette.requests import HTTPConnection
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from leveret.broker.connections.connection_limiter import ConnectionLimiter
+from leveret.broker.connections.proxy_protocol import Ends, Networks, is_trusted, read_proxy_header
 
 log = logging.getLogger(__name__)
 
@@ -61,6 +62,7 @@ class HttpConnection:
         self._exit_stack = ExitStack()
         self._cancel_scope: trio.CancelScope
         self._tls_stream: trio.SSLStream[trio.abc.Stream] | None = None
+        self._proxied_ends: Ends | None = None
 
     @property
     def certificate(self) -> bytes | None:
@@ -68,11 +70,26 @@ class HttpConnection:
         found = None if self._tls_stream is None else self._tls_stream.getpeercert(binary_form=True)
         return found if isinstance(found, bytes) else None
 
-    async def run(self, client: trio.socket.SocketType, may_start: trio.Event) -> None:
-        """Wait until `may_start` is set, then serve the client until it disconnects."""
+    async def run(
+        self,
+        client: trio.socket.SocketType,
+        address: tuple[str, int],
+        may_start: trio.Event,
+        proxies: Networks,
+    ) -> None:
+        """Wait until `may_start` is set, then serve the client until it disconnects.
+
+        proxies: connections from these networks begin with a PROXY header.
+        """
         try:
             with self._exit_stack, self._limiter.unauthenticated_slot() as self._cancel_scope:
                 await may_start.wait()
+                if is_trusted(address[0], proxies):
+                    self._proxied_ends = await read_proxy_header(
+                        client, address[:2], client.getsockname()[:2]
+                    )
+                    if self._proxied_ends is None:
+                        return
                 stream: trio.abc.Stream = trio.SocketStream(client)
                 if self._get_ssl_context is not None:
                     stream = self._tls_stream = trio.SSLStream(
@@ -101,6 +118,8 @@ class HttpConnection:
         if self._settings.is_unauthenticated:
             self._settings.keep_alive_timeout = UNAUTHENTICATED_KEEP_ALIVE_S
         scope["visit"] = self
+        if self._proxied_ends is not None:
+            scope["client"], scope["server"] = self._proxied_ends
         if scope["type"] == "websocket":
             # Disable compression, which could expand a message to gigabytes, and limit the message
             # size. Hypercorn has no setting for either.

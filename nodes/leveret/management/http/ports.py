@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 import trio
 
 from leveret.broker.connections.sockets import enable_keep_alive
-from leveret.node.configuration.sections import NodeConfig
+from leveret.node.configuration.sections import NodeConfig, is_ipv6_only
 from leveret.transport.identity import Address
 
 log = logging.getLogger(__name__)
@@ -51,7 +51,12 @@ async def bind_management_ports(config: NodeConfig, exit_stack: ExitStack) -> Ma
     is_shared, management = config.node.processes > 1, config.management
 
     async def listen(setting: str, addresses: Sequence[Address]) -> list[socket.socket]:
-        bound = [await _bind(setting, at, is_shared=is_shared) for at in addresses]
+        bound = [
+            await _bind(
+                setting, at, is_shared=is_shared, takes_ipv4=not is_ipv6_only(at, addresses)
+            )
+            for at in addresses
+        ]
         return [exit_stack.enter_context(one) for one in bound if one is not None]
 
     return ManagementSockets(
@@ -61,14 +66,22 @@ async def bind_management_ports(config: NodeConfig, exit_stack: ExitStack) -> Ma
     )
 
 
-async def _bind(setting: str, address: Address, *, is_shared: bool) -> socket.socket | None:
+async def _bind(
+    setting: str, address: Address, *, is_shared: bool, takes_ipv4: bool
+) -> socket.socket | None:
     """Return a listening socket, or log a warning and return None if binding fails."""
     try:
         infos = await trio.socket.getaddrinfo(
             *address, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
         )
         family, _, _, _, socket_address = infos[0]
-        return _listen(family, str(socket_address[0]), int(socket_address[1]), is_shared=is_shared)
+        return _listen(
+            family,
+            str(socket_address[0]),
+            int(socket_address[1]),
+            is_shared=is_shared,
+            takes_ipv4=takes_ipv4,
+        )
     except OSError as error:
         log.warning(
             "the management server cannot listen on its address; choose another one",
@@ -77,8 +90,10 @@ async def _bind(setting: str, address: Address, *, is_shared: bool) -> socket.so
         return None
 
 
-def _listen(family: int, host: str, port: int, *, is_shared: bool) -> socket.socket:
-    takes_both = family == socket.AF_INET6 and socket.has_dualstack_ipv6()
+def _listen(
+    family: int, host: str, port: int, *, is_shared: bool, takes_ipv4: bool
+) -> socket.socket:
+    takes_both = takes_ipv4 and family == socket.AF_INET6 and socket.has_dualstack_ipv6()
     listening = socket.create_server(
         (host, port),
         family=family,

@@ -12,6 +12,7 @@ from starlette.types import ASGIApp
 
 from leveret.broker.connections.accept_loop import accept_connections
 from leveret.broker.connections.connection_limiter import ConnectionLimiter
+from leveret.broker.connections.proxy_protocol import Networks
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.table import OperationTable
 
@@ -41,19 +42,30 @@ async def serve_ports(
 ) -> None:
     """Serve management ports that are already bound, until cancelled."""
     limiter = context.listener.connection_limiter
+    proxies, metrics_proxies = map(context.config.proxy.trusted_at, ("management", "metrics"))
     async with trio.open_nursery() as nursery:
         if ports.urls:
             app = make_app(context, operations, nursery)
             for one in ports.plain:
-                nursery.start_soon(_accept_connections, app, one, limiter, None)
+                nursery.start_soon(_accept_connections, app, one, limiter, None, proxies)
             for one in ports.tls:
                 assert context.certificates is not None, "TLS ports have certificates"
                 nursery.start_soon(
-                    _accept_connections, app, one, limiter, context.certificates.https_context
+                    _accept_connections,
+                    app,
+                    one,
+                    limiter,
+                    context.certificates.https_context,
+                    proxies,
                 )
         for one in ports.metrics:
             nursery.start_soon(
-                _accept_connections, make_metrics_app(context, operations), one, limiter, None
+                _accept_connections,
+                make_metrics_app(context, operations),
+                one,
+                limiter,
+                None,
+                metrics_proxies,
             )
 
 
@@ -62,13 +74,14 @@ async def _accept_connections(
     listener: socket.socket,
     limiter: ConnectionLimiter,
     get_ssl_context: Callable[[], ssl.SSLContext] | None,
+    proxies: Networks,
 ) -> None:
     """Accept and serve connections on a socket, until cancelled."""
     listener.setblocking(False)
     async with trio.open_nursery() as nursery:
         await accept_connections(
             trio.socket.from_stdlib_socket(listener),
-            lambda client, _, turn: nursery.start_soon(
-                HttpConnection(app, limiter, get_ssl_context).run, client, turn
+            lambda client, address, turn: nursery.start_soon(
+                HttpConnection(app, limiter, get_ssl_context).run, client, address, turn, proxies
             ),
         )

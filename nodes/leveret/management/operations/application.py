@@ -30,6 +30,11 @@ def add_app_operations(
     operations.add("start_app", NoArguments, partial(_current_state, context))
 
 
+def add_shutdown_operation(operations: OperationTable, shut_down: Callable[[], None]) -> None:
+    """Register `shutdown`, which ends the node's process."""
+    operations.add("shutdown", NoArguments, partial(_handle_stop_app, shut_down))
+
+
 def stopped_node_operations(start_app: Callable[[], None]) -> OperationTable:
     """Return the operations that a node supports after `stop_app`."""
     operations = OperationTable(unknown_operation_error=_not_running_error)

@@ -8,9 +8,9 @@ module. Sizes are in bytes and durations in seconds.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from ipaddress import ip_address
+from ipaddress import IPv4Network, IPv6Network, ip_address
 from pathlib import Path
 
 from leveret.processors.allowed_hosts import AllowedHost
@@ -22,8 +22,10 @@ from .units import (
     ADDRESS_OR_NONE,
     ADDRESSES,
     BOOLEAN,
+    CATALOG_NAME,
     CIPHERS,
     FILE,
+    FILE_OR_FOLDER,
     FOLDER,
     GIB,
     HOSTS,
@@ -33,6 +35,15 @@ from .units import (
     MEMBERS,
     MIB,
     NAME,
+    NAME_OR_NONE,
+    NAMES,
+    NAMES_OR_NONE,
+    NETWORKS,
+    NUMBER,
+    PASSWORD,
+    PERMISSIONS,
+    PORT_NAMES,
+    PORTS,
     PROCESSES,
     SECONDS,
     SIZE,
@@ -108,18 +119,54 @@ class NodeSection:
         "This file contains the value for `token`. The file must be readable only by its owner, or"
         " the node refuses it. If `token` is set, the node ignores the file.",
     )
-    definitions: Path | None = FILE(
+    definitions: Path | None = FILE_OR_FOLDER(
         None,
         "This JSON file has definitions in RabbitMQ's format: users, virtual hosts, permissions,"
         " exchanges, queues and bindings. The node imports this file at each start. The import"
         " deletes nothing, but overwrites the users, permissions and policies that the file lists."
-        " Only one node of a cluster needs the file.",
+        " Only one node of a cluster needs the file. If you give a folder, the node imports all"
+        " its `.json` files.",
+    )
+    default_user: str = NAME_OR_NONE(
+        "guest",
+        "A new cluster gets this first user, or none if the name is empty. The setting doesn't"
+        " change an existing cluster. Use the same `default_` settings on all nodes.",
+    )
+    default_password: str = PASSWORD(
+        "",
+        "This is the first user's password. Every first user except `guest` needs one.",
+        default_text="`guest`, for the user `guest`",
+        secret=True,
+    )
+    default_password_file: Path | None = FILE(
+        None,
+        "This file contains the value for `default_password`, for example as a secret of Docker or"
+        " Kubernetes. If `default_password` is set, the node ignores the file.",
+    )
+    default_user_tags: tuple[str, ...] = NAMES(
+        ("administrator",), "The first user gets these tags."
+    )
+    default_permissions: tuple[str, ...] = PERMISSIONS(
+        (".*", ".*", ".*"),
+        "The first user gets these permissions in `default_vhost`: configure, write and read.",
+    )
+    default_vhost: str = CATALOG_NAME(
+        "/",
+        "A new cluster gets this virtual host. STOMP and AMQP 1.0 clients use it by default.",
+    )
+    loopback_users: tuple[str, ...] | None = NAMES_OR_NONE(
+        None,
+        "These users can log in only from the node's own machine. With an empty list, `guest` can"
+        " log in from anywhere.",
+        default_text="the first user, if its name is `guest`",
     )
     anonymous_user: str = TEXT(
         "guest",
         "If a client sends no credentials, the node logs it in as this user. This applies to MQTT,"
         " STOMP, AMQP 1.0 and the stream protocol. To allow anonymous clients from other machines,"
         " choose a user other than `guest`. If the setting is empty, all clients need credentials.",
+        default_text="`guest`; none if you set `default_password`, or if `loopback_users` lets"
+        " `guest` in from anywhere",
     )
     password_hash: str = TEXT(
         "scrypt",
@@ -324,6 +371,16 @@ class MqttSection:
         False,
         "If true, the node also accepts MQTT over WebSocket, at `/ws` on the management ports.",
     )
+    exchange: str = CATALOG_NAME(
+        "amq.topic",
+        "MQTT clients publish and subscribe at this topic exchange. Declare it in each virtual host"
+        " that they use. Use the same value on all nodes.",
+    )
+    vhost: str = TEXT(
+        "",
+        "MQTT clients use this virtual host if their user name doesn't contain one.",
+        default_text="`node.default_vhost`",
+    )
     session_expiry_max_s: int = WHOLE_SECONDS(
         86400,
         "The node keeps an MQTT session for this long after the client disconnects. An MQTT 5"
@@ -424,14 +481,39 @@ class ManagementSection:
     )
     tls_listen: tuple[Address, ...] = ADDRESSES(
         (),
-        "The node listens here for HTTPS. The usual port is 15671. The node uses"
-        " `amqp.tls_certificate` and `amqp.tls_key`.",
+        "The node listens here for HTTPS. The usual port is 15671.",
+    )
+    tls_certificate: Path | None = FILE(
+        None,
+        "This PEM file holds the certificate chain for HTTPS.",
+        default_text="`amqp.tls_certificate`",
+    )
+    tls_key: Path | None = FILE(
+        None, "This PEM file holds the key for HTTPS.", default_text="`amqp.tls_key`"
     )
     metrics_listen: tuple[Address, ...] = ADDRESSES(
         (),
         "Here, the node serves only metrics, without a login. RabbitMQ uses port 15692 for metrics."
         " You can also get the metrics at the addresses in `listen`, but only with a login.",
     )
+
+
+@dataclass(frozen=True, kw_only=True)
+class ProxySection:
+    """With the PROXY protocol, a load balancer tells the node the real address of each client."""
+
+    trusted: tuple[IPv4Network | IPv6Network, ...] = NETWORKS(
+        (),
+        "Connections from these addresses must begin with a PROXY header, version 1 or 2. All other"
+        " clients connect directly, and can't claim another address.",
+    )
+    ports: tuple[str, ...] = PORTS(
+        PORT_NAMES, "The trusted proxies send the header at these ports, with or without TLS."
+    )
+
+    def trusted_at(self, port_name: str) -> tuple[IPv4Network | IPv6Network, ...]:
+        """Return the proxies that send a header at a kind of port, such as `amqp`."""
+        return self.trusted if port_name in self.ports else ()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -478,6 +560,12 @@ class StorageSection:
         "This much disk space must stay free.",
         bounds=(0, None),
         at_limit="If less is free, publishers on all nodes are blocked. Consumers keep running.",
+    )
+    disk_free_limit_relative: float = NUMBER(
+        0.0,
+        "If this isn't 0, the free disk space must also be at least this multiple of the machine's"
+        " memory. In a container, it refers to the container's memory limit.",
+        bounds=(0, 1000),
     )
     reserve_bytes: int = SIZE(
         64 * MIB,
@@ -627,6 +715,14 @@ class LimitsSection:
         at_limit="If a consumer doesn't acknowledge a message in time, the node cancels the"
         " consumer. The message returns to its queue.",
     )
+    default_delivery_limit: int = INTEGER(
+        -1,
+        "This is the delivery limit of queues with `x-queue-type` `quorum` that get none from an"
+        " argument or a policy. -1 means no limit, and RabbitMQ 4 uses 20. Use the same value on"
+        " all nodes.",
+        bounds=(-1, 2**31),
+        at_limit="A message that returns to its queue more often becomes a dead letter.",
+    )
     in_flight_bytes_total: int = SIZE(
         256 * MIB,
         "This setting works like `in_flight_bytes`, but for all connections of the node together.",
@@ -689,6 +785,7 @@ class NodeConfig:
     stream: StreamSection = StreamSection()
     processors: ProcessorsSection = ProcessorsSection()
     management: ManagementSection = ManagementSection()
+    proxy: ProxySection = ProxySection()
     peers: PeersSection = PeersSection()
     storage: StorageSection = StorageSection()
     consensus: ConsensusSection = ConsensusSection()
@@ -697,6 +794,8 @@ class NodeConfig:
     logging: LoggingSection = LoggingSection()
     origins: Mapping[str, str] = field(default_factory=dict, compare=False, repr=False)
     """The source of each non-default value, by full setting name (such as `amqp.listen`)."""
+    notices: tuple[str, ...] = field(default=(), compare=False, repr=False)
+    """What the operator must know about the RabbitMQ settings that were read."""
 
     def origin(self, name: str) -> str:
         """Describe the source of the setting `name`, such as a file or a flag."""
@@ -717,6 +816,7 @@ SECTIONS: dict[str, type] = {
     "stream": StreamSection,
     "processors": ProcessorsSection,
     "management": ManagementSection,
+    "proxy": ProxySection,
     "peers": PeersSection,
     "storage": StorageSection,
     "consensus": ConsensusSection,
@@ -740,6 +840,11 @@ def is_wildcard_host(host: str) -> bool:
         return ip_address(host).is_unspecified
     except ValueError:
         return False
+
+
+def is_ipv6_only(address: Address, addresses: Iterable[Address]) -> bool:
+    """Return whether an IPv6 socket must leave IPv4 to one of `addresses` with its port."""
+    return any(other.port == address.port and ":" not in other.host for other in addresses)
 
 
 def environment_name(name: str) -> str:

@@ -1,5 +1,6 @@
 """Loads a node's configuration from defaults, a TOML file, the environment and flags.
 
+In the container image, RabbitMQ's files and variables come before the TOML file.
 Later sources override earlier ones. All problems are collected and raised together. An invalid
 value is reported even if a later source overrides it.
 """
@@ -8,6 +9,7 @@ from __future__ import annotations
 
 import difflib
 import ipaddress
+import re
 import tomllib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -18,6 +20,9 @@ from leveret.node.configuration.text_files import find_pem_problem
 from leveret.transport.identity import Address
 from leveret.transport.security import others_may_read
 
+from .rabbitmq.container import read_container_settings
+from .rabbitmq.conversion import RABBITMQ_DEFAULT
+from .rabbitmq.files import FOLDER_VARIABLE, RabbitmqFileError
 from .sections import (
     SECTIONS,
     SETTINGS,
@@ -26,15 +31,17 @@ from .sections import (
     is_wildcard_host,
 )
 from .settings import settings_of
-from .text_files import decode_text_file
-from .units import ADDRESSES, FILE, FOLDER
+from .text_files import decode_text_file, read_secret
+from .units import ADDRESSES, FILE, FILE_OR_FOLDER, FOLDER
 
 CONFIG_VARIABLE = "LEVERET_CONFIG"
 CONFIG_FILE = "leveret.toml"
 MOVE_BYTES_PER_S_MIN = 64 * 1024
 """The lowest accepted `consensus.move_bytes_per_s`, other than 0. A lower value suggests that the
 user forgot the unit."""
-_SECRET_SETTINGS = frozenset({"node.token"})
+_SECRET_SETTINGS = frozenset({"node.token", "node.default_password"})
+_SERVICE_VARIABLE = re.compile(r".*_(SERVICE_(HOST|PORT(_\w+)?)|PORT_\d+_(TCP|UDP|SCTP)(_\w+)?)")
+_SERVICE_URL = re.compile(r"(tcp|udp|sctp)://.*")
 
 S = TypeVar("S")
 
@@ -91,10 +98,12 @@ def load_config(
         ConfigError: lists all problems.
     """
     builder = _ConfigBuilder(folder)
+    _read_rabbitmq_settings(builder, environment)
     _read_file(builder, _choose_file(folder, environment, file))
     _read_environment(builder, environment)
     for flag in flags:
         builder.set_value(flag.name, flag.raw, f"flag {flag.flag}", folder)
+    _read_password(builder)
     _fill_derived_defaults(builder)
     _check_files(builder)
     _read_token(builder)
@@ -113,6 +122,7 @@ class _ConfigBuilder:
         self.values: dict[str, object] = {}
         self.origins: dict[str, str] = {}
         self.problems: list[ConfigProblem] = []
+        self.notices: list[str] = []
 
     def set_value(self, name: str, raw: object, origin: str, base_folder: Path) -> None:
         """Parse and store a value, overriding any earlier source."""
@@ -142,11 +152,24 @@ class _ConfigBuilder:
         sections: dict[str, Any] = {
             name: self._build_section(kind, name) for name, kind in SECTIONS.items()
         }
-        return NodeConfig(**sections, origins=self.origins)
+        return NodeConfig(**sections, origins=self.origins, notices=tuple(self.notices))
 
     def _build_section(self, section_class: type[S], section: str) -> S:
         keys = (key for key, _ in settings_of(section_class))
         return section_class(**{key: self.get(f"{section}.{key}") for key in keys})
+
+
+def _read_rabbitmq_settings(builder: _ConfigBuilder, environment: Mapping[str, str]) -> None:
+    if not environment.get(FOLDER_VARIABLE):
+        return
+    try:
+        conversion = read_container_settings(environment)
+    except RabbitmqFileError as error:
+        builder.problems.append(ConfigProblem(error.subject, error.origin, error.advice))
+        return
+    for name, (raw, origin) in conversion.settings.items():
+        builder.set_value(name, raw, origin, builder.folder)
+    builder.notices += conversion.notices
 
 
 def _choose_file(
@@ -204,7 +227,9 @@ def _read_environment(builder: _ConfigBuilder, environment: Mapping[str, str]) -
     """Read the LEVERET_SECTION_KEY variables, and report names that look like typos."""
     names = {environment_name(name): name for name in SETTINGS}
     for variable in sorted(environment):
-        if not variable.startswith("LEVERET_") or variable == CONFIG_VARIABLE:
+        if not variable.startswith("LEVERET_") or variable in {CONFIG_VARIABLE, FOLDER_VARIABLE}:
+            continue
+        if variable not in names and _is_from_kubernetes(variable, environment[variable]):
             continue
         if variable in names:
             origin = f"environment {variable}"
@@ -214,6 +239,14 @@ def _read_environment(builder: _ConfigBuilder, environment: Mapping[str, str]) -
         elif _looks_like_setting(variable, names):
             advice = f"there is no such setting{_did_you_mean(variable, names)}"
             builder.problems.append(ConfigProblem(variable, "environment", advice))
+
+
+def _is_from_kubernetes(variable: str, value: str) -> bool:
+    """Return whether Kubernetes set the variable, as it does for each Service in the namespace."""
+    return bool(
+        _SERVICE_VARIABLE.fullmatch(variable)
+        or (variable.endswith("_PORT") and _SERVICE_URL.fullmatch(value))
+    )
 
 
 def _strip_quotes(text: str) -> str:
@@ -240,6 +273,11 @@ def _fill_derived_defaults(builder: _ConfigBuilder) -> None:
         builder.values["node.data_dir"] = (
             builder.folder / ".leveret" / str(builder.get("node.name"))
         )
+    loopback_users = builder.get("node.loopback_users")
+    is_guest_open = isinstance(loopback_users, tuple) and "guest" not in loopback_users
+    # Otherwise, clients could become `guest` without its password, or from other machines.
+    if is_guest_open or builder.get("node.default_password"):
+        builder.values.setdefault("node.anonymous_user", "")
     members = builder.get("node.cluster")
     assert isinstance(members, tuple)
     if "peers.listen" not in builder.values:
@@ -256,7 +294,10 @@ def _check_files(builder: _ConfigBuilder) -> None:
     """
     for name, setting in SETTINGS.items():
         path = builder.get(name)
-        if setting.value_type is FILE and isinstance(path, Path):
+        if isinstance(path, Path) and (
+            setting.value_type is FILE
+            or (setting.value_type is FILE_OR_FOLDER and not path.is_dir())
+        ):
             try:
                 data = path.read_bytes()
             except OSError as error:
@@ -276,6 +317,26 @@ def _check_files(builder: _ConfigBuilder) -> None:
         if setting.value_type is FOLDER and isinstance(path, Path) and path.is_file():
             advice = "this is a file; give a folder, which does not have to exist yet"
             builder.problems.append(ConfigProblem(f"{name} = {path}", builder.origin(name), advice))
+
+
+def _read_password(builder: _ConfigBuilder) -> None:
+    path = builder.get("node.default_password_file")
+    is_from_rabbitmq = builder.origin("node.default_password").startswith(RABBITMQ_DEFAULT)
+    if not isinstance(path, Path) or (
+        builder.get("node.default_password") and not is_from_rabbitmq
+    ):
+        return
+    try:
+        password = read_secret(path)
+    except OSError:
+        return  # `_check_files` reports this.
+    except ValueError as error:
+        subject = f"node.default_password_file = {path}"
+        origin = builder.origin("node.default_password_file")
+        builder.problems.append(ConfigProblem(subject, origin, str(error)))
+        return
+    builder.values["node.default_password"] = password
+    builder.origins["node.default_password"] = f"file {path}"
 
 
 def _read_token(builder: _ConfigBuilder) -> None:
@@ -325,6 +386,13 @@ def _find_conflicts(config: NodeConfig) -> list[ConfigProblem]:
 
 def _check_identity(config: NodeConfig, report: Callable[[str, str], None]) -> None:
     node = config.node
+    if node.default_user not in {"", "guest"} and not (
+        node.default_password or node.default_password_file
+    ):
+        report(
+            "node.default_user",
+            "this user needs a password; set node.default_password or node.default_password_file",
+        )
     if node.join is not None and node.cluster:
         report(
             "node.join",
@@ -395,7 +463,11 @@ def _check_tls(config: NodeConfig, report: Callable[[str, str], None]) -> None:
     if not (amqp.listen or amqp.tls_listen):
         report("amqp.listen", "clients need a port; give an address here or in amqp.tls_listen")
     for_clients = [f"{section}.tls_listen" for section in ("amqp", "mqtt", "stomp", "stream")]
-    for listen_setting in (*for_clients, "management.tls_listen"):
+    management = config.management
+    if (management.tls_certificate is None) != (management.tls_key is None):
+        report("management.tls_key", "set both management.tls_certificate and its key, or neither")
+    for_https = [] if management.tls_certificate else ["management.tls_listen"]
+    for listen_setting in (*for_clients, *for_https):
         for name in ("amqp.tls_certificate", "amqp.tls_key"):
             if config.value(listen_setting) and config.value(name) is None:
                 report(name, f"{listen_setting} needs a certificate and its key")

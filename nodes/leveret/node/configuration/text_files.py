@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import codecs
 import json
+from pathlib import Path
 
 
 def decode_text_file(data: bytes) -> str:
@@ -21,6 +22,19 @@ def decode_text_file(data: bytes) -> str:
         raise ValueError(
             f"line {line} is not UTF-8 (byte 0x{data[error.start]:02x}); save the file as UTF-8"
         ) from None
+
+
+def read_secret(path: Path) -> str:
+    """Return the text of a secret's file, without its final line break.
+
+    Raises:
+        OSError: the file cannot be read.
+        ValueError: it is empty, or not text.
+    """
+    secret = decode_text_file(path.read_bytes()).rstrip("\r\n")
+    if not secret:
+        raise ValueError("the file is empty; write the secret into it")
+    return secret
 
 
 def find_pem_problem(data: bytes) -> str | None:

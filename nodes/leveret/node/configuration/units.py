@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 import ssl
+from ipaddress import IPv4Network, IPv6Network, ip_network
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -48,6 +49,7 @@ _DURATION_UNITS = {
 }
 _NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")
 _QUANTITY_PATTERN = re.compile(r"([0-9]+(?:\.[0-9]+)?)\s*([A-Za-z]*|%)")
+PORT_NAMES: Final = ("amqp", "mqtt", "stomp", "stream", "management", "metrics")
 AUTO_PROCESSES: Final = 0
 """The value of `node.processes` that means one process per CPU."""
 _WATERMARK_BYTES_MIN = 1024**2
@@ -108,6 +110,29 @@ def _parse_name(raw: object) -> str:
             "letters, digits, underscores, dots and hyphens"
         )
     return name
+
+
+def _parse_catalog_name(raw: object) -> str:
+    name = _parse_text(raw)
+    if not 0 < len(name.encode()) <= 255:
+        raise ValueError("expected a name of 1 to 255 bytes")
+    return name
+
+
+def _parse_password(raw: object) -> str:
+    if not isinstance(raw, str):
+        raise ValueError(  # noqa: TRY004 - parsers must raise ValueError
+            "expected text; put the password in quotes"
+        )
+    return raw
+
+
+def _parse_number(raw: object) -> float:
+    expected = "expected a number, such as 1.5"
+    number, unit = _split_quantity(raw, expected)
+    if unit:
+        raise ValueError(expected)
+    return float(number)
 
 
 def _parse_integer(raw: object) -> int:
@@ -260,6 +285,35 @@ def _parse_hosts(raw: object) -> tuple[AllowedHost, ...]:
     return tuple(parse_allowed_host(word) for word in _split_list(raw))
 
 
+def _parse_names(raw: object) -> tuple[str, ...]:
+    return tuple(map(_parse_catalog_name, _split_list(raw)))
+
+
+def _parse_permissions(raw: object) -> tuple[str, ...]:
+    from leveret.broker.access import validate_permission_pattern  # noqa: PLC0415 - slow, and rarely needed
+
+    patterns = _split_list(raw)
+    if len(patterns) != 3:
+        raise ValueError('expected three patterns (configure, write, read), such as ".* .* .*"')
+    for pattern in patterns:
+        validate_permission_pattern(pattern)
+    return tuple(patterns)
+
+
+def _parse_networks(raw: object) -> tuple[IPv4Network | IPv6Network, ...]:
+    words = _split_list(raw)
+    try:
+        return tuple(ip_network(word, strict=False) for word in words)
+    except ValueError:
+        raise ValueError(
+            'expected IP addresses or networks, such as "192.0.2.7" or "192.0.2.0/24"'
+        ) from None
+
+
+def _parse_port_names(raw: object) -> tuple[str, ...]:
+    return _select_choices([word.strip().lower() for word in _split_list(raw)], PORT_NAMES)
+
+
 def _select_choices(words: list[str], choices: tuple[str, ...]) -> tuple[str, ...]:
     if not words or not set(words) <= set(choices):
         raise ValueError(f"expected one or more of: {', '.join(choices)}")
@@ -349,6 +403,17 @@ def _format_list(values: tuple[object, ...]) -> str:
 TEXT = ValueType("text", _parse_text, str)
 URL = ValueType("URL", _parse_url, str)
 NAME = ValueType("name", _parse_name, str)
+CATALOG_NAME = ValueType("name", _parse_catalog_name, str)
+NAME_OR_NONE = ValueType("name", lambda raw: "" if raw == "" else _parse_catalog_name(raw), str)
+NAMES = ValueType("list of names", _parse_names, _format_list)
+NAMES_OR_NONE: ValueType[tuple[str, ...] | None] = ValueType(
+    "list of names", _parse_names, lambda names: _format_list(names or ())
+)
+PASSWORD = ValueType("text", _parse_password, lambda password: "(secret)" if password else "")
+PERMISSIONS = ValueType("three patterns", _parse_permissions, _format_list)
+NETWORKS = ValueType("list of networks", _parse_networks, _format_list)
+PORTS = ValueType("list of names", _parse_port_names, _format_list)
+NUMBER = ValueType("number", _parse_number, "{:g}".format)
 INTEGER = ValueType("number", _parse_integer, str)
 PROCESSES = ValueType("number or auto", _parse_processes, lambda number: str(number or "auto"))
 BOOLEAN = ValueType("true or false", _parse_boolean, lambda value: str(value).lower())
@@ -370,4 +435,5 @@ FOLDER = ValueType("path", _parse_folder, str)
 FILE: ValueType[Path | None] = ValueType(
     "path", _parse_path, lambda path: str(path) if path else ""
 )
+FILE_OR_FOLDER: ValueType[Path | None] = ValueType("file or folder", FILE.parse, FILE.format)
 TOKEN = ValueType("hexadecimal digits", _parse_token, lambda token: "(secret)" if token else "")

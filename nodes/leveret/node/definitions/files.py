@@ -52,11 +52,19 @@ _BYTE_OFFSET: Final = re.compile(r"\(byte (\d+)\)")
 
 
 def read_definitions(path: Path) -> tuple[Definitions, list[str]]:
-    """Read a file; return its supported definitions and descriptions of the skipped ones.
+    """Read a file, or a folder's JSON files. Return the supported and the skipped definitions.
 
     Raises:
-        DefinitionsError: the file is unreadable or malformed.
+        DefinitionsError: a file is unreadable or malformed.
     """
+    if path.is_dir():
+        merged, all_skipped = Definitions(), []
+        for file in sorted(one for one in path.glob("*.json") if one.is_file()):
+            definitions, skipped = read_definitions(file)
+            all_skipped += skipped
+            for section in Definitions.__struct_fields__:
+                getattr(merged, section).extend(getattr(definitions, section))
+        return merged, all_skipped
     try:
         data = path.read_bytes()
     except OSError as error:

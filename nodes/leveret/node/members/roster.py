@@ -8,7 +8,7 @@ node that returned with a new data folder; duplicate admissions have no effect.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final
 
 import trio
@@ -26,6 +26,7 @@ from leveret.catalog.commands import (
 )
 from leveret.catalog.model import Node
 from leveret.consensus.group.non_members import NON_MEMBERS_FIRST_FORMAT
+from leveret.node.configuration.units import StaticMember
 from leveret.storage import Disk
 from leveret.transport import Address, NodeId, Peers
 
@@ -57,15 +58,21 @@ class Roster:
         links: Peers,
         peer_metadata: PeerMetadataExchange,
         on_removed: Callable[[], None],
+        listed_members: Iterable[StaticMember] = (),
     ) -> None:
         """Start following the catalog. Nodes are admitted once `run` is running.
 
         disk: where the member list is stored for the next start.
         catalog: the cluster's replicated metadata, which lists the members.
         on_removed: called when this node has been removed from the cluster.
+        listed_members: the setting `node.cluster`. A new node in it is admitted when it connects.
         """
         self._member = member
-        self._initial_members = dict(member.members)
+        added = {one.id: one.address for one in listed_members if one.id not in member.members}
+        self._initial_members = {**member.members, **added}
+        for node, address in added.items():
+            if node not in catalog.model.removed_nodes:
+                links.add_peer(node, address)
         self._disk = disk
         self._catalog = catalog
         self._links = links

@@ -112,7 +112,11 @@ class Amqp10Login(LoginBase[Amqp10Codec]):
         if open_frame.channel_max is not None:
             channel_max = min(int(open_frame.channel_max), channel_max)
         hostname = open_frame.hostname or ""
-        vhost = hostname.removeprefix(VHOST_PREFIX) if hostname.startswith(VHOST_PREFIX) else "/"
+        vhost = (
+            hostname.removeprefix(VHOST_PREFIX)
+            if hostname.startswith(VHOST_PREFIX)
+            else self._server_info.default_vhost
+        )
         self._protocol.frame_max = min(max(frame_max, FRAME_MIN), FRAME_MAX)
         properties = server_info.properties
         reply = Open(

@@ -40,7 +40,7 @@ from .packets import (
     Subscribe,
     Unsubscribe,
 )
-from .queue_names import EXCHANGE, RETAINED_TOPIC_BYTES_MAX, retained_queue_name
+from .queue_names import RETAINED_TOPIC_BYTES_MAX, retained_queue_name
 from .reasons import MqttError, ReasonCode, reason_code_for
 from .retained import ITEMS_PER_STEP, delete_retained_queue, ensure_retained_queue
 from .session import TOPIC_ALIASES_MAX, MqttSession
@@ -79,6 +79,7 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
         clients: ClientRegistry,
         wills: WillRegistry,
         retained: RetainedTopics,
+        exchange: str,
         expiry_max_s: int,
     ) -> None:
         """Create the actor.
@@ -88,8 +89,9 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
         """
         super().__init__(context)
         self._mqtt_session = MqttSession(
-            self.session, self.services, clients, retained, lambda: self.channel
+            self.session, self.services, clients, retained, lambda: self.channel, exchange
         )
+        self._exchange = exchange
         self._expiry_max_s = expiry_max_s
         self._clients = clients
         self._wills = wills
@@ -356,14 +358,15 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
         )
         # Publish as mandatory, so that a return tells an MQTT 5 client that nobody subscribed.
         is_mandatory = qos > 0 and self._encoder.is_v5
-        channel.publish(_encode_route(key), header, payload, mandatory=is_mandatory)
+        channel.publish(_encode_route(self._exchange, key), header, payload, mandatory=is_mandatory)
         self._last_confirm_number += 1
         tags = [self._last_confirm_number]
         if retain and payload:
             header = encode_content_header(len(payload), qos, RETAINED_COPY, props, now_ms=now_ms)
             tags.append(
                 self._publish_to_queue(
-                    retained_queue_name(key), encode_record(_encode_route(key), header, payload)
+                    retained_queue_name(key),
+                    encode_record(_encode_route(self._exchange, key), header, payload),
                 )
             )
         return tags
@@ -386,7 +389,7 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
         if queue_exists == bool(packet.payload):
             return True
         try:
-            self.permissions.authorize_publish(EXCHANGE, key)
+            self.permissions.authorize_publish(self._exchange, key)
         except errors.AmqpError:
             return True  # `_publish_message` will report the error.
         self._backlog.appendleft(packet)
@@ -505,8 +508,8 @@ def _make_publish_ack(packet: Publish, reason: ReasonCode = ReasonCode.SUCCESS) 
 
 
 @lru_cache(maxsize=4096)
-def _encode_route(routing_key: str) -> bytes:
-    return encode_route(EXCHANGE, routing_key)
+def _encode_route(exchange: str, routing_key: str) -> bytes:
+    return encode_route(exchange, routing_key)
 
 
 def _packet_size(packet: object) -> int:

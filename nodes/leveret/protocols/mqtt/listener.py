@@ -25,16 +25,20 @@ def make_mqtt_handler(
     directory: ActorDirectory,
     links: Peers,
     *,
+    exchange: str,
     session_expiry_max_s: int,
     lost_after_s: float,
     nursery: trio.Nursery,
 ) -> ProtocolHandler:
     """Return the protocol handler for MQTT. Call this once per node.
 
+    exchange: the topic exchange at which clients publish and subscribe.
     lost_after_s: how long another node may be unreachable before it counts as lost.
     nursery: runs the tasks that outlive connections.
     """
-    wills = WillRegistry(directory, links, lost_after_s=lost_after_s, start=nursery.start_soon)
+    wills = WillRegistry(
+        directory, links, exchange=exchange, lost_after_s=lost_after_s, start=nursery.start_soon
+    )
     return ProtocolHandler(
         "{'MQTT',\"5.0\"}",
         MqttCodec,
@@ -44,6 +48,7 @@ def make_mqtt_handler(
             clients=ClientRegistry(links, wills),
             wills=wills,
             retained=RetainedTopics(directory),
+            exchange=exchange,
             expiry_max_s=session_expiry_max_s,
         ),
         login_bytes_max=CONNECT_BYTES_MAX,

@@ -50,7 +50,7 @@ class MqttLogin(LoginBase[MqttCodec]):
                 raise connect.error
             assert isinstance(connect, Connect), "the decoder lets nothing else through"
             _check_connect(connect)
-            vhost, name = _split_vhost_and_user(connect.user)
+            vhost, name = _split_vhost_and_user(connect.user, self._server_info.mqtt_vhost)
             try:
                 user = await self._authenticate(name, connect.password)
             except LoginRefused as error:
@@ -90,10 +90,10 @@ class MqttLogin(LoginBase[MqttCodec]):
             raise MqttError(ReasonCode.QUOTA_EXCEEDED, str(error)) from None
 
 
-def _split_vhost_and_user(name: str | None) -> tuple[str, str]:
+def _split_vhost_and_user(name: str | None, default_vhost: str) -> tuple[str, str]:
     """Split a user name of the form `vhost:user`, as RabbitMQ does."""
     vhost, colon, user = (name or "").rpartition(":")
-    return (vhost, user) if colon else ("/", user)
+    return (vhost, user) if colon else (default_vhost, user)
 
 
 def _check_connect(connect: Connect) -> None:

@@ -9,7 +9,6 @@ from typing import Final
 
 from .reasons import MqttError, ReasonCode
 
-EXCHANGE: Final = "amq.topic"
 """The exchange to which all MQTT clients publish."""
 
 _SESSION_PREFIX: Final = "mqtt-subscription-"

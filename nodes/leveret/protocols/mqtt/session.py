@@ -38,7 +38,7 @@ from .deliveries import DeliveryState, PublishEncoder
 from .fields import Property
 from .messages import encode_content_header
 from .packets import Connect, Subscribe, SubscriptionRequest, Unsubscribe, Will
-from .queue_names import EXCHANGE, session_queue_name, shared_queue_name, transient_queue_name
+from .queue_names import session_queue_name, shared_queue_name, transient_queue_name
 from .reasons import MqttError, ReasonCode, reason_code_for
 from .retained import ITEMS_PER_STEP, RetainedTopics, ensure_retained_queue
 from .subscriptions import Subscription, Subscriptions, subscription_from_binding
@@ -92,6 +92,7 @@ class MqttSession:
         clients: ClientRegistry,
         retained: RetainedTopics,
         channel: Callable[[], ChannelState],
+        exchange: str,
     ) -> None:
         """channel: returns the connection's channel, or raises if it has closed."""
         self._name = session.name
@@ -99,6 +100,7 @@ class MqttSession:
         self._services = services
         self._clients = clients
         self._retained = retained
+        self._exchange = exchange
         self._get_channel = channel
         self.client_id = session.client_name
         self._connection_token = names.encode_name_suffix(services.random_bytes(6))
@@ -166,7 +168,7 @@ class MqttSession:
         """
         channel, key = self._get_channel(), topic_to_routing_key(will.topic)
         try:
-            channel.connection.permissions.authorize_publish(EXCHANGE, key)
+            channel.connection.permissions.authorize_publish(self._exchange, key)
         except errors.AmqpError as error:
             log.warning(
                 "ignored a client's will message, because the client has no permission to publish "
@@ -475,7 +477,7 @@ class MqttSession:
     async def _bind(self, queue: str, subscription: Subscription, *, is_bind: bool) -> None:
         key, arguments = subscription.filter.binding_key, self._binding_arguments(subscription)
         await bindings.bind_queue(
-            self._get_channel(), queue, EXCHANGE, key, arguments, unbind=not is_bind
+            self._get_channel(), queue, self._exchange, key, arguments, unbind=not is_bind
         )
 
 

@@ -23,7 +23,7 @@ from leveret.transport import NodeId, Peers
 from .fields import FieldReader, Property, encode_properties
 from .messages import RETAINED_COPY, encode_content_header
 from .packets import Will
-from .queue_names import EXCHANGE, retained_queue_name
+from .queue_names import retained_queue_name
 from .topics import topic_to_routing_key
 
 if TYPE_CHECKING:
@@ -51,12 +51,14 @@ class WillRegistry:
         directory: ActorDirectory,
         links: Peers,
         *,
+        exchange: str,
         lost_after_s: float,
         start: Callable[[Callable[[], Awaitable[None]]], None],
     ) -> None:
         """start: runs a task for the lifetime of the node."""
         self._directory = directory
         self._links = links
+        self._exchange = exchange
         self._lost_after_s = lost_after_s
         self._start_task = start
         self._local_wills: dict[ClientKey, Will] = {}
@@ -119,10 +121,10 @@ class WillRegistry:
         key = topic_to_routing_key(will.topic)
         props = dict(will.properties)
         props.pop(Property.WILL_DELAY, None)
-        route, now_ms = encode_route(EXCHANGE, key), self._directory.now_ms()
+        route, now_ms = encode_route(self._exchange, key), self._directory.now_ms()
         size = len(will.payload)
         header = encode_content_header(size, will.qos, int(will.retain), props, now_ms=now_ms)
-        self._publish_record(vhost, EXCHANGE, key, encode_record(route, header, will.payload))
+        self._publish_record(vhost, self._exchange, key, encode_record(route, header, will.payload))
         if will.retain and not will.payload:
             queue = self._directory.catalog.model.queue(vhost, retained_queue_name(key))
             if queue is not None:

@@ -51,7 +51,7 @@ class StompLogin(LoginBase[StompCodec]):
             raise StompError("Version mismatch", f"Supported versions are {supported}\n")
         headers = connect.headers
         _, heartbeat_s = parse_heartbeats(connect)
-        name, vhost = headers.get("login"), headers.get("host", "/")
+        name, vhost = headers.get("login"), headers.get("host", self._server_info.default_vhost)
         if not (name or self._certificate_user or self._server_info.anonymous_user):
             raise StompError("Bad CONNECT", "Missing login or passcode header(s)")
         password = headers.get("passcode", "").encode("utf-8", "surrogateescape")
@@ -66,7 +66,10 @@ class StompLogin(LoginBase[StompCodec]):
             if "host" in headers:
                 # Many libraries put the server's host name in the `host` header, as the standard
                 # recommends.
-                detail += "\nHeader 'host' has to name a virtual host; without it, that is '/'.\n"
+                detail += (
+                    "\nHeader 'host' has to name a virtual host; without it, that is "
+                    f"'{self._server_info.default_vhost}'.\n"
+                )
             raise StompError("Bad CONNECT", detail) from None
         try:
             self._connection_counts.add_connection(number, user, vhost)

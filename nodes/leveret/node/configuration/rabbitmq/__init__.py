@@ -1,0 +1,1 @@
+"""Reads RabbitMQ's configuration, and converts it to Leveret's settings."""

@@ -1,0 +1,133 @@
+"""RabbitMQ's files and variables become Leveret's settings, and nothing is dropped in silence."""
+
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from leveret.cli.config import config as config_command
+from leveret.node.configuration.sections import SETTINGS
+from leveret.node.configuration.sources import ConfigError, load_config
+
+
+@pytest.fixture
+def container(tmp_path):
+    def load(text=None, **variables):
+        if text is not None:
+            (tmp_path / "rabbitmq.conf").write_text(text.replace("HERE", str(tmp_path)))
+        (tmp_path / "definitions.json").write_text("{}")
+        environment = {"LEVERET_RABBITMQ_FOLDER": str(tmp_path), **variables}
+        return load_config(folder=tmp_path, environment=environment)
+
+    return load
+
+
+def shown(config, name):
+    return SETTINGS[name].value_type.format(config.value(name))
+
+
+@pytest.mark.parametrize(
+    ("text", "name", "expected"),
+    [
+        ("\ufeffheartbeat=30 # seconds\r\n", "amqp.heartbeat_s", "30s"),
+        ("listeners.tcp.local = ::1:5673", "amqp.listen", "[::1]:5673"),
+        ("consumer_timeout = 1800000", "limits.consumer_timeout_s", "1800s"),
+        ("channel_max = 0", "amqp.channel_max", "65535"),
+        ("max_message_size = 536870912", "amqp.max_message_size_bytes", "128MiB"),
+        ("disk_free_limit.relative = 1.5", "storage.disk_free_limit_relative", "1.5"),
+        ("management.tcp.ip = 127.0.0.1", "management.listen", "127.0.0.1:15672"),
+        ("prometheus.authentication.enabled = true", "management.metrics_listen", ""),
+        ("heartbeat = 1", "node.loopback_users", ""),
+        (
+            "loopback_users.guest = true\nloopback_users.ada = true",
+            "node.loopback_users",
+            "guest, ada",
+        ),
+        ("auth_backends.1 = ldap", "node.loopback_users", "guest"),
+        ("default_pass = secret", "node.anonymous_user", ""),
+        ("mqtt.allow_anonymous = false", "node.anonymous_user", ""),
+        ("default_user = ada\nload_definitions = HERE/definitions.json", "node.default_user", ""),
+        ("default_user_tags.administrator = false", "node.default_user_tags", ""),
+        ("ssl_options.verify = verify_peer", "amqp.login_mechanisms", "PLAIN, AMQPLAIN, ANONYMOUS"),
+    ],
+)
+def test_a_setting_is_converted(container, text, name, expected):
+    assert expected == shown(container(text), name)
+
+
+def test_a_container_without_rabbitmqs_settings_keeps_guest_local(container):
+    config = container(RABBITMQ_SERVICE_HOST="127.0.0.1")
+
+    assert (None, ()) == (config.node.loopback_users, config.notices)
+    assert shown(config, "amqp.listen").startswith("0.0.0.0:5672")
+
+
+def test_variables_override_the_file_and_our_own_settings_override_both(container, tmp_path):
+    (tmp_path / "secret").write_text(" from a file \n")
+    text = "default_user = ada\ndefault_pass = 'a#$(SUFFIX)'\nheartbeat = 5"
+
+    assert "a#b" == container(text, SUFFIX="b").node.default_password
+    config = container(
+        SUFFIX="", RABBITMQ_DEFAULT_PASS_FILE=str(tmp_path / "secret"), LEVERET_AMQP_HEARTBEAT_S="7"
+    )
+    assert (" from a file ", 7) == (config.node.default_password, config.amqp.heartbeat_s)
+
+
+def test_a_first_user_with_a_secret_file_turns_anonymous_logins_off(tmp_path):
+    (tmp_path / "secret").write_text("hush\r\n")
+    environment = {"LEVERET_NODE_DEFAULT_USER": "ada"}
+    with pytest.raises(ConfigError, match="needs a password"):
+        load_config(folder=tmp_path, environment=environment)
+
+    environment["LEVERET_NODE_DEFAULT_PASSWORD_FILE"] = "secret"
+    node = load_config(folder=tmp_path, environment=environment).node
+
+    assert ("hush", "") == (node.default_password, node.anonymous_user)
+
+
+def test_everything_without_effect_is_named_but_no_secret(container, tmp_path):
+    (tmp_path / "enabled_plugins").write_text("[rabbitmq_management, rabbitmq_shovel]. % links")
+    (tmp_path / "advanced.config").write_text("[].")
+    keys = ["ssl_options.crl_check", "auth_ldap.dn_lookup_bind.password", "channel_max_per_node"]
+
+    config = container("\n".join(f"{key} = hush" for key in keys), RABBITMQ_ERLANG_COOKIE="hush")
+
+    said = "\n".join(config.notices)
+    expected = [*keys, "rabbitmq_shovel", "advanced.config", "RABBITMQ_ERLANG_COOKIE"]
+    assert [] == [name for name in expected if name not in said]
+    assert "hush" not in said
+
+
+@pytest.mark.parametrize(
+    "line",
+    ["heartbeat = often", "heartbeat", "default_pass = $(UNSET)", "ssl_options.verify = yes"],
+)
+def test_a_mistake_names_its_line(container, line):
+    with pytest.raises(ConfigError, match=r"rabbitmq\.conf, line 2"):
+        container(f"# comment\n{line}")
+
+
+def test_the_converted_file_can_be_loaded(tmp_path):
+    (tmp_path / "rabbitmq.conf").write_text(
+        'default_user = ada\ndefault_pass = "\\é\nmqtt.exchange = sensors\nnet_ticktime = 9\n'
+    )
+
+    result = CliRunner().invoke(config_command, ["convert", str(tmp_path / "rabbitmq.conf")])
+
+    (tmp_path / "leveret.toml").write_text(result.stdout)
+    config = load_config(folder=tmp_path, environment={})
+    assert ('"\\é', "sensors") == (config.node.default_password, config.mqtt.exchange)
+    assert "0.0.0.0:1883" == shown(config, "mqtt.listen")
+    assert "net_ticktime" in result.stderr
+
+
+def test_the_variables_that_kubernetes_injects_are_ignored():
+    environment = {
+        "LEVERET_MANAGEMENT_SERVICE_HOST": "127.0.0.1",
+        "LEVERET_MANAGEMENT_PORT": "tcp://127.0.0.1:15672",
+        "LEVERET_NODE_1_PORT_5552_TCP_ADDR": "127.0.0.1",
+    }
+    load_config(folder=Path("/"), environment=environment)
+
+    with pytest.raises(ConfigError, match="no such setting"):
+        load_config(folder=Path("/"), environment={"LEVERET_AMQP_PORT": "5672"})
