@@ -142,3 +142,11 @@ def test_a_file_of_one_virtual_host_goes_where_it_was_or_is_said() -> None:
         one.vhost for one in [*where_it_was, *elsewhere] if isinstance(one, DeclareQueue)
     ]
     assert ["description of the virtual host"] == left_out
+
+
+def test_quoted_booleans_and_an_empty_list_of_arguments_are_accepted() -> None:
+    data = b'{"queues": [{"name": "q", "vhost": "/", "durable": "false", "arguments": []}]}'
+
+    [queue] = decode_definitions(data, "the file")[0].queues
+
+    assert (False, {}) == (queue.durable, queue.arguments)

@@ -87,10 +87,10 @@ def decode_definitions(
         text, sections = _parse_lenient_json(decode_text_file(data))
         skipped_metadata: list[str] = []
         if vhost is None and "original_vhost_name" not in sections:
-            definitions = msgspec.json.decode(text, type=Definitions)
+            definitions = _decode_cluster_export(text)
         else:
             document = msgspec.json.decode(text, type=dict[str, Any])
-            definitions = msgspec.convert(_assign_vhost(document, vhost, name), Definitions)
+            definitions = _convert_leniently(_assign_vhost(document, vhost, name))
             skipped_metadata = [] if vhost is None else _skipped_vhost_metadata(document)
     except (msgspec.MsgspecError, ValueError, RecursionError, TypeError) as error:
         remedy = ""
@@ -108,6 +108,22 @@ def decode_definitions(
             count = f" ({len(content)})" if isinstance(content, list | dict) else ""
             skipped.append(f"{section}{count}")
     return supported, [*skipped_metadata, *skipped]
+
+
+def _decode_cluster_export(text: str) -> Definitions:
+    try:
+        return msgspec.json.decode(text, type=Definitions)
+    except msgspec.ValidationError:
+        return _convert_leniently(msgspec.json.decode(text, type=dict[str, Any]))
+
+
+def _convert_leniently(document: dict[str, Any]) -> Definitions:
+    """Also accept what templates produce: quoted booleans and numbers, and `[]` for `{}`."""
+    for rows in document.values():
+        for row in rows if isinstance(rows, list) else ():
+            if isinstance(row, dict) and row.get("arguments", {}) in ([], None):
+                del row["arguments"]
+    return msgspec.convert(document, Definitions, strict=False)
 
 
 def _parse_lenient_json(text: str) -> tuple[str, Sections]:
