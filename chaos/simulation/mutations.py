@@ -66,6 +66,7 @@ _COALESCED_HEARTBEATS_TARGET: Final = "leveret.consensus.raft.quiescence:Coalesc
 _SESSIONS_MODULE: Final = "leveret.consensus.state.sessions:"
 _QUEUES_PACKAGE: Final = "leveret.broker.queues."
 _MESSAGE_TRACKER_TARGET: Final = "leveret.broker.queues.leader.tracker:MessageTracker."
+_GROUP_SCHEDULER_TARGET: Final = "leveret.broker.queues.leader.groups:GroupScheduler."
 _ENQUEUE_BATCHER_TARGET: Final = "leveret.broker.queues.enqueue_batcher:EnqueueBatcher."
 _STREAM_LEADER_TARGET: Final = "leveret.broker.queues.leader.stream_leader:StreamLeader."
 _REPLICATED_PACKAGE: Final = "leveret.broker.queues.replicated."
@@ -528,6 +529,26 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             "",
         ),
         seeds=(23, 19),
+    ),
+    "group-ignores-held": Mutation(
+        "a new leader doesn't count the messages that consumers hold toward their group's limit",
+        SourceEdit(_GROUP_SCHEDULER_TARGET + "scan", "self._occupy(group, sequence)", "pass"),
+        kinds=_LEADER_CHANGE_FAULTS,
+        seeds=(296,),
+    ),
+    "group-passes-retry": Mutation(
+        "an ordered group continues while its message waits for a retry",
+        SourceEdit(_GROUP_SCHEDULER_TARGET + "_blocks_while_delayed", "limit == 1", "limit == 0"),
+        seeds=(294,),
+    ),
+    "groups-forgotten": Mutation(
+        "a snapshot doesn't say that a header has turned message groups on",
+        SourceEdit(
+            _REPLICATED_PACKAGE + "state:QueueState.from_wire",
+            "len(wire) > _PAUSED_GROUPS_POSITION",
+            "False",
+        ),
+        seeds=(280,),
     ),
     "dead-consumer-stays-active": Mutation(
         "the single active consumer of a failed node stays in its group",

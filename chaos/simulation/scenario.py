@@ -24,6 +24,7 @@ from chaos.simulation import gray_failures, node_removal, replica_moves
 from chaos.simulation import maintenance as planned_work
 from chaos.simulation.amqp10 import Amqp10Clients
 from chaos.simulation.faults import FAULT_KINDS, Nemesis, ScheduledFault, generate_faults
+from chaos.simulation.message_groups import GroupClients, uses_message_groups
 from chaos.simulation.network import NetworkConditions
 from chaos.simulation.stream_keys import StreamKeyClients, uses_stream_keys
 from chaos.simulation.stream_protocol import StreamProtocolClients, uses_stream_protocol
@@ -100,6 +101,12 @@ class SimulationPlan:
     def has_stream_keys(self) -> bool:
         """Whether clients that use streams by key take part."""
         return self.stream is None and not self.has_written_queue and uses_stream_keys(self.seed)
+
+    @property
+    def has_message_groups(self) -> bool:
+        """Whether clients of queues with message groups take part."""
+        is_excluded = self.has_written_queue or self.release_installs
+        return not is_excluded and uses_message_groups(self.seed)
 
     @property
     def may_lose_written_messages(self) -> bool:
@@ -316,6 +323,7 @@ async def _run_phases(world: SimulatedCluster, plan: SimulationPlan, history: Hi
     stream = None if plan.stream is None else StreamClients(clients, plan.stream)
     stream_protocol = StreamProtocolClients(clients)
     stream_keys = StreamKeyClients(clients)
+    groups = GroupClients(clients)
     queues = QUEUES if stream is None else (*QUEUES, STREAM)
     if stream is not None:
         await stream.set_up()
@@ -334,6 +342,8 @@ async def _run_phases(world: SimulatedCluster, plan: SimulationPlan, history: Hi
                 stream_protocol.start(publishing=publishing, consuming=consuming)
             if plan.has_stream_keys:
                 stream_keys.start(publishing)
+            if plan.has_message_groups:
+                groups.start(publishing=publishing, consuming=consuming)
             problems: list[str] = []
             async with trio.open_nursery() as fault_nursery:
                 fault_nursery.start_soon(Nemesis(world, history).run, list(plan.faults))
@@ -373,7 +383,7 @@ async def _run_phases(world: SimulatedCluster, plan: SimulationPlan, history: Hi
     await stream_protocol.check_stream()
     if plan.has_stream_keys:
         await stream_keys.check_streams()
-    return [*problems, *stream_protocol.problems, *stream_keys.problems]
+    return [*problems, *stream_protocol.problems, *stream_keys.problems, *groups.find_problems()]
 
 
 async def _crash_all(world: SimulatedCluster) -> None:

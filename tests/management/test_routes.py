@@ -142,6 +142,10 @@ members         204 POST   /api/queues/{vhost}/{queue}/actions
 viewers         200 GET    /api/queues/quorum/{vhost}/{queue}/status
 members         200 GET    /api/queues/{vhost}/{queue}/peek
 members         200 GET    /api/queues/{vhost}/{queue}/origins
+members         200 GET    /api/queues/{vhost}/{queue}/groups
+members         400 PUT    /api/queues/{vhost}/{queue}/groups/{group}/paused
+members         400 DELETE /api/queues/{vhost}/{queue}/groups/{group}/paused
+members         400 DELETE /api/queues/{vhost}/{queue}/groups/{group}/contents
 members         200 POST   /api/queues/{vhost}/{queue}/move
 members         200 POST   /api/queues/{vhost}/{queue}/discard
 members         200 POST   /api/queues/{vhost}/{queue}/search

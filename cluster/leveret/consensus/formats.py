@@ -23,7 +23,8 @@ NEWEST_FORMAT: Final = 5
 4: the stream protocol's chunks, offsets and consumer groups; speculative apply; preferred shards
 for new queues; message notes.
 5: repair from other replicas; password rehashing; replicated auto-delete queues; confirmed
-acknowledgements; nodes report to new leaders; resumed and relayed links; key indexes of streams."""
+acknowledgements; nodes report to new leaders; resumed and relayed links; key indexes of streams;
+message groups."""
 
 
 @dataclass(frozen=True, slots=True)

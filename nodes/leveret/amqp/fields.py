@@ -215,7 +215,7 @@ def split_table(encoded: bytes, count_max: int = -1) -> dict[str, bytes]:
             count_max -= 1
             start = at + 1 + encoded[at]
             name = encoded[at + 1 : start].decode("utf-8", "surrogateescape")
-            at = _skip_value(encoded, start, end)
+            at = skip_value(encoded, start, end)
             values.setdefault(name, encoded[start:at])
     except (IndexError, struct.error):
         raise syntax_error("malformed field table: it ends too early") from None
@@ -339,7 +339,7 @@ def _read_value(data: bytes, offset: int, end: int, depth_left: int) -> tuple[Va
     raise syntax_error(f"malformed field table: unknown type {tag}")
 
 
-def _skip_value(data: bytes, offset: int, end: int) -> int:
+def skip_value(data: bytes, offset: int, end: int) -> int:
     """Return the offset just after the value whose tag is at `offset`. It must not pass `end`."""
     tag = data[offset]
     fixed = _FIXED_SIZE_TYPES.get(tag)

@@ -25,6 +25,7 @@ from leveret.amqp.fields import (
     decode_table,
     encode_shortstr,
     encode_table,
+    skip_value,
 )
 
 CONTENT_TYPE: Final = 1 << 15
@@ -150,6 +151,35 @@ def with_table_entry(header: bytes, entry: bytes) -> bytes:
     return b"".join(
         (header[:at], _LENGTH.pack(size + len(entry)), header[at + 4 : end], entry, header[end:])
     )
+
+
+def find_header(header: bytes, name: bytes) -> bytes:
+    """Return the still-encoded value of one header in a content header payload, or b"".
+
+    Raises:
+        AmqpError: 502, the header is malformed.
+    """
+    if name not in header:
+        return b""
+    property_flags, at = flags(header), HEADER_BYTES_MIN
+    if not property_flags & HEADERS:
+        return b""
+    try:
+        if property_flags & CONTENT_TYPE:
+            at += 1 + header[at]
+        if property_flags & CONTENT_ENCODING:
+            at += 1 + header[at]
+        end = at + 4 + _LENGTH.unpack_from(header, at)[0]
+        at += 4
+        while at < end:
+            start = at + 1 + header[at]
+            stop = skip_value(header, start, end)
+            if header[at + 1 : start] == name:
+                return header[start:stop]
+            at = stop
+    except (IndexError, struct.error):
+        raise malformed_header() from None
+    return b""
 
 
 def with_body_size(header: bytes, size_bytes: int) -> bytes:

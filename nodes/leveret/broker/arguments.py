@@ -6,6 +6,7 @@ The error texts are those of RabbitMQ 4.0.5, because clients' test suites match 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from decimal import Decimal
 from typing import Final
 
 from leveret.amqp import errors
@@ -75,6 +76,20 @@ def _check_boolean(value: object) -> str | None:
     return None if isinstance(value, bool) else _unacceptable_type_error(value)
 
 
+def is_valid_rate(value: object) -> bool:
+    """Return whether `value` can be a number of messages per second."""
+    is_number = isinstance(value, int | float | Decimal) and not isinstance(value, bool)
+    return is_number and 0 < value < 2**63  # type: ignore[operator]
+
+
+def _check_rate(value: object) -> str | None:
+    return None if is_valid_rate(value) else '"expected a positive number of messages per second"'
+
+
+def _check_header_name(value: object) -> str | None:
+    return _check_string(value) or (None if value else '"expected the name of a header"')
+
+
 def _check_priority(value: object) -> str | None:
     problem = _check_non_negative(value)
     if problem is None and int(value) > 255:  # type: ignore[call-overload]
@@ -120,6 +135,9 @@ _QUEUE_ARGUMENT_VALIDATORS: Final[dict[str, Callable[[object], str | None]]] = {
     "x-delayed-retry-type": _make_choice_validator(RETRY_TYPES, "invalid_delayed_retry_type"),
     "x-delayed-retry-min": _check_non_negative,
     "x-delayed-retry-max": _check_non_negative,
+    "x-group-by": _check_header_name,
+    "x-group-limit": _check_positive,
+    "x-group-rate": _check_rate,
     "x-max-age": stream_arguments.check_max_age,
     "x-stream-max-segment-size-bytes": _check_non_negative,
     "x-stream-compact": _check_boolean,

@@ -62,7 +62,7 @@ def test_what_is_dead_is_swept_before_it_is_more_than_what_lives() -> None:
         live_bytes = (live + 1) * len(body)
         assert log.entry_bytes <= 2 * live_bytes + SWEEP_SLACK_BYTES + len(body) + 10_000
 
-    assert log.message_count == live
+    assert log.queue_state(7).live_count == live
     assert log.entry_bytes == sum(map(len, log._entries.values()))
 
 
@@ -176,7 +176,7 @@ def test_what_went_over_a_link_that_broke_is_in_doubt_until_it_is_known_whether_
     asked = LocalTransientLog(7, 2, on_applied=lambda _: None, now_ms=int)
     asked.submit(cast("bytes", question.command), replies.append)
     assert replies[1:] == ["ok"]  # also of a queue that had no message yet
-    assert asked.message_count == 0
+    assert asked.queue_state(7).live_count == 0
 
 
 def test_the_end_of_the_queue_answers_all_that_waits_for_its_home() -> None:

@@ -40,7 +40,7 @@ _HARMFUL_SETTINGS: Final = frozenset(
         *("message-ttl", "expires", "max-age", "max-length", "max-length-bytes", "overflow"),
         *("delivery-limit", "delayed-retry-type", "delayed-retry-min", "delayed-retry-max"),
         *("dead-letter-exchange", "dead-letter-routing-key", "dead-letter-strategy"),
-        "stream-compact",
+        *("stream-compact", "group-by", "group-limit", "group-rate"),
     }
 )
 _RESULT_STREAM: Final = "celery.results"

@@ -12,7 +12,7 @@ from typing import Final, get_args
 
 import msgspec
 
-from leveret.broker.arguments import DURABILITY_MODES, OVERFLOW_MODES, QUEUE_MODES
+from leveret.broker.arguments import DURABILITY_MODES, OVERFLOW_MODES, QUEUE_MODES, is_valid_rate
 from leveret.broker.patterns import Pattern
 from leveret.catalog.model import ApplyTo
 
@@ -187,6 +187,10 @@ def _is_string(value: object) -> bool:
     return isinstance(value, str)
 
 
+def _is_header_name(value: object) -> bool:
+    return isinstance(value, str) and bool(value)
+
+
 def _is_age(value: object) -> bool:
     return isinstance(value, str) and _MAX_AGE_PATTERN.fullmatch(value) is not None
 
@@ -271,6 +275,9 @@ _USER_POLICY_CHECKS: Final = {
         _is_one_of("disabled", "all", "failed", "returned"), "is not a valid delayed retry type"
     ),
     "stream-compact": _make_check(_is_one_of(True, False), "is not true or false"),
+    "group-by": _make_check(_is_header_name, "is not a valid header name"),
+    "group-limit": _make_check(_is_int_at_least(1), "is not a valid limit per group"),
+    "group-rate": _make_check(is_valid_rate, "is not a valid number of messages per second"),
     "stream-filter-size-bytes": _make_check(
         _is_int_at_least(16, maximum=255), "is not a valid stream filter size"
     ),

@@ -13,6 +13,7 @@ from leveret.actors import tell
 from leveret.broker.publishing.batch import ALL_MESSAGES
 from leveret.consensus import UnknownReply
 
+from .group_headers import GROUP_HEADER_ENCODED, turns_groups_on
 from .interfaces import UNREACHABLE
 from .leader.dead_letterer import dead_letter_refused_publishes
 from .leader.incremental import STEP_MESSAGES_MAX
@@ -37,6 +38,9 @@ if TYPE_CHECKING:
 
 COMMAND_BYTES_MAX: Final = 1 << 20
 """The size at which publishes are split into another command, to keep log entries small."""
+FORMAT_POLL_INTERVAL_S: Final = 0.05
+FORMAT_WAIT_MS: Final = 5_000
+"""The longest wait for the cluster to agree on a format. It can't while a member is down."""
 
 
 class EnqueueBatcher:
@@ -63,13 +67,19 @@ class EnqueueBatcher:
         """The leader's consumer lag, if this node leads the queue."""
         self.has_no_sync_consumer = False
         """Whether this node has had a consumer whose deliveries don't wait for a disk sync."""
+        self._has_turned_groups_on = False
+        self._format_deadline_ms = 0
 
     def submit_publishes(self) -> None:
         """Submit all pending publishes to the log."""
         batches: list[PublishBatch] = []
         size = 0
         incoming, self._actor_state.pending_publishes = self._actor_state.pending_publishes, []
-        for batch in incoming:
+        for position, batch in enumerate(incoming):
+            if batch.has_attributes and not self._prepare_groups(batch.records):
+                self._actor_state.pending_publishes[:0] = incoming[position:]
+                self._context.after(FORMAT_POLL_INTERVAL_S, self._ref, ResumeWork())
+                break
             if batch.is_queue_move:
                 if batches:
                     self._submit_batches(batches)
@@ -124,6 +134,32 @@ class EnqueueBatcher:
         else:
             self._log.submit(command, stored, durability)
 
+    def _prepare_groups(self, records: list[bytes]) -> bool:
+        """Turn message groups on before the first message with the group header is stored.
+
+        Return False if the messages should wait, because the cluster is about to agree on a format
+        that has groups. This happens in the first moments of a new cluster.
+        """
+        if self._has_turned_groups_on or self.features.stream is not None:
+            return True
+        for record in records:
+            if GROUP_HEADER_ENCODED in record and turns_groups_on(record):
+                if self._context.cluster_format() < machine.SET_GROUPS_FORMAT:
+                    is_imminent = self._context.supports_format(machine.SET_GROUPS_FORMAT)
+                    return not is_imminent or self._has_waited_for_format()
+                self._has_turned_groups_on = True
+                self._log.submit(machine.set_groups(self._uid, {}), self._on_groups_turned_on)
+                break
+        return True
+
+    def _has_waited_for_format(self) -> bool:
+        now_ms = self._context.now_ms()
+        self._format_deadline_ms = self._format_deadline_ms or now_ms + FORMAT_WAIT_MS
+        return now_ms >= self._format_deadline_ms
+
+    def _on_groups_turned_on(self, reply: object) -> None:
+        self._has_turned_groups_on = reply == machine.OK
+
     def _on_stored(self, batches: list[PublishBatch], reply: object) -> None:
         features = self.features
         if features.overflow == "reject-publish-dlx" and not batches[0].is_queue_move:
@@ -172,7 +208,11 @@ class EnqueueBatcher:
         # No client waits for this. If it is lost with this node, the messages are redelivered.
         on_removed = (lambda _: None) if leader is None else leader.settler.track_removal(sequences)
         command = machine.settle(self._uid, to_ranges(sequences))
-        self._log.submit(command, on_removed, self.features.durability.deferred)
+        state = self._log.queue_state(self._uid) if leader is None else leader.messages.state
+        has_groups = self.features.groups or (state is not None and state.paused_groups is not None)
+        # The next message of a group may be waiting for this removal.
+        durability = self.features.durability
+        self._log.submit(command, on_removed, durability if has_groups else durability.deferred)
 
     def submit_confirmed_ack(self, settle: ConfirmedSettle, leader: QueueLeader | None) -> None:
         """Submit the removal of messages at once, and report the outcome when it is durable."""

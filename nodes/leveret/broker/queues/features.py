@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, Literal, cast
 
+from leveret.broker.arguments import is_valid_rate
 from leveret.broker.policies.merge import (
     EMPTY_DEFINITION,
     effective_number,
@@ -15,6 +16,8 @@ from leveret.broker.policies.merge import (
 )
 from leveret.broker.stream_arguments import parse_duration_ms
 from leveret.consensus import Durability
+
+from .group_headers import GROUP_HEADER, RATE_MIN
 
 RETRY_DELAY_MAX_MS: Final = 10 * 365 * 86_400_000
 """The longest delay before a redelivery: ten years."""
@@ -59,6 +62,18 @@ class DelayedRetry:
 
 
 @dataclass(frozen=True, slots=True)
+class GroupSettings:
+    """How a queue forms and limits message groups. 0 means no limit."""
+
+    group_by: str = GROUP_HEADER
+    """The header that names a message's group."""
+    limit: int = 0
+    """The maximum number of unacknowledged messages per group."""
+    rate: float = 0.0
+    """The maximum number of deliveries per second and group."""
+
+
+@dataclass(frozen=True, slots=True)
 class QueueFeatures:
     """A queue's effective settings. Times are in milliseconds."""
 
@@ -90,6 +105,8 @@ class QueueFeatures:
     """The retention limits if the queue is a stream, otherwise None.
 
     The only other feature that applies to a stream is `durability`."""
+    groups: GroupSettings | None = None
+    """None if neither an argument nor a policy turns message groups on."""
     # Derived values, precomputed because every batch of messages needs them.
     limit: LengthLimit | None = field(init=False, compare=False, repr=False)
     """The length limit, whatever the overflow mode. None if there is no limit."""
@@ -208,7 +225,22 @@ def resolve_features(
         durability=Durability.parse(text("x-durability") or durability),
         consumer_timeout_ms=number("x-consumer-timeout"),
         ignores_deadlines=ignores_deadlines,
+        groups=_group_settings(
+            text("x-group-by"),
+            number("x-group-limit"),
+            (arguments.get("x-group-rate"), definition.get("group-rate")),
+        ),
     )
+
+
+def _group_settings(
+    group_by: str | None, limit: int | None, rates: tuple[object, ...]
+) -> GroupSettings | None:
+    valid_rates = [float(cast("float", rate)) for rate in rates if is_valid_rate(rate)]
+    if not (group_by or limit or valid_rates):
+        return None
+    rate = max(min(valid_rates), RATE_MIN) if valid_rates else 0.0
+    return GroupSettings(group_by or GROUP_HEADER, max(limit or 0, 0), rate)
 
 
 def _delayed_retry(

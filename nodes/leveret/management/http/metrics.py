@@ -21,6 +21,7 @@ from leveret.broker.clients.counters import BODY_SIZE_BUCKETS
 from leveret.management.operations.http_call import ApiCall
 from leveret.management.operations.overview import NodeDetails, describe_local_node
 from leveret.management.operations.queues.counts import QueueCountsReport, count_local_queues
+from leveret.management.operations.queues.message_groups import largest_local_groups
 from leveret.management.operations.repair import ScrubStatus, scrub_status
 from leveret.management.operations.replies import LocalGroupStatus, Totals
 from leveret.management.operations.stats import DELIVERY_STATS, net_count
@@ -253,9 +254,10 @@ async def scrape_per_object(call: ApiCall) -> Response:
 async def scrape_detailed(call: ApiCall) -> Response:
     """Show only some families of metrics. Parameters: `family`, `vhost`."""
     wanted = call.request.query_params.getlist("family")
-    return await _render_in_thread(
-        call, [*_info_metrics(call), *await _queue_metrics(call, "rabbitmq_detailed_", wanted)]
-    )
+    found = [*_info_metrics(call), *await _queue_metrics(call, "rabbitmq_detailed_", wanted)]
+    if "queue_group_metrics" in wanted:
+        found += await _message_group_metrics(call)
+    return await _render_in_thread(call, found)
 
 
 async def _render_in_thread(call: ApiCall, families: Sequence[Metric]) -> Response:
@@ -412,6 +414,29 @@ def _workflow_metric(call: ApiCall) -> Metric:
     )
     labels = ["vhost", "workflow", "state"]
     return _build_family(GaugeMetricFamily, "leveret_workflow_runs", description, rows, labels)
+
+
+async def _message_group_metrics(call: ApiCall) -> list[Metric]:
+    vhosts, model = call.request.query_params.getlist("vhost"), call.context.catalog.model
+    rows = [
+        ((queue.vhost, queue.name, group.group), group)
+        for uid, groups in (await largest_local_groups(call.context)).items()
+        if (queue := model.queue_by_uid(uid)) and (not vhosts or queue.vhost in vhosts)
+        for group in groups
+    ]
+    return [
+        _build_family(
+            GaugeMetricFamily,
+            f"leveret_queue_group_{name}",
+            description,
+            [(label_values, getattr(group, field)) for label_values, group in rows],
+            (*QUEUE_LABELS, "group"),
+        )
+        for name, field, description in (
+            ("messages", "messages", "Messages in the queue's largest message groups"),
+            ("wait_seconds", "waited_s", "How long the group's oldest ready message has waited"),
+        )
+    ]
 
 
 async def _queue_metrics(call: ApiCall, prefix: str, families: Sequence[str]) -> list[Metric]:

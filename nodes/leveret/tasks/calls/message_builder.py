@@ -22,6 +22,7 @@ from leveret.tasks.signals import after_task_publish, before_task_publish
 from leveret.tasks.signature import Signature, SignatureApp, as_list
 from leveret.tasks.utils.time import utcoffset
 
+from .message_groups import group_headers
 from .options import PROPERTY_OPTIONS, TASK_ATTRIBUTE_OPTIONS, parse_delivery_mode, validate_options
 
 _COMMON_OPTIONS: Final = frozenset(
@@ -100,6 +101,13 @@ def build_message(
     if not _COMMON_OPTIONS.issuperset(options):
         _apply_uncommon_options(request, options, now)
         extra_properties = {name: options[name] for name in PROPERTY_OPTIONS if name in options}
+    if registered_task is not None and (
+        registered_task.ordered_by
+        or registered_task.fair_by
+        or registered_task.at_most
+        or registered_task.cluster_rate_limit
+    ):
+        request.headers.update(group_headers(registered_task, request))
     route = app.routes.route(options)
     properties, body = message.encode(
         request,

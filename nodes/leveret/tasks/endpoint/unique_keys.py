@@ -22,6 +22,8 @@ from leveret.tasks.support.introspection import signature_of
 from .batch import OutgoingBatch, OutgoingMessage
 from .operations import SLEEP_STEP, KeyOperation, OperationStep
 
+KEY_TEXT_LENGTH_MAX: Final = 200
+"""The length above which `key_text` returns a hash."""
 _OWNER_ARGUMENT: Final = "x-dead-letter-routing-key"
 """The argument of a key's queue that identifies the task holding the key."""
 KEY_HEADER: Final = "x-unique"
@@ -168,15 +170,25 @@ def key_value(
 
 def key_queue_name(prefix: str, task: str, value: object) -> str:
     """Return the name of a key's queue. It includes the task's name, to help operators."""
+    text = _key_json(task, [task, value])
+    return f"{prefix}{task[:150]}.{sha256(text.encode()).hexdigest()[:32]}"
+
+
+def key_text(task: str, value: object) -> str:
+    """Return a key as short text. The number 7 and the string "7" give the same text."""
+    text = _key_json(task, value).strip('"')
+    return text if len(text) <= KEY_TEXT_LENGTH_MAX else sha256(text.encode()).hexdigest()
+
+
+def _key_json(task: str, value: object) -> str:
     try:
-        text = json.dumps([task, value], sort_keys=True, default=_stable_json_default)
+        return json.dumps(value, sort_keys=True, default=_stable_json_default)
     except (TypeError, ValueError) as error:
         raise ImproperlyConfigured(
-            f"cannot build a key from the arguments of the task {task} ({error}). With `unique` "
-            "or `limit_by`, use only arguments that have plain values, such as strings and "
-            "numbers"
+            f"cannot build a key from the arguments of the task {task} ({error}). With `unique`, "
+            "`limit_by`, `fair_by` or `ordered_by`, use only arguments that have plain values, "
+            "such as strings and numbers"
         ) from None
-    return f"{prefix}{task[:150]}.{sha256(text.encode()).hexdigest()[:32]}"
 
 
 def _stable_json_default(value: object) -> object:

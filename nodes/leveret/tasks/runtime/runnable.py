@@ -143,6 +143,12 @@ class RunnableTask(Generic[P, R, T]):
     limit_by: Any = None
     """The key by which calls are limited separately under `at_most` and `cluster_rate_limit`. It is
     True for all arguments, the names of some arguments, or a function."""
+    fair_by: Any = None
+    """The key by which calls take turns, so that one key's backlog doesn't delay the others. It has
+    the same forms as `limit_by`."""
+    ordered_by: Any = None
+    """The key whose calls run one at a time, in the order in which they were sent. It has the same
+    forms as `limit_by`."""
 
     MaxRetriesExceededError: ClassVar[type[MaxRetriesExceededError]] = MaxRetriesExceededError
     OperationalError: ClassVar[type[OperationalError]] = OperationalError

@@ -186,6 +186,8 @@ class TaskExecutor:
             await delivery.reject()
             return
         acks_late = self._app.conf.task_acks_late if task.acks_late is None else task.acks_late
+        if task.ordered_by:
+            acks_late = True  # the acknowledgement lets the next call start
         if (
             delivery.redelivered
             and (acks_late or self._may_start_before_confirm(task))
@@ -229,7 +231,7 @@ class TaskExecutor:
         remaining_s = 0.0 if request.eta is None else (request.eta - clock.now()).total_seconds()
         if self._cluster_limiter.waiting_count >= WAITING_TASKS_MAX:
             task = self._app.tasks[request.task]
-            if task.at_most or task.cluster_rate_limit:
+            if (task.at_most or task.cluster_rate_limit) and not task.ordered_by:
                 remaining_s = max(remaining_s, overflow_delay_s(delivery))
         if remaining_s < POSTPONE_MIN_S or self._registry.is_revoked(request):
             return False

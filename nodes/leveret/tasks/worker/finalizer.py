@@ -33,6 +33,7 @@ from leveret.tasks.calls.message_builder import (
     after_publish_notifier,
     apply_before_publish,
 )
+from leveret.tasks.calls.message_groups import retry_headers
 from leveret.tasks.calls.planner import ACCUMULATE_TASK, MULTI_PART_HEADER, freeze, plan_messages
 from leveret.tasks.canvas import (
     chord_memberships,
@@ -394,7 +395,8 @@ class TaskFinalizer:
         conf, info = self._app.conf, request.delivery_info
         task = self._app.tasks[request.task]
         retry_request = retry_request.copy(
-            priority=retry.options.get("priority", retry_request.priority)
+            priority=retry.options.get("priority", retry_request.priority),
+            headers={**retry_request.headers, **retry_headers(request)},
         )
         properties, body = message.encode(
             retry_request,

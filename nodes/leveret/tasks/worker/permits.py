@@ -30,6 +30,7 @@ from leveret.client import (
     Queue,
     TransactionLost,
 )
+from leveret.tasks.calls.message_groups import check_group_options
 from leveret.tasks.config.rates import parse_rate
 from leveret.tasks.endpoint.unique_keys import (
     acquire_key,
@@ -93,6 +94,7 @@ def check_limits(tasks: Iterable[Task[..., Any, Any]]) -> None:
         ImproperlyConfigured: a limit is invalid.
     """
     for task in tasks:
+        check_group_options(task)
         if limits_of(task):
             check_key_option("limit_by", task.limit_by, task.run, task.name)
 
@@ -100,7 +102,14 @@ def check_limits(tasks: Iterable[Task[..., Any, Any]]) -> None:
 def check_broker_supports_limits(
     tasks: Iterable[Task[..., Any, Any]], guarantee: Guarantee
 ) -> None:
-    """Raise ImproperlyConfigured if a task needs delayed messages but the broker has none."""
+    """Raise ImproperlyConfigured if a task needs delays or groups, but the broker has none."""
+    tasks = list(tasks)
+    ordered = next((task.name for task in tasks if task.ordered_by), None)
+    if ordered is not None and guarantee != "exactly once":
+        raise ImproperlyConfigured(
+            f"the task {ordered} has ordered_by, which needs a Leveret broker. With other "
+            "brokers, give the task its own queue and a worker with a concurrency of 1"
+        )
     limited = next((task.name for task in tasks if task.cluster_rate_limit), None)
     if limited is not None and guarantee != "exactly once":
         raise ImproperlyConfigured(

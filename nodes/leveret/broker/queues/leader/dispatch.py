@@ -105,7 +105,7 @@ class Dispatcher:
         """
         messages = self.messages
         self.has_more_to_dispatch = False
-        if messages.selections:
+        if messages.selections or messages.groups is not None:
             messages.prepare_selections()
         # The single active consumer must be chosen even while the queue is empty.
         elif not messages.features.single_active_consumer:

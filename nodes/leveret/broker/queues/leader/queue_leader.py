@@ -3,6 +3,7 @@
 It handles the requests of all nodes, follows the log, and runs the timers. Its parts do the rest:
 
 tracker     knows which messages are ready, held, delayed or settling
+groups      lets message groups take turns, within their limits
 dispatch    chooses the consumer for each ready message
 deliverer   reads the messages and sends them
 settler     drops, dead-letters and purges messages
@@ -86,6 +87,7 @@ class QueueLeader:
         self._state = QueueState(uid) if state is None else state
         self.dispatcher = Dispatcher(self._state, features=features)
         self.messages = self.dispatcher.messages
+        self.messages.read_entry = log.read
         self.messages.scan_new_messages(log.now_ms())
         self.lag = ConsumerLag()
         self.requeue_sample = RequeueSample()
@@ -112,6 +114,8 @@ class QueueLeader:
         self._pending_requeues = PendingRequeues()
         self._claimed_sequences: dict[ConsumerKey, list[int]] = {}
         """The unacknowledged messages reported for consumers whose `Attach` hasn't arrived yet."""
+        self._gets_awaiting_acks: list[tuple[list[int], Callable[[], None]]] = []
+        """The basic.get requests that wait until the log has removed some acknowledged messages."""
         self.is_running_action = False
         """Whether an operator action is running. Only one can run at a time."""
 
@@ -153,6 +157,8 @@ class QueueLeader:
                     self._annotations.on_settled(effect.ranges)
             elif isinstance(effect, machine.WatermarkAdvanced):
                 self._deliverer.on_watermark_applied(is_leader=self.is_current)
+            elif self.messages.groups is not None and isinstance(effect, machine.GroupPauseChanged):
+                self.messages.groups.on_pause_changed(effect.name)
         if self._features.drops_head and self.is_current:
             # Enforce the limit now, before later requests in this batch can see the excess.
             self.flush()
@@ -174,6 +180,8 @@ class QueueLeader:
             self._read_ahead.update(
                 now_ms, is_allowed=not has_attributes and features.limit is None
             )
+        if self._gets_awaiting_acks:
+            self._resume_gets()
         if not self.is_busy:
             gets, self._deliverer.deferred_requests = self._deliverer.deferred_requests, []
             for get in gets:
@@ -238,6 +246,8 @@ class QueueLeader:
             self._body_measurer.start(self._state)
         self._features = self.auto_deleter.features = features
         self.messages.set_features(features)
+        if features.groups or self._state.paused_groups is not None:
+            self.scan_new_messages()  # Requests that arrive before the flush must obey the groups.
         self.auto_deleter.last_used_ms = now_ms = self._log.now_ms()
         consumers = self.dispatcher.consumers.values()
         self._timeouts.set_queue_timeout(features.consumer_timeout_ms, consumers, now_ms)
@@ -536,7 +546,7 @@ class QueueLeader:
             self.dispatcher.add_consumer(holder, is_subscribed=False)
         return holder
 
-    def _handle_get(self, holder: Consumer, request: int) -> None:
+    def _handle_get(self, holder: Consumer, request: int, *, awaits_acks: bool = True) -> None:
         key, no_ack = holder.key, holder.no_ack
         if self.dispatcher.consumers.get(key) is not holder:
             return  # The channel closed or reattached while this request was waiting.
@@ -554,10 +564,31 @@ class QueueLeader:
             ready = self.messages.ready_count
             got = protocol.GetOk(delivery.sequence, delivery.redelivered, record, ready)
             self._sender.send_reply(key[0], request, got)
-        elif self.messages.ready_count and not self._state.is_paused:
+        elif self._waits_for_watermark():
             self._deliverer.advance_watermark(partial(self._handle_get, holder, request))
+        elif self.messages.groups and awaits_acks and (acked := self.messages.settling_on(key[0])):
+            # A client that has acknowledged a message expects the next one of its group.
+            get = partial(self._handle_get, holder, request, awaits_acks=False)
+            self._gets_awaiting_acks.append((acked, get))
         else:
             self._sender.send_reply(key[0], request, protocol.GetEmpty())
+
+    def _waits_for_watermark(self) -> bool:
+        """Return whether only the watermark kept basic.get from finding a message."""
+        messages = self.messages
+        if self._state.is_paused:
+            return False
+        if messages.groups is None:
+            return messages.ready_count > 0
+        return messages.groups.next_sequence() is not None
+
+    def _resume_gets(self) -> None:
+        waiting, self._gets_awaiting_acks = self._gets_awaiting_acks, []
+        for acked, get in waiting:
+            if any(map(self.messages.is_settling, acked)):
+                self._gets_awaiting_acks.append((acked, get))
+            else:
+                self._deliverer.deferred_requests.append(get)
 
     def _purge(self, node: int, request: int) -> None:
         reply = partial(self._sender.send_reply, node, request)

@@ -144,8 +144,13 @@ class Settler:
         count = state.live_count - messages.ready_count - kept - len(being_removed)
         self._limit_exemption.update(state, count, body_bytes)
 
-    def purge(self, incremental_work: IncrementalWork, reply: Callable[[int], None]) -> None:
-        """Remove the messages that are ready now.
+    def purge(
+        self,
+        incremental_work: IncrementalWork,
+        reply: Callable[[int], None],
+        only: Sequence[int] | None = None,
+    ) -> None:
+        """Remove the messages that are ready now, or those of them that are in `only`.
 
         Call `reply` with the count once that is stored.
         """
@@ -171,7 +176,7 @@ class Settler:
             else:
                 reply(0)
 
-        returned, fresh = self._messages.purge_candidates()
+        returned, fresh = self._messages.purge_candidates() if only is None else ((), only)
         incremental_work.run(remove, returned)
         incremental_work.run(remove, fresh, on_done)
 

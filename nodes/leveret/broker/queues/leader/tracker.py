@@ -11,7 +11,8 @@ which may be ahead of the effects that the leader has handled.
 A priority queue has no fresh messages. New messages go straight into the heap of returned ones.
 
 A consumer with a selector takes messages out of order (see `selection`). It doesn't move the
-cursor, so the messages that it skips stay fresh.
+cursor, so the messages that it skips stay fresh. In a queue with message groups, all consumers do
+this, in the order that `groups` chooses.
 """
 
 from __future__ import annotations
@@ -21,11 +22,12 @@ from collections.abc import Set as AbstractSet
 from heapq import heappop, heappush, nsmallest
 from typing import Final
 
-from leveret.broker.queues.features import QueueFeatures
+from leveret.broker.queues.features import GroupSettings, QueueFeatures
 from leveret.broker.queues.replicated.ranges import to_ranges
 from leveret.broker.queues.replicated.state import QueueState, Range
 
 from .consumer import Consumer, Delivery
+from .groups import GroupScheduler
 from .incremental import STEP_MESSAGES_MAX
 from .selection import SelectorMatches, SelectorRegistry
 
@@ -49,7 +51,7 @@ class MessageTracker:
         self.features = features
         self._scanned_until = 1
         """Messages below this number have been scanned for a TTL, delay or priority."""
-        self._is_scan_incomplete = False
+        self._is_scan_incomplete = self._is_group_scan_incomplete = False
         self._has_overdue_timers = False
         self.is_catching_up = False
         """Whether deliveries must wait because unscanned messages or overdue timers remain.
@@ -69,9 +71,12 @@ class MessageTracker:
         """The messages at or after the cursor that were delivered and requeued, so count as
         redelivered."""
         self._selectors_reached = 0
-        """Consumers with a filter can take messages ahead of `cursor`. They have taken no message
-        at or above this sequence number."""
+        """Selectors and groups take messages ahead of `cursor`. They have taken no message at or
+        above this sequence number."""
         self.selections = SelectorRegistry()
+        self.groups: GroupScheduler | None = None
+        self.read_entry: Callable[[int], memoryview] | None = None
+        """Returns an entry of the log. Message groups need it."""
         self._maybe_delivered_below = min(state.delivery_watermark, state.next_sequence)
         """The sequence number below which an earlier leader may have delivered messages.
 
@@ -103,6 +108,9 @@ class MessageTracker:
 
     def set_features(self, features: QueueFeatures) -> None:
         """Apply new features. Existing messages and consumers keep their priorities."""
+        if features.groups != self.features.groups:
+            self.groups = None  # the next scan starts over
+            self.is_catching_up = self._is_scan_incomplete or self._has_overdue_timers
         self.features = features
 
     # Queries
@@ -142,6 +150,10 @@ class MessageTracker:
         """Return whether a message's removal or requeue is pending in the log."""
         return sequence in self._settling
 
+    def settling_on(self, node: int) -> list[int]:
+        """Return the messages that were acknowledged on `node`, and that the log still has."""
+        return [sequence for sequence, owner in self._settling.items() if owner == node]
+
     def is_redelivered(self, sequence: int) -> bool:
         """Return whether a ready message will be delivered with the redelivered flag."""
         maybe_delivered = (
@@ -177,8 +189,10 @@ class MessageTracker:
 
     @property
     def has_attributes(self) -> bool:
-        """Whether a message may expire, be delayed or have a priority."""
-        return bool(self.state.attribute_names or self.features.max_priority or self._timers)
+        """Whether a message may expire, be delayed, or have a priority or a group."""
+        state, features = self.state, self.features
+        has_groups = features.groups or state.paused_groups is not None
+        return bool(state.attribute_names or features.max_priority or self._timers or has_groups)
 
     @property
     def scanned_until(self) -> int:
@@ -186,7 +200,7 @@ class MessageTracker:
         return self._scanned_until if self._is_scan_incomplete else self.state.next_sequence
 
     def scan_new_messages(self, now_ms: int) -> None:
-        """Register the delays, expiry times and priorities of newly arrived messages."""
+        """Register the delays, expiry times, priorities and groups of newly arrived messages."""
         state, features = self.state, self.features
         scan_end = state.next_sequence
         if self._scanned_until < state.next_sequence and (
@@ -213,6 +227,20 @@ class MessageTracker:
         self.is_catching_up = self._is_scan_incomplete or self._has_overdue_timers
         if features.max_priority:
             self._advance_cursor(scan_end)
+        if features.groups or state.paused_groups is not None:
+            self._scan_groups(now_ms)
+
+    def _scan_groups(self, now_ms: int) -> None:
+        self.now_ms = now_ms
+        if self.groups is None:
+            # Read nothing yet, because a leader that is being created can't handle a damaged entry.
+            assert self.read_entry is not None
+            settings = self.features.groups or GroupSettings()
+            self.groups = GroupScheduler(self, settings, self.read_entry)
+        elif self.groups.scanned_until < self._scanned_until:
+            self.groups.scan(self._scanned_until)
+        self._is_group_scan_incomplete = self.groups.scanned_until < self._scanned_until
+        self.is_catching_up |= self._is_group_scan_incomplete
 
     def fire_timers(self, now_ms: int) -> list[int]:
         """Make delayed messages that are due ready.
@@ -236,12 +264,18 @@ class MessageTracker:
                 expired.append(sequence)
         self._has_overdue_timers = not left
         self.is_catching_up = self._is_scan_incomplete or self._has_overdue_timers
+        if self.groups is not None:
+            self.groups.fire_timers()
+            self.is_catching_up |= self._is_group_scan_incomplete
         return expired
 
     @property
     def next_timer_ms(self) -> int | None:
         """When `fire_timers` should be called next, or None if there are no timers."""
-        return self._timers[0][0] if self._timers else None
+        next_ms = self._timers[0][0] if self._timers else None
+        if self.groups is not None and (start_ms := self.groups.next_timer_ms) is not None:
+            return min(start_ms, next_ms or start_ms)
+        return next_ms
 
     @property
     def delayed_count(self) -> int:
@@ -298,6 +332,12 @@ class MessageTracker:
 
     def iter_deliverable(self) -> Iterator[Delivery]:
         """Yield ready messages in order. Each stays ready until it is passed to `assign`."""
+        if self.groups is not None:
+            while (
+                delivery := self._out_of_order_delivery(self.groups.next_sequence())
+            ) is not None:
+                yield delivery
+            return
         while self.returned_heap:
             sequence = self.returned_heap[0][1]
             redelivered = self._returned.get(sequence)
@@ -340,10 +380,16 @@ class MessageTracker:
 
     def next_selector_match(self, selection: SelectorMatches) -> Delivery | None:
         """Return the next message that matches a selector, if it may be delivered now."""
-        state = self.state
-        sequence = selection.next_match(
-            state, self.is_ready, has_priorities=self.features.max_priority > 0
+        may_deliver = self.is_ready if self.groups is None else self.groups.is_next_in_group
+        return self._out_of_order_delivery(
+            selection.next_match(
+                self.state, may_deliver, has_priorities=self.features.max_priority > 0
+            )
         )
+
+    def _out_of_order_delivery(self, sequence: int | None) -> Delivery | None:
+        """Return the delivery of a ready message, or None if it must wait for the watermark."""
+        state = self.state
         if sequence is None or (location := state.locate(sequence)) is None:
             return None
         self._selectors_reached = max(self._selectors_reached, sequence + 1)
@@ -391,12 +437,14 @@ class MessageTracker:
         sequence = delivery.sequence
         if sequence < self.cursor:
             del self._returned[sequence]
-        elif consumer.selection is not None:
+        elif consumer.selection is not None or self.groups is not None:
             self._taken_after_cursor.add(sequence)
         else:
             if self._taken_after_cursor:
                 self._advance_cursor(sequence)
             self.cursor = sequence + 1
+        if self.groups is not None:
+            self.groups.on_assigned(sequence)
         if sequence in self._returned_undelivered:
             self._returned_undelivered.remove(sequence)
             # Flag the message as redelivered if it would arrive out of order. Priority queues
@@ -431,6 +479,8 @@ class MessageTracker:
             elif self._returned.pop(sequence, None) is None:
                 continue
             self._hold(consumer, sequence)
+            if self.groups is not None:
+                self.groups.on_taken(sequence)
 
     def _hold(self, consumer: Consumer, sequence: int) -> None:
         self._holders[sequence] = consumer
@@ -462,10 +512,14 @@ class MessageTracker:
 
     def withdraw(self, sequences: Iterable[int]) -> None:
         """Take ready messages out of delivery, because they are about to be removed."""
+        groups = self.groups
         for sequence in sequences:
+            was_delivered = groups is not None and self.is_redelivered(sequence)
             if self._returned.pop(sequence, None) is None and sequence >= self.cursor:
                 self._taken_after_cursor.add(sequence)
             self._settling[sequence] = SETTLED_BY_LEADER
+            if groups is not None:
+                (groups.on_taken if was_delivered else groups.on_withdrawn)(sequence)
 
     def withdraw_fresh_range(self, sequences: range) -> list[Range] | None:
         """Take the ready messages of a range out of delivery, by moving the cursor past them.
@@ -560,6 +614,8 @@ class MessageTracker:
                 self._redelivered_after_cursor.difference_update(removed)
             if self.selections:
                 self.selections.on_settled(removed)
+            if self.groups is not None:
+                self.groups.on_settled(removed)
 
     def _release_credit(self, sequence: int) -> None:
         consumer = self._pending_requeues.pop(sequence, None)
@@ -607,6 +663,8 @@ class MessageTracker:
                 self._release_credit(sequence)
                 self._delayed.add(sequence)
                 heappush(self._timers, (self.state.attribute("due", sequence), sequence, False))
+                if self.groups is not None:
+                    self.groups.on_delayed(sequence)
 
     def on_node_lost(self, node: int) -> None:
         """Requeue the messages that `node` was settling, because its commands may be lost.
@@ -634,6 +692,8 @@ class MessageTracker:
                 selection.on_ready(sequence, 0)
         else:
             self._add_to_returned(sequence, delivered=delivered)
+        if self.groups is not None:
+            self.groups.on_ready(sequence)
 
     def _add_to_returned(self, sequence: int, *, delivered: bool) -> None:
         """Add a message to the heap of ready messages, which is ordered by priority."""

@@ -40,6 +40,8 @@ a flat list of inclusive ranges, [first, last, …]. The heads are:
   before `stop`. Needs format 5.
 - ``(REMOVE_KEYED, uid, [[hash, sequences]])``: remove these messages from a stream and from its key
   index. Needs format 5.
+- ``(SET_GROUPS, uid, [[name, is_paused]])``: turn message groups on, and pause or resume these
+  groups. Needs format 5.
 
 The commands of the stream protocol are in `stream_commands`.
 
@@ -71,9 +73,9 @@ from .state import QueueState, Range
 PendingMove = tuple[int, list[int]]
 """The uid of a destination queue, and the bounds of the message ranges being moved there."""
 
-SNAPSHOT_VERSION: Final = 7
+SNAPSHOT_VERSION: Final = 8
 """The newest snapshot version. Version 2 added publishers, 3 message attributes, 4 pauses and
-fences, 5 streams, 6 the stream protocol and notes, and 7 key indexes."""
+fences, 5 streams, 6 the stream protocol and notes, 7 key indexes, and 8 message groups."""
 
 ENQUEUE: Final = 1
 SETTLE: Final = 2
@@ -96,6 +98,8 @@ SETTLE_AND_REPORT: Final = 33
 SETTLE_AND_REPORT_FORMAT: Final = 5
 INDEX_KEYS: Final = 34
 REMOVE_KEYED: Final = 35
+SET_GROUPS: Final = 36
+SET_GROUPS_FORMAT: Final = 5
 
 OK: Final = "ok"
 GONE: Final = "gone"
@@ -164,6 +168,15 @@ class PauseChanged:
         self.uid = uid
 
 
+class GroupPauseChanged:
+    """The effect of pausing or resuming the message group `name`."""
+
+    __slots__ = ("name", "uid")
+
+    def __init__(self, uid: int, name: bytes) -> None:
+        self.uid, self.name = uid, name
+
+
 class BodySizesMeasured:
     """The effect of recording the body sizes of more messages."""
 
@@ -188,6 +201,7 @@ Effect = (
     | WatermarkAdvanced
     | RequeueCounted
     | PauseChanged
+    | GroupPauseChanged
     | BodySizesMeasured
     | ConsumerGroupChanged
 )
@@ -329,6 +343,11 @@ def exempt_from_limit(uid: int, count: int, body_bytes: int) -> bytes:
 def pause(uid: int, *, is_paused: bool) -> bytes:
     """Return the command that pauses or resumes a queue's deliveries."""
     return _encode_command((PAUSE, uid, is_paused))
+
+
+def set_groups(uid: int, is_paused: Mapping[bytes, bool]) -> bytes:
+    """Return the command that turns message groups on, and pauses or resumes the given ones."""
+    return _encode_command((SET_GROUPS, uid, list(is_paused.items())))
 
 
 def acquire_fencing_token(uid: int, pending_move: PendingMove | None) -> bytes:
@@ -546,7 +565,18 @@ class ShardMachine:
                 return GONE
             self._apply_to_key_index(self._get_or_create_queue(uid), head)
             return OK
+        if operation == SET_GROUPS:
+            if uid in self.tombstones:
+                return GONE
+            self._set_groups(self._get_or_create_queue(uid), head[2])
+            return OK
         return INVALID
+
+    def _set_groups(self, queue: QueueState, changes: Iterable[tuple[bytes, bool]]) -> None:
+        paused = queue.paused_groups = queue.paused_groups or set()
+        for name, is_paused in changes:
+            (paused.add if is_paused else paused.discard)(name)
+            self._effects.append(GroupPauseChanged(queue.uid, name))
 
     def _apply_to_key_index(self, queue: QueueState, head: Sequence[Any]) -> None:
         keys = queue.get_or_create_key_index()
@@ -645,8 +675,10 @@ class ShardMachine:
         """Return the whole state; equal states give equal bytes."""
         queues = self.queues.values()
         version = 1
-        if any(queue.keys is not None for queue in queues):
+        if any(queue.paused_groups is not None for queue in queues):
             version = SNAPSHOT_VERSION
+        elif any(queue.keys is not None for queue in queues):
+            version = 7
         elif any(queue.stream is not None or queue.notes for queue in queues):
             version = 6
         elif any(queue.arrivals is not None for queue in queues):

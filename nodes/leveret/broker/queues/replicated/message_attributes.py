@@ -20,6 +20,7 @@ from leveret.amqp.errors import AmqpError
 from leveret.amqp.properties import EXPIRATION, HEADERS, PRIORITY, Properties, flags
 from leveret.broker.policies.merge import stricter_limit
 from leveret.broker.queues.features import QueueFeatures
+from leveret.broker.queues.group_headers import GROUP_HEADER_ENCODED
 
 from .state import AttributeColumns
 
@@ -103,11 +104,12 @@ def read_attributes(records: Iterable[bytes], features: QueueFeatures) -> Messag
         header = record.header
         present = flags(header)
         ttl, delay, priority = features.message_ttl_ms, None, 0
-        if present & (EXPIRATION | HEADERS | PRIORITY):
+        if present & HEADERS:
+            delay = read_delay_or_none(header)
+        if present & EXPIRATION or (present & PRIORITY and features.max_priority):
             properties = Properties.decode(header)
             if properties.expiration is not None:
                 ttl = stricter_limit(ttl, _none_if_invalid(parse_expiration, properties.expiration))
-            delay = read_delay_or_none(header)
             if features.max_priority and properties.priority:
                 priority = min(properties.priority, features.max_priority)
         attributes.ttls.append(_NO_DURATION if ttl is None else ttl + 1)
@@ -120,10 +122,11 @@ def read_attributes(records: Iterable[bytes], features: QueueFeatures) -> Messag
 
 
 def has_ttl_or_delay(header: bytes) -> bool:
-    """Return whether a content header has an expiration or may have a delay."""
+    """Return whether a content header has an expiration, or may have a delay or a group."""
     present = flags(header)
     return bool(present & EXPIRATION) or (
-        bool(present & HEADERS) and DELAY_HEADER_ENCODED in header
+        bool(present & HEADERS)
+        and (DELAY_HEADER_ENCODED in header or GROUP_HEADER_ENCODED in header)
     )
 
 

@@ -32,6 +32,9 @@ DENSE_MESSAGES_PER_ENTRY: Final = 8
 """The number of messages per log entry from which binary search beats a scan for listing
 entries."""
 
+_PAUSED_GROUPS_POSITION: Final = 7
+"""The position of the paused groups in a queue's snapshot, after the other optional fields."""
+
 AttributeName = Literal["deadline", "due", "priority", "body"]
 
 ATTRIBUTE_TYPECODES: Final[dict[AttributeName, str]] = {
@@ -185,6 +188,7 @@ class QueueState:
         "moved_count",
         "next_sequence",
         "notes",
+        "paused_groups",
         "requeue_counts",
         "size_bytes",
         "stream",
@@ -221,6 +225,10 @@ class QueueState:
         toward the queue's size limit."""
         self.is_paused = False
         """Whether an operator has paused deliveries."""
+        self.paused_groups: set[bytes] | None = None
+        """The message groups that an operator has paused.
+
+        None until a command has turned groups on. Arguments and policies don't need one."""
         self.fencing_token = 0
         """The current fencing token, or 0. A leader acquires one before an operator action. The
         next leader replaces it before delivering, which invalidates the old leader's pending
@@ -642,6 +650,8 @@ class QueueState:
             wire.append(extras)
         if self.notes:
             wire += [sorted(self.notes.items())] if extras else [None, sorted(self.notes.items())]
+        if self.paused_groups is not None:
+            wire += [*[None] * (_PAUSED_GROUPS_POSITION - len(wire)), sorted(self.paused_groups)]
         return wire
 
     @classmethod
@@ -654,6 +664,8 @@ class QueueState:
             None,
         )[:7]
         state = cls(cast("int", uid))
+        if len(wire) > _PAUSED_GROUPS_POSITION:
+            state.paused_groups = set(cast("Sequence[bytes]", wire[_PAUSED_GROUPS_POSITION]))
         state.notes = dict(cast("Sequence[tuple[int, bytes]]", notes or ()))
         if publishers is not None:
             state.deduplication = DeduplicationTable.from_wire(

@@ -1,0 +1,106 @@
+"""Operator actions on a queue's message groups: list, pause, resume and purge them."""
+
+from __future__ import annotations
+
+from heapq import nlargest
+from operator import attrgetter
+from typing import TYPE_CHECKING, NamedTuple
+
+from leveret.broker.queues.messages import QueueGone
+from leveret.broker.queues.replicated import machine
+
+from .action import LeaderAction, NotLeader
+
+if TYPE_CHECKING:
+    from leveret.broker.queues.leader.groups import GroupScheduler
+    from leveret.broker.queues.leader.queue_leader import QueueLeader
+
+
+class NoGroups(Exception):
+    """The queue doesn't use message groups."""
+
+
+class GroupObservation(NamedTuple):
+    """The state of one message group."""
+
+    name: bytes
+    messages: int
+    in_progress: int
+    """The messages that count toward the group's limit."""
+    waited_ms: int
+    """How long the oldest ready message has waited under the current leader."""
+    is_paused: bool
+
+
+class ListGroups(LeaderAction[list[GroupObservation]]):
+    """Returns the largest groups and all paused ones. The cost is linear in the groups."""
+
+    def __init__(self, count: int) -> None:
+        super().__init__()
+        self._count = count
+
+    def execute(self, leader: QueueLeader) -> None:
+        """Reply at once. A new leader reports the part of the backlog that it has read."""
+        leader.scan_new_messages()
+        groups = leader.messages.groups
+        if groups is None:
+            self.reply([])
+            return
+        largest = nlargest(self._count, groups.by_name.values(), key=attrgetter("count"))
+        names = [group.name for group in largest if group.count]
+        names += sorted((leader.state.paused_groups or set()).difference(names))
+        self.reply([_observe(groups, name) for name in names])
+
+
+def _observe(groups: GroupScheduler, name: bytes) -> GroupObservation:
+    group, is_paused = groups.by_name.get(name), groups.is_paused(name)
+    if group is None:
+        return GroupObservation(name, 0, 0, 0, is_paused)
+    return GroupObservation(name, group.count, group.occupied, groups.waited_ms(group), is_paused)
+
+
+class SetGroupPaused(LeaderAction[bool]):
+    """Pauses or resumes a group, which may be empty. The reply says whether its state changed."""
+
+    def __init__(self, name: bytes, *, is_paused: bool) -> None:
+        super().__init__()
+        self._name, self._is_paused = name, is_paused
+
+    def execute(self, leader: QueueLeader) -> None:
+        """Reply when the log has applied the change, or fail with `NoGroups`."""
+        leader.scan_new_messages()
+        groups = leader.messages.groups
+        if groups is None:
+            self.fail(NoGroups())
+        elif groups.is_paused(self._name) == self._is_paused:
+            self.reply(False)
+        else:
+            command = machine.set_groups(leader.uid, {self._name: self._is_paused})
+            leader.submit(command, self._on_applied)
+
+    def _on_applied(self, reply: object) -> None:
+        if reply == machine.OK:
+            self.reply(True)
+        else:
+            self.fail(QueueGone())
+
+
+class PurgeGroup(LeaderAction[int]):
+    """Removes a group's ready messages. The reply is their number."""
+
+    def __init__(self, name: bytes) -> None:
+        super().__init__()
+        self._name = name
+
+    def execute(self, leader: QueueLeader) -> None:
+        """Reply when the log has applied the removal, or fail with `NoGroups`."""
+        leader.scan_new_messages()
+        groups = leader.messages.groups
+        if groups is None:
+            self.fail(NoGroups())
+        elif leader.messages.is_catching_up:
+            self.fail(NotLeader())  # The caller tries again, until the backlog has been read.
+        else:
+            sequences = groups.sequences_of(self._name)
+            leader.settler.purge(leader.incremental_work, self.reply, only=sequences)
+            leader.schedule_flush()

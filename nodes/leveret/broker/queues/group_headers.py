@@ -1,0 +1,97 @@
+"""Reads a message's group, and the group's settings, from its headers. No I/O."""
+
+from __future__ import annotations
+
+import math
+from decimal import Decimal
+from typing import Final, NamedTuple
+
+from leveret.amqp.delivery import Record
+from leveret.amqp.errors import AmqpError
+from leveret.amqp.fields import decode_value
+from leveret.amqp.properties import APP_ID, Properties, find_header, flags
+
+GROUP_HEADER: Final = "x-message-group"
+"""The default header for the group's name. It also turns groups on in a queue that has none."""
+GROUP_HEADER_ENCODED: Final = GROUP_HEADER.encode()
+GROUP_ID: Final = "group-id"
+"""The value of `x-group-by` that selects AMQP 1.0's `group-id`, which is stored as `app_id`."""
+RATE_MIN: Final = 1e-9
+"""The lowest rate per second. It keeps the time of the next start finite."""
+
+_OPTION_PREFIX: Final = b"x-group-"
+_TEXT_TAGS: Final = b"Sx"
+_TEXT_START: Final = 5
+"""The offset of the text in an encoded string, after its type tag and length."""
+
+
+class GroupOptions(NamedTuple):
+    """What a message's headers request for its group. 0 means no limit."""
+
+    limit: int = 0
+    rate: float = 0.0
+    weight: int = 1
+    is_first: bool = False
+    """Whether the message goes before the group's other messages, because it is a retry."""
+
+
+NO_OPTIONS: Final = GroupOptions()
+
+
+def read_group(header: bytes, group_by: bytes) -> bytes:
+    """Return the name of a message's group, or b"" if it has none.
+
+    header: the content header payload.
+    group_by: the header that names the group. If it is missing, `GROUP_HEADER` is used.
+    """
+    try:
+        encoded = find_header(header, group_by) or find_header(header, GROUP_HEADER_ENCODED)
+        if encoded and encoded[0] in _TEXT_TAGS:
+            return encoded[_TEXT_START:]
+        if encoded:
+            value = decode_value(encoded)
+            # Clients choose different integer types, so the number 7 and the text "7" are equal.
+            return b"%d" % value if isinstance(value, int) else b"" if value is None else encoded
+        if group_by == GROUP_ID.encode() and flags(header) & APP_ID:
+            return encode_group_name(Properties.decode(header).app_id or "")
+    except AmqpError:
+        pass  # a malformed table names no group
+    return b""
+
+
+def encode_group_name(name: str) -> bytes:
+    """Return a group's name in the form that `read_group` returns."""
+    return name.encode("utf-8", "surrogateescape")
+
+
+def read_options(header: bytes) -> GroupOptions:
+    """Return the group options in a content header. Invalid values count as missing."""
+    if _OPTION_PREFIX not in header:
+        return NO_OPTIONS
+    rate = _positive_number(header, b"x-group-rate")
+    return GroupOptions(
+        limit=math.ceil(_positive_number(header, b"x-group-limit")),
+        rate=rate and max(rate, RATE_MIN),
+        weight=math.ceil(_positive_number(header, b"x-group-weight")) or 1,
+        is_first=_positive_number(header, b"x-group-first") > 0,
+    )
+
+
+def turns_groups_on(record: bytes) -> bool:
+    """Return whether a stored message turns groups on in its queue.
+
+    A dead letter doesn't, so that tools can read a dead-letter queue without limits.
+    """
+    message = Record(record)
+    return not message.is_dead_letter and bool(read_group(message.header, GROUP_HEADER_ENCODED))
+
+
+def _positive_number(header: bytes, name: bytes) -> float:
+    """Return a header's value, which may be a numeric string, or 0 unless it is positive."""
+    try:
+        encoded = find_header(header, name)
+        value = decode_value(encoded) if encoded else None
+        number = float(value) if isinstance(value, int | float | Decimal | str) else 0.0
+    except (AmqpError, ValueError):
+        return 0.0
+    return number if 0 < number < math.inf else 0.0

@@ -1,0 +1,387 @@
+"""Decides which message group is served next, on the queue's leader. No I/O.
+
+The leader reads each message's group from the log once. A new leader reads the whole backlog again.
+
+A message *occupies* a place in its group's limit from its delivery until it is ready again, or
+until the log has removed it. The acknowledgement isn't enough, because a new leader may not know of
+it. That leader would deliver the message again, after its successor.
+
+Spec: docs/decisions/0034-the-leader-schedules-message-groups.md.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import OrderedDict
+from heapq import heapify, heappop, heappush
+from typing import TYPE_CHECKING, Final, Protocol
+
+from leveret.amqp.delivery import record_offsets
+from leveret.broker.queues.group_headers import (
+    NO_OPTIONS,
+    encode_group_name,
+    read_group,
+    read_options,
+)
+from leveret.broker.queues.replicated.arrivals import SECOND_MS, ArrivalTimes
+
+from .incremental import STEP_MESSAGES_MAX
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from leveret.broker.queues.features import GroupSettings, QueueFeatures
+    from leveret.broker.queues.group_headers import GroupOptions
+    from leveret.broker.queues.replicated.state import QueueState
+
+    from .selection import SelectorRegistry
+
+SCAN_BYTES_MAX: Final = 8 << 20
+"""The maximum size of the log entries that one step of the scan reads."""
+EXTRA_NEW_TURNS: Final = 8
+"""How many groups may join the new groups that are being served, before an older one has a turn."""
+TIMER_SLACK_MS: Final = 20
+"""Timers fire late. A group whose starts are closer than this may make up for that much delay."""
+
+_RANK_SHIFT: Final = 56
+_SEQUENCE_MASK: Final = (1 << _RANK_SHIFT) - 1
+_FIRST_RANK: Final = 256
+"""The rank of a message with `x-group-first`, which is above all priorities."""
+
+
+class TrackedMessages(Protocol):
+    """What the scheduler needs to know about the queue's messages."""
+
+    state: QueueState
+    features: QueueFeatures
+    selections: SelectorRegistry
+    now_ms: int
+
+    def is_ready(self, sequence: int) -> bool:
+        """Return whether a live message is ready for delivery."""
+
+    def is_delayed(self, sequence: int) -> bool:
+        """Return whether a live message is delayed and not yet due."""
+
+
+class MessageGroup:
+    """The messages of a queue that have the same group name."""
+
+    __slots__ = (
+        "count",
+        "has_timer",
+        "heap",
+        "interval_ms",
+        "is_new",
+        "limit",
+        "line",
+        "name",
+        "next_start_ms",
+        "occupied",
+        "options",
+        "served_in_turn",
+    )
+
+    def __init__(self, name: bytes) -> None:
+        self.name = name
+        self.options: GroupOptions = NO_OPTIONS
+        """The options of the group's newest message."""
+        self.limit = 0
+        self.interval_ms = 0.0
+        self.count = 0
+        """The number of live messages."""
+        self.occupied = 0
+        self.heap: list[int] = []
+        """The ready messages, as sequence numbers minus their shifted rank. Some may be stale."""
+        self.line: OrderedDict[MessageGroup, None] | None = None
+        """The line in which the group waits for its turn, or None if it may not be served now."""
+        self.is_new = True
+        self.served_in_turn = 0
+        self.next_start_ms = 0.0
+        self.has_timer = False
+
+
+class _Turns:
+    """The groups whose next messages have the same priority, in the order of their turns."""
+
+    __slots__ = ("new", "new_turns_left", "old")
+
+    def __init__(self) -> None:
+        self.new: OrderedDict[MessageGroup, None] = OrderedDict()
+        """The groups that haven't had a turn yet. They go first."""
+        self.old: OrderedDict[MessageGroup, None] = OrderedDict()
+        self.new_turns_left: int | None = None
+        """Keeps a steady stream of new groups from starving the others."""
+
+
+class GroupScheduler:
+    """Lets the message groups of a queue take turns, within their limits."""
+
+    def __init__(
+        self, messages: TrackedMessages, settings: GroupSettings, read: Callable[[int], memoryview]
+    ) -> None:
+        """Start without messages. `read` returns an entry of the log."""
+        self._messages = messages
+        self._settings = settings
+        self._group_by = encode_group_name(settings.group_by)
+        self._read = read
+        self.scanned_until = 1
+        self.by_name: dict[bytes, MessageGroup] = {}
+        """All groups. The messages without a group form the unlimited group b""."""
+        self._group_of: dict[int, MessageGroup] = {}
+        self._arrivals = ArrivalTimes()
+        """When this leader first saw the messages."""
+        self._occupying: set[int] = set()
+        self._first_in_group: set[int] = set()
+        self._turns_by_priority: dict[int, _Turns] = {0: _Turns()}
+        """Sorted by descending priority."""
+        self._timers: list[tuple[int, bytes]] = []
+        """A heap of the times at which rate-limited groups may start their next message."""
+
+    def scan(self, stop: int) -> None:
+        """Add the next messages below `stop` to their groups, up to one step's worth."""
+        messages, group_by, by_name = self._messages, self._group_by, self.by_name
+        last, entry, read_bytes = -1, memoryview(b""), 0
+        changed: dict[MessageGroup, None] = {}
+        position = stop
+        self._arrivals.record(self.scanned_until, messages.now_ms)
+        self._arrivals.forget_before(messages.state.first_sequence)
+        live = messages.state.live_from(self.scanned_until)
+        for count, (sequence, (index, offset, size)) in enumerate(live):
+            if sequence >= stop:
+                break
+            if count == STEP_MESSAGES_MAX or (index != last and read_bytes > SCAN_BYTES_MAX):
+                position = sequence
+                break
+            if index != last:
+                last, entry = index, self._read(index)
+                read_bytes += len(entry)
+            header_at, body_at = record_offsets(entry[offset : offset + size])
+            header = bytes(entry[offset + header_at : offset + body_at])
+            name = read_group(header, group_by)
+            options = read_options(header) if name else NO_OPTIONS
+            group = by_name.get(name)
+            if group is None:
+                group = by_name[name] = MessageGroup(name)
+            if name and (options != group.options or not group.count):
+                self._set_options(group, options)
+            group.count += 1
+            self._group_of[sequence] = group
+            if options.is_first:
+                self._first_in_group.add(sequence)
+            if messages.is_ready(sequence):
+                heappush(group.heap, self._heap_key(group, sequence))
+            elif not messages.is_delayed(sequence) or self._blocks_while_delayed(group, sequence):
+                self._occupy(group, sequence)
+            changed[group] = None
+        self.scanned_until = position
+        for group in changed:
+            self._schedule(group)
+
+    def _set_options(self, group: MessageGroup, options: GroupOptions) -> None:
+        """Apply the stricter of the queue's and the message's limits."""
+        limit, rate = self._settings.limit, self._settings.rate
+        group.options = options
+        group.limit = min(limit, options.limit) or limit or options.limit
+        rate = min(rate, options.rate) or rate or options.rate
+        group.interval_ms = 1000 / rate if rate else 0.0
+
+    def _blocks_while_delayed(self, group: MessageGroup, sequence: int) -> bool:
+        """Return whether a delayed message is a retry, which an ordered group must wait for."""
+        is_retry = sequence in self._messages.state.requeue_counts
+        return group.limit == 1 and (is_retry or sequence in self._first_in_group)
+
+    def _heap_key(self, group: MessageGroup, sequence: int) -> int:
+        if sequence in self._first_in_group:
+            return sequence - (_FIRST_RANK << _RANK_SHIFT)
+        if group.limit == 1 or not self._messages.features.max_priority:
+            return sequence
+        return sequence - (self._messages.state.attribute("priority", sequence) << _RANK_SHIFT)
+
+    # Choosing the next message
+
+    def next_sequence(self) -> int | None:
+        """Return the message that should be delivered next, or None if all must wait."""
+        messages = self._messages
+        while True:
+            for turns in self._turns_by_priority.values():
+                if turns.new or turns.old:
+                    break
+            else:
+                return None
+            is_new = turns.new and (turns.new_turns_left != 0 or not turns.old)
+            group = next(iter(turns.new if is_new else turns.old))
+            sequence = group.heap[0] & _SEQUENCE_MASK
+            if messages.is_ready(sequence) and messages.state.is_live(sequence):
+                return sequence
+            heappop(group.heap)
+            self._schedule(group)
+
+    def is_next_in_group(self, sequence: int) -> bool:
+        """Return whether a message is its group's next one, and the group may be served now."""
+        group = self._group_of.get(sequence)
+        if group is None or group.line is None:
+            return False
+        return group.heap[0] & _SEQUENCE_MASK == sequence and self._messages.is_ready(sequence)
+
+    def _schedule(self, group: MessageGroup) -> None:
+        """Put a group into the right line, or take it out if it may not be served now."""
+        messages, heap, line = self._messages, group.heap, None
+        if group.next_start_ms > messages.now_ms:
+            if not group.has_timer:
+                group.has_timer = True
+                heappush(self._timers, (math.ceil(group.next_start_ms), group.name))
+        elif not group.count:
+            if not group.has_timer:
+                del self.by_name[group.name]
+        elif not (0 < group.limit <= group.occupied or self.is_paused(group.name)):
+            while heap and not self._is_waiting(heap[0] & _SEQUENCE_MASK):
+                heappop(heap)
+            if heap:
+                line = self._line_for(group, heap[0] & _SEQUENCE_MASK)
+        if line is not group.line:
+            if group.line is not None:
+                del group.line[group]
+            if line is not None:
+                line[group] = None
+            group.line = line
+
+    def _is_waiting(self, sequence: int) -> bool:
+        return sequence in self._group_of and self._messages.is_ready(sequence)
+
+    def _line_for(self, group: MessageGroup, sequence: int) -> OrderedDict[MessageGroup, None]:
+        """Return the line for a group whose next message is `sequence`."""
+        messages, priority = self._messages, self._priority_of(sequence)
+        turns = self._turns_by_priority.get(priority)
+        if turns is None:
+            turns = self._turns_by_priority[priority] = _Turns()
+            self._turns_by_priority = dict(sorted(self._turns_by_priority.items(), reverse=True))
+        # Consumers with a selector have skipped the message while it had to wait.
+        for selection in messages.selections.values():
+            selection.on_ready(sequence, -priority)
+        return turns.new if group.is_new else turns.old
+
+    def _priority_of(self, sequence: int) -> int:
+        messages = self._messages
+        return messages.features.max_priority and messages.state.attribute("priority", sequence)
+
+    def is_paused(self, name: bytes) -> bool:
+        """Return whether an operator has paused a group."""
+        return name in (self._messages.state.paused_groups or ())
+
+    # Events
+
+    def on_assigned(self, sequence: int) -> None:
+        """Count the delivery of a group's next message toward its turn, limit and rate."""
+        group = self._group_of[sequence]
+        heappop(group.heap)
+        self._occupy(group, sequence)
+        if interval_ms := group.interval_ms:
+            slack_ms = TIMER_SLACK_MS if interval_ms < TIMER_SLACK_MS else 0
+            earliest_ms = self._messages.now_ms - slack_ms
+            group.next_start_ms = max(group.next_start_ms, earliest_ms) + interval_ms
+        group.served_in_turn += 1
+        if group.served_in_turn >= group.options.weight:
+            self._end_turn(group, self._turns_by_priority[self._priority_of(sequence)])
+        self._schedule(group)
+
+    def _end_turn(self, group: MessageGroup, turns: _Turns) -> None:
+        if not group.is_new:
+            turns.new_turns_left = None
+        elif turns.new_turns_left is None:
+            turns.new_turns_left = len(turns.new) + EXTRA_NEW_TURNS
+        elif turns.new_turns_left:
+            turns.new_turns_left -= 1
+        assert group.line is not None
+        del group.line[group]
+        group.line, group.is_new, group.served_in_turn = None, False, 0
+
+    def on_taken(self, sequence: int) -> None:
+        """Let a message that an earlier leader may have delivered occupy a place again."""
+        if (group := self._group_of.get(sequence)) is not None:
+            self._occupy(group, sequence)
+            self._schedule(group)
+
+    def on_withdrawn(self, sequence: int) -> None:
+        """Let a group skip a ready message that is about to be removed."""
+        if (group := self._group_of.get(sequence)) is not None:
+            self._schedule(group)
+
+    def on_ready(self, sequence: int) -> None:
+        """Put a requeued or due message at its original position in its group."""
+        if (group := self._group_of.get(sequence)) is not None:
+            self._vacate(group, sequence)
+            heappush(group.heap, self._heap_key(group, sequence))
+            self._schedule(group)
+
+    def on_delayed(self, sequence: int) -> None:
+        """Let a group continue while a message waits for its retry, unless the group is ordered."""
+        group = self._group_of.get(sequence)
+        if group is not None and not self._blocks_while_delayed(group, sequence):
+            self._vacate(group, sequence)
+            self._schedule(group)
+
+    def on_settled(self, removed: Iterable[int]) -> None:
+        """Forget messages that the log has removed."""
+        changed: dict[MessageGroup, None] = {}
+        for sequence in removed:
+            if (group := self._group_of.pop(sequence, None)) is not None:
+                group.count -= 1
+                self._vacate(group, sequence)
+                self._first_in_group.discard(sequence)
+                changed[group] = None
+        for group in changed:
+            if len(group.heap) > 2 * group.count:
+                group.heap = [key for key in group.heap if self._is_waiting(key & _SEQUENCE_MASK)]
+                heapify(group.heap)
+            self._schedule(group)
+
+    def on_pause_changed(self, name: bytes) -> None:
+        """Stop or resume serving a group."""
+        if (group := self.by_name.get(name)) is not None:
+            self._schedule(group)
+
+    def _occupy(self, group: MessageGroup, sequence: int) -> None:
+        if sequence not in self._occupying:
+            self._occupying.add(sequence)
+            group.occupied += 1
+
+    def _vacate(self, group: MessageGroup, sequence: int) -> None:
+        if sequence in self._occupying:
+            self._occupying.remove(sequence)
+            group.occupied -= 1
+
+    # Rates
+
+    @property
+    def next_timer_ms(self) -> int | None:
+        """When `fire_timers` should be called next, or None if no group waits for its rate."""
+        return self._timers[0][0] if self._timers else None
+
+    def fire_timers(self) -> None:
+        """Serve the groups again whose rate allows another start."""
+        for _ in range(STEP_MESSAGES_MAX):
+            if not self._timers or self._timers[0][0] > self._messages.now_ms:
+                break
+            group = self.by_name[heappop(self._timers)[1]]
+            group.has_timer = False
+            self._schedule(group)
+
+    # Queries for operators
+
+    def sequences_of(self, name: bytes) -> list[int]:
+        """Return the sequence numbers of a group's ready messages, and perhaps of former ones."""
+        group = self.by_name.get(name)
+        return [] if group is None else sorted({key & _SEQUENCE_MASK for key in group.heap})
+
+    def waited_ms(self, group: MessageGroup) -> int:
+        """Return how long a group's oldest ready message has waited, give or take a second."""
+        heap = group.heap
+        while heap and group.line is None and not self._is_waiting(heap[0] & _SEQUENCE_MASK):
+            heappop(heap)
+        if not heap:
+            return 0
+        # The next message is the oldest one, unless some have a rank.
+        oldest = heap[0] if heap[0] > 0 else min(key & _SEQUENCE_MASK for key in heap)
+        arrived_ms = self._arrivals.latest_arrival_time_ms(oldest) - SECOND_MS
+        return max(self._messages.now_ms - arrived_ms, 0)

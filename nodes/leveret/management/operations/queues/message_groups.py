@@ -1,0 +1,188 @@
+"""Operations that list, pause or purge the message groups of a queue."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from functools import partial
+from typing import Final, TypeVar
+
+import msgspec
+
+from leveret.broker.queues.actions.action import LeaderAction
+from leveret.broker.queues.actions.message_groups import (
+    ListGroups,
+    NoGroups,
+    PurgeGroup,
+    SetGroupPaused,
+)
+from leveret.broker.queues.group_headers import encode_group_name
+from leveret.broker.queues.replicated.machine import SET_GROUPS_FORMAT
+from leveret.management.operations.access_rules import QueueAccess
+from leveret.management.operations.context import NodeContext
+from leveret.management.operations.operation import CommandTarget, VhostArgument, operation
+from leveret.management.operations.table import OperationError
+
+from .actions import DeletedCount, PauseResult
+from .leaders import call_queue_leader, find_queue, run_as_leader
+
+R = TypeVar("R")
+
+SUBJECT: Final = "Messages"
+GROUPS_LISTED_MAX: Final = 1_000
+GROUPS_IN_METRICS_MAX: Final = 10
+
+
+class GroupInfo(msgspec.Struct, frozen=True, kw_only=True):
+    """A message group. The group "" has the messages that name no group.
+
+    in_progress: the messages that count toward the group's limit.
+    waited_s: how long the oldest ready message has waited, at most since the last leader change.
+    """
+
+    group: str
+    messages: int
+    in_progress: int
+    waited_s: int
+    is_paused: bool
+
+
+@operation(access=QueueAccess(queue="read"), http="GET /api/queues/{vhost}/{queue}/groups")
+async def list_message_groups(
+    context: NodeContext, vhost: VhostArgument, queue: str, count: int = 20
+) -> list[GroupInfo]:
+    """List the largest message groups of QUEUE, and the paused ones.
+
+    Examples:
+      leveret ctl list_message_groups -p shop exports --count 100
+    """
+    found = await find_queue(context, vhost, queue)
+    return await call_queue_leader(context, found, list_local_groups, count=count)
+
+
+@list_message_groups.command()
+def _print_groups(target: CommandTarget, reply: list[GroupInfo]) -> None:
+    target.print_table(reply, GroupInfo.__struct_fields__)
+
+
+@operation(name="node list_message_groups")
+async def list_local_groups(context: NodeContext, uid: int, count: int) -> list[GroupInfo]:
+    """Return the largest and the paused groups of a queue that this node leads."""
+    return [
+        GroupInfo(
+            group=one.name.decode(errors="replace"),
+            messages=one.messages,
+            in_progress=one.in_progress,
+            waited_s=one.waited_ms // 1000,
+            is_paused=one.is_paused,
+        )
+        for one in await run_as_leader(context, uid, ListGroups(min(count, GROUPS_LISTED_MAX)))
+    ]
+
+
+async def largest_local_groups(context: NodeContext) -> dict[int, list[GroupInfo]]:
+    """Return the largest groups of the queues that this node leads, by the queue's uid."""
+    found, directory = {}, context.directory
+    for uid in list(directory.queue_actors):
+        queue, state = context.catalog.model.queue_by_uid(uid), directory.queue_state(uid)
+        if queue is None or state is None:
+            continue
+        if state.paused_groups is None and directory.queue_features(queue).groups is None:
+            continue
+        with suppress(OperationError):  # the queue was deleted, or another node leads it
+            groups = await list_local_groups(context, uid, GROUPS_IN_METRICS_MAX)
+            found[uid] = groups[:GROUPS_IN_METRICS_MAX]
+    return found
+
+
+def _pause_success_message(state: str, result: PauseResult, arguments: Mapping[str, object]) -> str:
+    already = "" if result.is_changed else " already"
+    return f'group "{arguments["group"]}" of queue "{arguments["queue"]}" is{already} {state}'
+
+
+@operation(
+    access=QueueAccess(queue="configure"),
+    http="PUT /api/queues/{vhost}/{queue}/groups/{group}/paused",
+    success_message=partial(_pause_success_message, "paused"),
+)
+async def pause_message_group(
+    context: NodeContext, vhost: VhostArgument, queue: str, group: str
+) -> PauseResult:
+    """Stop delivering the messages of one GROUP of QUEUE.
+
+    The group stays paused after a restart, until you call resume_message_group.
+
+    Examples:
+      leveret ctl pause_message_group -p shop exports acme
+    """
+    found = await find_queue(context, vhost, queue)
+    return await call_queue_leader(context, found, pause_local_group, group=group, is_paused=True)
+
+
+@operation(
+    access=QueueAccess(queue="configure"),
+    http="DELETE /api/queues/{vhost}/{queue}/groups/{group}/paused",
+    success_message=partial(_pause_success_message, "running"),
+)
+async def resume_message_group(
+    context: NodeContext, vhost: VhostArgument, queue: str, group: str
+) -> PauseResult:
+    """Resume the deliveries of a paused GROUP of QUEUE.
+
+    Examples:
+      leveret ctl resume_message_group -p shop exports acme
+    """
+    found = await find_queue(context, vhost, queue)
+    return await call_queue_leader(context, found, pause_local_group, group=group, is_paused=False)
+
+
+@operation(name="node pause_message_group")
+async def pause_local_group(
+    context: NodeContext, uid: int, group: str, *, is_paused: bool
+) -> PauseResult:
+    """Pause or resume a group of a queue that this node leads."""
+    if context.directory.cluster_format() < SET_GROUPS_FORMAT:
+        raise OperationError(
+            "unavailable", "a group can't be paused until all nodes are upgraded and running"
+        )
+    action = SetGroupPaused(encode_group_name(group), is_paused=is_paused)
+    return PauseResult(is_paused=is_paused, is_changed=await _run_on_groups(context, uid, action))
+
+
+def _purge_success_message(result: DeletedCount, arguments: Mapping[str, object]) -> str:
+    return f'{result.messages} messages of group "{arguments["group"]}" were deleted'
+
+
+@operation(
+    access=QueueAccess(queue="read"),
+    http="DELETE /api/queues/{vhost}/{queue}/groups/{group}/contents",
+    success_message=_purge_success_message,
+)
+async def purge_message_group(
+    context: NodeContext, vhost: VhostArgument, queue: str, group: str
+) -> DeletedCount:
+    """Delete the ready messages of one GROUP of QUEUE.
+
+    Examples:
+      leveret ctl purge_message_group -p shop exports acme
+    """
+    found = await find_queue(context, vhost, queue)
+    return await call_queue_leader(context, found, purge_local_group, group=group)
+
+
+@operation(name="node purge_message_group")
+async def purge_local_group(context: NodeContext, uid: int, group: str) -> DeletedCount:
+    """Delete the ready messages of a group of a queue that this node leads."""
+    action = PurgeGroup(encode_group_name(group))
+    return DeletedCount(messages=await _run_on_groups(context, uid, action))
+
+
+async def _run_on_groups(context: NodeContext, uid: int, action: LeaderAction[R]) -> R:
+    try:
+        return await run_as_leader(context, uid, action)
+    except NoGroups:
+        raise OperationError(
+            "refused",
+            "the queue has no message groups",
+            remedy='turn them on with a policy such as {"group-by": "customer"}',
+        ) from None

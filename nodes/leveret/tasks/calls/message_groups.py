@@ -1,0 +1,99 @@
+"""Puts task calls into the broker's message groups, for fairness, order and cluster-wide limits.
+
+The headers turn groups on in any queue of a Leveret broker. Other brokers ignore them.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from leveret.tasks.config.rates import parse_rate
+from leveret.tasks.endpoint.unique_keys import check_key_option, key_text, key_value
+from leveret.tasks.exceptions import ImproperlyConfigured
+
+if TYPE_CHECKING:
+    from leveret.tasks.protocol.message import Request
+    from leveret.tasks.runtime.runnable import RunnableTask
+
+GROUP_HEADER: Final = "x-message-group"
+DELIVERIES_PER_PERMIT: Final = 2
+"""For each call that `at_most` lets run, the broker delivers one more, which can start at once."""
+DELIVERY_RATE_FACTOR: Final = 1.1
+"""The broker delivers a little faster than a task may start, so that no permit goes unused."""
+DELIVERY_RATE_MIN: Final = 1.0
+"""The broker delivers at least this many calls per second. Otherwise each revoked or expired call
+of a task with a low rate would hold up the next one for a long time."""
+
+
+def check_group_options(task: RunnableTask[..., Any, Any]) -> None:
+    """Raise ImproperlyConfigured if a task's `fair_by` or `ordered_by` is invalid."""
+    check_key_option("fair_by", task.fair_by, task.run, task.name)
+    check_key_option("ordered_by", task.ordered_by, task.run, task.name)
+    if task.ordered_by and task.fair_by:
+        raise ImproperlyConfigured(
+            f"the task {task.name} has both ordered_by and fair_by, but a call can be in only one "
+            "group. Remove fair_by: ordered groups take turns, too"
+        )
+    if task.ordered_by and task.acks_late is False:
+        raise ImproperlyConfigured(
+            f"the task {task.name} has ordered_by and acks_late=False, so the next call would "
+            "start before the previous one has ended. Remove acks_late"
+        )
+
+
+def group_headers(task: RunnableTask[..., Any, Any], request: Request) -> dict[str, Any]:
+    """Return the headers that put a call into its message group.
+
+    Raises:
+        ImproperlyConfigured: `fair_by` or `ordered_by` is invalid, or its key isn't plain data.
+    """
+    check_group_options(task)
+    if task.ordered_by:
+        name = _group_name("ordered", task.ordered_by, task, request)
+        return {GROUP_HEADER: name, "x-group-limit": 1} if name else {}
+    if task.fair_by and not (task.fair_by == task.limit_by and _has_limits(task)):
+        name = _group_name("fair", task.fair_by, task, request)
+        return {GROUP_HEADER: name} if name else {}
+    try:
+        return _limit_headers(task, request)
+    except Exception:  # noqa: BLE001 - the worker reports an invalid limit or key
+        return {}
+
+
+def retry_headers(request: Request) -> dict[str, Any]:
+    """Return the headers that keep the retry of an ordered call before the calls that wait."""
+    if request.headers.get("x-group-limit") != 1 or GROUP_HEADER not in request.headers:
+        return {}
+    return {GROUP_HEADER: request.headers[GROUP_HEADER], "x-group-limit": 1, "x-group-first": True}
+
+
+def _has_limits(task: RunnableTask[..., Any, Any]) -> bool:
+    return bool(task.at_most or task.cluster_rate_limit)
+
+
+def _limit_headers(task: RunnableTask[..., Any, Any], request: Request) -> dict[str, Any]:
+    """Return the headers that keep a limited task's backlog in the broker.
+
+    The workers' permits still enforce the exact limits, because calls may also come from other
+    queues or from callers that don't know the task.
+    """
+    call = request.args, request.kwargs
+    if callable(task.limit_by):
+        call = task._convert_arguments(*call)
+    key = key_value(task.limit_by, task.run, *call)
+    if key is None and callable(task.limit_by):
+        return {}
+    headers: dict[str, Any] = {GROUP_HEADER: f"{task.name}:{key_text(task.name, key)}"}
+    if task.at_most:
+        headers["x-group-limit"] = DELIVERIES_PER_PERMIT * task.at_most
+    if rate := parse_rate(task.cluster_rate_limit):
+        headers["x-group-rate"] = max(rate * DELIVERY_RATE_FACTOR, DELIVERY_RATE_MIN)
+    return headers
+
+
+def _group_name(
+    kind: str, key_option: object, task: RunnableTask[..., Any, Any], request: Request
+) -> str:
+    """Return the name of a group that all tasks with this key share, or "" if the key is None."""
+    key = key_value(key_option, task.run, request.args, request.kwargs)
+    return "" if key is None else f"{kind}:{key_text(task.name, key)}"

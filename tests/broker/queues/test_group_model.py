@@ -1,0 +1,240 @@
+"""A leader with message groups, against a simple model."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from leveret.amqp.delivery import encode_record, encode_route
+from leveret.amqp.properties import Properties
+from leveret.broker.queues import protocol
+from leveret.broker.queues.features import DelayedRetry, GroupSettings, QueueFeatures
+from leveret.broker.queues.group_headers import GroupOptions, read_group, read_options
+from leveret.broker.queues.leader import groups
+from leveret.broker.queues.replicated import machine
+from leveret.broker.queues.replicated.incoming import PublisherRange
+from leveret.broker.queues.replicated.message_attributes import read_attributes
+from tests.broker.alone import NODE
+from tests.broker.queues.test_life_model import CONSUMER, PREFETCH, UID, Lab
+
+RETRY_MS = 50
+
+
+class GroupLab(Lab):
+    """A leader whose messages are numbered like their sequence numbers."""
+
+    def __init__(self, limit: int = 0, rate: float = 0, **features: object) -> None:
+        super().__init__(QueueFeatures(groups=GroupSettings("g", limit, rate), **features))
+        self.names: dict[int, str] = {}
+
+    def put(self, names: str, priority: int = 0, ttl: str | None = None, **headers: int) -> None:
+        """Publish one message for each letter, which is the name of its group."""
+        table = {"x-" + name.replace("_", "-"): value for name, value in headers.items()}
+        records = []
+        for name in names:
+            self.names[number := len(self.names) + 1] = name
+            body = b"%d" % number
+            properties = Properties(priority=priority, expiration=ttl, headers={"g": name, **table})
+            records.append(encode_record(encode_route("", "q"), properties.encode(len(body)), body))
+        ranges = [PublisherRange("", 0, len(records))]
+        attributes = read_attributes(records, self.features)
+        self.submit(machine.enqueue_with_attributes(UID, records, ranges, attributes), id)
+        self.run()
+
+    def run(self, pass_ms: int = 0) -> None:
+        self.clock_ms += pass_ms
+        self.turn()
+        while self.lead.is_busy:
+            self.turn()
+
+    def ack(self, at: int = 0) -> int:
+        sequence, _ = self.held.pop(at)
+        self.lead.release_acked(NODE, [sequence])
+        self.submit(machine.settle(UID, [(sequence, sequence)]), id)
+        self.run()
+        return sequence
+
+    def requeue(self, at: int = 0) -> int:
+        sequence, _ = self.held.pop(at)
+        self.lead.handle_message(NODE, protocol.Requeue(CONSUMER, [sequence], True))
+        self.run()
+        return sequence
+
+    def drain(self) -> str:
+        while self.held:
+            self.ack()
+        return "".join(map(self.names.get, self.delivered))
+
+
+STEPS = st.lists(
+    st.tuples(
+        st.sampled_from(["put", "put", "delay", "ack", "requeue", "wait", "leader", "pause"]),
+        st.sampled_from("abc"),
+        st.integers(0, 2),
+    ),
+    max_size=40,
+)
+
+
+@settings(max_examples=80, deadline=None)
+@given(STEPS, st.integers(0, 2), st.booleans(), st.sampled_from([0, 2]))
+def test_each_delivery_is_its_groups_next_and_none_is_withheld(steps, limit, retries, priorities):
+    retry = DelayedRetry("all", RETRY_MS, RETRY_MS) if retries else None
+    lab = GroupLab(limit, delayed_retry=retry, max_priority=priorities)
+    due, rank, held, retried, paused = {}, {}, set(), set(), set()
+
+    def next_in(name):
+        own = [number for number in due if lab.names[number] == name]
+        blocking = {n for n in retried if limit == 1 and due.get(n, 0) > lab.clock_ms}
+        if name in paused or 0 < limit <= len((held | blocking).intersection(own)):
+            return None
+        ready = [n for n in own if n not in held and due[n] <= lab.clock_ms]
+        return min(ready, key=lambda n: (limit != 1 and -rank[n], n), default=None)
+
+    for step, name, value in steps:
+        if step in {"put", "delay"}:
+            delay_ms = 30 * (step == "delay")
+            lab.put(name, value, delay=delay_ms)
+            due[len(lab.names)], rank[len(lab.names)] = (
+                lab.clock_ms + delay_ms,
+                priorities and value,
+            )
+        elif step == "ack" and lab.held:
+            held.remove(number := lab.ack(value % len(lab.held)))
+            del due[number]
+        elif step == "requeue" and lab.held:
+            held.remove(number := lab.requeue(value % len(lab.held)))
+            if retries:
+                retried.add(number)
+                due[number] = lab.clock_ms + RETRY_MS
+        elif step == "leader":
+            lab.machine.restore(lab.machine.snapshot())
+            lab.lead = lab.new_lead()
+        elif step == "pause":
+            paused ^= {name}
+            lab.submit(machine.set_groups(UID, {name.encode(): name in paused}), id)
+            lab.apply()
+        lab.run(20 * value * (step == "wait"))
+        delivered, lab.delivered = lab.delivered, []
+        for number in delivered:
+            heads = [head for head in map(next_in, "abc") if head]
+            assert number in heads
+            assert rank[number] == max(map(rank.get, heads))
+            held.add(number)
+        assert len(held) == PREFETCH or not any(map(next_in, "abc"))
+
+
+def test_groups_take_turns_and_a_new_group_is_next():
+    lab = GroupLab()
+    lab.put("aaaabbbb")
+    lab.put("c")
+
+    assert "abcababab" == lab.drain()
+    assert not lab.lead.messages.groups.by_name
+
+
+def test_a_group_gets_as_many_messages_per_turn_as_its_weight():
+    lab = GroupLab()
+    lab.put("zz")
+    lab.put("a" * 6, group_weight=3)
+    lab.put("bbb")
+
+    assert "zzaaabaaabb" == lab.drain()
+
+
+def test_a_steady_stream_of_new_groups_does_not_starve_an_old_one():
+    lab = GroupLab()
+    lab.put("a" * 50)
+    for number in range(100):
+        lab.put(chr(256 + number))
+        lab.ack()
+
+    assert Counter(map(lab.names.get, lab.delivered))["a"] > 100 // (groups.EXTRA_NEW_TURNS + 9)
+
+
+def test_a_rate_applies_to_each_group_even_while_it_is_empty():
+    lab = GroupLab(rate=2)
+    lab.put("ab")
+    lab.drain()
+    lab.put("aac")
+    lab.run(499)
+    assert "abc" == lab.drain()
+    lab.run(1)
+    assert "abca" == lab.drain()
+    assert lab.clock_ms + 500 == lab.lead.messages.next_timer_ms
+
+
+def test_an_acknowledgement_frees_its_group_only_once_the_log_has_it():
+    lab = GroupLab(1)
+    lab.put("aa")
+    lab.lead.release_acked(NODE, [1])
+    lab.run()
+
+    assert [1] == lab.delivered
+
+
+def test_a_delayed_retry_that_is_published_first_holds_up_its_ordered_group():
+    lab = GroupLab(1)
+    lab.put("aa")
+    lab.put("a", delay=100, group_first=1)
+    lab.ack()
+    lab.lead = lab.new_lead()
+    lab.run(99)
+    assert [1] == lab.delivered
+    lab.run(1)
+    lab.drain()
+    assert [1, 3, 2] == lab.delivered
+
+
+def test_a_group_continues_after_an_expired_or_rejected_message():
+    lab = GroupLab(1, dead_letter_exchange="dead")
+    lab.put("aa", ttl="10")
+    lab.put("a")
+    lab.run(10)
+    lab.lead.handle_message(NODE, protocol.Reject(CONSUMER, [lab.held.pop()[0]]))
+    lab.run()
+
+    assert [(2, "expired"), (1, "rejected")] == lab.ended
+    assert [1, 3] == lab.delivered
+
+
+def test_a_blocked_backlog_is_read_once_and_then_costs_nothing(monkeypatch):
+    lab = GroupLab(1)
+    lab.put("a" * 4_500)
+    checked = []
+    is_ready = lab.lead.messages.is_ready
+    monkeypatch.setattr(lab.lead.messages, "is_ready", lambda n: checked.append(n) or is_ready(n))
+    lab.put("b")
+
+    assert [1, 4_501] == lab.delivered
+    assert {4_501} == set(checked)
+
+
+def test_a_policy_turns_groups_on_and_off_for_existing_messages():
+    lab = GroupLab(1)
+    ordered = lab.features
+    lab.change(QueueFeatures())
+    lab.put("aaaab")
+    lab.change(ordered)
+    lab.ack()
+    assert [1, 2, 5] == lab.delivered
+    lab.change(QueueFeatures())
+
+    assert "aabaa" == lab.drain()
+
+
+@pytest.mark.parametrize(
+    ("headers", "name"),
+    [({"g": 7}, b"7"), ({"g": b"7"}, b"7"), ({"g": None}, b""), ({"x": "\x01gS", "gg": 1}, b"")],
+)
+def test_a_groups_name_is_the_text_of_exactly_its_header(headers, name):
+    assert name == read_group(Properties(headers=headers, content_type="g").encode(0), b"g")
+
+
+def test_options_may_be_quoted_and_invalid_ones_are_ignored():
+    headers = {"x-group-limit": " 2", "x-group-rate": "nan", "x-group-weight": -1}
+
+    assert GroupOptions(limit=2) == read_options(Properties(headers=headers).encode(0))

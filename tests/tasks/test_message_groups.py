@@ -1,0 +1,78 @@
+"""Calls take turns by key, run in order by key, and wait in the broker for their limits."""
+
+import pytest
+import trio
+
+from leveret.tasks import App
+from leveret.tasks.exceptions import ImproperlyConfigured
+from leveret.tasks.worker import permits
+from leveret.testing.tasks import worker
+from tests.tasks.test_permits import Farm, all_of
+
+
+async def test_a_new_customer_does_not_wait_for_anothers_backlog(leveret_broker, autojump_clock):
+    farm = Farm(leveret_broker.url, fair_by="hare")
+    app = farm.app()
+
+    async with worker(farm.app(), farm.url, concurrency=1), app.open():
+        for _ in range(20):
+            await app.tasks["feed"].send("large")
+        await (await app.tasks["feed"].send("small"))
+
+        assert len(farm.begun) <= 4
+
+
+@pytest.mark.parametrize("limit", [{"at_most": 2}, {"cluster_rate_limit": "1/s"}])
+async def test_a_limited_backlog_stays_in_the_broker(leveret_broker, autojump_clock, limit):
+    farm = Farm(leveret_broker.url, limit_by="hare", **limit)
+    app = farm.app()
+
+    async with worker(farm.app(), farm.url, concurrency=8) as running, app.open():
+        for _ in range(40):
+            await app.tasks["feed"].send("large")
+        await (await app.tasks["feed"].send("small", 1))
+
+        assert running.registry.received_counts["feed"] <= 5
+
+
+async def test_calls_of_one_key_run_in_order_through_retries(leveret_broker, autojump_clock):
+    events = []
+
+    def make_app():
+        app = App("shop", broker=leveret_broker.url, backend="rpc://", set_as_current=False)
+        app.conf.task_acks_late = False
+
+        @app.task(name="apply", bind=True, ordered_by="order")
+        async def apply(self, order, step):
+            await trio.sleep(3 - step)
+            if (order, step, self.request.retries) == (1, 0, 0):
+                raise self.retry(countdown=60)
+            events.append((order, step))
+
+        return app
+
+    app, url = make_app(), leveret_broker.url
+    async with worker(make_app(), url), worker(make_app(), url), app.open():
+        await all_of(app.tasks["apply"].send(order, step) for step in range(3) for order in (1, 2))
+
+    assert [(2, 0), (2, 1), (2, 2), (1, 0), (1, 1), (1, 2)] == events
+
+
+@pytest.mark.parametrize(
+    ("options", "text"),
+    [
+        ({"fair_by": "fox"}, "cannot use fair_by='fox'"),
+        ({"ordered_by": "hare", "fair_by": "hare"}, "Remove fair_by"),
+        ({"ordered_by": "hare", "acks_late": False}, "Remove acks_late"),
+    ],
+)
+def test_invalid_group_options_are_refused(options, text):
+    with pytest.raises(ImproperlyConfigured, match=text):
+        permits.check_limits(Farm("amqp://", **options).app().tasks.values())
+
+
+def test_order_needs_a_broker_with_groups():
+    tasks = Farm("amqp://", ordered_by="hare").app().tasks.values()
+
+    with pytest.raises(ImproperlyConfigured, match="needs a Leveret broker"):
+        permits.check_broker_supports_limits(tasks, "at least once")
