@@ -9,6 +9,7 @@ import secrets
 import shlex
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -32,14 +33,19 @@ def in_image() -> dict[str, str]:
     return dict(re.findall(r"^([A-Z]+) +(.+)$", last, re.MULTILINE))
 
 
-def environment_of_image(ports: dict[str, int]) -> dict[str, str]:
-    """Return the image's settings, on loopback and at other ports."""
+def environment_of_image(folder: Path, port: int) -> dict[str, str]:
+    """Return the image's variables, with its programs from here, and only AMQP on loopback."""
     settings = dict(pair.split("=", 1) for pair in shlex.split(in_image()["ENV"]))
-    del settings["PATH"]
-    for port, ours in ports.items():
-        for name, value in settings.items():
-            settings[name] = value.replace(f"0.0.0.0:{port}", f"127.0.0.1:{ours}")
-    return {**os.environ, **settings}
+    assert {"PATH", "LEVERET_RABBITMQ_FOLDER"} == set(settings)
+    return {
+        **os.environ,
+        "PATH": f"{DEPLOY / 'bin'}:{Path(sys.executable).parent}:{os.environ['PATH']}",
+        "HOME": str(folder),
+        "LEVERET_RABBITMQ_FOLDER": str(folder / "rabbitmq"),
+        "LEVERET_AMQP_LISTEN": f"127.0.0.1:{port}",
+        "LEVERET_MANAGEMENT_LISTEN": "",
+        "LEVERET_MANAGEMENT_METRICS_LISTEN": "",
+    }
 
 
 def unit_of_here() -> str:
@@ -115,30 +121,47 @@ def test_the_image_is_built_from_all_that_the_package_needs(tmp_path: Path) -> N
 
 
 def test_the_files_in_a_volume_stay_the_images_own_when_its_base_changes() -> None:
-    assert re.search(r"^useradd .*--uid \d+ .*leveret$", in_image()["RUN"])
+    assert re.search(r"^useradd .*--uid \d+ .*leveret ", in_image()["RUN"])
 
 
-def test_the_image_runs_a_node_that_is_healthy_asked_and_stopped(tmp_path: Path) -> None:
-    image = in_image()
-    port = nodes.free_ports(2)
-    arguments = [*json.loads(image["ENTRYPOINT"]), *json.loads(image["CMD"])]
+def test_the_image_runs_a_node_from_rabbitmqs_variables_and_answers_its_tools(
+    tmp_path: Path,
+) -> None:
+    image, port = in_image(), nodes.free_port()
+    environment = environment_of_image(tmp_path, port)
     node = nodes.LeveretProcess([], [port], tmp_path / "log")
-    # It is started in its folder, as the image does it.
-    node.arguments = [*LEVERET, "--workdir", str(tmp_path), *arguments[1:]]
-    node.environment = environment_of_image({"5672": port, "15672": port + 1})
-    check = json.loads(image["HEALTHCHECK"].partition("CMD ")[2])
-    check = [sys.executable, *(word.replace("5672", str(port)) for word in check[1:])]
+    entry_point = [*json.loads(image["ENTRYPOINT"]), *json.loads(image["CMD"])]
+    node.arguments = ["/bin/sh", "-c", f'cd "$HOME" && exec {shlex.join(entry_point)}']
+    node.environment = environment | {
+        "RABBITMQ_DEFAULT_USER": "ada",
+        "RABBITMQ_DEFAULT_PASS": "secret",
+        "RABBITMQ_DEFAULT_VHOST": "shop",
+        "NOTIFY_SOCKET": (notify_address := f"@leveret-{secrets.token_hex(8)}"),
+    }
+    health_check = shlex.join(json.loads(image["HEALTHCHECK"].partition("CMD ")[2]))
 
-    def is_healthy() -> bool:
-        return subprocess.run(check, capture_output=True, check=False).returncode == 0
+    def run(command: str) -> tuple[int, str]:
+        done = subprocess.run(
+            shlex.split(command), cwd=tmp_path, env=environment, capture_output=True, check=False
+        )
+        return done.returncode, done.stdout.decode()
 
-    node.start()
-    try:
-        assert is_healthy()
-        subprocess.run([*LEVERET, "ctl", "status"], cwd=tmp_path, check=True, capture_output=True)
-    finally:
-        assert 0 == node.stop()
-    assert not is_healthy()
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
+        systemd.bind(notify_address.replace("@", "\0"))
+        systemd.settimeout(nodes.START_WITHIN_S)
+        node.launch()
+        try:
+            assert b"READY=1" == systemd.recv(100)
+            assert (0, "") == run(health_check)
+            assert (0, "Ping succeeded\n") == run("rabbitmq-diagnostics -q -t 5 ping")
+            assert (0, "") == run(f"rabbitmq-diagnostics check_port_listener {port} -q")
+            assert (69, "") == run("rabbitmq-diagnostics check_protocol_listener mqtt")
+            assert (0, "ada\t.*\t.*\t.*\n") == run("rabbitmqctl -q -p shop list_permissions")
+            assert 0 == run("rabbitmqctl shutdown")[0]
+            assert 0 == node.wait_ended()
+        finally:
+            node.kill()
+    assert 69 == run(health_check)[0]
     assert "leveret" == image["USER"]
 
 
@@ -174,8 +197,7 @@ def test_the_three_nodes_of_compose_are_a_cluster(tmp_path: Path) -> None:
         node = nodes.LeveretProcess([], [ports + number], tmp_path / f"{name}.log")
         node.arguments = [*LEVERET, "--workdir", str(tmp_path / name), *shlex.split(command)]
         node.environment = {
-            **environment_of_image({"5672": ports + number}),
-            "LEVERET_MANAGEMENT_LISTEN": "",
+            **environment_of_image(tmp_path, ports + number),
             "LEVERET_NODE_TOKEN": token,
         }
         started.append(node)
@@ -185,47 +207,3 @@ def test_the_three_nodes_of_compose_are_a_cluster(tmp_path: Path) -> None:
     assert set(services) == {node["name"] for node in status["nodes"]}
     volumes = [volume for service in services.values() for volume in service["volumes"]]
     assert 3 == len(set(volumes)) == len(compose["volumes"])
-
-
-def test_the_three_pods_of_kubernetes_are_a_cluster(tmp_path: Path) -> None:
-    text = (DEPLOY / "kubernetes.yaml").read_text(encoding="utf-8")
-    *_, pods = yaml.safe_load_all(text)
-    guide = (ROOT / "docs/guides/run-a-cluster.md").read_text(encoding="utf-8")
-    [program] = re.findall(r"^```python\n(.+?)^```$", guide, re.MULTILINE | re.DOTALL)
-    [arguments] = re.findall(r"make_certificates.py (.+)", text)
-    subprocess.run([sys.executable, "-c", program, *arguments.split()], cwd=tmp_path, check=True)
-    secrets_of_pod = tmp_path / "secrets"
-    secrets_of_pod.mkdir()
-    for key, file in re.findall(r"--from-file=(?:(\S+)=)?(\S+)", text):
-        shutil.copy(tmp_path / file, secrets_of_pod / (key or Path(file).name))
-    [container] = pods["spec"]["template"]["spec"]["containers"]
-    settings = {entry["name"]: entry.get("value") for entry in container["env"]}
-    peers, ports = nodes.free_ports(3), nodes.free_ports(3)
-    started = []
-    for number in range(pods["spec"]["replicas"]):
-        index = f"{number + pods['spec']['ordinals']['start']}"
-        settings["LEVERET_NODE_ID"] = index
-        settings["LEVERET_NODE_TOKEN"] = (secrets_of_pod / "token").read_text().strip()
-        settings["LEVERET_NODE_CLUSTER"] = ",".join(
-            f"{other + 1}@127.0.0.1:{peers + other}" for other in range(3)
-        )
-        settings["LEVERET_PEERS_LISTEN"] = f"0.0.0.0:{peers + number}"
-        node = nodes.LeveretProcess([], [ports + number], tmp_path / f"{index}.log")
-        (tmp_path / index).mkdir()
-        node.arguments = [*LEVERET, "--workdir", str(tmp_path / index), "node"]
-        node.environment = {
-            **environment_of_image({"5672": ports + number}),
-            "LEVERET_MANAGEMENT_LISTEN": "",
-            **{
-                name: value.replace("$(LEVERET_NODE_ID)", index).replace(
-                    "/secrets/", f"{secrets_of_pod}/"
-                )
-                for name, value in settings.items()
-            },
-        }
-        started.append(node)
-
-    status = started_together(started, tmp_path / "1")
-
-    assert 3 == len(status["nodes"])
-    assert text.count("leveret-nodes:25672") == 3

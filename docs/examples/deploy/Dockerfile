@@ -11,18 +11,19 @@ RUN python -m venv --without-pip /opt/leveret \
 FROM python:3.13-slim
 COPY --from=build /opt/leveret /opt/leveret
 # By this number the files in a volume are still its own when another base has other users.
-RUN useradd --uid 5672 --create-home --home-dir /var/lib/leveret leveret
-# A node alone in its machine listens on all addresses of it; what is published of them is Docker's.
+RUN useradd --uid 5672 --create-home --home-dir /var/lib/leveret leveret \
+    && install -d -o leveret /etc/rabbitmq /etc/rabbitmq/conf.d /var/lib/rabbitmq /var/lib/rabbitmq/mnesia
+COPY --chmod=755 docs/examples/deploy/bin /usr/local/bin
+# With this folder, the node reads RabbitMQ's files and variables, and listens on all interfaces.
 ENV PATH=/opt/leveret/bin:$PATH \
-    LEVERET_AMQP_LISTEN=0.0.0.0:5672 \
-    LEVERET_MANAGEMENT_LISTEN=0.0.0.0:15672
+    LEVERET_RABBITMQ_FOLDER=/etc/rabbitmq
 USER leveret
 # The data is in .leveret below it, where `leveret ctl` looks by itself.
 WORKDIR /var/lib/leveret
 VOLUME /var/lib/leveret
 EXPOSE 5672 15672 25672
-# The port is open while the node serves, which takes a majority of the cluster.
+# A node serves clients only while a majority of the cluster runs.
 HEALTHCHECK --interval=10s --start-period=60s \
-    CMD ["python", "-c", "import socket; socket.create_connection(('127.0.0.1', 5672), 5)"]
-ENTRYPOINT ["leveret"]
+    CMD ["rabbitmq-diagnostics", "-q", "check_running"]
+ENTRYPOINT ["docker-entrypoint.sh"]
 CMD ["node"]

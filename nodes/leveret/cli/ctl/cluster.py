@@ -24,6 +24,7 @@ from leveret.cli.formatting import format_bytes
 from leveret.cli.output import echo_escaped
 from leveret.management.operations.cluster.force_new_cluster import force_new_cluster
 from leveret.management.operations.cluster.leadership import cluster_rebalance, cluster_transfer
+from leveret.management.operations.cluster.leave import cluster_leave
 from leveret.management.operations.cluster.membership import (
     cluster_add,
     cluster_remove,
@@ -126,6 +127,18 @@ def _remove(target: CtlTarget, node: str, *, yes: bool, no_wait: bool) -> None:
         print_json(reply)
 
 
+@custom_command(cluster_leave, YES_OPTION)
+def _leave(target: CtlTarget, *, yes: bool) -> None:
+    folder = target.node_folder()
+    if not yes:
+        click.confirm("Remove this node permanently?", abort=True, err=True)
+    while (reply := call_node_blocking(folder, cluster_leave.name, LeavingNode)).groups:
+        if reply.waits_for:
+            raise OperationFailed(f"{reply.name} cannot leave yet: {reply.waits_for}")
+        trio.run(trio.sleep, POLL_INTERVAL_S)
+    target.print_result(reply, f"{reply.name} was removed from the cluster")
+
+
 @custom_command(
     force_new_cluster,
     YES_OPTION,
@@ -203,7 +216,7 @@ def _token(target: CtlTarget, reply: ClusterToken) -> None:
     target.print_result(reply, reply.token)
 
 
-for _command in (_status, _transfer, _rebalance, _remove, _survive, _add, _token):
+for _command in (_status, _transfer, _rebalance, _remove, _leave, _survive, _add, _token):
     cluster.add_command(_command)
 
 

@@ -1,0 +1,100 @@
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ .Release.Name }}
+data:
+  run_pod.py: |
+    {{- .Files.Get "files/run_pod.py" | nindent 4 }}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: {{ .Release.Name }}
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: { app: {{ .Release.Name | quote }} }
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: {{ .Release.Name }}
+spec:
+  serviceName: {{ .Release.Name }}-nodes
+  replicas: {{ .Values.replicas }}
+  # A node is ready when a majority runs, so they must be able to start together.
+  podManagementPolicy: Parallel
+  selector:
+    matchLabels: { app: {{ .Release.Name | quote }} }
+  template:
+    metadata:
+      labels: { app: {{ .Release.Name | quote }} }
+    spec:
+      serviceAccountName: {{ .Release.Name }}
+      enableServiceLinks: false
+      terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds }}
+      # Without OnRootMismatch, each start would make the node's secrets readable by its group.
+      securityContext:
+        { runAsNonRoot: true, runAsUser: 5672, fsGroup: 5672, fsGroupChangePolicy: OnRootMismatch }
+      {{- if .Values.spreadOverMachines }}
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels: { app: {{ .Release.Name | quote }} }
+      {{- end }}
+      containers:
+        - name: node
+          image: {{ .Values.image | quote }}
+          command: [python, /scripts/run_pod.py]
+          env:
+            - name: LEVERET_NODE_NAME
+              valueFrom:
+                fieldRef: { fieldPath: metadata.name }
+            - name: LEVERET_NODE_TOKEN
+              valueFrom:
+                secretKeyRef: { name: {{ .Values.secret | quote }}, key: token }
+            - { name: LEVERET_NODE_DATA_DIR, value: /var/lib/leveret/data }
+            - { name: LEVERET_NODE_DEFAULT_USER, value: {{ .Values.user | quote }} }
+            - { name: LEVERET_NODE_DEFAULT_PASSWORD_FILE, value: /secrets/password }
+            - name: LEVERET_PEERS_LISTEN
+              value: $(LEVERET_NODE_NAME).{{ .Release.Name }}-nodes:25672
+            - { name: READY_NODES, value: "{{ .Release.Name }}-ready:25672" }
+            - { name: SERVICE_ACCOUNT, value: /var/run/secrets/kubernetes.io/serviceaccount }
+            - name: SCALE_URL
+              value: https://kubernetes.default.svc/apis/apps/v1/namespaces/{{ .Release.Namespace }}/statefulsets/{{ .Release.Name }}/scale
+            {{- range $name, $value := .Values.environment }}
+            - { name: {{ $name }}, value: {{ kindIs "string" $value | ternary $value (toJson $value) | quote }} }
+            {{- end }}
+          ports:
+            - { name: peers, containerPort: 25672 }
+            {{- range $name, $port := .Values.ports }}
+            - { name: {{ $name }}, containerPort: {{ $port }} }
+            {{- end }}
+          # There is no liveness probe: a node that waits for the others must not be restarted.
+          readinessProbe:
+            httpGet: { path: /api/health/checks/is-in-service, port: 15672 }
+            periodSeconds: 5
+          resources:
+            {{- toYaml .Values.resources | nindent 12 }}
+          volumeMounts:
+            - { name: data, mountPath: /var/lib/leveret }
+            - { name: scripts, mountPath: /scripts, readOnly: true }
+            - { name: secrets, mountPath: /secrets, readOnly: true }
+      volumes:
+        - name: scripts
+          configMap: { name: {{ .Release.Name | quote }} }
+        - name: secrets
+          secret:
+            secretName: {{ .Values.secret | quote }}
+            items: [{ key: password, path: password }]
+  volumeClaimTemplates:
+    - metadata: { name: data }
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with .Values.storage.className }}
+        storageClassName: {{ . | quote }}
+        {{- end }}
+        resources:
+          requests: { storage: {{ .Values.storage.size }} }

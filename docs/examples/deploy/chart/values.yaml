@@ -1,0 +1,26 @@
+# Change this number, or use `kubectl scale`, to grow or shrink the cluster.
+replicas: 3
+image: leveret:1.0.0
+
+# The name of a Secret with the keys `token` (the nodes' shared secret) and `password`.
+secret: leveret
+# The first user, an administrator. Its password is in the Secret.
+user: admin
+
+# Settings as environment variables, such as LEVERET_AMQP_HEARTBEAT_S: 30s.
+environment: {}
+# The Service's ports. For another protocol, add its port here and its listener above.
+ports:
+  amqp: 5672
+  management: 15672
+
+storage:
+  size: 20Gi
+  className: ""
+resources:
+  requests: { cpu: "1", memory: 1Gi }
+  limits: { memory: 2Gi }
+# Put each node on a machine of its own.
+spreadOverMachines: true
+# How long a departing node may take to move its replicas to the others. A restart takes 10 s.
+terminationGracePeriodSeconds: 900

@@ -1,0 +1,89 @@
+"""`leveret ctl ping`, `await_startup`, `shutdown` and `cluster_status`, as in rabbitmqctl."""
+# ruff: noqa: TID251 - these commands block, and no simulator runs them
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+from typing import Final
+
+import click
+
+from leveret.cli.control_client import call_node_blocking
+from leveret.cli.ctl.tables import print_cluster_status
+from leveret.cli.ctl.target import CtlTarget, custom_command, pass_target
+from leveret.cli.exits import NodeUnreachable, OperationFailed
+from leveret.cli.node_discovery import is_running
+from leveret.management.operations.application import ApplicationState
+from leveret.management.operations.cluster.node import status
+from leveret.management.operations.cluster.status import cluster_status as status_of_cluster
+
+SUBJECT: Final = "Nodes and cluster"
+POLL_INTERVAL_S: Final = 0.2
+SHUTDOWN_TIMEOUT_S: Final = 660.0
+"""This is longer than the highest `node.stop_timeout_s`."""
+
+
+@custom_command(status, has_quiet=True)
+def ping(target: CtlTarget) -> None:
+    """Check that the node answers.
+
+    Examples:
+      leveret ctl ping
+    """
+    target.print_result({"phase": target.invoke(status).phase}, "Ping succeeded")
+
+
+@custom_command(
+    status,
+    click.Option(
+        ["-t", "--timeout"],
+        default=300.0,
+        metavar="SECONDS",
+        help="How long to wait [default: 300].",
+    ),
+    has_quiet=True,
+)
+def await_startup(target: CtlTarget, timeout: float) -> None:
+    """Wait until the node serves clients.
+
+    Examples:
+      leveret ctl await_startup --timeout 60
+    """
+    deadline = time.monotonic() + timeout
+    while True:
+        with suppress(NodeUnreachable, OperationFailed):
+            if target.invoke(status).phase == "serving":
+                break
+        if time.monotonic() >= deadline:
+            raise NodeUnreachable(f"no node serves clients after {timeout:g} s; look at its log")
+        time.sleep(POLL_INTERVAL_S)
+    target.print_result({"phase": "serving"}, "the node serves clients")
+
+
+@click.command("shutdown")
+@pass_target
+def shutdown(*, target: CtlTarget) -> None:
+    """Stop the node and end its process, as SIGTERM does.
+
+    \b
+    Examples:
+      leveret ctl shutdown --node node-2
+    """  # noqa: D301 - click's marker against rewrapping
+    folder, deadline = target.node_folder(), time.monotonic() + SHUTDOWN_TIMEOUT_S
+    call_node_blocking(folder, "shutdown", ApplicationState)
+    while is_running(folder):
+        if time.monotonic() >= deadline:
+            raise OperationFailed("the node is still running; look at its log")
+        time.sleep(POLL_INTERVAL_S)
+    target.print_result(ApplicationState(state="stopped"), "the node has stopped")
+
+
+@custom_command(status_of_cluster, has_quiet=True)
+def cluster_status(target: CtlTarget) -> None:
+    """Show the nodes and leaders of the cluster, like `cluster status`.
+
+    Examples:
+      leveret ctl cluster_status
+    """
+    target.print_reply(target.invoke(status_of_cluster), print_cluster_status)

@@ -1,0 +1,158 @@
+"""rabbitmqctl's commands for parameters."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import click
+import msgspec
+
+from leveret.cli.ctl.target import CtlTarget, custom_command
+from leveret.cli.exits import OperationFailed
+from leveret.management.operations import global_parameters
+from leveret.management.operations.definitions import export_definitions
+from leveret.management.operations.limits import (
+    clear_vhost_limits,
+    list_vhost_limits,
+    set_vhost_limits,
+)
+from leveret.management.operations.policies import clear_policy, set_policy
+from leveret.management.operations.processors import clear_processor, set_processor
+from leveret.node.definitions.policies import OPERATOR_POLICY, VHOST_LIMITS
+from leveret.processors import PARAMETER_COMPONENT as PROCESSOR
+
+SUBJECT: Final = "Policies and processors"
+
+
+class _OperatorPolicy(msgspec.Struct, rename="kebab"):
+    pattern: str
+    definition: dict[str, Any]
+    apply_to: str = "all"
+    priority: int = 0
+
+
+def _decode(text: str, kind: Any) -> Any:  # noqa: ANN401 - any JSON
+    try:
+        return msgspec.json.decode(text, type=kind)
+    except (msgspec.DecodeError, UnicodeError) as error:
+        raise click.BadParameter(str(error), param_hint="VALUE") from None
+
+
+def _check_component(component: str) -> None:
+    if component not in {PROCESSOR, OPERATOR_POLICY, VHOST_LIMITS}:
+        raise OperationFailed(
+            f"Leveret has no component {component!r}; use {PROCESSOR}, {OPERATOR_POLICY} or "
+            f"{VHOST_LIMITS}"
+        )
+
+
+@custom_command(
+    set_processor,
+    click.Argument(["component"]),
+    click.Argument(["name"]),
+    click.Argument(["value"]),
+    omitted_arguments=("definition",),
+    has_quiet=True,
+)
+def set_parameter(target: CtlTarget, component: str, name: str, value: str, vhost: str) -> None:
+    """Set a parameter of the COMPONENT processor, operator_policy or vhost-limits.
+
+    Examples:
+      leveret ctl set_parameter -p shop vhost-limits limits '{"max-queues": 100}'
+    """
+    _check_component(component)
+    if component == PROCESSOR:
+        reply = target.invoke(set_processor, vhost=vhost, name=name, definition=value)
+    elif component == VHOST_LIMITS:
+        reply = target.invoke(set_vhost_limits, vhost=vhost, limits=_decode(value, dict[str, int]))
+    else:
+        policy = _decode(value, _OperatorPolicy)
+        reply = target.invoke(
+            set_policy,
+            vhost=vhost,
+            name=name,
+            pattern=policy.pattern,
+            definition=msgspec.json.encode(policy.definition).decode(),
+            apply_to=policy.apply_to,
+            priority=policy.priority,
+            is_operator=True,
+        )
+    target.print_result(reply, f'parameter "{name}" was set')
+
+
+@custom_command(
+    clear_processor, click.Argument(["component"]), click.Argument(["name"]), has_quiet=True
+)
+def clear_parameter(target: CtlTarget, component: str, name: str, vhost: str) -> None:
+    """Delete the parameter NAME of COMPONENT.
+
+    Examples:
+      leveret ctl clear_parameter -p shop vhost-limits limits
+    """
+    _check_component(component)
+    if component == PROCESSOR:
+        reply = target.invoke(clear_processor, vhost=vhost, name=name)
+    elif component == VHOST_LIMITS:
+        reply = target.invoke(clear_vhost_limits, vhost=vhost)
+    else:
+        reply = target.invoke(clear_policy, vhost=vhost, name=name, is_operator=True)
+    target.print_result(reply, f'parameter "{name}" is deleted')
+
+
+@custom_command(
+    export_definitions,
+    click.Option(["-p", "--vhost"], default="/", help="The virtual host [default: /]."),
+    has_quiet=True,
+)
+def list_parameters(target: CtlTarget, vhost: str) -> None:
+    """List the parameters of a virtual host.
+
+    Examples:
+      leveret ctl list_parameters -p shop
+    """
+    exported: dict[str, Any] = target.invoke(export_definitions, vhost=vhost)
+    rows = list(exported["parameters"])
+    rows += [
+        {"component": VHOST_LIMITS, "name": "limits", "value": found.limits}
+        for found in target.invoke(list_vhost_limits, vhost=vhost)
+    ]
+    target.print_table(rows, ("component", "name", "value"))
+
+
+@custom_command(
+    global_parameters.set_global_parameter,
+    click.Argument(["name"]),
+    click.Argument(["value"]),
+    has_quiet=True,
+)
+def set_global_parameter(target: CtlTarget, name: str, value: str) -> None:
+    """Set the global parameter NAME to a JSON VALUE.
+
+    Examples:
+      leveret ctl set_global_parameter owner '{"team": "payments"}'
+    """
+    reply = target.invoke(
+        global_parameters.set_global_parameter, name=name, value=_decode(value, Any)
+    )
+    target.print_result(reply, f'global parameter "{name}" was set')
+
+
+@custom_command(global_parameters.clear_global_parameter, has_quiet=True)
+def clear_global_parameter(target: CtlTarget, name: str) -> None:
+    """Delete the global parameter NAME.
+
+    Examples:
+      leveret ctl clear_global_parameter owner
+    """
+    reply = target.invoke(global_parameters.clear_global_parameter, name=name)
+    target.print_result(reply, f'global parameter "{name}" is deleted')
+
+
+@custom_command(global_parameters.list_global_parameters, has_quiet=True)
+def list_global_parameters(target: CtlTarget) -> None:
+    """List the global parameters.
+
+    Examples:
+      leveret ctl list_global_parameters
+    """
+    target.print_table(target.invoke(global_parameters.list_global_parameters), ("name", "value"))
