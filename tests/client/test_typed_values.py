@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import pickle
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
@@ -76,6 +76,14 @@ class Kennel(msgspec.Struct, rename="upper"):
     pet: Cat | Dog
 
 
+@dataclass
+class Litter:
+    size: int
+
+    def __post_init__(self):
+        assert self.size > 0, "no kittens"
+
+
 class Row(TypedDict):
     colour: Colour
 
@@ -100,6 +108,7 @@ VALUES = [
     (dict[int, Colour], {1: Colour.BROWN}),
     (set[Colour], {Colour.BROWN}),
     (Sequence[Item | Strict], [Strict(at=NOON), ITEM]),
+    (Iterable[Cat] | None, [Cat("a")]),
     (list[Item | Point], [Point(1), ITEM]),
     (dict[str, tuple[Cat | Dog, int]], {"a": (Dog("b", 1), 2)}),
     (Home, Home([Cat("a"), Dog("b", 1)])),
@@ -133,6 +142,7 @@ def test_a_value_survives_both_formats_and_a_second_conversion(annotation, value
         (Home, {}, "", "pets"),
         (Home, 7, "", "Expected `object`"),
         (tuple[Cat | Dog, int], [], "", "length 2"),
+        (Litter, {"size": 0}, "", "no kittens"),
         (int, "3", "", "Expected `int`, got `str`"),
     ],
 )
@@ -142,6 +152,13 @@ def test_wrong_data_is_refused_with_its_field_and_the_reason(annotation, data, p
     assert caught.value.field == path
     assert reason in caught.value.reason
     assert str(pickle.loads(pickle.dumps(caught.value))) == str(caught.value)
+
+
+@pytest.mark.parametrize("base", [pydantic.BaseModel, msgspec.Struct, Enum])
+def test_a_base_class_without_fields_leaves_the_data_as_it_is(base):
+    assert not is_typed(base)
+    assert {"price": 1} == convert({"price": 1}, base)
+    assert [{"price": 1}] == convert([{"price": 1}], list[base])
 
 
 def test_an_unsupported_value_is_named():

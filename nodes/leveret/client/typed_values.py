@@ -24,6 +24,11 @@ from uuid import UUID
 T = TypeVar("T")
 Converter = Callable[[object], Any]
 SCALAR_TYPES: Final = (date, time, timedelta, UUID, Decimal)
+_BASE_CLASSES: Final = {
+    "enum": ("Enum", "IntEnum", "StrEnum", "Flag", "IntFlag"),
+    "msgspec": ("Struct",),
+    "pydantic.main": ("BaseModel",),
+}
 
 
 class ValidationError(ValueError):
@@ -99,12 +104,17 @@ def is_typed(annotation: object) -> bool:
 
 def is_typed_class(kind: type) -> bool:
     """Return whether the instances of a class are typed values."""
-    return (
+    return not _is_bare_base(kind) and (
         issubclass(kind, (Enum, *SCALAR_TYPES))
         or dataclasses.is_dataclass(kind)
         or hasattr(kind, "__struct_fields__")
         or _is_pydantic_class(kind)
     )
+
+
+def _is_bare_base(kind: object) -> bool:
+    """Return whether this is a class such as `BaseModel`, which has no fields to convert to."""
+    return isinstance(kind, type) and kind.__name__ in _BASE_CLASSES.get(kind.__module__, ())
 
 
 def classes_in(annotation: object, _parents: tuple[object, ...] = ()) -> Iterator[type]:
@@ -181,6 +191,8 @@ def _build_converter(annotation: object) -> Converter:
     if annotation in (Any, object, inspect.Parameter.empty):
         return _unchanged
     classes = list(classes_in(annotation))
+    if any(map(_is_bare_base, classes)):
+        return _unchanged
     if any(map(_is_pydantic_class, classes)):
         with suppress(Exception):  # pydantic doesn't know one of the other classes
             return partial(_convert_with_pydantic, _pydantic_adapter(annotation))
@@ -259,13 +271,19 @@ def _convert_with_msgspec(annotation: object, data: object) -> object:
         if isinstance(cause, ValidationError):
             raise cause.inside(field) from None
         raise ValidationError(reason, field) from None
+    except AssertionError as error:  # from `__post_init__`; pydantic counts it as invalid, too
+        raise _from_assertion(error) from None
+
+
+def _from_assertion(error: AssertionError) -> ValidationError:
+    return ValidationError(str(error) or "An assertion in __post_init__ failed")
 
 
 def _convert_other_class(kind: type, data: object) -> object:
     """Convert to a class that msgspec doesn't know. msgspec checks the result's type."""
     if _is_pydantic_class(kind):
         return _convert_with_pydantic(_model_adapter(kind), data)
-    return data
+    return _convert_parts(kind, data) if get_origin(kind) is Iterable else data
 
 
 def _convert_parts(annotation: object, data: object) -> object:
@@ -332,6 +350,8 @@ def _convert_fields(kind: type, data: object) -> object:
         return kind(**values)
     except (TypeError, ValueError) as error:  # a field is missing, or `__post_init__` objects
         raise ValidationError(str(error)) from None
+    except AssertionError as error:
+        raise _from_assertion(error) from None
 
 
 def _convert_part(field: str, data: object, annotation: object) -> object:
