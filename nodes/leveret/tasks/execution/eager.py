@@ -11,8 +11,9 @@ import socket
 import threading
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
+from contextvars import ContextVar
 from functools import partial
-from typing import Any, TypeVar, cast
+from typing import Any, Final, TypeVar, cast
 
 import trio
 from outcome import Error, Outcome, capture
@@ -48,6 +49,7 @@ from .runner import REPLACED, TaskOutcome, exception_to_dict, run_async_task, ru
 log = logging.getLogger("leveret.tasks.eager")
 
 T = TypeVar("T")
+_is_in_startup_hook: Final = ContextVar("is_in_startup_hook", default=False)
 
 
 def apply(
@@ -253,9 +255,25 @@ def _prepare_result_storage(app: SignatureApp, task: RunnableTask[..., Any, Any]
 def _run_sync_or_async(task: Any, request: Request) -> TaskOutcome:
     if not task.is_async:
         return run_task(task, request)
-    if task.app._lifespan.needs_start:
-        atexit.register(stop_lifespan, task.app._lifespan)
+    _start_lifespan(task.app._lifespan)
     return _run_in_new_trio_loop(partial(run_async_task, task, request))
+
+
+def _start_lifespan(lifespan: Lifespan) -> None:
+    """Run the start-up hooks, or wait for the eager call that is running them."""
+
+    async def start() -> None:
+        _is_in_startup_hook.set(True)
+        await lifespan.start()
+
+    may_wait = not (_is_in_startup_hook.get() or shared_loop.holds_up_loop())
+    if lifespan.eager_start_lock.acquire(blocking=may_wait):
+        try:
+            if lifespan.needs_start:
+                atexit.register(stop_lifespan, lifespan)
+                _run_in_new_trio_loop(start)
+        finally:
+            lifespan.eager_start_lock.release()
 
 
 def stop_lifespan(lifespan: Lifespan) -> None:
@@ -266,11 +284,12 @@ def stop_lifespan(lifespan: Lifespan) -> None:
 
 def _run_in_new_trio_loop(function: Callable[[], Awaitable[T]]) -> T:
     """Run an async function and wait for it. Its asyncio code still runs on the shared loop."""
-    is_loop_blocked = shared_loop.holds_up_loop()
+    is_loop_blocked, is_in_hook = shared_loop.holds_up_loop(), _is_in_startup_hook.get()
     outcomes: list[Outcome[T]] = []
 
     def run() -> None:
         shared_loop.is_loop_blocked.set(is_loop_blocked)
+        _is_in_startup_hook.set(is_in_hook)
         outcomes.append(capture(lambda: trio.run(function)))
 
     if not threading.main_thread().is_alive():  # Python is exiting, and starts no more threads

@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import logging
 import os
+import threading
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING
@@ -35,6 +36,8 @@ class Lifespan:
     def __init__(self, conf: Configuration) -> None:
         self.startup_hooks: list[Hook] = []
         self.shutdown_hooks: list[Hook] = []
+        self.eager_start_lock = threading.Lock()
+        """Held by the eager call that runs the start-up hooks, so that other calls wait."""
         self._conf = conf
         self._started_in_pid: int | None = None
         self._worker_count = 0
