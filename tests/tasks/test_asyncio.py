@@ -244,6 +244,27 @@ def test_eager_calls_use_the_same_loop_and_hooks(app):
     assert (("start", 1, 0, "stop"), 1) == (names, len(set(loops)))
 
 
+def test_concurrent_eager_calls_wait_for_the_startup_hook(app):
+    app.conf.task_always_eager = True
+    opened = []
+
+    @app.task
+    async def count():
+        return len(opened)
+
+    @app.on_startup
+    async def open_pool():
+        for _ in range(20):  # the hook's own calls must not wait for it
+            await (await count.send())
+        opened.append("pool")
+
+    async def main():
+        return await asyncio.gather(*await asyncio.gather(*(count.send() for _ in range(3))))
+
+    with app:
+        assert [1, 1, 1] == asyncio.run(asyncio.wait_for(main(), PATIENT_S))
+
+
 # Callers on asyncio
 
 
@@ -299,6 +320,48 @@ def test_an_open_app_needs_no_second_connection_and_no_thread(url, monkeypatch):
         await asyncio.sleep(0)
         never.cancel()
         await opened.__aexit__(None, None, None)
+
+    asyncio.run(asyncio.wait_for(main(), PATIENT_S))
+
+
+def test_open_blocks_may_overlap_and_end_in_any_order(url):
+    app, add, _ = farm(url)
+
+    async def request(entered, leave):
+        async with app.open() as transport:
+            entered.set()
+            await leave.wait()
+            assert transport is app._trio_transport
+            return await (await add.send(1, 1))
+
+    async def main():
+        requests = []
+        for _ in range(2):
+            entered, leave = asyncio.Event(), asyncio.Event()
+            requests.append((asyncio.create_task(request(entered, leave)), leave))
+            await entered.wait()
+        for task, leave in requests:
+            leave.set()
+            assert 2 == await task
+        assert 4 == await (await add.send(2, 2))
+
+    with app:
+        asyncio.run(asyncio.wait_for(main(), PATIENT_S))
+
+
+def test_a_result_that_comes_between_two_open_blocks_is_found(url):
+    app, add, _ = farm(url)
+    other = farm(url)[0]
+
+    async def main():
+        async with app.open():
+            result = add.AsyncResult(add.s().freeze().id)
+        async with other.open():
+            assert 2 == await (
+                await other.call_async(other.signature("add", (1, 1)), task_id=result.id)
+            )
+        async with app.open():
+            assert 2 == await result
 
     asyncio.run(asyncio.wait_for(main(), PATIENT_S))
 

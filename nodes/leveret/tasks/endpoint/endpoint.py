@@ -10,8 +10,9 @@ import os
 import sys
 import threading
 from contextlib import asynccontextmanager, closing
+from contextvars import ContextVar
 from functools import partial
-from typing import TYPE_CHECKING, Any, Protocol, Self
+from typing import TYPE_CHECKING, Any, Final, Protocol, Self
 
 from leveret.client import connect
 from leveret.tasks import states
@@ -42,6 +43,9 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("leveret.tasks.endpoint")
 
+_own_transport: Final[ContextVar[TrioTransport | None]] = ContextVar("own_transport", default=None)
+"""The transport of the `open` block that the current code has entered last."""
+
 
 class Revoker(Protocol):
     """The part of `app.control` that result objects use to revoke their tasks."""
@@ -64,10 +68,12 @@ class Endpoint:
         self.replies = ResultCache()
         self._routes: Routes | None = None
         self._blocking_transport: BlockingTransport | None = None
-        self._trio_transport: TrioTransport | None = None
+        self._open_transports: dict[TrioTransport, tuple[int, ResultQueue] | None] = {}
+        """The transport of each `open` block, with the process and queue of its results."""
         self._lock = threading.RLock()
         """Guards lazy setup, because several threads may make the first call at once."""
         self._result_queue: tuple[int, ResultQueue] | None = None
+        """The process and queue of the results that the blocking transport receives."""
         self._has_results_cache: tuple[object, bool] = None, False
         """The last seen value of `result_backend`, and whether that value enables results."""
 
@@ -149,30 +155,58 @@ class Endpoint:
             ...         result = await app.tasks["farm.add"].send(2, 2)
             ...         print(await result)
         """
+        try:
+            async with self._open_transport(name, connect_to) as transport:
+                yield transport
+        finally:
+            if self._consumed_result_queue() is None:  # nobody receives results from now on
+                self.replies.mark_gap()
+
+    @asynccontextmanager
+    async def _open_transport(
+        self, name: str, connect_to: Connect
+    ) -> AsyncGenerator[TrioTransport]:
         urls = self.broker_urls(self.conf.broker_write_url)
         async with (
             connect_to(urls, name=name or self.main or "tasks") as connection,
             connection.channel() as channel,
         ):
             transport = TrioTransport(connection, channel)
-            previous = self._trio_transport, self._result_queue
             async with transport.background:
+                results = await self._start_results(transport) if self.has_results else None
+                self._open_transports[transport] = results
+                outer = _own_transport.get()
+                _own_transport.set(transport)
                 try:
-                    self._trio_transport = transport
-                    if self.has_results:
-                        await self._start_results(transport)
                     yield transport
                 finally:
-                    self._trio_transport, self._result_queue = previous
+                    _own_transport.set(outer)  # not `reset`: another task may end the block
+                    del self._open_transports[transport]
 
-    async def _start_results(self, transport: TrioTransport) -> None:
+    @property
+    def _trio_transport(self) -> TrioTransport | None:
+        """The transport of the caller's own `open` block, or else of the newest one.
+
+        Blocks may overlap and end in any order, for example if each web request has one.
+        """
+        if (own := _own_transport.get()) in self._open_transports:
+            return own
+        transports = list(self._open_transports)  # a copy, because other threads may change it
+        return transports[-1] if transports else None
+
+    async def _start_results(self, transport: TrioTransport) -> tuple[int, ResultQueue]:
+        def on_lost(error: Exception) -> None:
+            if self._open_transports.get(transport) is not None:
+                self._open_transports[transport] = None
+                self.replies.fail_waiters(error)
+
         result_queue = choose_result_queue(
             self.conf, supports_result_stream=transport.connection.guarantee == "exactly once"
         )
-        await transport.consume_results(result_queue, self.take_reply, self._on_consumer_lost)
-        self._result_queue = os.getpid(), result_queue
+        await transport.consume_results(result_queue, self.take_reply, on_lost)
         if transport.has_stream_index:
             transport.start_unattended(start_index(), self.conf.task_publish_timeout)
+        return os.getpid(), result_queue
 
     # Results
 
@@ -194,9 +228,8 @@ class Endpoint:
         """Return the address to which workers send this process's results, or None."""
         if not self.has_results:
             return None
-        current = self._result_queue
-        if current is not None and current[0] == os.getpid():
-            return current[1].queue.name
+        if (current := self._consumed_result_queue()) is not None:
+            return current.queue.name
         with self._lock:
             if self._result_queue is None or self._result_queue[0] != os.getpid():
                 result_queue = choose_result_queue(
@@ -206,9 +239,18 @@ class Endpoint:
                 self._result_queue = os.getpid(), result_queue
             return self._result_queue[1].queue.name
 
+    def _consumed_result_queue(self) -> ResultQueue | None:
+        """Return the queue from which the caller's results are already being received."""
+        transport = self._trio_transport
+        own = None if transport is None else self._open_transports.get(transport)
+        for current in (own, self._result_queue):
+            if current is not None and current[0] == os.getpid():
+                return current[1]
+        return None
+
     async def _prepare_reply_to(self) -> None:
         """Start receiving results, so that `reply_to` won't block the caller's event loop."""
-        if self.has_results and (self._result_queue or (0,))[0] != os.getpid():
+        if self.has_results and self._consumed_result_queue() is None:
             await run_in_thread(self.reply_to)
 
     def _on_consumer_lost(self, error: Exception) -> None:

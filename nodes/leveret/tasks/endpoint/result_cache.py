@@ -204,6 +204,11 @@ class ResultCache:
         """
         return task_id <= self._newest_evicted_id  # a process's IDs increase over time
 
+    def mark_gap(self) -> None:
+        """Note that the results of all earlier calls may never arrive by themselves."""
+        with self._lock:
+            self._newest_evicted_id = new_id()
+
     def record(self, meta: TaskMeta, timestamp: object = None) -> None:
         """Record a reported state. States that arrive after a final state are ignored.
 
@@ -302,8 +307,8 @@ class ResultCache:
 
     def fail_waiters(self, error: Exception) -> None:
         """Fail all waiting futures with `error`, because the result consumer was lost."""
+        self.mark_gap()
         with self._lock:
-            self._newest_evicted_id = new_id()
             waiting = [future for futures in self._waiters.values() for future in futures]
             self._waiters.clear()
             self._listeners.clear()

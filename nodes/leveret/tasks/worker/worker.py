@@ -218,7 +218,7 @@ class Worker(WorkerState):
         )
         async with (
             self._closing_child_processes(),
-            self.app.open(name=self.hostname, connect_to=connect_to) as transport,
+            self.app._open_transport(self.hostname, connect_to) as transport,
             transport.connection.channel() as task_channel,
             trio.open_nursery() as background,
         ):
