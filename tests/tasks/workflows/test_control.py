@@ -338,3 +338,70 @@ async def test_a_run_starts_when_the_transaction_commits(app, leveret_worker, mo
             await run.status_async()
         await trio.to_thread.run_sync(*on_commit)
         assert ["order-7", 7] == await run
+
+
+@KILLS
+@pytest.mark.parametrize("cancel_at", [5, 15], ids=["before the refund", "between its attempts"])
+async def test_a_cancel_spares_a_shielded_refund(
+    app, leveret_worker, autojump_clock, note, done, cancel_at, kill
+):
+    async def refund(key):
+        if current_step().attempt == 1:
+            raise ConnectionError
+        done.append(key == current_step().key)
+
+    @app.workflow
+    async def order(flow):
+        try:
+            await flow.call(trio.sleep, 10)
+        finally:
+            await flow.shield(flow.with_options(retries=1, backoff=10).call(refund, flow.key))
+            await flow.shield(flow.gather(flow.call(note, "mail")))
+        await flow.call(note, "ship")
+
+    async with leveret_worker(app, kill=kill):
+        run = await order.send()
+        await trio.sleep(cancel_at)
+        await run.cancel_async()
+        with pytest.raises(Cancelled):
+            await run
+
+    assert [True, "mail"] == done
+
+
+async def test_a_forced_cancel_ends_a_shielded_call(
+    app, leveret_worker, autojump_clock, note, done
+):
+    @app.workflow
+    async def main(flow):
+        try:
+            await flow.shield(flow.wait_for("never"))
+        finally:
+            await flow.call(note, "clean up")
+
+    async with leveret_worker(app):
+        run = await main.send()
+        await trio.sleep(5)
+        await run.cancel_async(force=True)
+        with pytest.raises(Cancelled):
+            await run
+
+    assert ["clean up"] == done
+
+
+@pytest.mark.parametrize("where", ["step", "workflow"])
+async def test_a_base_exception_fails_the_run_and_not_the_worker(
+    app, leveret_worker, autojump_clock, where
+):
+    class Aborted(BaseException): ...
+
+    async def abort():
+        raise Aborted
+
+    @app.workflow
+    async def main(flow):
+        await (flow.call(abort) if where == "step" else abort())
+
+    async with leveret_worker(app):
+        with pytest.raises(RuntimeError, match="raised Aborted"):
+            await (await main.send())

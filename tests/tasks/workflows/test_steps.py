@@ -4,9 +4,11 @@ import json
 import pickle
 import subprocess
 from dataclasses import dataclass
+from datetime import timedelta
 from enum import Enum
 from functools import partial
 from itertools import chain, repeat
+from pathlib import Path
 from types import SimpleNamespace
 
 import pydantic
@@ -121,6 +123,7 @@ def raised(function, *args, **kwargs):
     ("error", "attributes"),
     [
         (Declined(7, box=Box(Size.SMALL)), "order box"),
+        (Declined(timedelta(days=1, microseconds=1), box={Path("a"): frozenset()}), "order box"),
         (raised(json.loads, "{"), "msg pos lineno"),
         (raised(open, "/nowhere/at/all"), "errno filename"),
         (raised(b"\xff".decode), "object start reason"),
@@ -155,6 +158,7 @@ def test_an_http_error_keeps_its_response_but_no_credentials():
 
     assert "secret" not in repr(meta)
     assert (429, "3", {"a": 1}) == (found.status_code, found.headers["Retry-After"], found.json())
+    assert (False, True, "Too Many Requests") == (found.ok, found.is_client_error, found.reason)
 
 
 def test_an_error_of_a_module_that_is_not_loaded_keeps_its_bases():

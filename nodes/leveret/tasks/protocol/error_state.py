@@ -12,9 +12,11 @@ import json
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from datetime import date, time
+from datetime import date, time, timedelta
 from decimal import Decimal
 from enum import Enum
+from http import HTTPStatus
+from pathlib import Path
 from types import MemberDescriptorType, SimpleNamespace
 from typing import Any, Final
 from uuid import UUID
@@ -25,7 +27,7 @@ STATE_KEY: Final = "exc_state"
 """The entry of a serialized exception that holds its state, as JSON text."""
 DEPTH_MAX: Final = 12
 RESPONSE_TEXT_LENGTH_MAX: Final = 64 * 1024
-_COLLECTIONS: Final[dict[str, type]] = {"list": list, "tuple": tuple, "set": set}
+_COLLECTIONS: Final[dict[str, type]] = {one.__name__: one for one in (list, tuple, set, frozenset)}
 
 
 def safe_text(error: BaseException) -> str:
@@ -103,6 +105,10 @@ def _pack(value: Any, depth: int) -> object:
         return ["enum", _name_of(type(value)), _pack(value.value, depth)]
     if value is None or isinstance(value, str | int | float | bytes | date | time | Decimal | UUID):
         return value
+    if isinstance(value, timedelta):
+        return ["timedelta", value.days, value.seconds, value.microseconds]
+    if isinstance(value, Path):
+        return ["path", str(value)]
     if depth < 0:
         return f"<{type(value).__name__}>"
     if isinstance(value, Exception):
@@ -177,6 +183,23 @@ class _Response(SimpleNamespace):
     def json(self) -> Any:
         """Decode the body."""
         return json.loads(self.text)
+
+
+def _status_fields(code: Any) -> dict[str, object]:
+    """Return the attributes that httpx and requests derive from a status code."""
+    phrase = next((one.phrase for one in HTTPStatus if one == code), "")
+    category = code // 100 if isinstance(code, int) else 0
+    return {
+        "status_code": code,
+        "reason": phrase,
+        "reason_phrase": phrase,
+        "ok": category < 4,
+        "is_success": category == 2,
+        "is_redirect": category == 3,
+        "is_client_error": category == 4,
+        "is_server_error": category == 5,
+        "is_error": category >= 4,
+    }
 
 
 def _find_class(module: str, qualname: str, *, base: type = object) -> Any:
@@ -267,9 +290,12 @@ def _unpack(packed: Any) -> Any:
         case ["response", status_code, headers, text, url]:
             lower = _Headers({name.lower(): one for name, one in headers.items()})
             content = text.encode(errors="replace")
-            return _Response(
-                status_code=status_code, headers=lower, text=text, content=content, url=url
-            )
+            fields = _status_fields(status_code)
+            return _Response(**fields, headers=lower, text=text, content=content, url=url)
+        case ["timedelta", *parts]:
+            return timedelta(*parts)
+        case ["path", text]:
+            return Path(text)
         case ["request", method, url]:
             return SimpleNamespace(method=method, url=url)
         case [name, *items]:

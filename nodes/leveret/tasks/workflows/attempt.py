@@ -27,7 +27,7 @@ from leveret.tasks.task import Task, task_from_function
 
 from . import calls, messages
 from .context import StepContext, running_function
-from .errors import Cancelled, TimedOut
+from .errors import Cancelled, TimedOut, as_exception
 from .scheduler import CANCELLED_MESSAGE, Step
 from .writer import RunWriter
 
@@ -90,7 +90,12 @@ class Attempt:
         self._call = calls.with_typed_arguments(self._call)
         with self._scope:
             await trio.lowlevel.checkpoint_if_cancelled()
-            return await self._call_function()
+            try:
+                return await self._call_function()
+            except BaseException as error:
+                if isinstance(error, Exception | SystemExit) or _is_trio_cancellation(error):
+                    raise
+                raise as_exception(error) from error  # it must not stop the worker
         self._should_stop = True
         raise TimedOut(f"the step {self._step.name} has timed out")
 
@@ -161,6 +166,12 @@ class Attempt:
 
     def _expect_heartbeat(self) -> None:
         self._scope.deadline = min(self._deadline, _after(self._step.options.heartbeat_timeout_s))
+
+
+def _is_trio_cancellation(error: BaseException) -> bool:
+    if isinstance(error, BaseExceptionGroup):
+        return error.subgroup(trio.Cancelled) is not None
+    return isinstance(error, trio.Cancelled)
 
 
 def _after(seconds: float | None) -> float:

@@ -39,3 +39,10 @@ def pause_reason(error: BaseException) -> str:
     if isinstance(error, Mismatch | WorkerLostError):
         return str(error)
     return f"{error!r}\n{''.join(format_exception(error))}"
+
+
+def as_exception(error: BaseException) -> Exception:
+    """Return a stand-in for an error that `except Exception` would miss, like `CancelledError`."""
+    wrapper = RuntimeError(f"the code raised {error!r}")
+    wrapper.__cause__ = error
+    return wrapper

@@ -278,6 +278,13 @@ class Flow(StepCaller):
         """
         return await BranchGroup(self._scheduler, (call, *others)).first()
 
+    async def shield(self, call: Awaitable[Any], /) -> Any:
+        """Run a call that only a forced cancel can stop, such as a refund, and return its result.
+
+        If the run is cancelled meanwhile, the next step outside a shield raises `Cancelled`.
+        """
+        return await BranchGroup(self._scheduler, (call,)).shield()
+
     async def sleep(self, seconds: Duration) -> None:
         """Wait for the given number of seconds, at most ten years.
 

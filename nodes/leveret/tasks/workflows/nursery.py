@@ -115,7 +115,7 @@ class Nursery:
 
 
 class BranchGroup:
-    """Runs coroutines as concurrent branches, for `flow.gather` and `flow.first`."""
+    """Runs coroutines as concurrent branches, for `flow.gather`, `first` and `shield`."""
 
     def __init__(self, scheduler: BranchScheduler, coroutines: Sequence[object]) -> None:
         self._scheduler = scheduler
@@ -125,6 +125,7 @@ class BranchGroup:
         self._outcomes: dict[int, Outcome[Any]] = {}
         """The outcomes of the branches by their index, in the order in which they ended."""
         self._is_stopping = False
+        self._is_shielded = False
 
     async def gather(self, limit: int | None, *, returns_exceptions: bool) -> list[Any]:
         """Return all results. The first failure cancels the other branches, and is raised."""
@@ -156,6 +157,15 @@ class BranchGroup:
         index, outcome = next(iter(self._outcomes.items()))
         return index, outcome.unwrap()
 
+    async def shield(self) -> Any:
+        """Return the result of the only branch, and keep a cancel for the parent's next step."""
+        self._is_shielded = True
+        await self._run(1, lambda *_: None)
+        outcome = self._outcomes[0]
+        is_raised = isinstance(outcome, Error) and isinstance(outcome.error, Cancelled)
+        self._parent.is_cancel_pending |= self._join.is_cancelled and not is_raised
+        return outcome.unwrap()
+
     async def _run(self, limit: int, on_done: Callable[[Branch, Outcome[Any]], None]) -> None:
         try:
             self._parent, self._on_done = self._scheduler.running_branch, on_done
@@ -172,8 +182,8 @@ class BranchGroup:
     def _check(self, limit: int) -> None:
         if len(self._waiting) < self._count:
             raise TypeError(
-                "flow.gather and flow.first take calls that aren't awaited yet, one per argument, "
-                "as in flow.gather(*(flow.call(work, item) for item in items))"
+                "flow.gather, flow.first and flow.shield take calls that aren't awaited yet, one "
+                "per argument, as in flow.gather(*(flow.call(work, item) for item in items))"
             )
         if limit < 1 <= self._count:
             raise ValueError(f"the limit must be at least 1, not {limit}")
@@ -186,6 +196,7 @@ class BranchGroup:
         index, coroutine = self._waiting.popleft()
         on_done = partial(self._on_branch_done, index)
         branch = Branch(f"{self._step_id}.{index + 1}", coroutine, on_done)
+        branch.was_cancelled = self._is_shielded  # a branch is cancelled only once
         self._join.branches[branch] = None
         self._scheduler.start_branch(branch)
 

@@ -20,7 +20,7 @@ from outcome import Error, Outcome, Value, capture
 
 from leveret.histories.records import Record
 
-from .errors import Cancelled, Mismatch
+from .errors import Cancelled, Mismatch, as_exception
 from .options import StepOptions
 
 CANCELLED_MESSAGE: Final = "the run was cancelled"
@@ -381,6 +381,10 @@ class BranchScheduler:
                 self._finish_branch(branch, Value(end.value))
             except Exception as error:  # noqa: BLE001 - raised by the user's workflow
                 self._finish_branch(branch, Error(error))
+            except (SystemExit, KeyboardInterrupt):
+                raise
+            except BaseException as error:  # noqa: BLE001 - it must not stop the worker
+                self._finish_branch(branch, Error(as_exception(error)))
             else:
                 self._suspend(branch, awaited)
             finally:
