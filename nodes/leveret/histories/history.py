@@ -47,6 +47,8 @@ class History:
         self.forced_cancel: Record | None = None
         self.stopped_steps: set[str] = set()
         """The IDs of the steps that a failure had stopped, before the run was reopened."""
+        self.reopened_children: set[str] = set()
+        """The IDs of the steps whose child runs continue, because this run was reopened."""
         self.has_old_records = False
         """Whether a program or a worker of an earlier release has started or continued the run."""
         self.delivered_position: float = math.inf
@@ -131,6 +133,8 @@ class History:
             self.has_old_records = not record.format
         elif record.kind == records.RESTART and record.after > self.restart_count:
             return self._apply_restart(record)
+        elif record.kind == records.REOPEN and record.request:
+            return self._reopen_for_parent(record.request)
         elif record.kind not in {records.START, records.WATCH, records.QUERY}:
             return record.epoch == self.epoch and self._add_run_record(record)
         return True
@@ -242,7 +246,7 @@ class History:
         }
         self._event_count = 0
         self.has_old_records, self.delivered_position = not record.format, -1
-        self._key_renewals, self.stopped_steps = {}, set()
+        self._key_renewals, self.stopped_steps, self.reopened_children = {}, set(), set()
         self._start_new_epoch()
         return True
 
@@ -276,21 +280,44 @@ class History:
             return event.place not in forgotten and not is_timer
 
         self.events = list(filter(is_kept, self.events))
+        self.reopened_children -= forgotten
         self.retry_count += 1
         self._start_new_epoch()
 
+    def _reopen_for_parent(self, cancel_id: str) -> bool:
+        """Reopen a child that has failed, or that only its parent has cancelled."""
+        cancels = [event for event in self.events if event.kind == records.CANCEL]
+        if self.state == records.CANCELLED and all(one.id == cancel_id for one in cancels):
+            self.events = [event for event in self.events if event not in cancels]
+            self._seen_ids.pop(cancel_id, None)  # the parent may cancel it again
+        elif self.state != records.FAILURE:
+            return False
+        self._apply_reopen()
+        return True
+
     def _apply_reopen(self) -> None:
-        """Forget the run's end, and that its failure has cancelled other branches."""
+        """Forget the run's end, its last failed children, and the last steps that did no work."""
         last_begun = max((step.after for step in self.steps.values()), default=0)
         tried = {one.place for one in self.events if one.kind == records.ATTEMPT_FAILED}
         self.stopped_steps = {
             step_id
             for step_id, outcome in self.outcomes.items()
-            if outcome.reason == records.CANCEL
+            if outcome.reason in {records.CANCEL, records.NOT_CALLED}
             and outcome.position > last_begun
             # A task that has been tried must not come back with another key.
             and (self.steps[step_id].step == "function" or step_id not in tried)
         }
+        children = {
+            step_id
+            for step_id, outcome in self.outcomes.items()
+            if self.steps[step_id].step == "workflow"
+            and outcome.kind == records.STEP_FAILED
+            and outcome.position > last_begun
+            and not outcome.epoch  # the child wrote it
+        }
+        self.reopened_children |= children
+        for step_id in children:  # the child's next outcome has the same ID
+            self._seen_ids.pop(self.outcomes[step_id].id, None)
         self.reopen_count += 1
         for step_id in self.stopped_steps:
             if (first := self.steps[step_id]).step == "task":  # its ID stays revoked
@@ -299,6 +326,7 @@ class History:
             event
             for event in self.events
             if event.place not in self.stopped_steps
+            and (event.place not in children or event.kind == records.STEP_STARTED)
             and not (event.kind == records.STEP_CLOSED and event.after >= last_begun)
         ]
         self._drop_forgotten_records()

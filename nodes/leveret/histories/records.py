@@ -34,7 +34,10 @@ WATCH: Final = "watch"
 QUERY: Final = "query"
 RETRY: Final = "retry"
 REOPEN: Final = "reopen"
-"""The kind of record that continues a failed run, and keeps its completed steps and their keys."""
+"""The kind of record that continues a failed run, and keeps its completed steps and their keys.
+If the run's parent sends it, `request` is the ID of the parent's cancel, which it undoes."""
+NOT_CALLED: Final = "not called"
+"""The `reason` in the outcome of a function that doesn't take the arguments that it was given."""
 ATTEMPT_FAILED: Final = "tried"
 """The kind of record which reports that a task or a function has failed and will be retried."""
 
@@ -115,7 +118,7 @@ class Record:
     child: str = ""
     """The run ID of a child workflow, if that isn't the step's key."""
     reason: str = ""
-    """`CANCEL` in the outcome of a function or task that a cancel has stopped."""
+    """`CANCEL` in the outcome of a function or task that a cancel has stopped, or `NOT_CALLED`."""
     format: int = 0
     """`RECORD_FORMAT`, or 0 in a record that an earlier release wrote."""
     epoch: str = ""

@@ -25,8 +25,8 @@ def note(done):
     return note
 
 
-async def reopen(run):
-    await run._send_async(Record(records.REOPEN, "reopen", epoch="0.0"))
+async def reopen(run, id_="reopen"):
+    await run._send_async(Record(records.REOPEN, id_, epoch="0.0"))
 
 
 async def test_no_waiting_step_starts_after_a_cancel(
@@ -251,6 +251,50 @@ async def test_a_run_that_failed_on_a_bug_resumes_without_repeating_a_step(
         code["ship"] = "ship"
         await reopen(order.run(1))
         assert [await order.run(1), "ship", "mail"] == done
+
+
+@KILLS
+async def test_a_resumed_run_continues_its_failed_and_its_cancelled_child(
+    app, leveret_worker, autojump_clock, note, done, kill
+):
+    code = {"slow": "slow"}
+
+    @app.workflow
+    async def child(flow, name, seconds):
+        await flow.call(note, f"charge {name}")
+        await flow.sleep(seconds)
+        return code[name]
+
+    @app.workflow
+    async def order(flow):
+        return await flow.gather(flow.call(child, "buggy", 5), flow.call(child, "slow", 100))
+
+    async with leveret_worker(app, kill=kill):
+        with pytest.raises(KeyError):
+            await (await order.start_async(1))
+        await reopen(order.run(1), "too early")
+        with pytest.raises(KeyError):
+            await order.run(1)
+        code["buggy"] = "fixed"
+        await reopen(order.run(1))
+        assert ["fixed", "slow"] == await order.run(1)
+
+    assert ["charge buggy", "charge slow"] == sorted(done)
+
+
+async def test_a_run_that_passed_a_wrong_keyword_resumes(app, leveret_worker, autojump_clock, note):
+    code = {"keyword": "wrong"}
+
+    @app.workflow
+    async def order(flow):
+        return await flow.call(note, **{code["keyword"]: "ship"})
+
+    async with leveret_worker(app):
+        with pytest.raises(TypeError):
+            await (await order.start_async(1))
+        code["keyword"] = "what"
+        await reopen(order.run(1))
+        assert "ship" == await order.run(1)
 
 
 async def test_a_schedule_starts_runs(app, leveret_worker, autojump_clock, note, done):

@@ -148,6 +148,25 @@ def test_an_error_keeps_its_class_text_and_attributes(error, attributes):
             assert getattr(error, name) == getattr(rebuilt, name)
 
 
+async def test_a_frozen_error_reaches_the_workflow(app, leveret_worker, autojump_clock):
+    @dataclass(frozen=True)
+    class Refused(Exception):
+        code: int
+
+    async def charge():
+        raise Refused(402)
+
+    @app.workflow
+    async def main(flow):
+        try:
+            return await flow.call(charge)
+        except Refused as error:
+            return error.code
+
+    async with leveret_worker(app):
+        assert 402 == await (await main.send())
+
+
 def test_an_http_error_keeps_its_response_but_no_credentials():
     error = OSError("refused")
     error.request = SimpleNamespace(method="GET", url="/", headers={"Authorization": "secret"})

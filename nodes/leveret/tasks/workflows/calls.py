@@ -77,6 +77,17 @@ def with_typed_arguments(call: partial[Any]) -> partial[Any]:
     return partial(call.func, *args, **kwargs)
 
 
+def accepts_arguments(call: partial[Any]) -> bool:
+    """Return False if the arguments don't fit the function's parameters, so it can't begin."""
+    if not inspect.isfunction(call.func) and not inspect.ismethod(call.func):
+        return True
+    try:
+        inspect.signature(call.func, follow_wrapped=False).bind(*call.args, **call.keywords)
+    except (TypeError, ValueError):
+        return False
+    return True
+
+
 def short_name(function: Callable[..., object]) -> str:
     """Return the name under which a function's step is shown."""
     return getattr(function, "__name__", type(function).__name__)

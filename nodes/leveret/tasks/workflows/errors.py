@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import FrozenInstanceError
 from traceback import format_exception
 
 from leveret.histories.records import split_history_queue_name
@@ -46,3 +47,9 @@ def as_exception(error: BaseException) -> Exception:
     wrapper = RuntimeError(f"the code raised {error!r}")
     wrapper.__cause__ = error
     return wrapper
+
+
+def original_error(error: BaseException) -> BaseException:
+    """Return the frozen dataclass that `contextmanager` has hidden, or else `error` itself."""
+    is_hidden = isinstance(error, FrozenInstanceError) and "'__traceback__'" in str(error)
+    return error.__context__ if is_hidden and error.__context__ is not None else error

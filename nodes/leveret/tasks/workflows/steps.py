@@ -25,14 +25,14 @@ from leveret.tasks.execution.step_errors import brief_error_to_dict
 from leveret.tasks.protocol import message
 from leveret.tasks.signature import Signature
 
-from . import messages
+from . import calls, messages
 from .attempt import Attempt, ThreadRunner
-from .errors import Cancelled, TimedOut
+from .errors import Cancelled, TimedOut, original_error
 from .reader import HistoryReader
 from .replay import Replay
 from .scheduler import CANCELLED_MESSAGE, Step
 from .workflow import Run, Workflow
-from .writer import UNSTORABLE_ERRORS, RunWriter, failure_meta
+from .writer import UNSTORABLE_ERRORS, RunWriter, child_cancel_id, failure_meta
 
 StepAction = Callable[[Step], Awaitable[None]]
 RUNNING_ACTIONS_MAX: Final = 100
@@ -257,14 +257,15 @@ class StepExecutor:
         try:
             with self._span(step):
                 value = await attempt.run()
-        except (Exception, SystemExit) as error:  # noqa: BLE001 - raised by the user's function
+        except (Exception, SystemExit) as raised:  # noqa: BLE001 - raised by the user's function
             if not attempt.is_abandoned:
+                error = original_error(raised)
                 await self._record_failure(step, error, self._retry_time_ms(step, error))
         else:
             try:
                 await self.record_outcome(step, TaskMeta("", states.SUCCESS, value))
-            except UNSTORABLE_ERRORS as error:
-                await self._record_failure(step, error)
+            except UNSTORABLE_ERRORS as unstorable:
+                await self._record_failure(step, unstorable)
         finally:
             del self._attempts[step]
 
@@ -377,12 +378,19 @@ class StepExecutor:
         if isinstance(call.func, Workflow):
             reply_to = None if step.kind == "send" else self._writer.run
             run_id = step.begun_record.child if step.begun_record else step.options.run_id
+            if step.step_id in self._history.reopened_children:
+                await self._reopen_child(call.func.run(run_id or key), key)
             arguments = call.args, call.keywords
             await self._writer.send(
                 call.func.start_message(key, run_id or key, arguments, reply_to)
             )
         else:
             await self._writer.send(self._task_message(step))
+
+    async def _reopen_child(self, child: Run[Any], key: str) -> None:
+        """Continue a child. If it has expired, fail, because a new one would repeat its steps."""
+        id_ = f"{key}/{records.REOPEN}/{self._history.reopen_count}"
+        await self._send_record(child, Record(records.REOPEN, id_, request=child_cancel_id(key)))
 
     def _task_message(self, step: Step) -> OutgoingMessage:
         assert step.call is not None
@@ -407,6 +415,9 @@ class StepExecutor:
         run: Run[Any] = cast("Any", step.call.func).__self__
         record = run._make_record(records.SIGNAL, *step.call.args)
         record.id = self._key(step)
+        await self._send_record(run, record)
+
+    async def _send_record(self, run: Run[Any], record: Record) -> None:
         await self._writer.run_operation(run._check_exists_steps())
         await self._writer.send(messages.history_and_wakeup_message(record, run._history_queue))
 
@@ -434,6 +445,8 @@ class StepExecutor:
         record.due_ms = retry_at_ms
         if kind == records.STEP_FAILED and meta.result["exc_type"] == Cancelled.__name__:
             record.reason = records.CANCEL
+        elif kind == records.STEP_FAILED and step.kind == "function" and step.call is not None:
+            record.reason = "" if calls.accepts_arguments(step.call) else records.NOT_CALLED
         messages.set_record_value(record, meta.to_wire(), self._conf.result_serializer)
         await self._writer.write(record)
 

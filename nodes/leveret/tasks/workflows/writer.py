@@ -40,6 +40,11 @@ def failure_meta(error: BaseException) -> TaskMeta:
     return TaskMeta("", states.FAILURE, step_error_to_dict(error), stack)
 
 
+def child_cancel_id(key: str, name: str = "") -> str:
+    """Return the ID of the record by which a parent cancels the child that has this key."""
+    return f"{key}/{name or 'cancel'}"
+
+
 async def publish_confirmed(transport: TrioTransport, *outgoing: OutgoingMessage) -> None:
     """Publish messages, and wait until the broker has stored them."""
     batch = OutgoingBatch()
@@ -93,7 +98,7 @@ class RunWriter:
             await self.send(*outgoing)
         elif step.step == "workflow":
             name = records.FORCED_CANCEL if is_forced else ""
-            cancel = Record(records.CANCEL, f"{key}/{name or 'cancel'}", name=name)
+            cancel = Record(records.CANCEL, child_cancel_id(key, name), name=name)
             child = records.history_queue_name(step.name, step.child or key)
             await self.send(messages.history_and_wakeup_message(cancel, child))
 
