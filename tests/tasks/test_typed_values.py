@@ -109,6 +109,14 @@ def test_loose_annotations_change_nothing(app):
         assert arguments == loose.apply(arguments).get()
 
 
+def test_seconds_may_still_be_passed_for_a_timedelta(app):
+    @app.task
+    def wait(duration: timedelta):
+        return duration
+
+    assert 90 == wait.apply((90,)).get()
+
+
 def test_a_decorator_still_gets_the_id_that_it_looks_up(app):
     def looks_up(function):
         return functools.wraps(function)(lambda id_: function({7: ORDER}[id_]))

@@ -11,7 +11,7 @@ import inspect
 import typing
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from datetime import date, time
+from datetime import date, time, timedelta
 from decimal import Decimal
 from types import NoneType
 from typing import Any, Final
@@ -38,7 +38,7 @@ class TypeConverter:
         for name, annotation in typed_values.annotations_of(function).items():
             with suppress(Exception):  # an annotation may be any object
                 if strict or _needs_conversion(annotation):
-                    self._converters[name] = typed_values.converter(annotation)
+                    self._converters[name] = _converter(annotation, strict=strict)
         self._result_converter = self._converters.pop("return", None)
         self.converts_arguments = bool(self._converters)
         parameters = signature_of(function).parameters if self._converters else {}
@@ -98,6 +98,14 @@ def convert_arguments(
 def convert_result(function: Callable[..., Any], value: object) -> Any:
     """Convert the result of any function. See `TypeConverter.result`."""
     return _converter_for(function).result(value)
+
+
+def _converter(annotation: object, *, strict: bool) -> typed_values.Converter:
+    convert = typed_values.converter(annotation)
+    if strict or timedelta not in typed_values.classes_in(annotation):
+        return convert
+    # Celery can't send a timedelta, so its programs pass the seconds.
+    return lambda value: value if isinstance(value, int | float) else convert(value)
 
 
 def _needs_conversion(annotation: object) -> bool:
