@@ -4,6 +4,7 @@ import { html, useEffect, useState } from "./html.js";
 import { encodePath, get, request } from "./api.js";
 import { Chart } from "./charts.js";
 import { Diagnosis } from "./diagnosis.js";
+import { MessageGroups } from "./groups.js";
 import { recordSample, seedHistory, useLive } from "./live.js";
 import { Messages, moveAll } from "./messages.js";
 import { DetailList, DialogButton, Empty, Form, Link, Loaded, Name, pageUrl, showToast, Table, withNames } from "./components.js";
@@ -30,6 +31,7 @@ export function Queue({ names: [, vhost, name] }) {
         : html`<${QueueActions} queue=${details} apiPath=${apiPath} bindingCount=${explicitBindings.length} />`}
       <${QueueStats} queue=${details} apiPath=${apiPath} />
       ${details.type === "stream" && html`<${ClientsOfStream} stream=${details} />`}
+      ${details.type !== "stream" && !details.exclusive && html`<${MessageGroups} apiPath=${apiPath} />`}
       ${!details.system && html`<${Diagnosis} apiPath=${apiPath} />`}
       ${!details.exclusive && html`<${Messages} queue=${details} apiPath=${apiPath} />`}
       <section><h2>Publish to this queue</h2>

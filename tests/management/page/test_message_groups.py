@@ -1,0 +1,31 @@
+"""The page of a queue shows its largest message groups, and pauses and purges them."""
+
+from __future__ import annotations
+
+from leveret.client import Properties, connect
+from tests.support.browser import Visitor, needs_browser, visited
+
+pytestmark = needs_browser
+
+SECTION = "//section[h2='Largest message groups']"
+
+
+async def test_a_group_is_paused_and_purged(driver) -> None:
+    def steps(visitor: Visitor) -> None:
+        visitor.log_in()
+        visitor.see("1 node running")
+        visitor.go("#/queues/%2F/q")
+        visitor.see("acme/eu 2 0", SECTION)
+        visitor.find(f"{SECTION}//button[.='Pause']").click()
+        visitor.see("acme/eu paused 2 0", SECTION)
+        visitor.find(f"{SECTION}//button[.='Purge']").click()
+        visitor.click("Delete the messages")
+        visitor.see("acme/eu paused 0 0", SECTION)
+
+    async with visited(driver) as here, connect(here.broker.url) as connection:
+        async with connection.channel() as channel:
+            await channel.declare_queue("q")
+            properties = Properties(headers={"x-message-group": "acme/eu"})
+            for _ in range(2):
+                await channel.publish(b"", "q", properties=properties)
+        await here.does(steps)
