@@ -6,6 +6,7 @@ Each queue has one publisher, which waits for each confirm and never stores a me
   unacknowledged. This checks the limit across all consumers, and for N = 1 also the order.
 - A consumer of an ordered group never gets a message after a later one. The check is per consumer,
   because a delivery to a consumer that is cut off may arrive arbitrarily late.
+- A message is delivered at most once without the flag `redelivered`.
 - Every confirmed message is acknowledged in the end.
 """
 
@@ -42,10 +43,15 @@ class GroupedQueue:
         self.name, self.limit, self.arguments, self.headers = name, limit, arguments, headers
         self.confirmed_count = 0
         self.acked: set[int] = set()
+        self._delivered_unflagged: set[int] = set()
         self._newest_delivered: dict[tuple[str, int], int] = defaultdict(int)
 
-    def check_delivery(self, number: int, consumer: str) -> str | None:
+    def check_delivery(self, number: int, consumer: str, *, is_redelivered: bool) -> str | None:
         """Record a delivery, and return the guarantee that it breaks, if any."""
+        if not is_redelivered:
+            if number in self._delivered_unflagged:
+                return f"a message in {self.name} was delivered again without the flag"
+            self._delivered_unflagged.add(number)
         group = number % GROUP_COUNT
         newest = max(self._newest_delivered[consumer, group], number)
         self._newest_delivered[consumer, group] = newest
@@ -132,7 +138,8 @@ class GroupClients:
             event = await client.next_event(within_s=0.01 if held and is_draining else 0.1)
             if isinstance(event, ContentReceived) and isinstance(event.method, spec.BasicDeliver):
                 held[event.method.delivery_tag] = int(event.body)
-                if problem := queue.check_delivery(int(event.body), name):
+                flag = event.method.redelivered
+                if problem := queue.check_delivery(int(event.body), name, is_redelivered=flag):
                     self._problems[problem] = None
             elif event is not None:
                 raise ConnectionLost("the consumer was cancelled")

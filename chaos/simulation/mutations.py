@@ -534,7 +534,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         "a new leader doesn't count the messages that consumers hold toward their group's limit",
         SourceEdit(_GROUP_SCHEDULER_TARGET + "scan", "self._occupy(group, sequence)", "pass"),
         kinds=_LEADER_CHANGE_FAULTS,
-        seeds=(296,),
+        seeds=(282,),
     ),
     "group-passes-retry": Mutation(
         "an ordered group continues while its message waits for a retry",

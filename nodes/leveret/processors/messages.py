@@ -16,7 +16,7 @@ from leveret.amqp.errors import AmqpError
 from leveret.amqp.fields import Value
 from leveret.amqp.json_tables import table_to_json
 from leveret.amqp.properties import Properties
-from leveret.broker.queues.replicated.message_attributes import DELAY_HEADER, has_ttl_or_delay
+from leveret.broker.queues.replicated.message_attributes import DELAY_HEADER, may_have_attributes
 
 from .expressions import Expression, Template
 
@@ -158,7 +158,7 @@ class OutputMessage(NamedTuple):
 def build_output(exchange: str, routing_key: str, header: bytes, body: bytes) -> OutputMessage:
     """Build an output message from its route, header and body."""
     record = encode_record(encode_route(exchange, routing_key), header, body)
-    return OutputMessage(exchange, routing_key, record, has_ttl_or_delay(header))
+    return OutputMessage(exchange, routing_key, record, may_have_attributes(header))
 
 
 def with_headers(properties: Properties, headers: Mapping[str, Value]) -> Properties:

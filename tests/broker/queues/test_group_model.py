@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from unittest.mock import patch
 
 import pytest
 from hypothesis import given, settings
@@ -13,7 +14,7 @@ from leveret.amqp.properties import Properties
 from leveret.broker.queues import protocol
 from leveret.broker.queues.features import DelayedRetry, GroupSettings, QueueFeatures
 from leveret.broker.queues.group_headers import GroupOptions, read_group, read_options
-from leveret.broker.queues.leader import groups
+from leveret.broker.queues.leader import groups, tracker
 from leveret.broker.queues.replicated import machine
 from leveret.broker.queues.replicated.incoming import PublisherRange
 from leveret.broker.queues.replicated.message_attributes import read_attributes
@@ -27,8 +28,29 @@ class GroupLab(Lab):
     """A leader whose messages are numbered like their sequence numbers."""
 
     def __init__(self, limit: int = 0, rate: float = 0, **features: object) -> None:
+        self.flagged: set[int] = set()
+        self.seen: set[int] = set()
+        self.format = machine.SET_GROUPS_FORMAT
         super().__init__(QueueFeatures(groups=GroupSettings("g", limit, rate), **features))
         self.names: dict[int, str] = {}
+
+    def cluster_format(self) -> int:
+        return self.format
+
+    def reset_watermark(self) -> None:
+        self.lead.state.delivery_watermark = 1
+
+    def change_leader(self) -> None:
+        self.machine.restore(self.machine.snapshot())
+        self.lead = self.new_lead()
+
+    def hand_on(self, said: protocol.Deliver) -> None:
+        for sequence, is_flagged in zip(said.sequences, said.redelivered, strict=True):
+            assert is_flagged or sequence not in self.seen
+            self.seen.add(sequence)
+            if is_flagged:
+                self.flagged.add(sequence)
+        super().hand_on(said)
 
     def put(self, names: str, priority: int = 0, ttl: str | None = None, **headers: int) -> None:
         """Publish one message for each letter, which is the name of its group."""
@@ -111,8 +133,7 @@ def test_each_delivery_is_its_groups_next_and_none_is_withheld(steps, limit, ret
                 retried.add(number)
                 due[number] = lab.clock_ms + RETRY_MS
         elif step == "leader":
-            lab.machine.restore(lab.machine.snapshot())
-            lab.lead = lab.new_lead()
+            lab.change_leader()
         elif step == "pause":
             paused ^= {name}
             lab.submit(machine.set_groups(UID, {name.encode(): name in paused}), id)
@@ -125,6 +146,63 @@ def test_each_delivery_is_its_groups_next_and_none_is_withheld(steps, limit, ret
             assert rank[number] == max(map(rank.get, heads))
             held.add(number)
         assert len(held) == PREFETCH or not any(map(next_in, "abc"))
+
+
+@settings(max_examples=60, deadline=None)
+@given(steps=STEPS, limit=st.integers(0, 2), priorities=st.sampled_from([0, 2]))
+@patch.object(tracker, "GROUPS_WATERMARK_STEP", 2)
+@patch.object(tracker, "WATERMARK_STEP", 2)
+@patch.object(tracker, "WATERMARK_MARGIN", 1)
+@patch.object(groups, "SKIPPED_GROUPS_MAX", 1)
+def test_every_redelivery_is_flagged_and_every_message_arrives(steps, limit, priorities):
+    lab = GroupLab(limit, max_priority=priorities)
+    lab.reset_watermark()
+    lab.put("aaaaabbc")
+    for step, name, value in steps:
+        if step in {"put", "delay"}:
+            lab.put(name * 3, value, delay=30 * (step == "delay"))
+        elif step in {"ack", "requeue"} and lab.held:
+            getattr(lab, step)(value % len(lab.held))
+        elif step == "leader":
+            del lab.held[value:]
+            lab.change_leader()
+        elif step == "pause":
+            policy = [None, GroupSettings("other"), GroupSettings("g", 1)][value]
+            lab.change(QueueFeatures(groups=policy, max_priority=priorities))
+        lab.run(20 * value * (step == "wait"))
+    lab.run(30)
+    lab.drain()
+
+    assert lab.names.keys() == lab.seen
+    assert not lab.lead.state.cleared
+
+
+@pytest.mark.parametrize(("limit", "flagged_max"), [(1, 40), (0, 1_040)])
+def test_a_new_leader_does_not_flag_the_backlog_that_other_groups_have_passed(limit, flagged_max):
+    lab = GroupLab(limit)
+    lab.reset_watermark()
+    for name in "bcd":
+        lab.put("a" * 700)
+        lab.put(name)
+        while len(lab.names) not in lab.seen:
+            lab.ack()
+    lab.held.clear()
+    lab.change_leader()
+    lab.run()
+    lab.drain()
+
+    assert lab.names.keys() == lab.seen
+    assert 0 < len(lab.flagged) <= flagged_max
+
+
+def test_no_message_is_cleared_while_a_node_has_an_older_format():
+    lab = GroupLab(1)
+    lab.format -= 1
+    lab.reset_watermark()
+    lab.put("a" * 100 + "b")
+
+    assert [1, 101] == lab.delivered
+    assert not lab.lead.state.cleared
 
 
 def test_groups_take_turns_and_a_new_group_is_next():

@@ -19,7 +19,7 @@ from leveret.amqp.properties import (
 )
 from leveret.broker.direct_reply_to import REPLY_QUEUE, ReplyConsumer
 from leveret.broker.queues.replicated.message_attributes import (
-    has_ttl_or_delay,
+    may_have_attributes,
     parse_expiration,
     read_delay,
 )
@@ -81,7 +81,7 @@ def check_properties(
         expiration = properties.expiration
     if present & HEADERS and _CC_HEADER_NAME in header:
         header, cc_keys = _extract_cc_keys(header)
-    has_attributes = has_ttl_or_delay(header)
+    has_attributes = may_have_attributes(header)
     if has_attributes:
         _check_expiration_and_delay(header, expiration)
     return CheckedProperties(header, has_attributes, cc_keys)

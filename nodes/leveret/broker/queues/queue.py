@@ -537,8 +537,9 @@ class QueueActor(Actor[QueueMessage]):
         """Return the nodes that must report their consumers before a new leader can deliver."""
         if not self._log.is_durable or self._features.stream is not None:
             return []
-        has_delivered = state is not None and state.first_sequence < min(
-            state.delivery_watermark, state.next_sequence
+        has_delivered = state is not None and (
+            state.first_sequence < min(state.delivery_watermark, state.next_sequence)
+            or bool(state.cleared)
         )
         if not (has_delivered or self._actor_state.had_consumer):
             return []

@@ -20,7 +20,7 @@ from leveret.broker.channels.operations import names
 from leveret.broker.connections.messages import ClientDisconnected, Shutdown
 from leveret.broker.connections.one_channel import ONLY_CHANNEL, OneChannelConnection
 from leveret.broker.publishing.batch import MESSAGE_OVERHEAD_BYTES, PublishBatch
-from leveret.broker.queues.replicated.message_attributes import has_ttl_or_delay
+from leveret.broker.queues.replicated.message_attributes import may_have_attributes
 
 from .client_registry import TakenOver
 from .codec import PINGRESP, DecodeFailed, Encoder
@@ -420,7 +420,7 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
         )
         batch.records.append(record)
         batch.size_bytes = len(record)
-        batch.has_attributes = has_ttl_or_delay(Record(record).header)
+        batch.has_attributes = may_have_attributes(Record(record).header)
         actor = self.services.directory.exchange(self.vhost, "")
         assert actor is not None, "each virtual host has the default exchange"
         channel.publish_handler.send_batch(batch, actor)

@@ -15,7 +15,7 @@ import trio
 from leveret.actors import tell
 from leveret.amqp.delivery import Record, encode_record, encode_route
 from leveret.broker.announcements.system_publisher import SystemMessage
-from leveret.broker.queues.replicated.message_attributes import has_ttl_or_delay
+from leveret.broker.queues.replicated.message_attributes import may_have_attributes
 from leveret.catalog.catalog import CatalogTimeout
 from leveret.catalog.commands import DeleteQueue
 from leveret.transport import NodeId, Peers
@@ -142,7 +142,7 @@ class WillRegistry:
         batch = SystemMessage(actor, exchange, key, _do_nothing)
         batch.records.append(record)
         batch.size_bytes = len(record)
-        batch.has_attributes = has_ttl_or_delay(Record(record).header)
+        batch.has_attributes = may_have_attributes(Record(record).header)
         tell(actor, batch)
 
     def _start_background(self, work: Callable[[], Awaitable[None]]) -> None:

@@ -20,8 +20,8 @@ from leveret.broker.publishing.publisher_sequence import PublisherSequence
 from leveret.broker.queues.messages import QueueGone
 from leveret.broker.queues.replicated import machine
 from leveret.broker.queues.replicated.message_attributes import (
-    has_ttl_or_delay,
     mark_delay_elapsed,
+    may_have_attributes,
     read_attributes,
 )
 from leveret.broker.queues.replicated.ranges import to_ranges
@@ -177,7 +177,7 @@ class MoveBatch(PublishBatch):
         )
         self.records = records
         self.size_bytes = sum(map(len, records))
-        self.has_attributes = any(has_ttl_or_delay(Record(record).header) for record in records)
+        self.has_attributes = any(may_have_attributes(Record(record).header) for record in records)
         self.pending_queue_count = 1
 
     def on_queue_deleted(self) -> None:

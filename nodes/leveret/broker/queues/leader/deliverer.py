@@ -105,8 +105,9 @@ class Deliverer:
         """
         if not self.is_advancing_watermark:
             self.is_advancing_watermark = True
+            messages = self._messages
             command = machine.advance_watermark(
-                self._messages.state.uid, self._messages.next_watermark()
+                messages.state.uid, messages.next_watermark(), messages.next_to_clear()
             )
             self._log.submit(command, lambda _: None)
         if on_applied is not None:
@@ -115,6 +116,8 @@ class Deliverer:
     def on_watermark_applied(self, *, is_leader: bool) -> None:
         """Resume the requests that waited for the watermark, which the log has now applied."""
         self.is_advancing_watermark = False
+        if self._messages.groups is not None:
+            self._messages.groups.resume_skipped()
         waiting, self._watermark_callbacks = self._watermark_callbacks, []
         # If there is a new leader, the clients send their requests to it again.
         for resume in waiting if is_leader else ():

@@ -14,6 +14,7 @@ from __future__ import annotations
 import math
 from collections import OrderedDict
 from heapq import heapify, heappop, heappush
+from itertools import islice
 from typing import TYPE_CHECKING, Final, Protocol
 
 from leveret.amqp.delivery import record_offsets
@@ -42,6 +43,10 @@ EXTRA_NEW_TURNS: Final = 8
 """How many groups may join the new groups that are being served, before an older one has a turn."""
 TIMER_SLACK_MS: Final = 20
 """Timers fire late. A group whose starts are closer than this may make up for that much delay."""
+SKIPPED_GROUPS_MAX: Final = 500
+"""How many groups may step out of line because their next message isn't cleared for delivery."""
+UPCOMING_ROUNDS: Final = 4
+"""A limited group's upcoming messages are this many times its limit, or its rate per second."""
 
 _RANK_SHIFT: Final = 56
 _SEQUENCE_MASK: Final = (1 << _RANK_SHIFT) - 1
@@ -135,6 +140,8 @@ class GroupScheduler:
         self._first_in_group: set[int] = set()
         self._turns_by_priority: dict[int, _Turns] = {0: _Turns()}
         """Sorted by descending priority."""
+        self._skipped: OrderedDict[MessageGroup, None] = OrderedDict()
+        """The line of the groups whose turn has come, but whose next message waits for the log."""
         self._timers: list[tuple[int, bytes]] = []
         """A heap of the times at which rate-limited groups may start their next message."""
 
@@ -217,6 +224,49 @@ class GroupScheduler:
             heappop(group.heap)
             self._schedule(group)
 
+    def skip(self, sequence: int) -> bool:
+        """Skip a message's group until `resume_skipped`. Return False if too many are skipped."""
+        if len(self._skipped) >= SKIPPED_GROUPS_MAX:
+            return False
+        self._move(self._group_of[sequence], self._skipped)
+        return True
+
+    @property
+    def has_skipped(self) -> bool:
+        """Whether any group waits for `resume_skipped`."""
+        return bool(self._skipped)
+
+    def resume_skipped(self) -> None:
+        """Put the skipped groups back at the front of their lines."""
+        while self._skipped:
+            group, _ = self._skipped.popitem()
+            group.line = None
+            self._schedule(group)
+            if group.line is not None:
+                group.line.move_to_end(group, last=False)
+
+    def upcoming(self, count: int) -> list[int]:
+        """Return about `count` messages that will probably be delivered next."""
+        groups = list(self._skipped)
+        for turns in self._turns_by_priority.values():
+            if len(groups) < count:
+                groups += (*islice(turns.new, count // 2), *islice(turns.old, count // 2))
+        sequences: list[int] = []
+        for group in groups:
+            share = count // len(groups) or 1
+            if group.limit:
+                share = min(share, UPCOMING_ROUNDS * group.limit)
+            if group.interval_ms:
+                share = min(share, math.ceil(UPCOMING_ROUNDS * 1000 / group.interval_ms))
+            heap, keys, stop = group.heap, [], len(sequences) + share
+            while heap and len(sequences) < stop:
+                keys.append(heappop(heap))
+                if self._is_waiting(sequence := keys[-1] & _SEQUENCE_MASK):
+                    sequences.append(sequence)
+            for key in keys:
+                heappush(heap, key)
+        return sequences
+
     def is_next_in_group(self, sequence: int) -> bool:
         """Return whether a message is its group's next one, and the group may be served now."""
         group = self._group_of.get(sequence)
@@ -239,12 +289,15 @@ class GroupScheduler:
                 heappop(heap)
             if heap:
                 line = self._line_for(group, heap[0] & _SEQUENCE_MASK)
-        if line is not group.line:
-            if group.line is not None:
-                del group.line[group]
-            if line is not None:
-                line[group] = None
-            group.line = line
+        if line is not group.line and (line is None or group.line is not self._skipped):
+            self._move(group, line)
+
+    def _move(self, group: MessageGroup, line: OrderedDict[MessageGroup, None] | None) -> None:
+        if group.line is not None:
+            del group.line[group]
+        if line is not None:
+            line[group] = None
+        group.line = line
 
     def _is_waiting(self, sequence: int) -> bool:
         return sequence in self._group_of and self._messages.is_ready(sequence)

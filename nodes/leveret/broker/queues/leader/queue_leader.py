@@ -88,6 +88,7 @@ class QueueLeader:
         self.dispatcher = Dispatcher(self._state, features=features)
         self.messages = self.dispatcher.messages
         self.messages.read_entry = log.read
+        self.messages.can_clear = lambda: context.cluster_format() >= machine.SET_GROUPS_FORMAT
         self.messages.scan_new_messages(log.now_ms())
         self.lag = ConsumerLag()
         self.requeue_sample = RequeueSample()
@@ -580,7 +581,7 @@ class QueueLeader:
             return False
         if messages.groups is None:
             return messages.ready_count > 0
-        return messages.groups.next_sequence() is not None
+        return messages.groups.has_skipped or messages.groups.next_sequence() is not None
 
     def _resume_gets(self) -> None:
         waiting, self._gets_awaiting_acks = self._gets_awaiting_acks, []

@@ -39,6 +39,11 @@ WATERMARK_STEP: Final = 1_000
 """How far ahead of the cursor the watermark is set. After a leader change, at most this many
 undelivered messages are flagged as redelivered."""
 
+GROUPS_WATERMARK_STEP: Final = 32
+"""The step in a queue with message groups, and the longest backlog that the watermark passes there.
+
+It is small, because workers pause before each redelivery, and a limited group's pauses add up."""
+
 SETTLED_BY_LEADER: Final = 0
 """The placeholder node ID for a message whose removal the leader submits itself."""
 
@@ -67,9 +72,9 @@ class MessageTracker:
         The exceptions are listed in `_taken_after_cursor`."""
         self._taken_after_cursor: set[int] = set()
         """The messages at or after the cursor that aren't ready, but held, delayed or settling."""
-        self._redelivered_after_cursor: set[int] = set()
-        """The messages at or after the cursor that were delivered and requeued, so count as
-        redelivered."""
+        self._redelivered_after_cursor = set(state.cleared)
+        """The messages at or after the cursor that count as redelivered, because they were
+        requeued, or cleared by an earlier leader."""
         self._selectors_reached = 0
         """Selectors and groups take messages ahead of `cursor`. They have taken no message at or
         above this sequence number."""
@@ -77,6 +82,8 @@ class MessageTracker:
         self.groups: GroupScheduler | None = None
         self.read_entry: Callable[[int], memoryview] | None = None
         """Returns an entry of the log. Message groups need it."""
+        self.can_clear: Callable[[], bool] = lambda: False
+        """Returns whether all nodes know the command that clears messages for delivery."""
         self._maybe_delivered_below = min(state.delivery_watermark, state.next_sequence)
         """The sequence number below which an earlier leader may have delivered messages.
 
@@ -319,6 +326,14 @@ class MessageTracker:
 
     def should_advance_watermark(self, *, soon: bool = False) -> bool:
         """Return whether deliveries are about to reach the delivery watermark."""
+        if (groups := self.groups) is not None:
+            if groups.has_skipped:
+                return True
+            if self._clears_messages():
+                sequence = groups.next_sequence()
+                return sequence is not None and not self.may_deliver(sequence)
+            reached = max(self.cursor, self._selectors_reached)
+            return reached > self.state.delivery_watermark - GROUPS_WATERMARK_STEP // 2
         near = self.state.delivery_watermark - (
             (WATERMARK_MARGIN + WATERMARK_STEP) // 2 if soon else WATERMARK_MARGIN
         )
@@ -326,17 +341,34 @@ class MessageTracker:
 
     def next_watermark(self) -> int:
         """Return the sequence number to which the delivery watermark should advance."""
-        return max(self.cursor, self._selectors_reached) + WATERMARK_STEP
+        if self._clears_messages():
+            return self.state.first_sequence + 1
+        step = WATERMARK_STEP if self.groups is None else GROUPS_WATERMARK_STEP
+        return max(self.cursor, self._selectors_reached) + step
+
+    def next_to_clear(self) -> list[int]:
+        """Return the messages beyond the watermark that should be cleared for delivery."""
+        if self.groups is None or not self._clears_messages():
+            return []
+        return [s for s in self.groups.upcoming(WATERMARK_STEP) if not self.may_deliver(s)]
+
+    def may_deliver(self, sequence: int) -> bool:
+        """Return whether a later leader would know that this message may have been delivered."""
+        return sequence < self.state.delivery_watermark or sequence in self.state.cleared
+
+    def _clears_messages(self) -> bool:
+        """Return whether to clear single messages, so that the watermark passes no backlog."""
+        if self.groups is None or self.selections:
+            return False
+        backlog = self.state.live_count - len(self._holders) - len(self._settling)
+        return backlog > GROUPS_WATERMARK_STEP and self.can_clear()
 
     # Assigning ready messages to consumers
 
     def iter_deliverable(self) -> Iterator[Delivery]:
         """Yield ready messages in order. Each stays ready until it is passed to `assign`."""
         if self.groups is not None:
-            while (
-                delivery := self._out_of_order_delivery(self.groups.next_sequence())
-            ) is not None:
-                yield delivery
+            yield from self._iter_group_turns(self.groups)
             return
         while self.returned_heap:
             sequence = self.returned_heap[0][1]
@@ -370,6 +402,15 @@ class MessageTracker:
         ):  # Otherwise each round would walk over all delayed messages.
             self._advance_cursor(self.state.next_sequence)
 
+    def _iter_group_turns(self, groups: GroupScheduler) -> Iterator[Delivery]:
+        """Yield the groups' next messages. A group that waits for the log holds up no other."""
+        may_skip = not self.features.max_priority and self._clears_messages()
+        while (sequence := groups.next_sequence()) is not None:
+            if (delivery := self._out_of_order_delivery(sequence)) is not None:
+                yield delivery
+            elif not (may_skip and groups.skip(sequence)):
+                return
+
     def prepare_selections(self) -> None:
         """Start a round of selector searches, and clean up after out-of-order deliveries."""
         self.selections.start_round()
@@ -393,15 +434,17 @@ class MessageTracker:
         if sequence is None or (location := state.locate(sequence)) is None:
             return None
         self._selectors_reached = max(self._selectors_reached, sequence + 1)
-        if sequence >= state.delivery_watermark:
+        if not self.may_deliver(sequence):
             return None
         return Delivery(sequence, location, redelivered=self.is_redelivered(sequence))
 
     def assign_for_basic_get(self, holder: Consumer) -> Delivery | None:
         """Assign one message to `holder` for basic.get. Return None if none is ready."""
-        for delivery in self.iter_deliverable():
-            return self.assign(holder, delivery)
-        return None
+        if self.groups is None:
+            delivery = next(self.iter_deliverable(), None)
+        else:
+            delivery = self._out_of_order_delivery(self.groups.next_sequence())
+        return None if delivery is None else self.assign(holder, delivery)
 
     def assign_fresh_batch(
         self, consumer: Consumer, can_send_to: Callable[[int], bool]
@@ -697,6 +740,8 @@ class MessageTracker:
 
     def _add_to_returned(self, sequence: int, *, delivered: bool) -> None:
         """Add a message to the heap of ready messages, which is ordered by priority."""
+        if self.state.cleared:
+            delivered = delivered or sequence in self._redelivered_after_cursor
         self._returned[sequence] = delivered or sequence < self._maybe_delivered_below
         rank = 0
         if self.features.max_priority:

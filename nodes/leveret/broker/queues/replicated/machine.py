@@ -22,6 +22,8 @@ a flat list of inclusive ranges, [first, last, …]. The heads are:
   actually removed. Needs format 5.
 - ``(ADVANCE_WATERMARK, uid, sequence)``: advance the delivery watermark, so that messages below
   `sequence` may be delivered.
+- ``(ADVANCE_WATERMARK, uid, sequence, sequences)``: also clear these later messages for delivery.
+  Needs format 5.
 - ``(DROP, uid)``: remove a deleted queue.
 - ``(COUNT_REQUEUE, uid, bounds)``: count a requeue of these messages.
 - ``(COUNT_REQUEUE, uid, bounds, min, max)``: also delay each by `min` ms per requeue, up to `max`
@@ -394,8 +396,10 @@ def move_fenced(
     )
 
 
-def advance_watermark(uid: int, sequence: int) -> bytes:
-    """Return the command that permits deliveries below `sequence`."""
+def advance_watermark(uid: int, sequence: int, cleared: Sequence[int] = ()) -> bytes:
+    """Return the command that permits deliveries below `sequence`, and of those in `cleared`."""
+    if cleared:
+        return _encode_command((ADVANCE_WATERMARK, uid, sequence, cleared))
     return _encode_command((ADVANCE_WATERMARK, uid, sequence))
 
 
@@ -538,6 +542,8 @@ class ShardMachine:
                 return GONE
             watermark_queue = self._get_or_create_queue(uid)
             watermark_queue.delivery_watermark = max(watermark_queue.delivery_watermark, head[2])
+            if len(head) > 3:
+                watermark_queue.clear_for_delivery(head[3])
             self._effects.append(WatermarkAdvanced(uid, watermark_queue.delivery_watermark))
             return OK
         if operation == DROP:
@@ -675,7 +681,7 @@ class ShardMachine:
         """Return the whole state; equal states give equal bytes."""
         queues = self.queues.values()
         version = 1
-        if any(queue.paused_groups is not None for queue in queues):
+        if any(queue.paused_groups is not None or queue.cleared for queue in queues):
             version = SNAPSHOT_VERSION
         elif any(queue.keys is not None for queue in queues):
             version = 7

@@ -121,7 +121,7 @@ def read_attributes(records: Iterable[bytes], features: QueueFeatures) -> Messag
     return attributes
 
 
-def has_ttl_or_delay(header: bytes) -> bool:
+def may_have_attributes(header: bytes) -> bool:
     """Return whether a content header has an expiration, or may have a delay or a group."""
     present = flags(header)
     return bool(present & EXPIRATION) or (

@@ -34,6 +34,10 @@ entries."""
 
 _PAUSED_GROUPS_POSITION: Final = 7
 """The position of the paused groups in a queue's snapshot, after the other optional fields."""
+_CLEARED_POSITION: Final = 8
+
+_NO_MESSAGES: Final[frozenset[int]] = frozenset()
+"""Shared by all queues that have never cleared a message, to save memory."""
 
 AttributeName = Literal["deadline", "due", "priority", "body"]
 
@@ -51,6 +55,7 @@ body: the body size, if the queue has a byte limit."""
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
+    from collections.abc import Set as AbstractSet
 
     from .arrivals import ArrivalsWire
     from .chunks import StoredChunk
@@ -175,6 +180,7 @@ class QueueState:
         "arrivals",
         "attribute_names",
         "body_bytes",
+        "cleared",
         "deduplication",
         "delivery_watermark",
         "exempt_bytes",
@@ -204,9 +210,11 @@ class QueueState:
         self.size_bytes = 0
         """The stored size of the live messages."""
         self.delivery_watermark = 1
-        """The sequence number from which no message has ever been delivered.
+        """The sequence number from which no message has ever been delivered, unless it is cleared.
 
         Earlier messages may or may not have been delivered."""
+        self.cleared: AbstractSet[int] = _NO_MESSAGES
+        """The live messages that may be delivered although the watermark hasn't passed them."""
         self.deduplication: DeduplicationTable | None = None
         """The deduplication state, or None until an idempotent publisher uses the queue."""
         self.attribute_names: set[AttributeName] = set()
@@ -294,6 +302,12 @@ class QueueState:
         self.live_count += total
         return first
 
+    def clear_for_delivery(self, sequences: Iterable[int]) -> None:
+        """Let these messages be delivered ahead of the watermark."""
+        cleared = self.cleared if isinstance(self.cleared, set) else set()
+        cleared.update(filter(self.is_live, sequences))
+        self.cleared = cleared
+
     def get_or_create_stream_state(self) -> StreamState:
         """Return the state for the stream protocol, creating it if necessary."""
         if self.stream is None:
@@ -378,6 +392,9 @@ class QueueState:
             for low, high in removed:
                 for sequence in self.notes.keys() & range(low, high + 1):
                     del self.notes[sequence]
+        if isinstance(self.cleared, set):
+            for low, high in removed:
+                self.cleared.difference_update(range(low, high + 1))
         if self.arrivals is not None and removed:
             self.arrivals.forget_before(self.first_sequence)
             if self.keys is not None:
@@ -652,6 +669,8 @@ class QueueState:
             wire += [sorted(self.notes.items())] if extras else [None, sorted(self.notes.items())]
         if self.paused_groups is not None:
             wire += [*[None] * (_PAUSED_GROUPS_POSITION - len(wire)), sorted(self.paused_groups)]
+        if self.cleared:
+            wire += [*[None] * (_CLEARED_POSITION - len(wire)), sorted(self.cleared)]
         return wire
 
     @classmethod
@@ -664,7 +683,9 @@ class QueueState:
             None,
         )[:7]
         state = cls(cast("int", uid))
-        if len(wire) > _PAUSED_GROUPS_POSITION:
+        if len(wire) > _CLEARED_POSITION:
+            state.cleared = set(cast("Sequence[int]", wire[_CLEARED_POSITION]))
+        if len(wire) > _PAUSED_GROUPS_POSITION and wire[_PAUSED_GROUPS_POSITION] is not None:
             state.paused_groups = set(cast("Sequence[bytes]", wire[_PAUSED_GROUPS_POSITION]))
         state.notes = dict(cast("Sequence[tuple[int, bytes]]", notes or ()))
         if publishers is not None:
