@@ -3,6 +3,7 @@
 import pytest
 import trio
 
+from leveret.broker.queues.replicated import machine
 from leveret.tasks import App
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.worker import permits
@@ -71,8 +72,15 @@ def test_invalid_group_options_are_refused(options, text):
         permits.check_limits(Farm("amqp://", **options).app().tasks.values())
 
 
-def test_order_needs_a_broker_with_groups():
-    tasks = Farm("amqp://", ordered_by="hare").app().tasks.values()
+async def test_a_worker_refuses_to_start_if_the_broker_would_not_keep_the_order(
+    leveret_broker, autojump_clock, monkeypatch, caplog
+):
+    monkeypatch.setattr(machine, "SET_GROUPS_FORMAT", 1_000)
+    farm = Farm(leveret_broker.url, ordered_by="hare")
 
-    with pytest.raises(ImproperlyConfigured, match="needs a Leveret broker"):
-        permits.check_broker_supports_limits(tasks, "at least once")
+    with pytest.raises((ImproperlyConfigured, ExceptionGroup)) as raised:
+        async with worker(farm.app(), farm.url):
+            pass
+
+    assert "feed has ordered_by, but the broker has no message groups" in repr(raised.value)
+    assert "ignores the header x-message-group" in caplog.text

@@ -87,7 +87,7 @@ RECORD_FORMAT: Final = 2
 
 _STRING_HEADERS: Final = (
     *("run", "place", "name", "step", "epoch", "traceparent"),
-    *("qualname", "arguments", "key", "child", "reason"),
+    *("qualname", "arguments", "key", "child", "reason", "ordered_group"),
 )
 _INTEGER_HEADERS: Final = ("at_ms", "after", "due_ms", "tries", "format")
 
@@ -138,6 +138,8 @@ class Record:
     """The ID of the request, or the key of the step, that this record answers."""
     content_type: str | None = None
     body: bytes = b""
+    ordered_group: str = ""
+    """The message group in a start record, if the workflow has `ordered_by`."""
     position: int = 0
     """The record's position in the history. It isn't stored."""
 

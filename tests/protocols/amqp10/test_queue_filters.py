@@ -13,7 +13,15 @@ from trio.testing import MockClock
 from leveret.broker.queues import protocol
 from leveret.broker.queues.leader import selection
 from leveret.client import Properties, connect
-from leveret.protocols.amqp10.performatives import Attach, Detach, Flow, Released, Source
+from leveret.protocols.amqp10.performatives import (
+    Accepted,
+    Attach,
+    Detach,
+    Disposition,
+    Flow,
+    Released,
+    Source,
+)
 from leveret.protocols.amqp10.values import Described, Symbol
 from leveret.testing import Cluster, cluster
 from tests.protocols.amqp10.talk import Client, join
@@ -160,3 +168,23 @@ async def test_a_leader_that_knows_no_filters_sends_no_wrong_message(
         await trio.sleep(1)
 
         assert [1, 2] == await left_in(nodes)
+
+
+async def test_a_filter_keeps_the_order_of_each_group_id() -> None:
+    async with cluster(1) as nodes:
+        await declare(nodes, arguments={"x-group-by": "group-id", "x-group-limit": 1})
+        sender = await join(nodes)
+        await sender.attach("/queues/q")
+        await sender.expect(Flow)
+        sent = [("a", "red"), ("a", "red"), ("b", "blue"), ("b", "red"), ("c", "red")]
+        for number, (group_id, colour) in enumerate(sent):
+            sections = {"properties": [*[None] * 10, group_id], "application": {"colour": colour}}
+            await sender.published(b"%d" % number, number, **sections)
+        client = await filtering(nodes)
+        await client.credit(10)
+        assert [(0, 0), (1, 4)] == await take(client, 2)
+
+        assert [2] == await left_in(nodes)
+        assert [(2, 3)] == await take(client, 1)
+        await client.say(Disposition(True, 0, None, True, Accepted()))
+        assert [(3, 1)] == await take(client, 1)

@@ -6,12 +6,14 @@ that command completes all of them.
 
 from __future__ import annotations
 
+import logging
 from functools import partial
 from typing import TYPE_CHECKING, Final, cast
 
 from leveret.actors import tell
 from leveret.broker.publishing.batch import ALL_MESSAGES
 from leveret.consensus import UnknownReply
+from leveret.histories.records import is_history_queue
 
 from .group_headers import GROUP_HEADER_ENCODED, turns_groups_on
 from .interfaces import UNREACHABLE
@@ -35,6 +37,8 @@ if TYPE_CHECKING:
     from .interfaces import QueueActorState, QueueContext, QueueLog
     from .leader.queue_leader import QueueLeader
     from .messages import ConfirmedSettle, LeaderEvent
+
+log = logging.getLogger(__name__)
 
 COMMAND_BYTES_MAX: Final = 1 << 20
 """The size at which publishes are split into another command, to keep log entries small."""
@@ -69,6 +73,7 @@ class EnqueueBatcher:
         """Whether this node has had a consumer whose deliveries don't wait for a disk sync."""
         self._has_turned_groups_on = False
         self._format_deadline_ms = 0
+        self._has_warned_about_format = False
 
     def submit_publishes(self) -> None:
         """Submit all pending publishes to the log."""
@@ -142,11 +147,16 @@ class EnqueueBatcher:
         """
         if self._has_turned_groups_on or self.features.stream is not None:
             return True
+        if is_history_queue(self.features.name):
+            return True  # a start record has the header only for the workflow's wake-up queue
         for record in records:
             if GROUP_HEADER_ENCODED in record and turns_groups_on(record):
                 if self._context.cluster_format() < machine.SET_GROUPS_FORMAT:
                     is_imminent = self._context.supports_format(machine.SET_GROUPS_FORMAT)
-                    return not is_imminent or self._has_waited_for_format()
+                    if is_imminent and not self._has_waited_for_format():
+                        return False
+                    self._warn_about_format()
+                    return True
                 self._has_turned_groups_on = True
                 self._log.submit(machine.set_groups(self._uid, {}), self._on_groups_turned_on)
                 break
@@ -156,6 +166,15 @@ class EnqueueBatcher:
         now_ms = self._context.now_ms()
         self._format_deadline_ms = self._format_deadline_ms or now_ms + FORMAT_WAIT_MS
         return now_ms >= self._format_deadline_ms
+
+    def _warn_about_format(self) -> None:
+        if not self._has_warned_about_format:
+            self._has_warned_about_format = True
+            log.warning(
+                "queue %r ignores the header x-message-group, so it keeps no order or limit by "
+                "group. Message groups work once all nodes are upgraded and online",
+                self.features.name,
+            )
 
     def _on_groups_turned_on(self, reply: object) -> None:
         self._has_turned_groups_on = reply == machine.OK

@@ -539,6 +539,8 @@ class App(Producer):
             keep: float | None = None,
             timeout: Duration | None = None,
             pause_on_changed_arguments: bool = False,
+            fair_by: Any = None,
+            ordered_by: Any = None,
         ) -> Callable[[Callable[Concatenate[Flow, P], Coroutine[Any, Any, T]]], Workflow[P, T]]: ...
 
     def workflow(
@@ -550,6 +552,8 @@ class App(Producer):
         keep: float | None = None,
         timeout: Duration | None = None,
         pause_on_changed_arguments: bool = False,
+        fair_by: Any = None,
+        ordered_by: Any = None,
     ) -> Any:
         """Turn an `async def` into a workflow: `@app.workflow`. See `leveret.tasks.workflows`.
 
@@ -558,11 +562,17 @@ class App(Producer):
         - `timeout`: after how many seconds a run is ended with `TimedOut`.
         - `pause_on_changed_arguments`: pause a run, instead of only warning, if a replay gives a
           step other arguments than the recorded ones.
+        - `fair_by`: the key by which new runs take turns: an argument's name, a list of names, or
+          a function of the arguments.
+        - `ordered_by`: the key whose runs start in order, each when the previous one has ended or
+          waits.
         """
         options: dict[str, Any] = {
             "keep": keep,
             "timeout": timeout,
             "pause_on_changed_arguments": pause_on_changed_arguments,
+            "fair_by": fair_by,
+            "ordered_by": ordered_by,
         }
         if function is None:
             return partial(self.workflow, name=name, **options)

@@ -5,13 +5,16 @@ The headers turn groups on in any queue of a Leveret broker. Other brokers ignor
 
 from __future__ import annotations
 
+from secrets import token_hex
 from typing import TYPE_CHECKING, Any, Final
 
+from leveret.client import Properties
 from leveret.tasks.config.rates import parse_rate
 from leveret.tasks.endpoint.unique_keys import check_key_option, key_text, key_value
 from leveret.tasks.exceptions import ImproperlyConfigured
 
 if TYPE_CHECKING:
+    from leveret.client import Connection
     from leveret.tasks.protocol.message import Request
     from leveret.tasks.runtime.runnable import RunnableTask
 
@@ -48,11 +51,12 @@ def group_headers(task: RunnableTask[..., Any, Any], request: Request) -> dict[s
         ImproperlyConfigured: `fair_by` or `ordered_by` is invalid, or its key isn't plain data.
     """
     check_group_options(task)
+    call = request.args, request.kwargs
     if task.ordered_by:
-        name = _group_name("ordered", task.ordered_by, task, request)
-        return {GROUP_HEADER: name, "x-group-limit": 1} if name else {}
+        name = group_name("ordered", task.name, key_value(task.ordered_by, task.run, *call))
+        return ordered_headers(name)
     if task.fair_by and not (task.fair_by == task.limit_by and _has_limits(task)):
-        name = _group_name("fair", task.fair_by, task, request)
+        name = group_name("fair", task.name, key_value(task.fair_by, task.run, *call))
         return {GROUP_HEADER: name} if name else {}
     try:
         return _limit_headers(task, request)
@@ -64,7 +68,13 @@ def retry_headers(request: Request) -> dict[str, Any]:
     """Return the headers that keep the retry of an ordered call before the calls that wait."""
     if request.headers.get("x-group-limit") != 1 or GROUP_HEADER not in request.headers:
         return {}
-    return {GROUP_HEADER: request.headers[GROUP_HEADER], "x-group-limit": 1, "x-group-first": True}
+    return ordered_headers(request.headers[GROUP_HEADER], is_retry=True)
+
+
+def ordered_headers(group: str, *, is_retry: bool = False) -> dict[str, Any]:
+    """Return the headers that put a message into an ordered group, or none if `group` is ""."""
+    first = {"x-group-first": True} if is_retry else {}
+    return {GROUP_HEADER: group, "x-group-limit": 1, **first} if group else {}
 
 
 def _has_limits(task: RunnableTask[..., Any, Any]) -> bool:
@@ -91,9 +101,26 @@ def _limit_headers(task: RunnableTask[..., Any, Any], request: Request) -> dict[
     return headers
 
 
-def _group_name(
-    kind: str, key_option: object, task: RunnableTask[..., Any, Any], request: Request
-) -> str:
+def group_name(kind: str, task_name: str, key: object) -> str:
     """Return the name of a group that all tasks with this key share, or "" if the key is None."""
-    key = key_value(key_option, task.run, request.args, request.kwargs)
-    return "" if key is None else f"{kind}:{key_text(task.name, key)}"
+    return "" if key is None else f"{kind}:{key_text(task_name, key)}"
+
+
+async def check_broker_keeps_order(connection: Connection, task_name: str) -> None:
+    """Raise ImproperlyConfigured unless the broker holds back a group's second message.
+
+    This tries it out, because even an upgraded node has no groups until all nodes are upgraded.
+    """
+    properties = Properties(headers=ordered_headers("probe"))
+    async with connection.channel() as channel:
+        queue = await channel.declare_queue(f"celery.probe.{token_hex(8)}", exclusive=True)
+        for _ in range(2):
+            await channel.publish(b"", queue.name, properties=properties)
+        delivered = [await channel.get(queue.name) for _ in range(2)]
+        await channel.delete_queue(queue.name)
+    if None not in delivered:
+        raise ImproperlyConfigured(
+            f"{task_name} has ordered_by, but the broker has no message groups, so it would not "
+            "keep the order. Upgrade all Leveret nodes first. With other brokers, use a separate "
+            "queue and a worker with a concurrency of 1"
+        )

@@ -102,14 +102,7 @@ def check_limits(tasks: Iterable[Task[..., Any, Any]]) -> None:
 def check_broker_supports_limits(
     tasks: Iterable[Task[..., Any, Any]], guarantee: Guarantee
 ) -> None:
-    """Raise ImproperlyConfigured if a task needs delays or groups, but the broker has none."""
-    tasks = list(tasks)
-    ordered = next((task.name for task in tasks if task.ordered_by), None)
-    if ordered is not None and guarantee != "exactly once":
-        raise ImproperlyConfigured(
-            f"the task {ordered} has ordered_by, which needs a Leveret broker. With other "
-            "brokers, give the task its own queue and a worker with a concurrency of 1"
-        )
+    """Raise ImproperlyConfigured if a task needs delayed messages but the broker has none."""
     limited = next((task.name for task in tasks if task.cluster_rate_limit), None)
     if limited is not None and guarantee != "exactly once":
         raise ImproperlyConfigured(

@@ -13,6 +13,7 @@ from typing import Any, Final
 import trio
 
 from leveret.client import (
+    AccessRefused,
     Channel,
     ChannelClosed,
     ClientError,
@@ -24,6 +25,7 @@ from leveret.client import (
 from leveret.tasks import signals
 from leveret.tasks.app import App
 from leveret.tasks.beat import Beat
+from leveret.tasks.calls.message_groups import check_broker_keeps_order
 from leveret.tasks.config.rates import parse_rate
 from leveret.tasks.endpoint.trio_transport import (
     TrioTransport,
@@ -238,6 +240,7 @@ class Worker(WorkerState):
             permits.check_broker_supports_limits(
                 self.app.tasks.values(), transport.connection.guarantee
             )
+            await self._check_ordering(transport)
             for work in (
                 partial(self.events.run, heartbeat_s=self._heartbeat_s),
                 partial(control.serve_control_requests, self),
@@ -295,6 +298,21 @@ class Worker(WorkerState):
         if self._pools.sends_process_signals:
             signals.worker_process_shutdown.send(None, pid=os.getpid(), exitcode=0)
         signals.worker_shutdown.send(self)
+
+    async def _check_ordering(self, transport: TrioTransport) -> None:
+        """Raise ImproperlyConfigured if the broker would ignore an `ordered_by`."""
+        names = [name for name, task in self.app.tasks.items() if task.ordered_by]
+        names += [name for name, workflow in self.app.workflows.items() if workflow.ordered_by]
+        while names and not is_closed(transport.connection):
+            try:
+                await check_broker_keeps_order(transport.connection, names[0])
+            except AccessRefused:
+                raise
+            except ClientError as error:
+                log.warning("could not check that the broker keeps order; trying again: %s", error)
+                await trio.sleep(RETRY_DELAY_S)
+            else:
+                return
 
     async def _serve_workflows(self, transport: TrioTransport) -> None:
         """Execute workflow runs until the worker stops. Their steps have their own threads."""

@@ -143,6 +143,8 @@ class WorkflowActivation:
             return await self._handle_missing_start()
         if history.end_record is not None:
             return await self._handle_finished_run(history.end_record)
+        if history.start.ordered_group and self._is_before_its_turn():
+            return list(self._wakeups)  # the start's own wake-up follows, and finds their records
         if await self._time_out_if_due():
             return []  # the next activation reads the record
         if history.start.due_ms and self._wakeups_of_kind(records.START):
@@ -164,6 +166,16 @@ class WorkflowActivation:
             return await self._pause(self._pause_error)
         outcome = None if self._pause_error else self._replay.scheduler.outcome
         return await self._finish_run(outcome or Error(Cancelled(CANCELLED_MESSAGE)))
+
+    def _is_before_its_turn(self) -> bool:
+        """Return whether a run hasn't started, and only callers or the watchdog have woken it."""
+        history = self._history
+        early_kinds = {records.SIGNAL, records.WATCH, records.QUERY, records.TIMER}
+        if history.steps or history.restart_count or history.may_be_listed:
+            return False
+        if any(event.kind == records.CANCEL for event in history.events):
+            return False
+        return all(wakeup.record.kind in early_kinds for wakeup in self._wakeups)
 
     @property
     def _timeout_in_s(self) -> float:
@@ -339,6 +351,7 @@ class WorkflowActivation:
             one
             for one in self._wakeups
             if one is not kept
+            and not one.record.ordered_group  # its acknowledgement lets the next run start
             and (one.record.kind == records.TIMER or self._history.has_record(one.record.id))
         ]
         if kept is None:

@@ -5,9 +5,11 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import Final
 
+from leveret.amqp.fields import Value
 from leveret.histories import records
 from leveret.histories.records import Record
 from leveret.tasks import states
+from leveret.tasks.calls.message_groups import ordered_headers
 from leveret.tasks.config import clock
 from leveret.tasks.endpoint.batch import OutgoingMessage
 from leveret.tasks.protocol import serialization
@@ -49,13 +51,13 @@ def history_message(record: Record, run: str) -> OutgoingMessage:
     return OutgoingMessage("", run, record.properties(now_ms()), record.body)
 
 
-def history_and_wakeup_message(record: Record, run: str) -> OutgoingMessage:
+def history_and_wakeup_message(record: Record, run: str, **headers: Value) -> OutgoingMessage:
     """Return a message that appends a record to a run's history and also wakes the run.
 
     The message for a START record also declares the history queue.
     """
     queue = wakeup_queue(records.split_history_queue_name(run)[0])
-    properties = record.properties(now_ms(), run=run, CC=[queue.name])
+    properties = record.properties(now_ms(), run=run, CC=[queue.name], **headers)
     declare = _QUEUE_ARGUMENTS if record.kind == records.START else None
     return OutgoingMessage("", run, properties, record.body, queue, declare)
 
@@ -63,8 +65,10 @@ def history_and_wakeup_message(record: Record, run: str) -> OutgoingMessage:
 def wakeup_message(record: Record, run: str, after_ms: int = 0) -> OutgoingMessage:
     """Return a message that wakes a run after `after_ms`, without adding to its history."""
     queue = wakeup_queue(records.split_history_queue_name(run)[0])
-    delay = {"x-delay": after_ms} if after_ms > 0 else {}
-    properties = record.properties(now_ms(), run=run, **delay)
+    headers: dict[str, Value] = {"x-delay": after_ms} if after_ms > 0 else {}
+    if record.ordered_group:  # a postponed start keeps its place
+        headers |= ordered_headers(record.ordered_group, is_retry=True)
+    properties = record.properties(now_ms(), run=run, **headers)
     return OutgoingMessage("", queue.name, properties, record.body, queue)
 
 

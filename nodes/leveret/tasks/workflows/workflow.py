@@ -16,8 +16,10 @@ from leveret.client.tracing import traceparent
 from leveret.histories import records
 from leveret.histories.history import History
 from leveret.histories.records import Record
+from leveret.tasks.calls.message_groups import GROUP_HEADER, group_name, ordered_headers
 from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
 from leveret.tasks.endpoint.operations import KeyOperation
+from leveret.tasks.endpoint.unique_keys import check_key_option, key_value
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.protocol.ids import new_id
 from leveret.tasks.result import AsyncResult
@@ -62,8 +64,19 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
         *,
         timeout: Duration | None = None,
         pause_on_changed_arguments: bool = False,
+        fair_by: Any = None,
+        ordered_by: Any = None,
     ) -> None:
         super().__init__(function, name)
+        if fair_by and ordered_by:
+            raise ImproperlyConfigured(
+                f"the workflow {name} has both ordered_by and fair_by, but a run can be in only "
+                "one group. Remove fair_by: ordered groups take turns, too"
+            )
+        for option, key in (("fair_by", fair_by), ("ordered_by", ordered_by)):
+            if key:
+                check_key_option(option, key, partial(self.function, None), name)
+        self.fair_by, self.ordered_by = fair_by, ordered_by
         if keep is not None and not 0 <= keep <= WAIT_MAX_S:
             raise ValueError(
                 f"the option 'keep' must be between 0 and {WAIT_MAX_S} seconds, not {keep}"
@@ -183,7 +196,17 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
             start.due_ms = messages.now_ms() + round(self.timeout_s * 1000)
         messages.set_record_value(start, list(arguments), self.app.conf.task_serializer)
         run = records.checked_history_queue_name(self.name, run_id)
-        return messages.history_and_wakeup_message(start, run)
+        headers: dict[str, Any] = {}
+        if self.fair_by or self.ordered_by:
+            key = key_value(
+                self.fair_by or self.ordered_by, partial(self.function, None), *arguments
+            )
+            if self.ordered_by:
+                start.ordered_group = group_name("ordered", self.name, key)
+                headers = ordered_headers(start.ordered_group)
+            elif group := group_name("fair", self.name, key):
+                headers = {GROUP_HEADER: group}
+        return messages.history_and_wakeup_message(start, run, **headers)
 
     def message_for(self, call: Signature, *, is_in_chain: bool) -> OutgoingMessage:
         """Return the message that starts a run, for a signature that names this workflow.
