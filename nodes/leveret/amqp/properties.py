@@ -28,6 +28,8 @@ from leveret.amqp.fields import (
     skip_value,
 )
 
+_STRING_TAG: Final = ord("S")
+
 CONTENT_TYPE: Final = 1 << 15
 CONTENT_ENCODING: Final = 1 << 14
 HEADERS: Final = 1 << 13
@@ -173,7 +175,11 @@ def find_header(header: bytes, name: bytes) -> bytes:
         at += 4
         while at < end:
             start = at + 1 + header[at]
-            stop = skip_value(header, start, end)
+            # Most values are strings, which are worth a shortcut.
+            is_string = header[start] == _STRING_TAG
+            stop = start + 5 + _LENGTH.unpack_from(header, start + 1)[0] if is_string else 0
+            if not 0 < stop <= end:
+                stop = skip_value(header, start, end)
             if header[at + 1 : start] == name:
                 return header[start:stop]
             at = stop

@@ -87,12 +87,12 @@ class MessageGroup:
         "served_in_turn",
     )
 
-    def __init__(self, name: bytes) -> None:
+    def __init__(self, name: bytes, limit: int = 0, interval_ms: float = 0.0) -> None:
         self.name = name
         self.options: GroupOptions = NO_OPTIONS
         """The options of the group's newest message."""
-        self.limit = 0
-        self.interval_ms = 0.0
+        self.limit = limit
+        self.interval_ms = interval_ms
         self.count = 0
         """The number of live messages."""
         self.occupied = 0
@@ -149,6 +149,8 @@ class GroupScheduler:
         """Add the next messages below `stop` to their groups, up to one step's worth."""
         messages, group_by, by_name = self._messages, self._group_by, self.by_name
         last, entry, read_bytes = -1, memoryview(b""), 0
+        limit, rate = self._settings.limit, self._settings.rate
+        interval_ms = 1000 / rate if rate else 0.0
         changed: dict[MessageGroup, None] = {}
         position = stop
         self._arrivals.record(self.scanned_until, messages.now_ms)
@@ -169,8 +171,9 @@ class GroupScheduler:
             options = read_options(header) if name else NO_OPTIONS
             group = by_name.get(name)
             if group is None:
-                group = by_name[name] = MessageGroup(name)
-            if name and (options != group.options or not group.count):
+                group = MessageGroup(name, limit, interval_ms) if name else MessageGroup(name)
+                by_name[name] = group
+            if options is not group.options and options != group.options:
                 self._set_options(group, options)
             group.count += 1
             self._group_of[sequence] = group
@@ -253,6 +256,9 @@ class GroupScheduler:
                 groups += (*islice(turns.new, count // 2), *islice(turns.old, count // 2))
         sequences: list[int] = []
         for group in groups:
+            if len(group.heap) == 1:
+                sequences.append(group.heap[0] & _SEQUENCE_MASK)
+                continue
             share = count // len(groups) or 1
             if group.limit:
                 share = min(share, UPCOMING_ROUNDS * group.limit)
@@ -284,7 +290,7 @@ class GroupScheduler:
         elif not group.count:
             if not group.has_timer:
                 del self.by_name[group.name]
-        elif not (0 < group.limit <= group.occupied or self.is_paused(group.name)):
+        elif heap and not (0 < group.limit <= group.occupied or self.is_paused(group.name)):
             while heap and not self._is_waiting(heap[0] & _SEQUENCE_MASK):
                 heappop(heap)
             if heap:
@@ -304,13 +310,14 @@ class GroupScheduler:
 
     def _line_for(self, group: MessageGroup, sequence: int) -> OrderedDict[MessageGroup, None]:
         """Return the line for a group whose next message is `sequence`."""
-        messages, priority = self._messages, self._priority_of(sequence)
+        messages = self._messages
+        priority = messages.features.max_priority and self._priority_of(sequence)
         turns = self._turns_by_priority.get(priority)
         if turns is None:
             turns = self._turns_by_priority[priority] = _Turns()
             self._turns_by_priority = dict(sorted(self._turns_by_priority.items(), reverse=True))
         # Consumers with a selector have skipped the message while it had to wait.
-        for selection in messages.selections.values():
+        for selection in messages.selections.values() if messages.selections else ():
             selection.on_ready(sequence, -priority)
         return turns.new if group.is_new else turns.old
 
@@ -336,7 +343,8 @@ class GroupScheduler:
         group.served_in_turn += 1
         if group.served_in_turn >= group.options.weight:
             self._end_turn(group, self._turns_by_priority[self._priority_of(sequence)])
-        self._schedule(group)
+        if group.heap or group.line is not None or interval_ms:
+            self._schedule(group)
 
     def _end_turn(self, group: MessageGroup, turns: _Turns) -> None:
         if not group.is_new:
@@ -382,7 +390,11 @@ class GroupScheduler:
                 group.count -= 1
                 self._vacate(group, sequence)
                 self._first_in_group.discard(sequence)
-                changed[group] = None
+                if group.count or group.heap or group.interval_ms or group.has_timer:
+                    changed[group] = None
+                else:  # a shortcut for the last message, which was delivered
+                    changed.pop(group, None)
+                    del self.by_name[group.name]
         for group in changed:
             if len(group.heap) > 2 * group.count:
                 group.heap = [key for key in group.heap if self._is_waiting(key & _SEQUENCE_MASK)]

@@ -433,10 +433,11 @@ class MessageTracker:
         state = self.state
         if sequence is None or (location := state.locate(sequence)) is None:
             return None
-        self._selectors_reached = max(self._selectors_reached, sequence + 1)
+        if sequence >= self._selectors_reached:
+            self._selectors_reached = sequence + 1
         if not self.may_deliver(sequence):
             return None
-        return Delivery(sequence, location, redelivered=self.is_redelivered(sequence))
+        return Delivery(sequence, location, self.is_redelivered(sequence))
 
     def assign_for_basic_get(self, holder: Consumer) -> Delivery | None:
         """Assign one message to `holder` for basic.get. Return None if none is ready."""
