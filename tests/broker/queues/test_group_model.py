@@ -53,13 +53,14 @@ class GroupLab(Lab):
         super().hand_on(said)
 
     def put(self, names: str, priority: int = 0, ttl: str | None = None, **headers: int) -> None:
-        """Publish one message for each letter, which is the name of its group."""
+        """Publish one message for each letter, which is the name of its group. "-" has none."""
         table = {"x-" + name.replace("_", "-"): value for name, value in headers.items()}
         records = []
         for name in names:
             self.names[number := len(self.names) + 1] = name
             body = b"%d" % number
-            properties = Properties(priority=priority, expiration=ttl, headers={"g": name, **table})
+            named = {"g": name.strip("-"), **table}
+            properties = Properties(priority=priority, expiration=ttl, headers=named)
             records.append(encode_record(encode_route("", "q"), properties.encode(len(body)), body))
         ranges = [PublisherRange("", 0, len(records))]
         attributes = read_attributes(records, self.features)
@@ -157,7 +158,7 @@ def test_each_delivery_is_its_groups_next_and_none_is_withheld(steps, limit, ret
 def test_every_redelivery_is_flagged_and_every_message_arrives(steps, limit, priorities):
     lab = GroupLab(limit, max_priority=priorities)
     lab.reset_watermark()
-    lab.put("aaaaabbc")
+    lab.put("aaaaa---bbc")
     for step, name, value in steps:
         if step in {"put", "delay"}:
             lab.put(name * 3, value, delay=30 * (step == "delay"))
@@ -226,11 +227,12 @@ def test_a_group_gets_as_many_messages_per_turn_as_its_weight():
 def test_a_steady_stream_of_new_groups_does_not_starve_an_old_one():
     lab = GroupLab()
     lab.put("a" * 50)
+    lab.put("".join(map(chr, range(512, 532))))
     for number in range(100):
         lab.put(chr(256 + number))
         lab.ack()
 
-    assert Counter(map(lab.names.get, lab.delivered))["a"] > 100 // (groups.EXTRA_NEW_TURNS + 9)
+    assert Counter(map(lab.names.get, lab.delivered))["a"] > 30
 
 
 def test_a_rate_applies_to_each_group_even_while_it_is_empty():
@@ -316,3 +318,19 @@ def test_options_may_be_quoted_and_invalid_ones_are_ignored():
     headers = {"x-group-limit": " 2", "x-group-rate": "nan", "x-group-weight": -1}
 
     assert GroupOptions(limit=2) == read_options(Properties(headers=headers).encode(0))
+
+
+@pytest.mark.parametrize("priorities", [0, 2])
+def test_older_messages_without_a_group_get_every_second_delivery(priorities):
+    lab = GroupLab(max_priority=priorities)
+    lab.reset_watermark()
+    lab.put("-" * 50 + "".join(map(chr, range(256, 2_256))))
+
+    assert 50 == lab.drain()[:102].count("-")
+
+
+def test_a_flood_without_a_group_does_not_hold_up_the_groups():
+    lab = GroupLab()
+    lab.put("aaaa" + "-" * 100 + "b")
+
+    assert "aaaab" == "".join(sorted(lab.drain()[:10].replace("-", "")))

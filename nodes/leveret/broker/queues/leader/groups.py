@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 SCAN_BYTES_MAX: Final = 8 << 20
 """The maximum size of the log entries that one step of the scan reads."""
 EXTRA_NEW_TURNS: Final = 8
-"""How many groups may join the new groups that are being served, before an older one has a turn."""
+"""How many groups may join the new groups that are being served, before older ones get turns."""
 TIMER_SLACK_MS: Final = 20
 """Timers fire late. A group whose starts are closer than this may make up for that much delay."""
 SKIPPED_GROUPS_MAX: Final = 500
@@ -109,7 +109,7 @@ class MessageGroup:
 class _Turns:
     """The groups whose next messages have the same priority, in the order of their turns."""
 
-    __slots__ = ("new", "new_turns_left", "old")
+    __slots__ = ("is_ungrouped_due", "new", "new_turns_left", "old")
 
     def __init__(self) -> None:
         self.new: OrderedDict[MessageGroup, None] = OrderedDict()
@@ -117,6 +117,13 @@ class _Turns:
         self.old: OrderedDict[MessageGroup, None] = OrderedDict()
         self.new_turns_left: int | None = None
         """Keeps a steady stream of new groups from starving the others."""
+        self.is_ungrouped_due = False
+        """Whether the last message had a group, so that an older one without may go next."""
+
+    def next_group(self) -> MessageGroup:
+        """Return the group whose turn it is. One of the lines must have a group."""
+        is_new = self.new and (self.new_turns_left != 0 or not self.old)
+        return next(iter(self.new if is_new else self.old))
 
 
 class GroupScheduler:
@@ -219,9 +226,17 @@ class GroupScheduler:
                     break
             else:
                 return None
-            is_new = turns.new and (turns.new_turns_left != 0 or not turns.old)
-            group = next(iter(turns.new if is_new else turns.old))
+            group = turns.next_group()
             sequence = group.heap[0] & _SEQUENCE_MASK
+            # With only one turn per round, ungrouped messages would starve among many groups.
+            ungrouped = self.by_name.get(b"")
+            if (
+                ungrouped is not None
+                and turns.is_ungrouped_due
+                and (ungrouped.line is turns.new or ungrouped.line is turns.old)
+                and ungrouped.heap[0] & _SEQUENCE_MASK < sequence
+            ):
+                group, sequence = ungrouped, ungrouped.heap[0] & _SEQUENCE_MASK
             if messages.is_ready(sequence) and messages.state.is_live(sequence):
                 return sequence
             heappop(group.heap)
@@ -254,12 +269,17 @@ class GroupScheduler:
         for turns in self._turns_by_priority.values():
             if len(groups) < count:
                 groups += (*islice(turns.new, count // 2), *islice(turns.old, count // 2))
+        ungrouped = self.by_name.get(b"")
+        if ungrouped is not None and ungrouped.line is not None and ungrouped not in groups:
+            groups.append(ungrouped)
         sequences: list[int] = []
         for group in groups:
             if len(group.heap) == 1:
                 sequences.append(group.heap[0] & _SEQUENCE_MASK)
                 continue
             share = count // len(groups) or 1
+            if group is ungrouped:
+                share = max(share, count // 2)
             if group.limit:
                 share = min(share, UPCOMING_ROUNDS * group.limit)
             if group.interval_ms:
@@ -340,15 +360,19 @@ class GroupScheduler:
             slack_ms = TIMER_SLACK_MS if interval_ms < TIMER_SLACK_MS else 0
             earliest_ms = self._messages.now_ms - slack_ms
             group.next_start_ms = max(group.next_start_ms, earliest_ms) + interval_ms
-        group.served_in_turn += 1
-        if group.served_in_turn >= group.options.weight:
-            self._end_turn(group, self._turns_by_priority[self._priority_of(sequence)])
+        turns = self._turns_by_priority[self._priority_of(sequence)]
+        turns.is_ungrouped_due = bool(group.name)
+        if group.name or group.line is self._skipped or group is turns.next_group():
+            group.served_in_turn += 1
+            if group.served_in_turn >= group.options.weight:
+                self._end_turn(group, turns)
         if group.heap or group.line is not None or interval_ms:
             self._schedule(group)
 
     def _end_turn(self, group: MessageGroup, turns: _Turns) -> None:
         if not group.is_new:
-            turns.new_turns_left = None
+            # While new groups keep coming, the two lines alternate.
+            turns.new_turns_left = 1 if turns.new and turns.new_turns_left == 0 else None
         elif turns.new_turns_left is None:
             turns.new_turns_left = len(turns.new) + EXTRA_NEW_TURNS
         elif turns.new_turns_left:
