@@ -33,7 +33,7 @@ async def test_a_limited_backlog_stays_in_the_broker(leveret_broker, autojump_cl
             await app.tasks["feed"].send("large")
         await (await app.tasks["feed"].send("small", 1))
 
-        assert running.registry.received_counts["feed"] <= 5
+        assert running.registry.received_counts["feed"] <= 12
 
 
 async def test_calls_of_one_key_run_in_order_through_retries(leveret_broker, autojump_clock):
@@ -84,3 +84,26 @@ async def test_a_worker_refuses_to_start_if_the_broker_would_not_keep_the_order(
 
     assert "feed has ordered_by, but the broker has no message groups" in repr(raised.value)
     assert "ignores the header x-message-group" in caplog.text
+
+
+async def test_expired_calls_do_not_use_up_the_rate(leveret_broker, autojump_clock):
+    farm = Farm(leveret_broker.url, cluster_rate_limit="1/s")
+    app = farm.app()
+
+    async with worker(farm.app(), farm.url), app.open():
+        begun = trio.current_time()
+        for _ in range(40):
+            await app.tasks["feed"].s("late").set(expires=-1).send()
+        await (await app.tasks["feed"].send("live", 0))
+
+    assert farm.begun[0] - begun < 5
+
+
+async def test_a_rate_does_not_limit_how_many_calls_run_at_once(leveret_broker, autojump_clock):
+    farm = Farm(leveret_broker.url, cluster_rate_limit="1/s")
+    app = farm.app()
+
+    async with worker(farm.app(), farm.url, concurrency=20), app.open():
+        await all_of(app.tasks["feed"].send(number, 30) for number in range(15))
+
+    assert 15 == farm.most

@@ -334,3 +334,12 @@ def test_a_flood_without_a_group_does_not_hold_up_the_groups():
     lab.put("aaaa" + "-" * 100 + "b")
 
     assert "aaaab" == "".join(sorted(lab.drain()[:10].replace("-", "")))
+
+
+@pytest.mark.parametrize(("queue_rate", "delivered"), [(0, [1, 2]), (1, [1])])
+def test_a_threshold_suspends_only_the_rate_of_the_header(queue_rate, delivered):
+    lab = GroupLab(rate=queue_rate)
+    lab.put("aaaa", group_rate=1, group_rate_threshold=1)
+    lab.ack()
+
+    assert delivered == lab.delivered

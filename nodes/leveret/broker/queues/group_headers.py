@@ -30,6 +30,8 @@ class GroupOptions(NamedTuple):
 
     limit: int = 0
     rate: float = 0.0
+    rate_threshold: int = 0
+    """The rate applies only while at least this many messages are unacknowledged."""
     weight: int = 1
     is_first: bool = False
     """Whether the message goes before the group's other messages, because it is a retry."""
@@ -72,6 +74,7 @@ def read_options(header: bytes) -> GroupOptions:
     return GroupOptions(
         limit=math.ceil(_positive_number(header, b"x-group-limit")),
         rate=rate and max(rate, RATE_MIN),
+        rate_threshold=math.ceil(_positive_number(header, b"x-group-rate-threshold")),
         weight=math.ceil(_positive_number(header, b"x-group-weight")) or 1,
         is_first=_positive_number(header, b"x-group-first") > 0,
     )

@@ -5,6 +5,7 @@ The headers turn groups on in any queue of a Leveret broker. Other brokers ignor
 
 from __future__ import annotations
 
+from math import ceil
 from secrets import token_hex
 from typing import TYPE_CHECKING, Any, Final
 
@@ -20,12 +21,11 @@ if TYPE_CHECKING:
 
 GROUP_HEADER: Final = "x-message-group"
 DELIVERIES_PER_PERMIT: Final = 2
-"""For each call that `at_most` lets run, the broker delivers one more, which can start at once."""
+"""For each call that a limit lets start, the broker delivers one more, which can start at once."""
 DELIVERY_RATE_FACTOR: Final = 1.1
 """The broker delivers a little faster than a task may start, so that no permit goes unused."""
-DELIVERY_RATE_MIN: Final = 1.0
-"""The broker delivers at least this many calls per second. Otherwise each revoked or expired call
-of a task with a low rate would hold up the next one for a long time."""
+RATE_THRESHOLD_MARGIN: Final = 8
+"""How many calls may be running before the broker spaces out a rate-limited task's deliveries."""
 
 
 def check_group_options(task: RunnableTask[..., Any, Any]) -> None:
@@ -96,8 +96,12 @@ def _limit_headers(task: RunnableTask[..., Any, Any], request: Request) -> dict[
     headers: dict[str, Any] = {GROUP_HEADER: f"{task.name}:{key_text(task.name, key)}"}
     if task.at_most:
         headers["x-group-limit"] = DELIVERIES_PER_PERMIT * task.at_most
-    if rate := parse_rate(task.cluster_rate_limit):
-        headers["x-group-rate"] = max(rate * DELIVERY_RATE_FACTOR, DELIVERY_RATE_MIN)
+    elif rate := parse_rate(task.cluster_rate_limit):
+        # Below the threshold, revoked and expired calls pass without using up the rate. A fixed
+        # limit would do that too, but it would also limit how many calls can run at once.
+        threshold = DELIVERIES_PER_PERMIT * ceil(rate) + RATE_THRESHOLD_MARGIN
+        headers["x-group-rate"] = rate * DELIVERY_RATE_FACTOR
+        headers["x-group-rate-threshold"] = threshold
     return headers
 
 

@@ -303,7 +303,9 @@ class GroupScheduler:
     def _schedule(self, group: MessageGroup) -> None:
         """Put a group into the right line, or take it out if it may not be served now."""
         messages, heap, line = self._messages, group.heap, None
-        if group.next_start_ms > messages.now_ms:
+        if group.next_start_ms > messages.now_ms and (
+            self._settings.rate or group.occupied >= group.options.rate_threshold
+        ):
             if not group.has_timer:
                 group.has_timer = True
                 heappush(self._timers, (math.ceil(group.next_start_ms), group.name))
@@ -358,8 +360,9 @@ class GroupScheduler:
         self._occupy(group, sequence)
         if interval_ms := group.interval_ms:
             slack_ms = TIMER_SLACK_MS if interval_ms < TIMER_SLACK_MS else 0
-            earliest_ms = self._messages.now_ms - slack_ms
-            group.next_start_ms = max(group.next_start_ms, earliest_ms) + interval_ms
+            now_ms = self._messages.now_ms
+            start_ms = min(max(group.next_start_ms, now_ms - slack_ms), now_ms)
+            group.next_start_ms = start_ms + interval_ms
         turns = self._turns_by_priority[self._priority_of(sequence)]
         turns.is_ungrouped_due = bool(group.name)
         if group.name or group.line is self._skipped or group is turns.next_group():
