@@ -107,3 +107,22 @@ async def test_a_rate_does_not_limit_how_many_calls_run_at_once(leveret_broker, 
         await all_of(app.tasks["feed"].send(number, 30) for number in range(15))
 
     assert 15 == farm.most
+
+
+async def test_a_retry_holds_up_its_key_only_until_it_expires(leveret_broker, autojump_clock):
+    app = App("shop", broker=leveret_broker.url, backend="rpc://", set_as_current=False)
+    steps = []
+
+    @app.task(name="apply", bind=True, ordered_by="order")
+    async def apply(self, order, step):
+        steps.append(step)
+        if step == 0 and not self.request.retries:
+            raise self.retry(countdown=3_600)
+
+    async with worker(app, leveret_broker.url), app.open():
+        begun = trio.current_time()
+        await apply.s(1, 0).set(expires=100).send()
+        await (await apply.send(1, 1))
+
+        assert trio.current_time() - begun < 200
+    assert [0, 1] == steps

@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 from leveret.amqp.delivery import encode_record, encode_route
 from leveret.amqp.properties import Properties
 from leveret.broker.queues import protocol
+from leveret.broker.queues.actions.message_groups import PurgeGroup
 from leveret.broker.queues.features import DelayedRetry, GroupSettings, QueueFeatures
 from leveret.broker.queues.group_headers import GroupOptions, read_group, read_options
 from leveret.broker.queues.leader import groups, tracker
@@ -343,3 +344,18 @@ def test_a_threshold_suspends_only_the_rate_of_the_header(queue_rate, delivered)
     lab.ack()
 
     assert delivered == lab.delivered
+
+
+def test_purging_an_ordered_group_removes_the_retry_that_holds_it_up():
+    lab = GroupLab(1)
+    lab.put("ab", delay=1_000, group_first=1)
+    lab.put("ab")
+    purge, counts = PurgeGroup(b"a"), []
+    purge.reply = counts.append
+    purge.execute(lab.lead)
+    lab.run()
+    lab.put("a")
+    assert ([2], [5]) == (counts, lab.delivered)
+    lab.run(1_000)
+    lab.drain()
+    assert [5, 2, 4] == lab.delivered

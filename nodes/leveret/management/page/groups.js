@@ -30,5 +30,5 @@ function GroupActions({ row, groupPath }) {
   };
   return html`<button type="button" onClick=${togglePause}>${row.is_paused ? "Resume" : "Pause"}</button>
     ${" "}<${DialogButton} label="Purge" title=${withNames`Purge group ${row.group}?`} submitLabel="Delete the messages" isDangerous action=${purge}
-      text="The group's ready messages will be deleted permanently. Consumers keep those that they have not acknowledged yet." />`;
+      text="The group's ready messages, and a retry that holds it up, will be deleted permanently. Consumers keep those that they have not acknowledged yet." />`;
 }

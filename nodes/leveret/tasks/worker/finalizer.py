@@ -394,9 +394,13 @@ class TaskFinalizer:
         assert isinstance(retry_request, message.Request)
         conf, info = self._app.conf, request.delivery_info
         task = self._app.tasks[request.task]
+        eta, order_headers = retry_request.eta, retry_headers(request)
+        if order_headers and eta is not None and retry_request.expires is not None:
+            eta = min(eta, retry_request.expires)  # An expired retry must not hold up its key.
         retry_request = retry_request.copy(
+            eta=eta,
             priority=retry.options.get("priority", retry_request.priority),
-            headers={**retry_request.headers, **retry_headers(request)},
+            headers={**retry_request.headers, **order_headers},
         )
         properties, body = message.encode(
             retry_request,

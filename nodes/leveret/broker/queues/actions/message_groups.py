@@ -86,7 +86,7 @@ class SetGroupPaused(LeaderAction[bool]):
 
 
 class PurgeGroup(LeaderAction[int]):
-    """Removes a group's ready messages. The reply is their number."""
+    """Removes a group's ready messages, and a retry that holds it up. The reply is their number."""
 
     def __init__(self, name: bytes) -> None:
         super().__init__()

@@ -462,9 +462,13 @@ class GroupScheduler:
     # Queries for operators
 
     def sequences_of(self, name: bytes) -> list[int]:
-        """Return the sequence numbers of a group's ready messages, and perhaps of former ones."""
+        """Return a group's ready messages, and the delayed retries that hold it up."""
         group = self.by_name.get(name)
-        return [] if group is None else sorted({key & _SEQUENCE_MASK for key in group.heap})
+        if group is None:
+            return []
+        ready = filter(self._is_waiting, (key & _SEQUENCE_MASK for key in group.heap))
+        retries = filter(self._messages.is_delayed, self._occupying)
+        return sorted({*ready, *(one for one in retries if self._group_of[one] is group)})
 
     def waited_ms(self, group: MessageGroup) -> int:
         """Return how long a group's oldest ready message has waited, give or take a second."""

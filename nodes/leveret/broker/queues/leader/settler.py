@@ -150,7 +150,7 @@ class Settler:
         reply: Callable[[int], None],
         only: Sequence[int] | None = None,
     ) -> None:
-        """Remove the messages that are ready now, or those of them that are in `only`.
+        """Remove the messages that are ready now, or the ready and delayed ones in `only`.
 
         Call `reply` with the count once that is stored.
         """
@@ -163,11 +163,13 @@ class Settler:
                     counts.append(self._purge_ranges(ranges))
                     return
             ready = self._messages.ready_among(sequences)
-            if ready:
+            delayed = list(filter(self._messages.is_delayed, sequences)) if only else []
+            if removed := sorted(ready + delayed) if delayed else ready:
                 self._messages.withdraw(ready)
-                counts.append(len(ready))
-                self.prepare_removal_trace(ready).report("purged")
-                self.drop(ready)
+                self._messages.withdraw_delayed(delayed)
+                counts.append(len(removed))
+                self.prepare_removal_trace(removed).report("purged")
+                self.drop(removed)
 
         def on_done() -> None:
             # An empty command acts as a barrier, because it is applied after the last removal.

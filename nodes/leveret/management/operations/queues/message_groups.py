@@ -161,7 +161,7 @@ def _purge_success_message(result: DeletedCount, arguments: Mapping[str, object]
 async def purge_message_group(
     context: NodeContext, vhost: VhostArgument, queue: str, group: str
 ) -> DeletedCount:
-    """Delete the ready messages of one GROUP of QUEUE.
+    """Delete the ready messages of one GROUP of QUEUE, and a retry that holds it up.
 
     Examples:
       leveret ctl purge_message_group -p shop exports acme
