@@ -1,11 +1,15 @@
 """Calls take turns by key, run in order by key, and wait in the broker for their limits."""
 
+from dataclasses import dataclass
+
 import pytest
 import trio
 
 from leveret.broker.queues.replicated import machine
 from leveret.tasks import App
+from leveret.tasks.calls.message_groups import GROUP_HEADER, group_headers
 from leveret.tasks.exceptions import ImproperlyConfigured
+from leveret.tasks.protocol.message import Request
 from leveret.tasks.worker import permits
 from leveret.testing.tasks import worker
 from tests.tasks.test_permits import Farm, all_of
@@ -126,3 +130,28 @@ async def test_a_retry_holds_up_its_key_only_until_it_expires(leveret_broker, au
 
         assert trio.current_time() - begun < 200
     assert [0, 1] == steps
+
+
+@dataclass
+class Day:
+    year: int
+
+
+@pytest.mark.parametrize("option", ["fair_by", "ordered_by"])
+def test_a_key_function_gets_converted_arguments(option):
+    app = App("shop", set_as_current=False)
+
+    @app.task(name="close", **{option: lambda day: day.year})
+    def close(day: Day):
+        pass
+
+    headers = group_headers(close, Request("close", "id", ({"year": 2020},), {}))
+
+    assert headers[GROUP_HEADER].endswith(":2020")
+
+    @app.workflow(name="audit", **{option: lambda day: day.year})
+    async def audit(flow, day: Day):
+        pass
+
+    start = audit.start_message("start", "run", ([{"year": 2020}], {}), None)
+    assert headers[GROUP_HEADER] == start.properties.headers[GROUP_HEADER]

@@ -51,12 +51,11 @@ def group_headers(task: RunnableTask[..., Any, Any], request: Request) -> dict[s
         ImproperlyConfigured: `fair_by` or `ordered_by` is invalid, or its key isn't plain data.
     """
     check_group_options(task)
-    call = request.args, request.kwargs
     if task.ordered_by:
-        name = group_name("ordered", task.name, key_value(task.ordered_by, task.run, *call))
+        name = group_name("ordered", task.name, _key_of(task, task.ordered_by, request))
         return ordered_headers(name)
     if task.fair_by and not (task.fair_by == task.limit_by and _has_limits(task)):
-        name = group_name("fair", task.name, key_value(task.fair_by, task.run, *call))
+        name = group_name("fair", task.name, _key_of(task, task.fair_by, request))
         return {GROUP_HEADER: name} if name else {}
     try:
         return _limit_headers(task, request)
@@ -77,6 +76,14 @@ def ordered_headers(group: str, *, is_retry: bool = False) -> dict[str, Any]:
     return {GROUP_HEADER: group, "x-group-limit": 1, **first} if group else {}
 
 
+def _key_of(task: RunnableTask[..., Any, Any], key_option: object, request: Request) -> object:
+    """Return a call's key. A key function gets the arguments as their annotated types."""
+    call = request.args, request.kwargs
+    if callable(key_option):
+        call = task._convert_arguments(*call)
+    return key_value(key_option, task.run, *call)
+
+
 def _has_limits(task: RunnableTask[..., Any, Any]) -> bool:
     return bool(task.at_most or task.cluster_rate_limit)
 
@@ -87,10 +94,7 @@ def _limit_headers(task: RunnableTask[..., Any, Any], request: Request) -> dict[
     The workers' permits still enforce the exact limits, because calls may also come from other
     queues or from callers that don't know the task.
     """
-    call = request.args, request.kwargs
-    if callable(task.limit_by):
-        call = task._convert_arguments(*call)
-    key = key_value(task.limit_by, task.run, *call)
+    key = _key_of(task, task.limit_by, request)
     if key is None and callable(task.limit_by):
         return {}
     headers: dict[str, Any] = {GROUP_HEADER: f"{task.name}:{key_text(task.name, key)}"}

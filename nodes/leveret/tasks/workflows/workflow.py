@@ -188,8 +188,8 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
         Raises:
             TypeError, ValueError: an argument or the run's ID is invalid.
         """
-        # Only a check: a worker would pause the run, because there the class may have changed.
-        convert_arguments(self.function, (None, *arguments[0]), arguments[1])
+        # Also a check: a worker would pause the run, because there the class may have changed.
+        args, kwargs = convert_arguments(self.function, (None, *arguments[0]), arguments[1])
         start = Record(records.START, start_id, reply_to=reply_to, traceparent=traceparent())
         start.format = records.RECORD_FORMAT
         if self.timeout_s is not None:
@@ -198,9 +198,9 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
         run = records.checked_history_queue_name(self.name, run_id)
         headers: dict[str, Any] = {}
         if self.fair_by or self.ordered_by:
-            key = key_value(
-                self.fair_by or self.ordered_by, partial(self.function, None), *arguments
-            )
+            key_option = self.fair_by or self.ordered_by
+            call = (args[1:], kwargs) if callable(key_option) else arguments
+            key = key_value(key_option, partial(self.function, None), *call)
             if self.ordered_by:
                 start.ordered_group = group_name("ordered", self.name, key)
                 headers = ordered_headers(start.ordered_group)
