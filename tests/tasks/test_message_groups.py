@@ -155,3 +155,17 @@ def test_a_key_function_gets_converted_arguments(option):
 
     start = audit.start_message("start", "run", ([{"year": 2020}], {}), None)
     assert headers[GROUP_HEADER] == start.properties.headers[GROUP_HEADER]
+
+
+@pytest.mark.parametrize("limit", [{"at_most": 1}, {"cluster_rate_limit": "1/s"}])
+async def test_customers_take_turns_within_a_shared_limit(leveret_broker, autojump_clock, limit):
+    farm = Farm(leveret_broker.url, fair_by="hare", **limit)
+    app = farm.app()
+
+    async with worker(farm.app(), farm.url, concurrency=4), app.open():
+        for _ in range(40):
+            await app.tasks["feed"].send("large", 1)
+        await trio.sleep(0.5)
+        await (await app.tasks["feed"].send("small", 1))
+
+        assert len(farm.begun) <= 15

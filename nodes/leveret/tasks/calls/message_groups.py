@@ -55,10 +55,15 @@ def group_headers(task: RunnableTask[..., Any, Any], request: Request) -> dict[s
         name = group_name("ordered", task.name, _key_of(task, task.ordered_by, request))
         return ordered_headers(name)
     if task.fair_by and not (task.fair_by == task.limit_by and _has_limits(task)):
-        name = group_name("fair", task.name, _key_of(task, task.fair_by, request))
+        key = _key_of(task, task.fair_by, request)
+        if _has_limits(task) and not task.limit_by:
+            # Otherwise one key's backlog would move to the workers, and wait there in order.
+            return _limit_headers(task, key)
+        name = group_name("fair", task.name, key)
         return {GROUP_HEADER: name} if name else {}
     try:
-        return _limit_headers(task, request)
+        key = _key_of(task, task.limit_by, request)
+        return {} if key is None and callable(task.limit_by) else _limit_headers(task, key)
     except Exception:  # noqa: BLE001 - the worker reports an invalid limit or key
         return {}
 
@@ -88,15 +93,12 @@ def _has_limits(task: RunnableTask[..., Any, Any]) -> bool:
     return bool(task.at_most or task.cluster_rate_limit)
 
 
-def _limit_headers(task: RunnableTask[..., Any, Any], request: Request) -> dict[str, Any]:
+def _limit_headers(task: RunnableTask[..., Any, Any], key: object) -> dict[str, Any]:
     """Return the headers that keep a limited task's backlog in the broker.
 
     The workers' permits still enforce the exact limits, because calls may also come from other
     queues or from callers that don't know the task.
     """
-    key = _key_of(task, task.limit_by, request)
-    if key is None and callable(task.limit_by):
-        return {}
     headers: dict[str, Any] = {GROUP_HEADER: f"{task.name}:{key_text(task.name, key)}"}
     if task.at_most:
         headers["x-group-limit"] = DELIVERIES_PER_PERMIT * task.at_most
