@@ -31,12 +31,17 @@ class GroupLab(Lab):
     def __init__(self, limit: int = 0, rate: float = 0, **features: object) -> None:
         self.flagged: set[int] = set()
         self.seen: set[int] = set()
+        self.durabilities: list[object] = []
         self.format = machine.SET_GROUPS_FORMAT
         super().__init__(QueueFeatures(groups=GroupSettings("g", limit, rate), **features))
         self.names: dict[int, str] = {}
 
     def cluster_format(self) -> int:
         return self.format
+
+    def submit(self, command, done, *durability) -> None:
+        self.durabilities += durability
+        super().submit(command, done)
 
     def reset_watermark(self) -> None:
         self.lead.state.delivery_watermark = 1
@@ -359,3 +364,14 @@ def test_purging_an_ordered_group_removes_the_retry_that_holds_it_up():
     lab.run(1_000)
     lab.drain()
     assert [5, 2, 4] == lab.delivered
+
+
+@pytest.mark.parametrize("limit", [0, 1])
+def test_a_no_ack_delivery_is_settled_at_once_if_its_group_waits_for_that(limit):
+    lab = GroupLab(limit)
+    lab.lead.dispatcher.consumers[NODE, CONSUMER].no_ack = True
+    lab.put("aaa")
+    durability = lab.features.durability
+
+    assert [1, 2, 3] == lab.delivered
+    assert {durability if limit else durability.deferred} == set(lab.durabilities)

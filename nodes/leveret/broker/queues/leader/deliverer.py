@@ -80,7 +80,12 @@ class Deliverer:
         ):
             tell(self._ref, ResumeWork())
         if dropped:
-            self._settler.drop(dropped, messages.features.durability.deferred)
+            # A limited group's next message waits for the removal, so that can't be deferred.
+            is_awaited = messages.groups is not None and any(
+                map(messages.groups.has_limit, dropped)
+            )
+            durability = messages.features.durability
+            self._settler.drop(dropped, durability if is_awaited else durability.deferred)
         for consumer in (
             dispatcher.single_active.take_changes()
             if messages.features.single_active_consumer

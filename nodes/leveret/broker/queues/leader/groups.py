@@ -347,6 +347,11 @@ class GroupScheduler:
         messages = self._messages
         return messages.features.max_priority and messages.state.attribute("priority", sequence)
 
+    def has_limit(self, sequence: int) -> bool:
+        """Return whether a message's group has a limit."""
+        group = self._group_of.get(sequence)
+        return group is not None and group.limit > 0
+
     def is_paused(self, name: bytes) -> bool:
         """Return whether an operator has paused a group."""
         return name in (self._messages.state.paused_groups or ())
