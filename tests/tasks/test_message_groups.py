@@ -169,3 +169,26 @@ async def test_customers_take_turns_within_a_shared_limit(leveret_broker, autoju
         await (await app.tasks["feed"].send("small", 1))
 
         assert len(farm.begun) <= 15
+
+
+@pytest.mark.parametrize("name", ["apply", "plain"])
+async def test_a_replacement_goes_before_the_calls_that_wait(leveret_broker, autojump_clock, name):
+    app = App("shop", broker=leveret_broker.url, backend="rpc://", set_as_current=False)
+    steps = []
+
+    @app.task(name="plain")
+    async def plain(order, step):
+        await trio.sleep(5)
+        steps.append(step)
+
+    @app.task(name="apply", bind=True, ordered_by="order")
+    async def apply(self, order, step):
+        await trio.sleep(1)
+        if step == "first":
+            return self.replace(app.tasks[name].si(order, "replacement"))
+        return steps.append(step)
+
+    async with worker(app, leveret_broker.url, concurrency=2), app.open():
+        await all_of(apply.send(1, step) for step in ("first", "next"))
+
+    assert ["replacement", "next"] == steps

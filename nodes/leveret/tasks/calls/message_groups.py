@@ -75,6 +75,15 @@ def retry_headers(request: Request) -> dict[str, Any]:
     return ordered_headers(request.headers[GROUP_HEADER], is_retry=True)
 
 
+def keep_order(replaced: Request, headers: dict[str, Any]) -> None:
+    """Give a replacement the position of the ordered call, unless it has a group of its own."""
+    if "task" in headers and headers.get(GROUP_HEADER) in (
+        None,
+        replaced.headers.get(GROUP_HEADER),
+    ):
+        headers.update(retry_headers(replaced))
+
+
 def ordered_headers(group: str, *, is_retry: bool = False) -> dict[str, Any]:
     """Return the headers that put a message into an ordered group, or none if `group` is ""."""
     first = {"x-group-first": True} if is_retry else {}

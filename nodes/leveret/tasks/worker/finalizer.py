@@ -33,7 +33,7 @@ from leveret.tasks.calls.message_builder import (
     after_publish_notifier,
     apply_before_publish,
 )
-from leveret.tasks.calls.message_groups import retry_headers
+from leveret.tasks.calls.message_groups import keep_order, retry_headers
 from leveret.tasks.calls.planner import ACCUMULATE_TASK, MULTI_PART_HEADER, freeze, plan_messages
 from leveret.tasks.canvas import (
     chord_memberships,
@@ -432,7 +432,10 @@ class TaskFinalizer:
         }
         sig.options.setdefault("task_id", request.id)
         freeze(sig, self._app, request.reply_to)
+        planned_count = len(batch.messages)
         plan_messages(batch, sig, self._app, (), {}, options, request.chain or ())
+        for outgoing in batch.messages[planned_count:]:
+            keep_order(request, outgoing.properties.headers or {})
 
     async def _propagate_failure(
         self, batch: OutgoingBatch, request: Request, outcome: TaskOutcome
