@@ -375,3 +375,17 @@ def test_a_no_ack_delivery_is_settled_at_once_if_its_group_waits_for_that(limit)
 
     assert [1, 2, 3] == lab.delivered
     assert {durability if limit else durability.deferred} == set(lab.durabilities)
+
+
+def test_a_higher_rate_shortens_the_wait_that_a_lower_one_has_caused():
+    lab = GroupLab()
+    lab.put("a", group_rate=1)
+    lab.drain()
+    lab.put("a", group_rate=10)
+    lab.run(99)
+    assert "a" == lab.drain()
+    lab.run(1)
+    assert "aa" == lab.drain()
+    lab.run(100)
+    lab.run(1_000)
+    assert not lab.lead.messages.groups.by_name

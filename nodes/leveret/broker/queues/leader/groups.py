@@ -201,7 +201,11 @@ class GroupScheduler:
         group.options = options
         group.limit = min(limit, options.limit) or limit or options.limit
         rate = min(rate, options.rate) or rate or options.rate
-        group.interval_ms = 1000 / rate if rate else 0.0
+        interval_ms = 1000 / rate if rate else 0.0
+        if interval_ms < group.interval_ms:
+            group.next_start_ms -= group.interval_ms - interval_ms
+            group.has_timer = False  # Its timer would fire too late.
+        group.interval_ms = interval_ms
 
     def _blocks_while_delayed(self, group: MessageGroup, sequence: int) -> bool:
         """Return whether a delayed message is a retry, which an ordered group must wait for."""
@@ -460,9 +464,9 @@ class GroupScheduler:
         for _ in range(STEP_MESSAGES_MAX):
             if not self._timers or self._timers[0][0] > self._messages.now_ms:
                 break
-            group = self.by_name[heappop(self._timers)[1]]
-            group.has_timer = False
-            self._schedule(group)
+            if (group := self.by_name.get(heappop(self._timers)[1])) is not None:
+                group.has_timer = False
+                self._schedule(group)
 
     # Queries for operators
 
