@@ -26,7 +26,7 @@ async def test_a_client_stream_has_keep_alive(is_tls: bool) -> None:
 
 def test_clients_of_the_management_port_inherit_keep_alive() -> None:
     with (
-        _listen(socket.AF_INET, "127.0.0.1", 0, is_shared=False) as listening,
+        _listen(socket.AF_INET, "127.0.0.1", 0, is_shared=False, takes_ipv4=False) as listening,
         socket.create_connection(listening.getsockname()),
         listening.accept()[0] as client,
     ):
