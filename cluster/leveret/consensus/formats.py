@@ -14,7 +14,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-NEWEST_FORMAT: Final = 5
+NEWEST_FORMAT: Final = 6
 """The newest format version that this release supports.
 
 1: the first release.
@@ -23,8 +23,8 @@ NEWEST_FORMAT: Final = 5
 4: the stream protocol's chunks, offsets and consumer groups; speculative apply; preferred shards
 for new queues; message notes.
 5: repair from other replicas; password rehashing; replicated auto-delete queues; confirmed
-acknowledgements; nodes report to new leaders; resumed and relayed links; key indexes of streams;
-message groups."""
+acknowledgements; nodes report to new leaders; resumed and relayed links; key indexes of streams.
+6: message groups."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -23,7 +23,7 @@ a flat list of inclusive ranges, [first, last, …]. The heads are:
 - ``(ADVANCE_WATERMARK, uid, sequence)``: advance the delivery watermark, so that messages below
   `sequence` may be delivered.
 - ``(ADVANCE_WATERMARK, uid, sequence, sequences)``: also clear these later messages for delivery.
-  Needs format 5.
+  Needs format 6.
 - ``(DROP, uid)``: remove a deleted queue.
 - ``(COUNT_REQUEUE, uid, bounds)``: count a requeue of these messages.
 - ``(COUNT_REQUEUE, uid, bounds, min, max)``: also delay each by `min` ms per requeue, up to `max`
@@ -43,7 +43,7 @@ a flat list of inclusive ranges, [first, last, …]. The heads are:
 - ``(REMOVE_KEYED, uid, [[hash, sequences]])``: remove these messages from a stream and from its key
   index. Needs format 5.
 - ``(SET_GROUPS, uid, [[name, is_paused]])``: turn message groups on, and pause or resume these
-  groups. Needs format 5.
+  groups. Needs format 6.
 
 The commands of the stream protocol are in `stream_commands`.
 
@@ -101,7 +101,7 @@ SETTLE_AND_REPORT_FORMAT: Final = 5
 INDEX_KEYS: Final = 34
 REMOVE_KEYED: Final = 35
 SET_GROUPS: Final = 36
-SET_GROUPS_FORMAT: Final = 5
+SET_GROUPS_FORMAT: Final = 6
 
 OK: Final = "ok"
 GONE: Final = "gone"
