@@ -1,4 +1,4 @@
-"""What Measured with `make bench` writes into the page of figures."""
+"""What `make bench` writes into the page of figures."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from xml.etree import ElementTree as ET
 
 from tests.benchmarks.comparison import LEVERET, RABBITMQ, Load, Measured, Row, save, table_of
 
-OURS = Measured(2_000.4, 1_999, 40, (1.25, 30), (2.5, 1_600))
-THEIRS = Measured(1_000, 1_000, 80, (2.5, 15), (5, 100))
+OURS = Measured(2_000.4, 1_999, 40, 3, (1.25, 30), (2.5, 1_600))
+THEIRS = Measured(1_000, 1_000, 80, 4, (2.5, 15), (5, 100))
 ROWS = [
     Row(Load("one node, window 1"), {LEVERET: OURS, RABBITMQ: THEIRS}),
     Row(Load("no confirms", window=0), {LEVERET: OURS, RABBITMQ: THEIRS}),
@@ -17,10 +17,10 @@ ROWS = [
 
 def test_a_load_has_both_brokers_and_the_part_of_one_in_the_other() -> None:
     assert [
-        "| one node, window 1 | Leveret | 2,000 | 1,999 | 40 | 1.2 / 30 | 2.5 / 1,600 |",
-        "| | RabbitMQ | 1,000 | 1,000 | 80 | 2.5 / 15 | 5.0 / 100 |",
-        "| | ÷ | **2.00** | **2.00** | **0.50** | **0.50** / **2.00** | **0.50** / **16** |",
-        "| no confirms | Leveret | - | 1,999 | 40 | - | 2.5 / 1,600 |",
+        "| one node, window 1 | Leveret | 2,000 | 1,999 | 40 | 3.0 | 1.2 / 30 | 2.5 / 1,600 |",
+        "| | RabbitMQ | 1,000 | 1,000 | 80 | 4.0 | 2.5 / 15 | 5.0 / 100 |",
+        "| | ÷ | **2.00** | **2.00** | **0.50** |  | **0.50** / **2.00** | **0.50** / **16** |",
+        "| no confirms | Leveret | - | 1,999 | 40 | 3.0 | - | 2.5 / 1,600 |",
     ] == table_of(ROWS).splitlines()[2:6]
 
 

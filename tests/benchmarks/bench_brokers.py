@@ -1,23 +1,19 @@
-"""Leveret beside RabbitMQ, as one client program sees them: the same program for any AMQP broker.
+"""Measures Leveret and RabbitMQ with the same client, under the loads in `comparison.py`.
 
-One durable queue, persistent messages, publisher confirms in a window, manual acknowledgements
-with a prefetch.  Producer and consumer are processes of their own that speak AMQP through
-`leveret.amqp` over plain blocking sockets, so that the client costs little and the same for all.
+    micromamba create -p /opt/rabbitmq -c conda-forge rabbitmq-server=4.2
+    PATH=/opt/rabbitmq/bin:$PATH make bench
 
-    make bench
+starts both brokers, with one node and then with three, and runs each load on both in turn. It
+prints the table, and saves it with its plot in `docs/reference/figures.md`. It needs a C compiler.
 
-starts both brokers, with one node and then with three, and has them take turns at each load.  It
-prints the table, and saves it with its plot in `docs/reference/figures.md`.  To compare with a
-RabbitMQ that isn't Debian's, put it first on the PATH, or pass its folder:
+    python tests/benchmarks/bench_brokers.py --broker leveret --nodes 1 --load "50 publishers" \\
+        --seconds 3 --profile
 
-    make bench ARGS="--rabbitmq /opt/rabbitmq/sbin"
+runs one load on one broker, and prints where the nodes spend their CPU time.
 
-    python tests/benchmarks/bench_brokers.py amqp://127.0.0.1:5672 [amqp://…] --window 1000 \
-        --seconds 8 --size 1024 [--quorum] [--pids 12,13]
+    python tests/benchmarks/bench_brokers.py amqp://127.0.0.1:5672 [amqp://…] [--pids 12,13]
 
-measures a broker that is there.  With several addresses the producer uses the first one, the
-consumer the last.  CPU is that of `--pids` (the broker's processes), a message published and
-consumed.
+measures a running broker, given the address of each node and the IDs of its processes.
 
     python tests/benchmarks/bench_brokers.py --declares 1000
 
@@ -27,20 +23,16 @@ has both brokers declare as many replicated queues, by 20 connections that wait 
 from __future__ import annotations
 
 import argparse
-import multiprocessing
 import os
 import select
 import signal
-import socket
-import struct
 import sys
 import tempfile
 import time
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from functools import partial
-from multiprocessing.connection import Connection
 from pathlib import Path
-from urllib.parse import urlsplit
 
 import trio
 
@@ -50,37 +42,13 @@ from chaos.cluster import LeveretCluster
 from chaos.machine.hosts import LoopbackHosts
 from chaos.process_cluster import ProcessCluster
 from chaos.rabbitmq import PROGRAM, RabbitCluster
-from leveret.amqp import (
-    Ack,
-    ClientConnection,
-    Delivery,
-    Event,
-    Method,
-    MethodReceived,
-    spec,
-)
-from leveret.amqp.properties import Properties
-from tests.benchmarks.comparison import (
-    LEVERET,
-    LOADS,
-    RABBITMQ,
-    Load,
-    Measured,
-    Row,
-    save,
-    table_of,
-)
+from leveret.amqp import spec
+from tests.benchmarks import profiled_node
+from tests.benchmarks.comparison import LEVERET, LOADS, RABBITMQ, Load, Row, save, table_of
+from tests.benchmarks.traffic import SILENCE_S, Client, cpu_seconds, measure
 
-QUEUE = "bench"
-PREFETCH = 200
 DECLARERS = 20
-BATCH = 256
-"""Messages that the producer writes at once."""
-SILENCE_S = 30.0
-"""A broker that says nothing for so long has failed."""
 START_WITHIN_S = 120.0
-TOTAL_S = 13 * 60.0
-"""Nothing is begun any more after this, so that the end comes within 15 minutes."""
 DEFAULTS = (
     "storage.segment_bytes=64MiB",
     "storage.reserve_bytes=64MiB",
@@ -88,206 +56,7 @@ DEFAULTS = (
 )
 """What the nodes of the chaos suite have smaller."""
 SETTLE_S = 12.0
-"""After a start: leaders are spread, caches are filled."""
-STAMP = struct.Struct(">d")
-"""When a message was sent; the start of its body."""
-TICKS = os.sysconf("SC_CLK_TCK")
-
-
-class Client:
-    """A blocking connection with one channel."""
-
-    def __init__(self, url: str) -> None:
-        parts = urlsplit(url)
-        user = (parts.username or "guest").encode()
-        self.socket = socket.create_connection((parts.hostname, parts.port or 5672))
-        self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self.protocol = ClientConnection(delivery_type=Delivery)
-        self.events: list[Event] = []
-        self.socket.sendall(self.protocol.begin())
-        self.version = self.expect(spec.ConnectionStart).server_properties["version"]
-        self.send_frame(
-            0,
-            spec.ConnectionStartOk(
-                client_properties={},
-                mechanism="PLAIN",
-                response=b"\0" + user + b"\0" + user,
-                locale="en_US",
-            ),
-        )
-        tune = self.expect(spec.ConnectionTune)
-        assert isinstance(tune, spec.ConnectionTune)
-        self.send_frame(0, _tune_ok(tune))
-        self.send_frame(0, spec.ConnectionOpen(virtual_host="/"))
-        self.expect(spec.ConnectionOpenOk)
-        self.send_frame(1, spec.ChannelOpen())
-        self.expect(spec.ChannelOpenOk)
-
-    def send_frame(self, channel: int, method: Method) -> None:
-        self.socket.sendall(self.protocol.send_method(channel, method))
-        self.events += self.protocol.receive_data(b"")
-
-    def receive(self) -> list[Event]:
-        events, self.events = self.events, []
-        while not events:
-            data = self.socket.recv(1 << 18)
-            if not data:
-                raise ConnectionError("the broker closed the connection")
-            events = self.protocol.receive_data(data)
-        return events
-
-    def expect(self, kind: type[Method]) -> Method:
-        while True:
-            events = self.receive()
-            event = events.pop(0)
-            self.events = events + self.events
-            if isinstance(event, MethodReceived) and isinstance(event.method, kind):
-                return event.method
-            raise ConnectionError(f"expected {kind.__name__}, got {event}")
-
-
-def _tune_ok(tune: spec.ConnectionTune) -> Method:
-    return spec.ConnectionTuneOk(
-        channel_max=tune.channel_max, frame_max=tune.frame_max, heartbeat=0
-    )
-
-
-def declare(url: str, load: Load, *, quorum: bool) -> None:
-    client = Client(url)
-    client.send_frame(1, spec.QueueDelete(queue=QUEUE))
-    client.expect(spec.QueueDeleteOk)
-    is_quorum = quorum and load.is_durable
-    arguments = {"x-queue-type": "quorum"} if is_quorum else {}
-    if not load.is_synced:
-        arguments["x-durability"] = "written"
-    client.send_frame(
-        1, spec.QueueDeclare(queue=QUEUE, durable=load.is_durable, arguments=dict(arguments))
-    )
-    client.expect(spec.QueueDeclareOk)
-    client.socket.close()
-
-
-def produce(url: str, load: Load, until: float, pipe: Connection) -> None:
-    """Publish as `load` says; report the count and confirm latencies (s)."""
-    client = Client(url)
-    client.socket.settimeout(SILENCE_S)
-    if load.window:
-        client.send_frame(1, spec.ConfirmSelect())
-        client.expect(spec.ConfirmSelectOk)
-    header = Properties(delivery_mode=2 if load.is_durable else 1).encode(load.size)
-    publish = spec.BasicPublish(exchange="", routing_key=QUEUE)
-    # The frames are made once. Only the time at the start of the body changes.
-    frames = bytearray(client.protocol.send_content(1, publish, header, os.urandom(load.size)))
-    body_at = len(frames) - 1 - load.size
-    every = 1 if load.window == 1 or load.rate else 16
-    sent = confirmed = 0
-    sent_at: dict[int, float] = {}
-    latencies: list[float] = []
-    out: set[int] = set()
-    began = time.time()
-    while True:
-        now = time.time()
-        room = load.window - len(out) if load.window else BATCH
-        if load.rate:
-            room = min(room, int((now - began) * load.rate) - sent)
-        if now < until and room > 0:
-            tags = range(sent + 1, sent + 1 + min(room, BATCH))
-            sent = tags[-1]
-            STAMP.pack_into(frames, body_at, now)
-            client.socket.sendall(frames * len(tags))
-            if load.window:
-                out.update(tags)
-                sent_at.update(dict.fromkeys(tags[-tags[0] % every :: every], now))
-        elif now >= until and not out:
-            break
-        is_full = now >= until or len(out) >= load.window
-        wait_s = SILENCE_S if is_full else 0.001 if load.rate else 0
-        if not load.window or not select.select([client.socket], [], [], wait_s)[0]:
-            continue
-        for event in client.receive():
-            assert isinstance(event, Ack), event
-            now, last = time.time(), event.delivery_tag
-            done = range(confirmed + 1 if event.multiple else last, last + 1)
-            out.difference_update(done)
-            timed = done[-done.start % every :: every]
-            latencies += [now - sent_at.pop(tag) for tag in timed if tag in sent_at]
-            if event.multiple:
-                confirmed = last
-    pipe.send((sent, latencies))
-
-
-def consume(url: str, load: Load, until: float, pipe: Connection) -> None:
-    """Consume, and acknowledge if `load` says so; report the count and latencies (s)."""
-    client = Client(url)
-    client.send_frame(1, spec.BasicQos(prefetch_count=PREFETCH))
-    client.expect(spec.BasicQosOk)
-    client.send_frame(1, spec.BasicConsume(queue=QUEUE, no_ack=not load.is_durable))
-    client.expect(spec.BasicConsumeOk)
-    client.socket.settimeout(3)
-    count = 0
-    latencies: list[float] = []
-    every = 1 if load.window == 1 or load.rate else 16
-    try:
-        while True:
-            events = client.receive()
-            now = time.time()
-            if now < until:
-                count += len(events)
-            for event in events:
-                assert isinstance(event, Delivery), event
-                if event.delivery_tag % every == 0:
-                    latencies.append(now - STAMP.unpack_from(event.body)[0])
-            if load.is_durable:
-                client.send_frame(1, spec.BasicAck(delivery_tag=event.delivery_tag, multiple=True))
-    except TimeoutError:
-        pass
-    pipe.send((count, latencies))
-
-
-def cpu_seconds(pids: list[int]) -> float:
-    total = 0
-    for pid in pids:
-        fields = Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()
-        total += int(fields[11]) + int(fields[12])
-    return total / TICKS
-
-
-def quantile(values: list[float], at: float) -> float:
-    return sorted(values)[int(len(values) * at)] * 1_000 if values else 0.0
-
-
-def run(urls: list[str], load: Load, seconds: float, pids: list[int]) -> Measured:
-    asking = Client(urls[0])
-    asking.socket.close()
-    until = time.time() + seconds + 1
-    ours, theirs = multiprocessing.Pipe()
-    ours_too, theirs_too = multiprocessing.Pipe()
-    before = cpu_seconds(pids)
-    began = time.time()
-    clients = [
-        multiprocessing.Process(target=consume, args=(urls[-1], load, until, theirs_too)),
-        multiprocessing.Process(target=produce, args=(urls[0], load, until, theirs)),
-    ]
-    for client in clients:
-        client.daemon = True
-        client.start()
-    # Or the end of a client that failed would not be heard.
-    theirs.close()
-    theirs_too.close()
-    sent, confirm_s = ours.recv()
-    took = time.time() - began
-    count, deliver_s = ours_too.recv()
-    cpu = cpu_seconds(pids) - before
-    for client in clients:
-        client.join()
-    return Measured(
-        rate=(sent if load.window else count) / took,
-        consumed=count / took,
-        cpu_us=cpu / sent * 1e6,
-        confirm_ms=(quantile(confirm_s, 0.5), quantile(confirm_s, 0.99)),
-        delivery_ms=(quantile(deliver_s, 0.5), quantile(deliver_s, 0.99)),
-        version=asking.version,
-    )
+"""The time that a new cluster gets to spread its leaders."""
 
 
 def declare_many(urls: list[str], count: int, pids: list[int]) -> str:
@@ -319,20 +88,9 @@ def declare_many(urls: list[str], count: int, pids: list[int]) -> str:
     return f"{count} queues in {took:.1f} s: {rate:.0f} a second, {cpu_ms:.1f} ms of CPU each"
 
 
-def compare_declares(count: int, program: Path) -> None:
-    """Print how long each broker takes, with three nodes."""
-    with tempfile.TemporaryDirectory(prefix="leveret-bench-") as folder:
-        clusters = start(Path(folder), 3, program)
-        try:
-            for name, cluster in clusters.items():
-                pids = processes_of([node.pid for node in cluster.nodes])
-                print(f"{name}: {declare_many(cluster.urls, count, pids)}", flush=True)
-        finally:
-            stop(clusters)
-
-
-def processes_of(groups: list[int]) -> list[int]:
-    """Return the processes of these groups: RabbitMQ's are a shell and what it started."""
+def processes_of(cluster: ProcessCluster) -> list[int]:
+    """Return the IDs of the nodes' processes. RabbitMQ's are a shell and its children."""
+    groups = [node.pid for node in cluster.nodes]
     found = []
     for entry in Path("/proc").iterdir():
         if entry.name.isdigit():
@@ -343,109 +101,124 @@ def processes_of(groups: list[int]) -> list[int]:
     return found
 
 
-def start(folder: Path, count: int, program: Path) -> dict[str, ProcessCluster]:
-    """Start a cluster of `count` nodes of each broker; the caller closes them.
-
-    program: RabbitMQ's server; without it there is only Leveret.
-    """
-    clusters: dict[str, ProcessCluster] = {}
-    try:
-        for name in (LEVERET, RABBITMQ):
-            place = folder / f"{name}-{count}"
-            place.mkdir()
+@contextmanager
+def running(count: int, options: argparse.Namespace) -> Iterator[dict[str, ProcessCluster]]:
+    """Run a cluster of `count` nodes for each of the chosen brokers."""
+    with ExitStack() as stack:
+        clusters: dict[str, ProcessCluster] = {}
+        for name in options.brokers:
+            folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="leveret-bench-")))
+            cluster: ProcessCluster
             if name == LEVERET:
-                clusters[name] = LeveretCluster(
-                    place, LoopbackHosts(count), count=count, settings=DEFAULTS
+                settings = (*DEFAULTS, *options.set)
+                cluster = LeveretCluster(
+                    folder, LoopbackHosts(count), count=count, settings=settings
                 )
-            elif program.exists():
-                clusters[name] = RabbitCluster(place, count=count, program=program)
-        for cluster in clusters.values():
+                if options.profile:
+                    profiled_node.install(cluster)
+            else:
+                cluster = RabbitCluster(folder, count=count, program=options.program)
+            clusters[name] = stack.enter_context(closing(cluster))
             cluster.launch()
         for name, cluster in clusters.items():
             print(f"starting {name}, {count} node{'s' * (count > 1)}", flush=True)
-            trio.run(partial(cluster.wait_healthy, within_s=START_WITHIN_S))
-        time.sleep(SETTLE_S)
-    except BaseException:
-        stop(clusters)
-        raise
-    return clusters
+            if problem := trio.run(partial(cluster.wait_healthy, within_s=START_WITHIN_S)):
+                sys.exit(f"{name} didn't start: {problem}")
+        time.sleep(options.settle if count > 1 else 1)
+        yield clusters
 
 
-def stop(clusters: dict[str, ProcessCluster]) -> None:
-    for cluster in clusters.values():
-        cluster.close()
-
-
-def compare(seconds: float, program: Path) -> list[Row]:
-    """Measure both brokers at each load, in turn.
-
-    Raises:
-        TimeoutError: it takes longer than `TOTAL_S`.
-    """
+def compare(loads: Sequence[Load], options: argparse.Namespace) -> list[Row]:
+    """Measure the brokers at each load, in turn."""
     began = time.monotonic()
     rows: list[Row] = []
-    with tempfile.TemporaryDirectory(prefix="leveret-bench-") as folder:
-        for count in sorted({load.nodes for load in LOADS}):
-            clusters = start(Path(folder), count, program)
-            try:
-                pids = {
-                    name: processes_of([node.pid for node in cluster.nodes])
-                    for name, cluster in clusters.items()
-                }
-                for load in (load for load in LOADS if load.nodes == count):
-                    figures: dict[str, Measured] = {}
-                    for name, cluster in clusters.items():
-                        if time.monotonic() - began > TOTAL_S:
-                            raise TimeoutError(f"not done within {TOTAL_S / 60:.0f} minutes")
-                        is_quorum = name == RABBITMQ and count > 1
-                        declare(cluster.urls[0], load, quorum=is_quorum)
-                        figures[name] = run(cluster.urls, load, seconds, pids[name])
-                        done = len(rows) + len(figures) / len(clusters)
-                        print(
-                            f"{done / len(LOADS):4.0%} {time.monotonic() - began:4.0f} s  "
-                            f"{load.name}, {name}: {figures[name].rate:,.0f} a second",
-                            flush=True,
-                        )
-                    rows.append(Row(load, figures))
-            finally:
-                stop(clusters)
+    for count in sorted({load.nodes for load in loads}):
+        with running(count, options) as clusters:
+            for load in (load for load in loads if load.nodes == count):
+                rows.append(Row(load, {}))
+                for name, cluster in clusters.items():
+                    is_profiled = options.profile and name == LEVERET
+                    figures = rows[-1].figures[name] = measure(
+                        cluster.urls,
+                        load,
+                        seconds=options.seconds,
+                        pids=processes_of(cluster),
+                        quorum=name == RABBITMQ and load.uses_quorum_queues,
+                        writes_singly=options.write_singly,
+                        observer=profiled_node.profiling(cluster) if is_profiled else nullcontext(),
+                    )
+                    print(
+                        f"{len(rows) / len(loads):4.0%} {time.monotonic() - began:4.0f} s  "
+                        f"{load.name}, {name}: {figures.consumed:,.0f} a second, "
+                        f"{figures.cpu_us:,.0f} µs each",
+                        flush=True,
+                    )
     return rows
 
 
-def main() -> None:
+def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__.split("\n", 1)[0])
-    parser.add_argument("urls", nargs="*")
-    parser.add_argument("--window", type=int, action="append")
-    parser.add_argument("--size", type=int, default=1024)
-    parser.add_argument("--seconds", type=float, default=6)
-    parser.add_argument("--quorum", action="store_true")
-    parser.add_argument("--pids", type=lambda text: [int(p) for p in text.split(",")], default=[])
-    parser.add_argument("--declares", type=int, help="declare so many replicated queues instead")
-    parser.add_argument("--save", type=Path, help="the page that gets the table and its plot")
-    parser.add_argument(
-        "--rabbitmq", type=Path, default=PROGRAM.parent, help="the folder of its rabbitmq-server"
-    )
+    add = parser.add_argument
+    add("urls", nargs="*", help="the nodes of a running broker")
+    add("--pids", type=lambda text: [int(pid) for pid in text.split(",")], default=[])
+    add("--load", action="append", help="run only the loads whose name contains this text")
+    add("--nodes", type=int, choices=(1, 3), help="run only the loads with so many nodes")
+    add("--broker", choices=(LEVERET.lower(), RABBITMQ.lower()), help="run only this broker")
+    add("--seconds", type=float, default=5, help="the duration of each load")
+    add("--settle", type=float, default=SETTLE_S, help="seconds to wait after a cluster's start")
+    add("--set", action="append", default=[], help="a setting for Leveret's nodes")
+    add("--write-singly", action="store_true", help="one system call per message and per ack")
+    add("--profile", action="store_true", help="print where Leveret spends its CPU time")
+    add("--declares", type=int, help="declare so many replicated queues instead")
+    add("--save", type=Path, help="the page that gets the table and its plot")
+    add("--rabbitmq", type=Path, default=PROGRAM.parent, help="the folder of its rabbitmq-server")
     options = parser.parse_args()
-    program = options.rabbitmq / PROGRAM.name
-    if options.urls:
-        for window in options.window or [1, 100, 1000]:
-            load = Load(f"window {window}", window=window, size=options.size)
-            declare(options.urls[0], load, quorum=options.quorum)
-            figures = run(options.urls, load, options.seconds, options.pids)
-            print(table_of([Row(load, {"broker": figures})]), flush=True)
-        return
+    options.program = options.rabbitmq / PROGRAM.name
+    options.brokers = [
+        name for name in (LEVERET, RABBITMQ) if options.broker in {None, name.lower()}
+    ]
+    if RABBITMQ in options.brokers and not options.urls:
+        if not options.program.exists():
+            parser.error(f"there is no {options.program}. Pass --rabbitmq or --broker leveret.")
+        # RabbitMQ needs the Erlang that was installed with it.
+        os.environ["PATH"] = f"{options.rabbitmq}{os.pathsep}{os.environ['PATH']}"
+    return options
+
+
+def main() -> None:
+    options = parse_options()
+    nodes = (3 if options.urls[1:] else 1) if options.urls else options.nodes
+    loads = [
+        load
+        for load in LOADS
+        if nodes in {None, load.nodes} and any(text in load.name for text in options.load or [""])
+    ]
+    if not loads:
+        sys.exit("No load matches. The loads are:\n" + "\n".join(load.name for load in LOADS))
     # A broker must not outlive an end from outside either.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
     if options.declares:
-        compare_declares(options.declares, program)
-        return
-    rows = compare(options.seconds, program)
-    print(table_of(rows))
-    if not program.exists():
-        print(f"there is no {program} (apt-get install rabbitmq-server): nothing is saved")
-    elif options.save is not None:
-        save(options.save, rows, seconds=options.seconds)
-        print(f"saved in {options.save}")
+        with running(3, options) as clusters:
+            for name, cluster in clusters.items():
+                result = declare_many(cluster.urls, options.declares, processes_of(cluster))
+                print(f"{name}: {result}", flush=True)
+    elif options.urls:
+        run = partial(
+            measure,
+            options.urls,
+            seconds=options.seconds,
+            pids=options.pids,
+            writes_singly=options.write_singly,
+            observer=nullcontext(),
+        )
+        rows = [Row(load, {"broker": run(load, quorum=load.uses_quorum_queues)}) for load in loads]
+        print(table_of(rows))
+    else:
+        rows = compare(loads, options)
+        print(table_of(rows))
+        if options.save and len(loads) == len(LOADS) and not options.broker:
+            save(options.save, rows, seconds=options.seconds)
+            print(f"saved in {options.save}")
 
 
 if __name__ == "__main__":

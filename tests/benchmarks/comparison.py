@@ -17,10 +17,24 @@ BAR = 11
 HEADING = "## Messages a second"
 PLOT = "images/brokers.svg"
 """Beside the page."""
+LEGEND = """\
+| Load | What the clients do |
+|---|---|
+| window 100 | The publisher has up to 100 unconfirmed messages at a time. |
+| 50 publishers, 10 consumers | Each publisher waits for each confirm. The prefetch is 10. |
+| 8 consumers with prefetch 1 | The window is 8. |
+| 200 queues | Each has a consumer. 20 publishers send 1,000 messages a second in all. |
+| 256 KiB | The window is 10. |
+| one queue | The window is 100. |
+| topic | 100 bindings lead to 10 queues with a consumer each. The window is 100. |
+| fanout | A message counts once, but goes to 5 queues with a consumer each. The window is 100. |
+| bulk | Messages have no headers, and the consumer acknowledges many at once. |
+| transient | There are no confirms and no acknowledgements. |
+"""
 
 
 class Load(NamedTuple):
-    """What one producer and one consumer do."""
+    """What the publishers and consumers do. Each has its own connection."""
 
     name: str
     nodes: int = 1
@@ -33,20 +47,47 @@ class Load(NamedTuple):
     """Queue and messages are, and messages are acknowledged."""
     is_synced: bool = True
     """Messages are on disk before anybody hears of them, where the broker can do that."""
+    publishers: int = 1
+    consumers: int = 1
+    prefetch: int = 200
+    queues: int = 1
+    exchange: str = ""
+    """The exchange's type, or "" for the default exchange."""
+    has_headers: bool = True
+    """Whether each message has a few headers and a unique ID."""
+    is_bulk: bool = False
+    """Whether a consumer acknowledges all that it has read at once."""
+
+    @property
+    def uses_quorum_queues(self) -> bool:
+        """Whether RabbitMQ gets quorum queues instead of classic ones."""
+        return self.nodes > 1 or self.has_headers
 
 
-LOADS = (
-    Load("one node, window 1"),
-    Load("one node, window 1, x-durability: written", is_synced=False),
-    Load("one node, window 100", window=100),
-    Load("one node, window 1,000", window=1_000),
-    Load("one node, transient, 100 B, no acknowledgements", window=0, size=100, is_durable=False),
-    Load("three nodes, window 1", nodes=3),
-    Load("three nodes, window 1, x-durability: written", nodes=3, is_synced=False),
-    Load("three nodes, window 100", nodes=3, window=100),
-    Load("three nodes, window 1,000", nodes=3, window=1_000),
-    Load("three nodes, 1,000 a second", nodes=3, window=1_000, rate=1_000),
-    Load("three nodes, 5,000 a second", nodes=3, window=1_000, rate=5_000),
+def _bulk(name: str, **fields: int) -> Load:
+    return Load(f"bulk, {name}", has_headers=False, is_bulk=True)._replace(**fields)
+
+
+_COMMON_LOADS = (
+    Load("50 publishers, 10 consumers", publishers=50, consumers=10, prefetch=10),
+    Load("8 consumers with prefetch 1", window=8, consumers=8, prefetch=1),
+    Load("200 queues", window=100, rate=1_000, publishers=20, consumers=200, queues=200),
+    Load("256 KiB", window=10, size=256 * 1024),
+    Load("one queue", window=100),
+    Load("topic", window=100, consumers=10, queues=10, exchange="topic"),
+    Load("fanout", window=100, consumers=5, queues=5, exchange="fanout"),
+    Load("window 1, no headers", has_headers=False),
+    _bulk("window 1, x-durability: written", is_synced=False),
+    _bulk("window 100", window=100),
+    _bulk("window 1,000", window=1_000),
+)
+LOADS = tuple(
+    load._replace(name=f"{prefix}, {load.name}", nodes=nodes)
+    for prefix, nodes, extra_loads in (
+        ("one node", 1, [_bulk("transient, 100 B", window=0, size=100, is_durable=False)]),
+        ("three nodes", 3, [_bulk(f"{n:,} a second", window=1_000, rate=n) for n in (1000, 5000)]),
+    )
+    for load in (*_COMMON_LOADS, *extra_loads)
 )
 
 
@@ -57,6 +98,7 @@ class Measured(NamedTuple):
     """Messages confirmed a second; without confirms, consumed."""
     consumed: float
     cpu_us: float
+    client_cpu_us: float
     confirm_ms: tuple[float, float]
     delivery_ms: tuple[float, float]
     version: str = ""
@@ -72,7 +114,8 @@ class Row(NamedTuple):
 
 def table_of(rows: Sequence[Row]) -> str:
     """Return the table, in Markdown; the third line of a load is Leveret's part of RabbitMQ's."""
-    head = ["Load", "Broker", "Confirmed a second", "Consumed a second", "CPU µs a message"]
+    head = ["Load", "Broker", "Confirmed a second", "Consumed a second"]
+    head += ["Broker's CPU µs a message", "Client's CPU µs a message"]
     head += ["Confirm ms: p50 / p99", "Delivery ms: p50 / p99"]
     lines = [f"| {' | '.join(head)} |", "|---" * len(head) + "|"]
     for load, figures in rows:
@@ -81,9 +124,10 @@ def table_of(rows: Sequence[Row]) -> str:
             cells = [
                 f"{one.rate:,.0f}" if load.window else "-",
                 f"{one.consumed:,.0f}",
-                f"{one.cpu_us:,.0f}",
-                _pair(one.confirm_ms, _milliseconds) if load.window else "-",
-                _pair(one.delivery_ms, _milliseconds),
+                _short(one.cpu_us),
+                _short(one.client_cpu_us),
+                _pair(one.confirm_ms) if load.window else "-",
+                _pair(one.delivery_ms),
             ]
             lines.append(f"|{name} | {broker} | {' | '.join(cells)} |")
             name = ""
@@ -93,6 +137,7 @@ def table_of(rows: Sequence[Row]) -> str:
                 _part(ours.rate, theirs.rate) if load.window else "",
                 _part(ours.consumed, theirs.consumed),
                 _part(ours.cpu_us, theirs.cpu_us),
+                "",
                 _parts(ours.confirm_ms, theirs.confirm_ms) if load.window else "",
                 _parts(ours.delivery_ms, theirs.delivery_ms),
             ]
@@ -100,11 +145,11 @@ def table_of(rows: Sequence[Row]) -> str:
     return "\n".join(lines)
 
 
-def _pair(values: tuple[float, float], shown: Callable[[float], str]) -> str:
-    return " / ".join(map(shown, values))
+def _pair(values: tuple[float, float]) -> str:
+    return " / ".join(map(_short, values))
 
 
-def _milliseconds(value: float) -> str:
+def _short(value: float) -> str:
     return f"{value:.1f}" if value < 10 else f"{value:,.0f}"
 
 
@@ -126,7 +171,7 @@ def plot_of(rows: Sequence[Row]) -> str:
         ("delivery p50, ms", lambda one: one.delivery_ms[0]),
     ]
     picture = SvgCanvas(960)
-    left, gap, top, bar = 300, 40, 70, 13
+    left, gap, top, bar = 340, 40, 70, 13
     width = (picture.width - left - gap - 24) / 2
     height = top + len(rows) * (2 * bar + 14) + 30
     for place, (broker, color) in enumerate(COLORS.items()):
@@ -160,13 +205,15 @@ def save(page: Path, rows: Sequence[Row], *, seconds: float) -> None:
         f"Measured with `make bench`{against}, on an {machine} with "
         f"{os.cpu_count()} cores. Both brokers were running during the whole measurement. Each "
         f"load ran for {seconds:g} s on each broker, first on Leveret and then on RabbitMQ.\n"
-        "There was one producer, and one consumer with a prefetch of 200. Unless the column "
-        '"Load" says otherwise, messages were 1 KiB in size, persistent, confirmed and '
-        "acknowledged.\n"
-        'With "window 100", the producer has up to 100 unconfirmed messages at a time.\n'
-        "On one node, RabbitMQ used a classic queue, which confirms messages before they are on "
-        "disk. On three nodes, RabbitMQ used a quorum queue, which always waits for the disks. "
-        "Leveret waited for the disk, except in the rows marked "
+        "The client is one thread, written in C. Unless a load says otherwise, it has one queue, "
+        "one publisher, and one consumer with a prefetch of 200. Messages are persistent, have "
+        "1 KiB, three headers and a unique ID, and each is confirmed and acknowledged by itself. "
+        "With three nodes, the clients are spread over all of them, and consumers aren't on their "
+        "publisher's node.\n\n"
+        f"{LEGEND}\n"
+        "Both brokers waited for the disk, and RabbitMQ used quorum queues, with two exceptions. "
+        "On one node and without headers, RabbitMQ used a classic queue, which confirms messages "
+        "before they are on disk. Leveret did the same in the rows marked "
         "[`x-durability: written`](amqp.md#durability).\n"
         "The rows with ÷ show Leveret's figure divided by RabbitMQ's."
     )
