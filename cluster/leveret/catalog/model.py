@@ -382,6 +382,11 @@ class CatalogModel:
 
     # Reading.
 
+    @property
+    def cluster_id(self) -> str:
+        """The cluster's unique ID, or "" before the cluster is founded."""
+        return "" if self.cluster is None else self.cluster.id
+
     def node(self, node: int) -> Node | None:
         return self._nodes.get(node)
 

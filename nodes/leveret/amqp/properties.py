@@ -155,6 +155,21 @@ def with_table_entry(header: bytes, entry: bytes) -> bytes:
     )
 
 
+def without_last_table_entry(header: bytes, entry_bytes: int, *, keep_table: bool) -> bytes:
+    """Undo `with_table_entry`. `keep_table` says whether the header had a table before."""
+    property_flags = flags(header)
+    at = HEADER_BYTES_MIN
+    for _ in range((property_flags & CONTENT_TYPE > 0) + (property_flags & CONTENT_ENCODING > 0)):
+        at += 1 + header[at]
+    (size,) = _LENGTH.unpack_from(header, at)
+    end = at + 4 + size
+    if not keep_table:
+        head = header[: HEADER_BYTES_MIN - 2] + _FLAGS.pack(property_flags & ~HEADERS)
+        return head + header[HEADER_BYTES_MIN:at] + header[end:]
+    table = _LENGTH.pack(size - entry_bytes) + header[at + 4 : end - entry_bytes]
+    return header[:at] + table + header[end:]
+
+
 def find_header(header: bytes, name: bytes) -> bytes:
     """Return the still-encoded value of one header in a content header payload, or b"".
 

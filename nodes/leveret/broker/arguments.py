@@ -18,6 +18,7 @@ from .routing.exchange_types import (
     DELAYED_MESSAGE,
     DELAYED_TYPE_ARGUMENT,
     EXCHANGE_TYPES,
+    FEDERATION_UPSTREAM,
     check_hash_exchange,
     effective_type,
 )
@@ -256,7 +257,7 @@ def check_exchange_declaration(exchange_type: str, arguments: Mapping[str, objec
             raise errors.precondition_failed(
                 f"Invalid argument, '{DELAYED_TYPE_ARGUMENT}' must be an existing exchange type"
             )
-    elif exchange_type not in EXCHANGE_TYPES:
+    elif exchange_type not in EXCHANGE_TYPES and exchange_type != FEDERATION_UPSTREAM:
         problem = "unknown" if exchange_type else "invalid"
         raise errors.precondition_failed(f"{problem} exchange type '{exchange_type}'")
     if effective_type(exchange_type, arguments) == CONSISTENT_HASH:

@@ -27,6 +27,7 @@ from .queues.expiry_override import effective_arguments
 from .queues.features import resolve_features
 from .queues.idle_reaper import IdleQueueReaper
 from .queues.interfaces import MoveDestination, QueueActorState
+from .queues.leader.queue_leader import QueueLeader
 from .queues.logs.last_messages import LastMessageReader
 from .queues.logs.queue_logs import QueueLogs
 from .queues.messages import (
@@ -365,6 +366,12 @@ class ActorDirectory:
         """Return the number of unacknowledged messages in a queue that this node leads."""
         actor_state = self._actor_states.get(uid)
         return 0 if actor_state is None else actor_state.unacked
+
+    def wants_messages(self, uid: int) -> bool:
+        """Return whether a queue that this node leads is empty, and has an idle consumer."""
+        actor_state = self._actor_states.get(uid)
+        leader = None if actor_state is None else actor_state.leader
+        return isinstance(leader, QueueLeader) and leader.dispatcher.wants_messages
 
     def actor_counts(self) -> tuple[int, int]:
         """Return how many exchange and queue actors there are."""

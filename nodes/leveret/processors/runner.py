@@ -250,11 +250,10 @@ class ProcessorRunner:
             case WebCallDefinition() | WebHookDefinition():
                 from .web_calls import WebCaller  # noqa: PLC0415 - imported lazily
 
-                cluster = self._model.cluster
                 caller = WebCaller(
                     definition,
                     self._services.web_hosts,
-                    cluster_id="" if cluster is None else cluster.id,
+                    cluster_id=self._model.cluster_id,
                     now_ms=self._directory.now_ms,
                     in_thread=self._in_thread,
                     on_blocked=partial(setattr, stats, "waits_for"),

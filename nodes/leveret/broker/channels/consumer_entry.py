@@ -16,7 +16,16 @@ class ConsumerEntry:
     Messages fetched with basic.get are held by a pseudo-consumer, which has such a record too.
     """
 
-    __slots__ = ("auto_ack", "buffered", "consumer", "encoder", "is_ready", "own_prefetch", "uid")
+    __slots__ = (
+        "auto_ack",
+        "buffered",
+        "consumer",
+        "encoder",
+        "is_ready",
+        "own_prefetch",
+        "position_header",
+        "uid",
+    )
 
     def __init__(
         self,
@@ -37,6 +46,8 @@ class ConsumerEntry:
         If `consumer.no_ack` is set, the queue's leader acknowledges them. Otherwise the channel
         does, so that it can still requeue messages that it hasn't written yet."""
         self.encoder = encoder
+        self.position_header: str | None = None
+        """The header in which the consumer wants each message's position, if it does."""
         self.is_ready = False
         """Whether consume-ok has been written."""
         self.buffered: list[Deliver] = []

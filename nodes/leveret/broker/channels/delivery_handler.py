@@ -18,6 +18,7 @@ from leveret.broker.stream_arguments import OFFSET_ARGUMENT
 
 from .consumer_entry import ConsumerEntry
 from .notifications import report_consumer_event, send_to_queue, trace_deliveries
+from .positions import PositionEncoder
 from .unacked import REVOKED_UID, UnackedMessage
 
 if TYPE_CHECKING:
@@ -230,10 +231,14 @@ class DeliveryHandler:
         out, frame_max, tag = connection.out, connection.frame_max, self._last_delivery_tag
         encoder, is_held, unacked = entry.encoder, not entry.auto_ack, self._ack_handler.unacked
         assert encoder is not None
+        append = encoder.append
+        if entry.position_header is not None:
+            queue = f"{connection.services.catalog.model.cluster_id}.{message.uid}"
+            append = PositionEncoder(encoder, entry.position_header, queue, sequences).append
         size_bytes = 0
         for sequence, record, is_redelivered in zip(sequences, records, redelivered, strict=True):
             tag += 1
-            encoder.append(out, tag, is_redelivered, record, frame_max)
+            append(out, tag, is_redelivered, record, frame_max)
             size_bytes += len(record)
             if is_held:
                 unacked[tag] = UnackedMessage(message.uid, sequence, consumer)

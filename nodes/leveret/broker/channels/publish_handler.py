@@ -81,6 +81,7 @@ class PublishHandler:
         self._permissions = connection.permissions
         self._flow = connection.flow
         self._publisher_sequence = publisher_sequence
+        self._target_queue = connection.session.target_queue
         self._delivery_handler = delivery_handler
         self._transaction = transaction
         self.confirms: ConfirmTracker | None = None
@@ -206,6 +207,13 @@ class PublishHandler:
             self.flush_batch()
         return True
 
+    def renumber(self, sequence: PublisherSequence) -> None:
+        """Number the following messages from `sequence` on. The open batch must be flushed."""
+        published = 0 if self.confirms is None else self.confirms.last_issued_tag
+        self._publisher_sequence = sequence._replace(
+            last_sequence=sequence.last_sequence - published
+        )
+
     def flush_batch(self) -> None:
         """Send the open batch to its exchange, or hold it in the transaction."""
         batch, self.open_batch, self._batch_key = self.open_batch, None, None
@@ -222,6 +230,8 @@ class PublishHandler:
     def send_batch(self, batch: PublishBatch, actor: Ref[PublishBatch]) -> None:
         """Send `batch` to the exchange `actor`, in order after all earlier batches."""
         batch.sender = self._client_identity
+        if self._target_queue is not None:
+            batch.exchange, batch.routing_key, batch.cc_keys = "", self._target_queue, NO_CC_KEYS
         if batch.is_always_traced and batch.routing_key == TASK_OUTCOMES_ROUTING_KEY:
             self._recorder.on_unroutable(self._vhost, batch)
         self._flow.on_batch_sent(batch)

@@ -48,6 +48,10 @@ class Session:
         self.connected_at_ms = 0
         """The time of the login, in milliseconds since 1970."""
         self.sent_bytes = 0
+        self.is_link = False
+        """Whether the client is one of this node's shovels or federation links, and has no user."""
+        self.target_queue: str | None = None
+        """For a link, the queue that gets every message, whatever its exchange and routing key."""
         self.supports_cancel_notify = can_cancel
         """Whether the client wants to be notified when the broker cancels one of its consumers."""
         self.supports_blocked_notify = can_block

@@ -251,7 +251,7 @@ class Listener:
         model, session = self._services.catalog.model, client.session
         if model.vhost(session.vhost) is None:
             client.close(f"vhost '{session.vhost}' is deleted")
-        elif model.user(session.user) is None:
+        elif model.user(session.user) is None and not session.is_link:
             client.close(f"user '{session.user}' is deleted")
 
     async def _serve_client_safely(

@@ -39,6 +39,7 @@ class ServerInfo:
         mechanisms: Collection[str],
         default_vhost: str = "/",
         mqtt_vhost: str = "/",
+        cluster_id: Callable[[], str] = str,
     ) -> None:
         """Store the values to announce.
 
@@ -50,6 +51,7 @@ class ServerInfo:
         self._addresses = addresses
         self._supports_format = supports_format
         self._cluster_name = cluster_name
+        self._cluster_id = cluster_id
         self._properties: dict[str, Value] = {
             "copyright": "Copyright (c) the authors of Leveret",
             "information": "Licensed under the Apache License 2.0",
@@ -81,6 +83,7 @@ class ServerInfo:
                 addresses.append(address)
         now: dict[str, Value] = {
             "cluster_name": self._cluster_name(),
+            "cluster_id": self._cluster_id(),
             "cluster_addresses": addresses,
             "stream_keys": self._supports_format(STREAM_KEYS_FORMAT),
         }

@@ -20,6 +20,12 @@ DELAYED_MESSAGE: Final = "x-delayed-message"
 Delayed messages wait in their destination queues, not in the exchange."""
 DELAYED_TYPE_ARGUMENT: Final = "x-delayed-type"
 
+FEDERATION_UPSTREAM: Final = "x-federation-upstream"
+"""The type of the exchange through which a federation link collects messages at its upstream.
+
+It routes like a fanout exchange. The link itself drops messages that have made too many hops."""
+FEDERATION_FORMAT: Final = 6
+"""The first format in which all nodes know that type, and can run links."""
 
 HASH_HEADER: Final = "hash-header"
 """The argument of a consistent-hash exchange that names the header to hash."""
@@ -30,6 +36,8 @@ HASH_PROPERTIES: Final = ("correlation_id", "message_id", "timestamp")
 
 def effective_type(exchange_type: str, arguments: Mapping[str, object]) -> str:
     """Return the type by which an exchange routes. A delayed exchange wraps another type."""
+    if exchange_type == FEDERATION_UPSTREAM:
+        return "fanout"
     return (
         str(arguments.get(DELAYED_TYPE_ARGUMENT))
         if exchange_type == DELAYED_MESSAGE

@@ -293,6 +293,7 @@ class ConfirmWindow:
         The broker doesn't identify the message, so pick the first one with the same content and
         route. Identical messages are routed alike.
         """
+        returned = None
         for publish in self._unconfirmed:
             if (
                 publish.is_mandatory
@@ -302,17 +303,21 @@ class ConfirmWindow:
                 and publish.routing_key == method.routing_key
                 and publish.exchange == method.exchange
             ):
-                error = Unroutable(
-                    f"{method.reply_code} {method.reply_text}: the message for "
-                    f"{publish.destination_text} was returned, because it matches no queue. "
-                    "Declare the queue, or bind one to the exchange.",
-                    reply_code=method.reply_code,
-                    reply_text=method.reply_text,
-                )
-                error.exchange, error.routing_key = method.exchange, method.routing_key
-                error.body, error.properties = body, Properties.decode(header)
-                publish.return_error = error
-                return
+                if publish.header == header:
+                    returned = publish
+                    break
+                returned = returned or publish  # the broker may have changed the properties
+        if returned is not None:
+            error = Unroutable(
+                f"{method.reply_code} {method.reply_text}: the message for "
+                f"{returned.destination_text} was returned, because it matches no queue. "
+                "Declare the queue, or bind one to the exchange.",
+                reply_code=method.reply_code,
+                reply_text=method.reply_text,
+            )
+            error.exchange, error.routing_key = method.exchange, method.routing_key
+            error.body, error.properties = body, Properties.decode(header)
+            returned.return_error = error
 
     def find_close_causes(self, error: ChannelClosed) -> list[PendingPublish]:
         """Return the messages that may have caused the broker to close the channel."""

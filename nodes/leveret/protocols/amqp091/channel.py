@@ -16,6 +16,7 @@ from leveret.broker.channels.interfaces import Connection
 from leveret.broker.channels.operations import bindings, consumers, exchanges, queues, requests
 from leveret.broker.channels.operations.names import no_queue_error
 from leveret.broker.direct_reply_to import REPLY_QUEUE
+from leveret.broker.publishing.publisher_sequence import parse_publisher_sequence
 
 from . import confirmed_acks, direct_reply_to
 
@@ -120,7 +121,11 @@ class Amqp091Channel(Channel):
                     raise errors.not_implemented("active=false")
                 self._reply(spec.ChannelFlowOk(active=True))
             case spec.AccessRequest():
-                self._reply(spec.AccessRequestOk(ticket=1))
+                if (sequence := parse_publisher_sequence(method.realm)) is None:
+                    self._reply(spec.AccessRequestOk(ticket=1))
+                else:  # The reply doesn't wait for confirms, which would stall the next messages.
+                    self.publish_handler.renumber(sequence)
+                    self._write(spec.AccessRequestOk(ticket=1))
             case spec.TxSelect():
                 if self.publish_handler.confirms is not None:
                     raise errors.precondition_failed("cannot switch from confirm to tx mode")

@@ -45,6 +45,7 @@ CAPABILITIES: Final[dict[str, Value]] = {
     "direct_reply_to": True,
     # Leveret's extensions: see docs/reference/amqp.md.
     "publisher_deduplication": True,
+    "publisher_renumbering": True,
     "confirmed_acks": True,
 }
 

@@ -10,6 +10,7 @@ import trio
 from leveret.amqp import errors
 from leveret.broker.arguments import decode_arguments
 from leveret.broker.channels.consumer_entry import ConsumerEntry
+from leveret.broker.channels.positions import POSITION_ARGUMENT, POSITION_NAME_MAX
 from leveret.broker.queues.messages import (
     Attach,
     Cancel,
@@ -138,6 +139,9 @@ async def consume(
         channel.prefetch,
         auto_ack=no_ack,
     )
+    position_header = arguments.get(POSITION_ARGUMENT)
+    if isinstance(position_header, str):
+        entry.position_header = position_header[:POSITION_NAME_MAX]
     channel.consumers[tag] = entry
     if channel.ack_handler.shared_prefetch is not None:
         channel.ack_handler.shared_prefetch.add_consumer(entry)

@@ -15,6 +15,7 @@ from leveret.broker.arguments import (
 )
 from leveret.broker.channels.publish_handler import no_exchange_error
 from leveret.broker.queues.messages import GetCounts
+from leveret.broker.routing.exchange_types import FEDERATION_FORMAT, FEDERATION_UPSTREAM
 from leveret.catalog.catalog import ChangeRefused
 from leveret.catalog.commands import (
     DeclareExchange,
@@ -78,6 +79,9 @@ async def declare_exchange(
     vhost, name = channel.vhost, strip_newlines(name)
     await ensure_event_exchange(channel, name)
     check_exchange_declaration(type, arguments)
+    directory = channel.services.directory
+    if type == FEDERATION_UPSTREAM and not directory.supports_format(FEDERATION_FORMAT):
+        raise errors.precondition_failed(f"exchange type '{type}' needs all nodes to be upgraded")
     check_not_default_exchange(name)
     check_permission(channel, "exchange", name, "configure")
     alternate = arguments.get("alternate-exchange")

@@ -84,6 +84,14 @@ class Dispatcher:
         """The subscribed consumer if there is exactly one, otherwise None."""
         return next(iter(self._round_robin)) if len(self._round_robin) == 1 else None
 
+    @property
+    def wants_messages(self) -> bool:
+        """Whether no message is ready, although a consumer of priority 0 or more has room."""
+        return not self.messages.ready_count and any(
+            one.priority >= 0 and one.available_credit() and not one.read_ahead_count
+            for one in self._round_robin
+        )
+
     def has_exclusive_consumer(self) -> bool:
         """Return whether the queue has an exclusive consumer."""
         only = self.only_consumer
