@@ -294,6 +294,36 @@ async def test_groups_get_only_a_few_megabytes_ahead_of_the_disk(autojump_clock:
         assert 13 == log.durable_index
 
 
+@pytest.mark.parametrize("then", ["write", "wait", "nothing"])
+async def test_an_expected_write_shares_the_sync_of_the_write_before_it(
+    then: str, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with running(new_disk(), JournalConfig()) as journal:
+        barrier, log = journal.sync_barrier, journal.log(1)
+        barrier.applies_before_sync = True
+        log.append(b"first", 1, 1)
+        await settle(journal)
+        await trio.sleep(0.1)
+        syncs, on_synced = [], journal._on_synced
+        monkeypatch.setattr(journal, "_on_synced", lambda: syncs.append(on_synced()))
+
+        with current_turn():
+            barrier.expects_second_write = True
+            log.append(b"second", 2, 1)
+        assert barrier.is_closed
+        assert barrier.is_sync_postponed
+        with current_turn():
+            if then == "write":
+                log.append(b"third", 3, 1)
+            elif then == "wait":
+                barrier.call_when_durable(lambda: None)
+        assert barrier.is_sync_postponed == (then == "nothing")
+        await barrier.wait_durable()
+
+        assert journal.appended_count == journal.durable_count
+        assert 1 == len(syncs)
+
+
 @pytest.mark.parametrize("seed", range(10))
 async def test_writes_and_waiters_may_meet_the_end_of_a_sync_in_any_order(
     seed: int, autojump_clock: MockClock
@@ -305,6 +335,7 @@ async def test_writes_and_waiters_may_meet_the_end_of_a_sync_in_any_order(
         waited, released = [], []
         for turn in range(300):
             with current_turn():
+                barrier.expects_second_write = rng.random() < 0.2
                 for action in rng.choices(("append", "wait"), k=rng.randint(1, 3)):
                     if action == "append":
                         log.append(bytes(rng.choice((10, 9_000))), log.last_index + 1, 1)

@@ -18,6 +18,7 @@ journal keeps its buffer and retries twice a second.
 from __future__ import annotations
 
 import logging
+import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
@@ -51,6 +52,7 @@ _DISK_FULL_RETRY_DELAY_S = 0.5
 _SEGMENT_BYTES_MIN = 1 << 16  # This is the smallest segment size to try on a nearly full disk.
 _MARK_DURABLE_INTERVAL_S = 1.0
 _CHECKPOINT_SPACING_FACTOR = 16
+_SECOND_WRITE_TIMEOUT_S = 0.005  # This is how long a sync may wait for an expected write.
 # This limits how much data a power loss can destroy in queues with `x-durability: written`.
 _UNSYNCED_BYTES_MAX = 8 << 20
 
@@ -352,7 +354,7 @@ class Journal:
                     while True:
                         await self._sync(active.wait_synced)
         finally:
-            self._idle_scope = None
+            self._idle_scope, self.sync_barrier.is_sync_postponed = None, False
 
     def _wake_writer(self) -> None:
         idle, self._idle_scope = self._idle_scope, None
@@ -397,14 +399,26 @@ class Journal:
             except OSError:
                 return False  # nothing was written; the writer retries and handles the error
             self._on_written(active, (), *flush)
-        if not is_syncing:
+        barrier = self.sync_barrier
+        if barrier.expects_second_write and barrier.applies_before_sync and not is_syncing:
+            self._postpone_sync()
+        elif not is_syncing:
             if not active.start_sync():
                 return False
             self._syncing_count = self._written_count
-        if self.sync_barrier.applies_before_sync:
-            self.sync_barrier.close(self._written_count)
+            if barrier.is_sync_postponed and self._idle_scope is not None:
+                barrier.is_sync_postponed, self._idle_scope.deadline = False, math.inf
+        barrier.expects_second_write = False
+        if barrier.applies_before_sync:
+            barrier.close(self._written_count)
             self._notify_durable()
         return True
+
+    def _postpone_sync(self) -> None:
+        """Leave the sync to the next write or waiter, or after a timeout to the writer task."""
+        if not self.sync_barrier.is_sync_postponed and self._idle_scope is not None:
+            self.sync_barrier.is_sync_postponed = True
+            self._idle_scope.deadline = trio.current_time() + _SECOND_WRITE_TIMEOUT_S
 
     async def _write_next_flush(self) -> None:
         """Write a batch of buffered records to the page cache, or sleep if the disk is full."""
@@ -597,9 +611,12 @@ class Journal:
             self._on_synced()
 
     def _poll_sync(self) -> None:
-        """Check without blocking whether the current sync has finished."""
+        """Check without blocking whether the current sync has finished, or start it."""
         active = self._active_segment
-        if active is not None and active.poll_synced():
+        if self.sync_barrier.is_sync_postponed:
+            if not self._turn.call_at_end(self._write_now):
+                self._wake_writer()
+        elif active is not None and active.poll_synced():
             self._on_synced()
 
     def _on_synced(self) -> None:

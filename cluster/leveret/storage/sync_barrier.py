@@ -20,7 +20,10 @@ class SyncBarrier:
 
     applies_before_sync: whether groups may apply entries before the sync. This is allowed only
         until the first peer connects.
+    expects_second_write: whether the next write is followed at once by another. If entries are
+        applied before the sync, the two writes then share one sync. The journal resets it.
     is_closed: whether something was applied that isn't on disk yet.
+    is_sync_postponed: whether the sync is waiting for that second write.
     written_count: the number of journal records up to the last one that was applied before its
         sync.
     durable_count: the number of journal records on disk.
@@ -31,7 +34,9 @@ class SyncBarrier:
         "_waiters",
         "applies_before_sync",
         "durable_count",
+        "expects_second_write",
         "is_closed",
+        "is_sync_postponed",
         "poll_sync",
         "written_count",
     )
@@ -43,10 +48,11 @@ class SyncBarrier:
     ) -> None:
         """Create an open barrier.
 
-        poll_sync: opens the barrier if the sync has finished.
+        poll_sync: opens the barrier if the sync has finished, and starts a postponed sync.
         call_at_turn_end: schedules a callback to run after all ready actors have run.
         """
         self.applies_before_sync = self.is_closed = False
+        self.expects_second_write = self.is_sync_postponed = False
         self.written_count = self.durable_count = 0
         self.poll_sync = poll_sync
         self._waiters: deque[tuple[int, Callable[[], None]]] = deque()

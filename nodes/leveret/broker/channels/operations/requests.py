@@ -159,6 +159,9 @@ async def submit_queue_declaration(
     await channel.services.catalog.wait_for_format(command)
     answers: list[CommandResult[Queue] | Refusal] = []
     answered = trio.Event()
+    # A workflow's start message follows the declaration of its history. On a single node, one disk
+    # sync stores the queue and both copies of that message, if the queue's actor runs by then.
+    starts_run = is_history_queue(command.name)
 
     def on_result(answer: CommandResult[Queue] | Refusal) -> None:
         # If the command was submitted twice, the result may be `exists` even though this command
@@ -167,17 +170,18 @@ async def submit_queue_declaration(
             queue = cast("Queue", answer.entity)
             if queue.exclusive and owns_queue(channel, queue):
                 channel.connection.exclusive_queues.add(queue)
-        if isinstance(answer, CommandResult) and is_history_queue(command.name):
-            # The workflow's start message will follow. If the queue's actor is already running by
-            # then, one disk sync stores both copies of that message.
+        if isinstance(answer, CommandResult) and starts_run:
             channel.services.directory.queue(cast("Queue", answer.entity).uid)
         answers.append(answer)
         answered.set()
 
     catalog = channel.services.catalog
     with current_turn():  # A single-node cluster replies within this event loop iteration.
+        channel.services.sync_barrier.expects_second_write = starts_run
         catalog.submit(command, on_result)
-    if not answers:
+    if answers and starts_run:
+        await trio.lowlevel.cancel_shielded_checkpoint()  # lets the actor start
+    elif not answers:
         with trio.move_on_after(REQUEST_TIMEOUT_S):
             await answered.wait()
     if not answers:
