@@ -115,10 +115,11 @@ class Pacer:
         if self._is_admitted:
             self._is_admitted = False
             return False
-        return (
-            self._scheduler.spent_s > SLICE_S
-            and size_bytes * self._estimated_s_per_byte > CHEAP_WORK_S
-        )
+        return self._scheduler.spent_s > SLICE_S and not self.is_cheap(size_bytes)
+
+    def is_cheap(self, size_bytes: int) -> bool:
+        """Return whether processing `size_bytes` is expected to be so quick that it never waits."""
+        return size_bytes * self._estimated_s_per_byte <= CHEAP_WORK_S
 
     def defer(
         self, size_bytes: int, resume: Callable[[], object], since_s: float | None = None
@@ -162,11 +163,14 @@ class Pacer:
         self._started_s = _now_s()
 
     def __exit__(self, *_: object) -> None:
-        took_s = _now_s() - self._started_s
+        self.record(_now_s() - self._started_s, self._slice_bytes)
+
+    def record(self, took_s: float, size_bytes: int) -> None:
+        """Count a slice that the caller has timed itself."""
         self._scheduler.spent_s += took_s
         # The estimate falls slowly, so that one cheap slice doesn't hide the expensive ones.
         self._estimated_s_per_byte = max(
-            took_s / self._slice_bytes, self._estimated_s_per_byte / 2, S_PER_BYTE_MIN
+            took_s / size_bytes, self._estimated_s_per_byte / 2, S_PER_BYTE_MIN
         )
 
 

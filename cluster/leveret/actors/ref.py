@@ -152,6 +152,11 @@ class Ref(Generic[M_contra]):
         """The number of messages in the mailbox."""
         return len(self._queue)
 
+    @property
+    def is_congested(self) -> bool:
+        """Whether the mailbox is above its high watermark, so that `wait_for_room` would wait."""
+        return len(self._queue) > self._high_watermark and not self._is_closed
+
     def queued_messages(self) -> list[object]:
         """Return the queued messages without removing them."""
         return list(self._queue)
@@ -215,7 +220,7 @@ class Ref(Generic[M_contra]):
         Blocked senders resume when the mailbox has drained to half the watermark, so they are woken
         rarely and together. This is not a checkpoint if there is room or the actor is closed.
         """
-        while len(self._queue) > self._high_watermark and not self._is_closed:
+        while self.is_congested:
             if self._blocked_senders is None:
                 self._blocked_senders = ParkingLot()
             await self._blocked_senders.park()

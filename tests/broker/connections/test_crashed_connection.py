@@ -20,7 +20,7 @@ PLACES = {
     "a flush": [(AckHandler, "flush_acks")],
     "a method, and then the clean-up": [(Channel, "publish"), (Channel, "close")],
     "an operation": [(queues, "declare_queue")],
-    "the reader": [(FlowControl, "wait_until_readable")],
+    "the reader": [(FlowControl, "is_readable")],
     "a task": [(Channel, "wait_idle")],
 }
 

@@ -253,20 +253,26 @@ class FlowControl:
             self._stop_reading()
         self._resume_if_possible()
 
+    def is_readable(self) -> bool:
+        """Return whether the socket may be read without `wait_until_readable`."""
+        return not (self._must_wait() or (self.lag is not None and self._must_pause_for(self.lag)))
+
+    def _must_pause_for(self, lag: ConsumerLag) -> bool:
+        return lag.is_behind and self._lagging_messages >= MESSAGES_PER_LAG_PAUSE
+
+    def _must_wait(self) -> bool:
+        return self._is_reading_stopped or (
+            (self.budget.is_exhausted or self.unfinished_bytes >= LARGE_PARTIAL_BYTES)
+            and not self._has_budget()
+        )
+
     async def wait_until_readable(self) -> None:
         """Wait until the socket may be read. This is a checkpoint only if it waits."""
-        if (
-            self.lag is not None
-            and self.lag.is_behind
-            and self._lagging_messages >= MESSAGES_PER_LAG_PAUSE
-        ):
+        if self.lag is not None and self._must_pause_for(self.lag):
             self._lagging_messages = 0
             with trio.move_on_after(LAG_PAUSE_S):
                 await self.lag.wait_caught_up()
-        while self._is_reading_stopped or (
-            (self.budget.is_exhausted or self.unfinished_bytes >= LARGE_PARTIAL_BYTES)
-            and not self._has_budget()
-        ):
+        while self._must_wait():
             self._is_waiting = True
             await self._resumed.wait()
             if not self._has_budget():

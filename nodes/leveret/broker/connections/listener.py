@@ -28,6 +28,7 @@ from .connection_limiter import ConnectionLimiter
 from .login import HandshakeFailed, LoginBase
 from .messages import Blocked, Shutdown
 from .peer_info import PeerInfo, publish_closed_event
+from .poller import SocketPoller
 from .protocol_handler import ProtocolHandler
 from .proxy_protocol import Networks, is_loopback_address, is_trusted, read_proxy_header
 from .reader import serve_connection
@@ -95,6 +96,7 @@ class Listener:
         self._server_info = server_info
         self._config = config
         self._sockets = sockets
+        self._poller = SocketPoller()
         self._connections: dict[int, ConnectedClient] = {}
         self._last_connection_number = 0
         self.connection_limiter = ConnectionLimiter(
@@ -438,6 +440,7 @@ class Listener:
                 stream,
                 flow,
                 self._services,
+                self._poller,
                 on_started,
             )
         finally:

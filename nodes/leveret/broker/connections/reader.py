@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import logging
-from contextlib import nullcontext
-from typing import TYPE_CHECKING, Any, Final
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, cast
 
 import trio
 
@@ -12,16 +12,17 @@ from leveret.actors import Actor, ActorStopped, Pacer, Ref, current_turn, superv
 
 from .context import ConnectionContext
 from .messages import ClientDisconnected, EventsReceived, TaskCrashed
-from .sockets import DISCONNECT_ERRORS, ClientStream
+from .sockets import DISCONNECT_ERRORS, ClientStream, TcpStream
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Awaitable, Callable
 
     from leveret.broker.clients.flow_control import FlowControl
     from leveret.broker.clients.services import BrokerServices
     from leveret.broker.clients.session import Session
 
     from .codec import Codec
+    from .poller import SocketPoller
     from .protocol_handler import ProtocolHandler
 
 log = logging.getLogger(__name__)
@@ -64,6 +65,7 @@ async def serve_connection(
     stream: ClientStream,
     flow: FlowControl,
     services: BrokerServices,
+    poller: SocketPoller,
     on_started: Callable[[Ref[object]], None],
 ) -> None:
     """Serve a client until it disconnects and its resources are released.
@@ -105,6 +107,7 @@ async def serve_connection(
                             flow,
                             actor.estimate_memory,
                             handler.read_bytes_max,
+                            poller,
                         )
                 finally:
                     tell(ref, ClientDisconnected())
@@ -124,50 +127,23 @@ async def read_socket(
     flow: FlowControl,
     estimate_memory: Callable[[list[Any], int], int],
     bytes_max: int = 0,
+    poller: SocketPoller | None = None,
 ) -> None:
     """Read, decode and forward the client's input, under flow control, until it ends.
 
     estimate_memory: see `ConnectionActor.estimate_memory`.
+    poller: reads for this task whenever it can.
     """
-    turn, pacer, unpaced = current_turn(), Pacer(), nullcontext()
-    size_bytes = 0  # This counts the bytes read since the last complete event.
-    read_bytes = READ_BYTES
+    reader = _Reader(stream, protocol, ref, flow, estimate_memory, bytes_max)
+    descriptor = stream.descriptor if isinstance(stream, TcpStream) else None
     try:
-        while True:
-            data = await stream.receive(read_bytes if flow.lag is None else READ_BYTES)
-            if not data:
-                return
-            flow.missed_heartbeats = 0
-            size_bytes += len(data)
-            flow.received_bytes += len(data)
-            paced_bytes = len(data) + min(flow.unfinished_bytes, PACED_BYTES_MAX)
-            with unpaced if paced_bytes < PACED_BYTES_MIN else await pacer.admit(paced_bytes):
-                events = protocol.receive_data(data)
-                if events:
-                    received = EventsReceived(events)
-                    with turn:
-                        ref.tell(received)
-                    if not received.is_handled:
-                        received.queued_bytes = estimate_memory(received.events, size_bytes)
-                        flow.charge_queued_input(received.queued_bytes)
-                    size_bytes = 0
-            if bytes_max:
-                # A large read buffer costs time even if little data arrives, so adapt its size to
-                # the traffic.
-                read_bytes = min(max(4 * len(data), READ_BYTES), bytes_max)
-            elif read_bytes < READ_BYTES:
-                read_bytes = READ_BYTES
-            elif len(data) >= READ_BYTES:
-                is_dense = len(events) * LARGE_READ_BYTES > EVENTS_PER_LARGE_READ_MAX * len(data)
-                read_bytes = READ_BYTES if is_dense or not events else LARGE_READ_BYTES
-            if paced_bytes >= PACED_BYTES_MIN:
-                read_bytes = min(read_bytes, max(pacer.slice_budget_bytes, SMALL_READ_BYTES))
-            if events and not received.is_handled:
-                await ref.wait_for_room()
-            unfinished_bytes = protocol.unfinished_bytes
-            if unfinished_bytes != flow.unfinished_bytes:
-                flow.set_unfinished_bytes(unfinished_bytes)
-            await flow.wait_until_readable()
+        if poller is None or descriptor is None:
+            await reader.run(reader.receive)
+            return
+        with poller.running() as is_running:
+            await reader.run(
+                partial(poller.serve, descriptor, reader) if is_running else reader.receive
+            )
     except (*DISCONNECT_ERRORS, ActorStopped):
         return
     except Exception:
@@ -177,6 +153,115 @@ async def read_socket(
         )
         tell(ref, TaskCrashed())
         await ref.wait_stopped()
+
+
+class _Reader:
+    """Turns a client's input into events for its actor, and decides when and how much to read."""
+
+    def __init__(
+        self,
+        stream: ClientStream,
+        protocol: Codec,
+        ref: Ref[object],
+        flow: FlowControl,
+        estimate_memory: Callable[[list[Any], int], int],
+        bytes_max: int,
+    ) -> None:
+        self._stream = stream
+        self._protocol = protocol
+        self._ref = ref
+        self._flow = flow
+        self._estimate_memory = estimate_memory
+        self._bytes_max = bytes_max
+        self._pacer = Pacer()
+        self._next_read_bytes = READ_BYTES
+        self._last_read_bytes = self._paced_bytes = self._event_count = 0
+        self._undecoded_bytes = 0
+        """The number of bytes read since the last complete event."""
+        self._received: EventsReceived | None = None
+        """The events of the latest read, until the turn has ended."""
+        self._is_actor_busy = False
+
+    async def run(self, receive: Callable[[], Awaitable[bytes | None]]) -> None:
+        """Handle what `receive` returns in a turn of its own, and wait whenever the client must."""
+        turn = current_turn()
+        while (data := await receive()) != b"":
+            if data is not None:
+                if not self.is_cheap(data):
+                    await self._pacer.admit(self._paced_bytes)
+                started_s = trio.current_time()
+                with turn:
+                    self.forward(data)
+                if self.after_turn((trio.current_time() - started_s) / len(data)):
+                    continue
+            if self._is_actor_busy:
+                await self._ref.wait_for_room()
+            await self._flow.wait_until_readable()
+
+    def receive(self) -> Awaitable[bytes]:
+        """Wait for input, and return it."""
+        return self._stream.receive(self._next_read_bytes if self._flow.lag is None else READ_BYTES)
+
+    def receive_now(self) -> bytes:
+        """Return the available input, or b"" at its end. May raise `BlockingIOError`."""
+        size_bytes = self._next_read_bytes if self._flow.lag is None else READ_BYTES
+        return cast("TcpStream", self._stream).receive_now(size_bytes)
+
+    def is_cheap(self, data: bytes) -> bool:
+        """Return whether `data` may be handled without being paced."""
+        self._paced_bytes = size_bytes = len(data)
+        if self._flow.unfinished_bytes:
+            self._paced_bytes = size_bytes + min(self._flow.unfinished_bytes, PACED_BYTES_MAX)
+        return self._paced_bytes < PACED_BYTES_MIN or self._pacer.is_cheap(self._paced_bytes)
+
+    def forward(self, data: bytes) -> None:
+        """Decode `data`, and send the events to the connection's actor."""
+        flow = self._flow
+        self._last_read_bytes = size_bytes = len(data)
+        flow.missed_heartbeats = 0
+        flow.received_bytes += size_bytes
+        self._undecoded_bytes += size_bytes
+        if events := self._protocol.receive_data(data):
+            self._event_count = len(events)
+            self._received = EventsReceived(events)
+            self._ref.tell(self._received)
+
+    def after_turn(self, s_per_byte: float) -> bool:
+        """Finish a read after the actors have run. Return whether the next may follow at once.
+
+        s_per_byte: the duration of the turn, divided by the size of all input that shared it.
+        """
+        flow, received, self._received = self._flow, self._received, None
+        self._is_actor_busy = False
+        if received is not None:
+            if not received.is_handled:
+                self._is_actor_busy = True
+                received.queued_bytes = self._estimate_memory(
+                    received.events, self._undecoded_bytes
+                )
+                flow.charge_queued_input(received.queued_bytes)
+            self._undecoded_bytes = 0
+        if self._paced_bytes >= PACED_BYTES_MIN:
+            self._pacer.record(s_per_byte * self._last_read_bytes, self._paced_bytes)
+            self._choose_read_size(0 if received is None else self._event_count)
+        else:
+            self._next_read_bytes = READ_BYTES
+        unfinished_bytes = self._protocol.unfinished_bytes
+        if unfinished_bytes != flow.unfinished_bytes:
+            flow.set_unfinished_bytes(unfinished_bytes)
+        return flow.is_readable() and not (self._is_actor_busy and self._ref.is_congested)
+
+    def _choose_read_size(self, event_count: int) -> None:
+        """Follow the traffic, because a large buffer costs time even if little arrives."""
+        last_bytes, size_bytes = self._last_read_bytes, max(self._next_read_bytes, READ_BYTES)
+        if self._bytes_max:
+            size_bytes = min(max(4 * last_bytes, READ_BYTES), self._bytes_max)
+        elif last_bytes >= READ_BYTES:
+            is_dense = event_count * LARGE_READ_BYTES > EVENTS_PER_LARGE_READ_MAX * last_bytes
+            size_bytes = READ_BYTES if is_dense else LARGE_READ_BYTES
+        self._next_read_bytes = min(
+            size_bytes, max(self._pacer.slice_budget_bytes, SMALL_READ_BYTES)
+        )
 
 
 class _CrashedConnection(Actor[object]):

@@ -6,6 +6,7 @@ slower (19 µs instead of 11 µs for an echo).
 
 from __future__ import annotations
 
+import os
 import socket
 import ssl
 from contextlib import suppress
@@ -77,6 +78,11 @@ class TcpStream:
         # Both are called for every message, so avoid a wrapper method.
         self.send_now = partial(send_now, client)
         self.receive = partial(receive, client)
+        self.descriptor: int | None = None
+        """The socket's descriptor. An in-memory socket has none, and can't `receive_now`."""
+        with suppress(NotImplementedError):
+            self.descriptor = client.fileno()
+            self.receive_now = partial(os.read, self.descriptor)
         client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         enable_keep_alive(client)
 

@@ -1,0 +1,136 @@
+"""Reads all client sockets that have input, and then runs the actors once for all of it.
+
+So the messages of many connections share a queue's command, a log entry and a sync. The busier the
+node is, the more sockets are ready at once. A single ready socket is read at once, too.
+
+A connection's own task sleeps meanwhile. It takes over when its client has to wait, sends expensive
+input, or disconnects. It also reads the streams that can't be polled, such as WebSockets.
+"""
+
+from __future__ import annotations
+
+import select
+from contextlib import contextmanager, suppress
+from contextvars import copy_context
+from typing import TYPE_CHECKING, Final, Protocol
+
+import outcome
+import trio
+
+from leveret.actors import current_turn
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+SOCKETS_PER_TURN_MAX: Final = 128
+"""The maximum number of sockets that share a turn. The others are first in the next turn."""
+
+
+class PolledReader(Protocol):
+    """The reader of one client's socket."""
+
+    def receive_now(self) -> bytes:
+        """Return the available input, or b"" at its end. May raise `BlockingIOError`."""
+
+    def is_cheap(self, data: bytes) -> bool:
+        """Return whether `data` may be handled without being paced."""
+
+    def forward(self, data: bytes) -> None:
+        """Decode `data`, and send the events to the connection's actor."""
+
+    def after_turn(self, s_per_byte: float) -> bool:
+        """Finish a read after the actors have run. Return whether the next may follow at once."""
+
+
+class SocketPoller:
+    """Waits for all client sockets of a node in one task, which runs while there are clients."""
+
+    def __init__(self) -> None:
+        self._epoll: select.epoll | None = None
+        self._scope = trio.CancelScope()
+        self._client_count = 0
+        self._readers: dict[int, tuple[PolledReader, trio.lowlevel.Task]] = {}
+        """The readers whose tasks sleep, by descriptor."""
+
+    @contextmanager
+    def running(self) -> Iterator[bool]:
+        """Keep the poller running. Yield False if it can't run on this system, or just now."""
+        if self._epoll is None and hasattr(select, "epoll"):
+            with suppress(OSError):  # The process is out of descriptors.
+                self._epoll, self._scope = select.epoll(), trio.CancelScope()
+                trio.lowlevel.spawn_system_task(
+                    self._run, self._epoll, self._scope, name="poller", context=copy_context()
+                )
+        self._client_count += 1
+        try:
+            yield self._epoll is not None
+        finally:
+            self._client_count -= 1
+            if not self._client_count:
+                self._epoll = None
+                self._scope.cancel()
+
+    async def serve(self, descriptor: int, reader: PolledReader) -> bytes | None:
+        """Let the poller read a socket until the reader's own task is needed.
+
+        Return input that is too expensive to share a turn, b"" at the end of the input, or None if
+        the client has to wait. Errors of the reader are raised here.
+        """
+        assert self._epoll is not None, "the poller is running"
+        self._epoll.register(descriptor, select.EPOLLIN)
+        self._readers[descriptor] = reader, trio.lowlevel.current_task()
+
+        def abort(_: object) -> trio.lowlevel.Abort:
+            self._remove(descriptor)
+            return trio.lowlevel.Abort.SUCCEEDED
+
+        data: bytes | None = await trio.lowlevel.wait_task_rescheduled(abort)
+        return data
+
+    async def _run(self, epoll: select.epoll, scope: trio.CancelScope) -> None:
+        turn, readers, clock = current_turn(), self._readers, trio.lowlevel.current_clock()
+        with epoll, scope:
+            while True:
+                await trio.lowlevel.wait_readable(epoll.fileno())
+                ready = epoll.poll(0, SOCKETS_PER_TURN_MAX)
+                started_s, read, size_bytes = clock.current_time(), [], 0
+                try:
+                    with turn:
+                        for descriptor, _ in ready:
+                            if read_bytes := self._read(descriptor):
+                                read.append(descriptor)
+                                size_bytes += read_bytes
+                    s_per_byte = (clock.current_time() - started_s) / (size_bytes or 1)
+                    for descriptor in read:
+                        # The turn may have closed the connection.
+                        if descriptor in readers and not readers[descriptor][0].after_turn(
+                            s_per_byte
+                        ):
+                            self._wake(descriptor, outcome.Value(None))
+                except Exception as error:  # noqa: BLE001 - it ends these connections, not the node
+                    for descriptor in read:
+                        self._wake(descriptor, outcome.Error(error))
+
+    def _read(self, descriptor: int) -> int:
+        """Read a ready socket. Return the number of bytes that were forwarded to its actor."""
+        try:
+            reader = self._readers[descriptor][0]
+            data = reader.receive_now()
+            if data and reader.is_cheap(data):
+                reader.forward(data)
+                return len(data)
+            self._wake(descriptor, outcome.Value(data))
+        except BlockingIOError:
+            pass
+        except Exception as error:  # noqa: BLE001 - it is raised in the connection's own task
+            self._wake(descriptor, outcome.Error(error))
+        return 0
+
+    def _wake(self, descriptor: int, result: outcome.Outcome[bytes | None]) -> None:
+        if descriptor in self._readers:
+            trio.lowlevel.reschedule(self._remove(descriptor), result)
+
+    def _remove(self, descriptor: int) -> trio.lowlevel.Task:
+        assert self._epoll is not None
+        self._epoll.unregister(descriptor)
+        return self._readers.pop(descriptor)[1]
