@@ -164,8 +164,8 @@ def test_only_amqp091_knows_the_frames_and_methods_of_its_protocol() -> None:
     # The broker and all protocols share the errors and the format of stored messages.
     shared = re.compile(
         r"leveret\.amqp(\.(definitions|editing|errors|fields|properties)(\.\w+)?"
-        r"|\.delivery(\.(Record|encode_records?|encode_route|record_offsets|\w*with_\w+))?"
-        r"|\.events(\.split_route)?)?"
+        r"|\.delivery(\.(Record|encode_record|encode_route|record_offsets|\w*with_\w+))?"
+        r"|\.codec(\.summarize_records)?|\.events(\.split_route)?)?"
     )
     guilty = [
         f"{name(path)} imports {imported}"

@@ -197,7 +197,7 @@ def test_a_publish_shows_its_exchange_key_and_flags() -> None:
     assert b"\x02ex\x03a.b" == event.route
 
 
-def test_equal_routes_and_headers_are_one_object() -> None:
+def test_equal_routes_are_one_object() -> None:
     server = server_with_channel()
 
     one, other = server.receive_data(publish(1, b"a") + publish(1, b"b"))
@@ -205,7 +205,6 @@ def test_equal_routes_and_headers_are_one_object() -> None:
     assert isinstance(one, Publish)
     assert isinstance(other, Publish)
     assert one.route is other.route
-    assert one.header is other.header
 
 
 def test_more_routes_than_are_remembered_are_still_read() -> None:
@@ -457,7 +456,7 @@ def test_a_body_that_comes_in_tiny_frames_costs_no_more_than_its_size() -> None:
     assembly = server._channels[1].assembler
     assert assembly is not None
     assert 99_998 == assembly.buffered_bytes - ASSEMBLY_OVERHEAD_BYTES - len(assembly.header)
-    assert len(assembly._fragments) < 50
+    assert len(assembly.fragments) < 50
 
 
 def test_a_frame_that_comes_octet_by_octet_is_kept_in_few_pieces() -> None:

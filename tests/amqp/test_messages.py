@@ -128,12 +128,27 @@ def test_a_damaged_record_is_not_read_beyond_its_end(record: bytes) -> None:
 
     assert not _messages.frame_delivery(out, 1, b"c", 1, False, record, 4096)
     assert [] == out
+    with pytest.raises(ValueError, match="not a stored message"):
+        _messages.summarize_records([record], ())
 
 
 @pytest.mark.parametrize("content", [int, Properties, 5, object()])
 def test_events_of_another_class_are_refused(content: object) -> None:
     with pytest.raises(TypeError):
         _messages.take_messages(publish(1, b"x"), 0, [], {1}, content, 99, 99)
+
+
+@given(
+    st.lists(st.tuples(_ROUTES, properties, st.binary(max_size=40)), max_size=4),
+    st.lists(st.binary(min_size=1, max_size=1), max_size=8).map(tuple),
+)
+def test_both_summarize_records_alike(parts, markers) -> None:
+    records = [encode_record(route, props.encode(len(body)), body) for route, props, body in parts]
+
+    summary = _messages.summarize_records(records, markers)
+
+    assert summary == messages.summarize_records(records, markers)
+    assert summary[2] == sum(len(body) for _, _, body in parts)
 
 
 def test_every_reference_is_counted() -> None:
@@ -147,6 +162,7 @@ def test_every_reference_is_counted() -> None:
     for _ in range(1_000):
         _messages.take_messages(data, 0, [], {1}, Publish, 99, 99)
         _messages.take_messages(delivery, 0, [], {1}, Parcel, 99, 99)
+        _messages.summarize_records([record], (route,))
         for frame_max in (8, 99):
             _messages.frame_delivery([], 1, b"c", 1, True, record, frame_max)
 

@@ -13,7 +13,7 @@ The caller does the socket I/O:
 - `errors` has the reply codes, their scopes and RabbitMQ's texts.
 
 The hot path's event is `Publish`: it carries the route (exchange and routing-key shortstrs), the
-content header and the body as raw bytes, which are decoded only on demand.
+content header and the body in their stored form, and decodes them only on demand.
 """
 
 from leveret.amqp.delivery import (

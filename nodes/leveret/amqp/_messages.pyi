@@ -20,3 +20,6 @@ def frame_delivery(
     frame_max: int,
     /,
 ) -> bool: ...
+def summarize_records(
+    records: list[bytes], markers: tuple[bytes, ...], /
+) -> tuple[int, int, int, int, int]: ...

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from typing import Final
 
+# A module that was compiled from older source may lack a name. It isn't used then, either.
 try:
-    from leveret.amqp import _messages as messages
+    from leveret.amqp._messages import frame_delivery, summarize_records, take_messages
 except ImportError:
-    from leveret.amqp import messages  # type: ignore[no-redef]
+    from leveret.amqp.messages import frame_delivery, summarize_records, take_messages
 
-take_messages: Final = messages.take_messages
-frame_delivery: Final = messages.frame_delivery
-IS_COMPILED: Final = messages.__name__.endswith("._messages")
+IS_COMPILED: Final = take_messages.__module__.endswith("._messages")
+
+__all__ = ["IS_COMPILED", "frame_delivery", "summarize_records", "take_messages"]

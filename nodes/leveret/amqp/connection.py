@@ -18,6 +18,7 @@ from typing import Final
 
 from leveret.amqp import errors, frames, spec
 from leveret.amqp.codec import take_messages
+from leveret.amqp.content import keep
 from leveret.amqp.errors import AmqpError, ProtocolHeaderError
 from leveret.amqp.events import ChannelFailed, ConnectionFailed, Delivery, Event, Publish
 from leveret.amqp.state_machine import MESSAGE_SIZE_MAX, ProtocolStateMachine
@@ -37,7 +38,7 @@ class Connection(ProtocolStateMachine):
 
     def __init__(self, *, message_size_max: int = MESSAGE_SIZE_MAX) -> None:
         super().__init__(message_size_max=message_size_max)
-        self._buffer: list[bytes] = []
+        self._buffer: list[bytes | memoryview] = []
         self._buffered_bytes = 0
         self._needed_bytes = 0
         self._message_event_type: type[Publish | Delivery] | None = None
@@ -53,6 +54,7 @@ class Connection(ProtocolStateMachine):
         events: list[Event] = []
         if self._ignores_input:
             return events
+        used = self._finish_body_frame(data, events) if self._buffer else 0
         if self._buffer:
             self._append_to_buffer(data)
             if self._buffered_bytes < self._needed_bytes:
@@ -63,11 +65,31 @@ class Connection(ProtocolStateMachine):
             data = b"".join(self._buffer)
             self._buffer = []
             self._buffered_bytes = 0
-        used = self._parse_input(data, events)
+        used = self._parse_input(data, used, events)
         if used < len(data) and not self._ignores_input:
-            self._append_to_buffer(data[used:] if used else data)
+            self._append_to_buffer(keep(memoryview(data)[used:]) if used else data)
             self._check_buffer_limit(events)
         return events
+
+    def _finish_body_frame(self, data: bytes, events: list[Event]) -> int:
+        """If `data` completes a valid body frame in the buffer, handle it without copying it.
+
+        Return the number of bytes used. With 0, the buffer is unchanged.
+        """
+        first, stop = self._buffer[0], self._needed_bytes - self._buffered_bytes - 1
+        if len(first) < 7 or not 0 <= stop < len(data) or data[stop] != 0xCE:
+            return 0
+        kind, channel, size = _FRAME_HEAD.unpack_from(first)
+        if kind != 3 or size + 8 != self._needed_bytes or not self._expects_body(channel, size):
+            return 0
+        parts = [memoryview(first)[7:], *self._buffer[1:], memoryview(data)[:stop]]
+        self._buffer, self._buffered_bytes = [], 0
+        try:
+            if (event := self._handle_body(channel, parts)) is not None:
+                events.append(event)
+        except AmqpError as error:
+            events.append(self._failure_event(error, channel))
+        return stop + 1
 
     def _check_buffer_limit(self, events: list[Event]) -> None:
         """Fail the connection if the peer has sent too much data before logging in."""
@@ -78,20 +100,19 @@ class Connection(ProtocolStateMachine):
             )
             events.append(self._connection_failure_event(error))
 
-    def _append_to_buffer(self, data: bytes) -> None:
+    def _append_to_buffer(self, data: bytes | memoryview) -> None:
         """Buffer the bytes of an incomplete frame, merging small pieces."""
         if not data:
             return
         buffer = self._buffer
         if buffer and len(buffer[-1]) + len(data) < 4096:
-            buffer[-1] += data
+            buffer[-1] = b"".join((buffer[-1], data))
         else:
             buffer.append(data)
         self._buffered_bytes += len(data)
 
-    def _parse_input(self, data: bytes, events: list[Event]) -> int:
+    def _parse_input(self, data: bytes, used: int, events: list[Event]) -> int:
         """Parse complete frames until it is our turn to reply. Return the number of bytes used."""
-        used = 0
         if self.state is ConnectionState.NEW and self.role is Role.SERVER:
             if len(data) < 8:
                 self._needed_bytes = 8
@@ -155,7 +176,10 @@ class Connection(ProtocolStateMachine):
             error = frames.invalid_frame_end(kind, data[start:stop], data[stop])
             raise self._framing_error(error, len(data))
         try:
-            event = self._handle_frame(kind, channel, data[start:stop])
+            if kind == 3 and self._expects_body(channel, stop - start):
+                event = self._handle_body(channel, [memoryview(data)[start:stop]])
+            else:
+                event = self._handle_frame(kind, channel, data[start:stop])
         except AmqpError as error:
             raise _StopParsing(stop + 1, error, channel) from None
         if event is not None:

@@ -2,11 +2,13 @@
 
 Memory use depends only on the data that has arrived, never on the announced size. Small fragments
 are merged, so a peer that sends a body byte by byte uses no extra memory.
+
+A large fragment stays a view of the data that was read, so the body is copied only when complete.
 """
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, cast
 
 from leveret.amqp.errors import precondition_failed, unexpected_frame
 from leveret.amqp.frames import unknown_frame
@@ -16,6 +18,8 @@ from leveret.amqp.properties import is_well_formed, malformed_header
 # Adjacent body fragments are merged while they total less than this. Each fragment costs 33 bytes
 # and a list slot, which is negligible at 4 KiB.
 _FRAGMENT_BYTES_MIN: Final = 4096
+_VIEWED_SHARE_MIN: Final = 4
+"""A view keeps all of a read in memory, so it is copied if the read is this many times as large."""
 ASSEMBLY_OVERHEAD_BYTES: Final = 512
 """The fixed overhead that is counted for each incomplete message, in addition to its data."""
 _HEADER_FRAME: Final = 2
@@ -29,7 +33,7 @@ class ContentAssembler:
     bytes.
     """
 
-    __slots__ = ("_fragments", "class_id", "header", "method", "method_id", "missing_bytes")
+    __slots__ = ("class_id", "fragments", "header", "method", "method_id", "missing_bytes")
 
     def __init__(self, method: Method | bytes, class_id: int, method_id: int) -> None:
         # A publish stays as its raw method payload. Other methods are decoded.
@@ -38,7 +42,7 @@ class ContentAssembler:
         self.method_id = method_id
         self.header = b""
         self.missing_bytes = 0
-        self._fragments: list[bytes] = []
+        self.fragments: list[bytes | memoryview] = []
 
     def add_frame(self, kind: int, payload: bytes, *, message_size_max: int) -> bool:
         """Add the channel's next frame, and return whether the content is complete.
@@ -52,7 +56,7 @@ class ContentAssembler:
                 raise self._unexpected_frame_error(
                     "expected content body, got non content body frame instead"
                 )
-            return self._add_fragment(payload)
+            return self.add_fragment(payload)
         if kind == _HEADER_FRAME and len(payload) < 12:
             raise unknown_frame(kind, payload)
         if kind != _HEADER_FRAME or payload[2:4] != b"\x00\x00":
@@ -83,23 +87,28 @@ class ContentAssembler:
     @property
     def buffered_bytes(self) -> int:
         """The memory that this incomplete message counts as using, in bytes."""
-        return ASSEMBLY_OVERHEAD_BYTES + len(self.header) + sum(map(len, self._fragments))
+        return ASSEMBLY_OVERHEAD_BYTES + len(self.header) + sum(map(len, self.fragments))
 
-    def body(self) -> bytes:
-        """Return the complete body."""
-        fragments = self._fragments
-        return fragments[0] if len(fragments) == 1 else b"".join(fragments)
-
-    def _add_fragment(self, payload: bytes) -> bool:
+    def add_fragment(self, payload: bytes | memoryview) -> bool:
+        """Add a part of the body, and return whether the content is complete."""
         self.missing_bytes -= len(payload)
         if self.missing_bytes < 0:
             raise self._unexpected_frame_error("content body is longer than its header announced")
-        fragments = self._fragments
+        fragments = self.fragments
         if fragments and len(fragments[-1]) + len(payload) < _FRAGMENT_BYTES_MIN:
-            fragments[-1] += payload
+            fragments[-1] = b"".join((fragments[-1], payload))
         elif payload:
-            fragments.append(payload)
+            fragments.append(keep(payload) if self.missing_bytes else payload)
         return self.missing_bytes == 0
 
     def _unexpected_frame_error(self, detail: str) -> Exception:
         return unexpected_frame(detail, self.class_id, self.method_id)
+
+
+def keep(part: bytes | memoryview) -> bytes | memoryview:
+    """Return `part` in a form that may be kept without holding much more memory than its size."""
+    if isinstance(part, memoryview) and len(part) * _VIEWED_SHARE_MIN < len(
+        cast("bytes", part.obj)
+    ):
+        return bytes(part)
+    return part

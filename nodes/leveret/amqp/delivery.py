@@ -1,19 +1,8 @@
-"""The format of stored messages, and the frames that deliver them.
-
-A record is the stored form of one message, from which deliveries are built (docs/internals,
-"A stored message"):
-
-    <H length | route: exchange shortstr, routing-key shortstr | <I length | content header | body
-
-Route and header are as the publisher sent them, so a delivery copies and never encodes them.
-The highest bit of the route's length marks a message that a queue has dead-lettered. A client can
-forge the `x-death` header, but not this bit.
-"""
+"""Stored messages, and the frames that deliver them. `records` has their layout."""
 
 from __future__ import annotations
 
 from functools import lru_cache
-from operator import add
 from struct import Struct
 from typing import Final
 
@@ -25,11 +14,9 @@ from leveret.amqp.events import split_route
 from leveret.amqp.fields import Long, encode_shortstr, encode_table
 from leveret.amqp.frames import append_content, encode_content
 from leveret.amqp.properties import with_table_entry
+from leveret.amqp.records import encode_record as encode_record  # noqa: PLC0414 - for the broker
+from leveret.amqp.records import record_offsets as record_offsets  # noqa: PLC0414
 
-_ROUTE_LENGTH: Final = Struct("<H")
-_DEAD_LETTER_BIT: Final = 0x8000
-_ROUTE_LENGTH_MASK: Final = 0x7FFF
-_HEADER_LENGTH: Final = Struct("<I")
 _EXTRA_HEADER_BYTES: Final = 64
 """The space to reserve in a content header for one more table entry."""
 _ACK_FRAME: Final = Struct(">BHIIQBB")
@@ -47,28 +34,6 @@ def encode_route(exchange: str, routing_key: str) -> bytes:
         ValueError: either is longer than 255 bytes.
     """
     return encode_shortstr(exchange) + encode_shortstr(routing_key)
-
-
-def encode_record(
-    route: bytes, header: bytes, body: bytes, *, is_dead_letter: bool = False
-) -> bytes:
-    """Build the stored form of a message from its raw route, content header and body."""
-    size = len(route) | _DEAD_LETTER_BIT if is_dead_letter else len(route)
-    return b"".join(
-        (_ROUTE_LENGTH.pack(size), route, _HEADER_LENGTH.pack(len(header)), header, body)
-    )
-
-
-def encode_records(route: bytes, headers: list[bytes], bodies: list[bytes]) -> list[bytes]:
-    """Return the stored forms of several messages that have the same route."""
-    starts = {header: encode_record(route, header, b"") for header in set(headers)}
-    return list(map(add, map(starts.__getitem__, headers), bodies))
-
-
-def record_offsets(record: bytes | memoryview) -> tuple[int, int]:
-    """Return the offsets of the content header and of the body in a stored message."""
-    header_at: int = 6 + (_ROUTE_LENGTH.unpack_from(record)[0] & _ROUTE_LENGTH_MASK)
-    return header_at, header_at + _HEADER_LENGTH.unpack_from(record, header_at - 4)[0]
 
 
 class Record:

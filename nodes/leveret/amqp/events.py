@@ -9,6 +9,7 @@ from functools import lru_cache
 
 from leveret.amqp.errors import AmqpError, ProtocolHeaderError
 from leveret.amqp.method import Method
+from leveret.amqp.records import encode_record, record_offsets
 
 
 @lru_cache(maxsize=4096)
@@ -26,10 +27,10 @@ class Publish:
 
     route: the exchange and routing key, as two raw shortstrs. Equal routes usually share one
         object, so lookups reuse its hash.
-    header: the raw content header payload. It has been validated, except for its headers table.
+    record: the message in its stored form, so that the broker needn't copy the body again.
     """
 
-    __slots__ = ("body", "channel", "header", "immediate", "mandatory", "route")
+    __slots__ = ("channel", "immediate", "mandatory", "record", "route")
 
     def __init__(
         self,
@@ -38,14 +39,23 @@ class Publish:
         mandatory: bool,  # noqa: FBT001 - positional for speed: built once a message
         immediate: bool,  # noqa: FBT001
         header: bytes,
-        body: bytes,
+        body: bytes | list[bytes | memoryview],
     ) -> None:
         self.channel = channel
         self.route = route
         self.mandatory = mandatory
         self.immediate = immediate
-        self.header = header
-        self.body = body
+        self.record = encode_record(route, header, body)
+
+    @property
+    def header(self) -> bytes:
+        """The raw content header payload. It has been validated, except for its headers table."""
+        return self.record[slice(*record_offsets(self.record))]
+
+    @property
+    def body(self) -> bytes:
+        """A copy of the body."""
+        return self.record[record_offsets(self.record)[1] :]
 
     @property
     def exchange(self) -> str:

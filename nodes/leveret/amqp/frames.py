@@ -69,8 +69,9 @@ def append_body(
     """Append the body frames of `body` to `parts`, none longer than `frame_max`."""
     size = len(body)
     step = frame_max - FRAME_OVERHEAD if frame_max else size
+    view = memoryview(body)
     for start in range(0, size, step or 1):
-        piece = bytes(body[start : start + step])
+        piece = view[start : start + step]
         parts += (_FRAME_HEAD.pack(3, channel, len(piece)), piece, b"\xce")
 
 

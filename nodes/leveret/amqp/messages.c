@@ -16,6 +16,7 @@
 
 enum { METHOD = 1, HEADER = 2, BODY = 3, FRAME_END = 0xCE };
 enum { PUBLISH = 60 << 16 | 40, DELIVER = 60 << 16 | 60, ACK = 60 << 16 | 80 };
+enum { HEADERS_OR_REPLY_TO = 1 << 13 | 1 << 9, COPIED_BODY_BYTES_MAX = 32 * 1024 };
 
 /* A class from events.py, with its slot descriptors in the order of its arguments. */
 typedef struct {
@@ -153,6 +154,47 @@ cached_bytes(PyObject **cache, Span wanted)
     return *cache;
 }
 
+/* The same as `records.encode_record`. */
+static PyObject *
+encode_record(Span route, Span header, Span body)
+{
+    PyObject *record =
+        PyBytes_FromStringAndSize(NULL, (Py_ssize_t)(6 + route.size + header.size + body.size));
+    if (record == NULL) {
+        return NULL;
+    }
+    uint8_t *dest = (uint8_t *)PyBytes_AsString(record);
+    for (int i = 0; i < 2; i++) {
+        *dest++ = (uint8_t)(route.size >> 8 * i);
+    }
+    dest = write_bytes(dest, route.data, route.size);
+    for (int i = 0; i < 4; i++) {
+        *dest++ = (uint8_t)(header.size >> 8 * i);
+    }
+    write_bytes(write_bytes(dest, header.data, header.size), body.data, body.size);
+    return record;
+}
+
+/* Find the parts of a stored message. Return 0 if they don't fit into it. */
+static int
+parse_record(Span stored, Span *route, Span *header, Span *body)
+{
+    if (stored.size < 6) {
+        return 0;
+    }
+    *route = (Span){stored.data + 2, stored.data[0] | (stored.data[1] & 0x7F) << 8};
+    if (stored.size < 6 + route->size) {
+        return 0;
+    }
+    const uint8_t *size = route->data + route->size;
+    *header = (Span){size + 4, size[0] | size[1] << 8 | size[2] << 16 | (uint64_t)size[3] << 24};
+    if (stored.size - 6 - route->size < header->size) {
+        return 0;
+    }
+    *body = (Span){header->data + header->size, stored.size - 6 - route->size - header->size};
+    return 1;
+}
+
 /* Build an event from `values` and append it. Steals their references; a NULL value is an error. */
 static int
 append_event(ModuleState *module, PyObject *events, EventClass *event_class, PyObject *type,
@@ -249,19 +291,17 @@ take_messages(PyObject *self, PyObject *const *args, Py_ssize_t count)
         if (!is_route(route_span)) {
             break;
         }
-        PyObject *content[] = {
-            Py_XNewRef(cached_bytes(&route, route_span)),
-            Py_XNewRef(cached_bytes(&header, head.payload)),
-            PyBytes_FromStringAndSize((const char *)body.payload.data,
-                                      (Py_ssize_t)body.payload.size),
-        };
+        PyObject *shared_route = Py_XNewRef(cached_bytes(&route, route_span));
         if (id == PUBLISH) {
             int bits = arguments[remaining - 1];
             PyObject *values[] = {
-                Py_NewRef(channel_object), content[0], PyBool_FromLong(bits & 1),
-                PyBool_FromLong(bits & 2), content[1], content[2],
+                Py_NewRef(channel_object),
+                shared_route,
+                PyBool_FromLong(bits & 1),
+                PyBool_FromLong(bits & 2),
+                encode_record(route_span, head.payload, body.payload),
             };
-            failed = append_event(module, events, &module->publish, type, 6, values) < 0;
+            failed = append_event(module, events, &module->publish, type, 5, values) < 0;
         }
         else {
             const uint8_t *delivery = consumer.data + consumer.size;
@@ -270,9 +310,10 @@ take_messages(PyObject *self, PyObject *const *args, Py_ssize_t count)
                 Py_XNewRef(cached_bytes(&tag, consumer)),
                 PyLong_FromUnsignedLongLong(read_number(delivery, 8)),
                 PyBool_FromLong(delivery[8] & 1),
-                content[0],
-                content[1],
-                content[2],
+                shared_route,
+                Py_XNewRef(cached_bytes(&header, head.payload)),
+                PyBytes_FromStringAndSize((const char *)body.payload.data,
+                                          (Py_ssize_t)body.payload.size),
             };
             failed = append_event(module, events, &module->delivery, type, 7, values) < 0;
         }
@@ -291,26 +332,14 @@ static PyObject *
 encode_delivery(unsigned channel, Span consumer, uint64_t tag, int redelivered, Span stored,
                 uint64_t frame_max)
 {
-    if (stored.size < 6) {
+    Span route, header, body;
+    if (!parse_record(stored, &route, &header, &body) || body.size == 0
+        || body.size > COPIED_BODY_BYTES_MAX || body.size + 8 > frame_max) {
         return NULL;
     }
-    uint64_t route_size = stored.data[0] | (stored.data[1] & 0x7F) << 8;
-    if (stored.size < 6 + route_size) {
-        return NULL;
-    }
-    const uint8_t *route = stored.data + 2, *header = route + route_size + 4;
-    uint64_t header_size = header[-4] | header[-3] << 8 | header[-2] << 16
-                           | (uint64_t)header[-1] << 24;
-    if (stored.size - 6 - route_size <= header_size) {
-        return NULL;
-    }
-    uint64_t body_size = stored.size - 6 - route_size - header_size;
-    if (body_size + 8 > frame_max) {
-        return NULL;
-    }
-    uint64_t method_size = consumer.size + 9 + route_size;
+    uint64_t method_size = consumer.size + 9 + route.size;
     PyObject *frames = PyBytes_FromStringAndSize(
-        NULL, (Py_ssize_t)(method_size + header_size + body_size + 24));
+        NULL, (Py_ssize_t)(method_size + header.size + body.size + 24));
     if (frames == NULL) {
         return NULL;
     }
@@ -318,10 +347,11 @@ encode_delivery(unsigned channel, Span consumer, uint64_t tag, int redelivered, 
     dest = write_bytes(write_frame_header(dest, METHOD, channel, method_size), consumer.data,
                        consumer.size);
     dest = write_number(write_number(dest, tag, 8), (uint64_t)redelivered, 1);
-    dest = write_number(write_bytes(dest, route, route_size), FRAME_END, 1);
-    dest = write_bytes(write_frame_header(dest, HEADER, channel, header_size), header, header_size);
-    dest = write_frame_header(write_number(dest, FRAME_END, 1), BODY, channel, body_size);
-    write_number(write_bytes(dest, header + header_size, body_size), FRAME_END, 1);
+    dest = write_number(write_bytes(dest, route.data, route.size), FRAME_END, 1);
+    dest = write_frame_header(dest, HEADER, channel, header.size);
+    dest = write_number(write_bytes(dest, header.data, header.size), FRAME_END, 1);
+    dest = write_frame_header(dest, BODY, channel, body.size);
+    write_number(write_bytes(dest, body.data, body.size), FRAME_END, 1);
     return frames;
 }
 
@@ -350,6 +380,44 @@ frame_delivery(PyObject *self, PyObject *const *args, Py_ssize_t count)
     return result;
 }
 
+static PyObject *
+summarize_records(PyObject *self, PyObject *const *args, Py_ssize_t count)
+{
+    if (count != 2 || !PyList_Check(args[0]) || !PyTuple_Check(args[1])
+        || PyTuple_Size(args[1]) > 32) {
+        PyErr_SetString(PyExc_TypeError, "summarize_records: wrong arguments");
+        return NULL;
+    }
+    unsigned long long flags = 0, found = 0, body_bytes = 0, smallest = 0, largest = 0;
+    for (Py_ssize_t i = 0; i < PyList_Size(args[0]); i++) {
+        char *data;
+        Py_ssize_t size;
+        Span route, header, body;
+        if (PyBytes_AsStringAndSize(PyList_GetItem(args[0], i), &data, &size) < 0) {
+            return NULL;
+        }
+        if (!parse_record((Span){(const uint8_t *)data, (uint64_t)size}, &route, &header, &body)
+            || header.size < 14) {
+            PyErr_SetString(PyExc_ValueError, "summarize_records: not a stored message");
+            return NULL;
+        }
+        uint64_t own_flags = read_number(header.data + 12, 2);
+        for (Py_ssize_t j = own_flags & HEADERS_OR_REPLY_TO ? PyTuple_Size(args[1]) : 0; j--;) {
+            if (PyBytes_AsStringAndSize(PyTuple_GetItem(args[1], j), &data, &size) < 0) {
+                return NULL;
+            }
+            if (!(found >> j & 1) && memmem(header.data, header.size, data, (size_t)size)) {
+                found |= 1ULL << j;
+            }
+        }
+        flags |= own_flags;
+        body_bytes += body.size;
+        smallest = i == 0 || body.size < smallest ? body.size : smallest;
+        largest = body.size > largest ? body.size : largest;
+    }
+    return Py_BuildValue("KKKKK", flags, found, body_bytes, smallest, largest);
+}
+
 static int
 load_event_class(ModuleState *module, PyObject *events, const char *name, EventClass *event_class,
                  const char *const *slots)
@@ -369,8 +437,8 @@ load_event_class(ModuleState *module, PyObject *events, const char *name, EventC
 static int
 exec_module(PyObject *self)
 {
-    static const char *const publish[] = {"channel", "route", "mandatory", "immediate", "header",
-                                          "body", NULL};
+    static const char *const publish[] = {"channel", "route", "mandatory", "immediate", "record",
+                                          NULL};
     static const char *const delivery[] = {"channel", "consumer_tag", "delivery_tag",
                                            "redelivered", "route", "header", "body", NULL};
     static const char *const ack[] = {"channel", "delivery_tag", "multiple", NULL};
@@ -387,6 +455,7 @@ exec_module(PyObject *self)
 static PyMethodDef functions[] = {
     {"take_messages", (PyCFunction)(void (*)(void))take_messages, METH_FASTCALL, NULL},
     {"frame_delivery", (PyCFunction)(void (*)(void))frame_delivery, METH_FASTCALL, NULL},
+    {"summarize_records", (PyCFunction)(void (*)(void))summarize_records, METH_FASTCALL, NULL},
     {0},
 };
 

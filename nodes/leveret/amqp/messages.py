@@ -15,7 +15,8 @@ from struct import Struct
 from typing import Final
 
 from leveret.amqp.events import Ack, Delivery, Event, Publish
-from leveret.amqp.properties import is_well_formed
+from leveret.amqp.properties import HEADERS, REPLY_TO, flags, is_well_formed
+from leveret.amqp.records import record_offsets
 
 # Maximum number of entries in each parser cache. Publish methods, headers and routes usually
 # repeat.
@@ -24,6 +25,8 @@ _CACHED_HEADER_BYTES_MAX: Final = 96
 _METHOD_BYTES_MAX: Final = 800
 """An upper bound for the size of a basic.publish or basic.deliver. Larger payloads aren't
 cached."""
+_COPIED_BODY_BYTES_MAX: Final = 32 * 1024
+"""The largest body that is copied into its frame. A larger one is sent from where it is stored."""
 
 _FRAME_HEAD: Final = Struct(">BHI")
 _DELIVERY_TAG: Final = Struct(">QB")
@@ -37,7 +40,6 @@ _unpack_body_frame_start: Final = _FRAME_BOUNDARY.unpack_from
 _END_THEN_HEADER: Final = 0xCE02
 _END_THEN_BODY: Final = 0xCE03
 _BASIC_CLASS_AND_WEIGHT: Final = 60 << 16
-_HEADER_SIZE: Final = Struct("<I")
 _PUBLISH_ID: Final = b"\0\x3c\0\x28"
 _DELIVER_ID: Final = b"\0\x3c\0\x3c"
 _ACK_ID: Final = b"\0\x3c\0\x50"
@@ -187,18 +189,13 @@ def frame_delivery(
 ) -> bool:
     """Append the frames that deliver a stored message to `out`.
 
-    Return False, and append nothing, if the body is empty or doesn't fit into one frame.
+    Return False, and append nothing, if the body is empty, large, or doesn't fit into one frame.
 
     consumer: the start of the method's payload, including the consumer tag.
     """
-    if type(record) is not bytes:
-        record = bytes(record)
-    route_end = 2 + (record[0] | (record[1] & 0x7F) << 8)
-    (header_size,) = _HEADER_SIZE.unpack_from(record, route_end)
-    header_at = route_end + 4
-    body_at = header_at + header_size
-    size = len(record) - body_at
-    if not 0 < size <= frame_max - 8:
+    header_at, body_at = record_offsets(record)
+    route_end, header_size, size = header_at - 4, body_at - header_at, len(record) - body_at
+    if not 0 < size <= min(frame_max - 8, _COPIED_BODY_BYTES_MAX):
         return False
     out += (
         _FRAME_HEAD.pack(1, channel, len(consumer) + 7 + route_end),
@@ -212,3 +209,24 @@ def frame_delivery(
         b"\xce",
     )
     return True
+
+
+def summarize_records(
+    records: list[bytes], markers: tuple[bytes, ...]
+) -> tuple[int, int, int, int, int]:
+    """Return what the broker needs to know about a batch of stored messages.
+
+    The result is: the union of their property flags; a bit for each of `markers` that occurs in a
+    content header with `headers` or `reply_to`; and the total, smallest and largest body size.
+    """
+    present = found = 0
+    sizes = []
+    for record in records:
+        header_at, body_at = record_offsets(record)
+        header = record[header_at:body_at]
+        present |= (own_flags := flags(header))
+        if own_flags & (HEADERS | REPLY_TO):
+            for position, marker in enumerate(markers):
+                found |= (marker in header) << position
+        sizes.append(len(record) - body_at)
+    return present, found, sum(sizes), min(sizes, default=0), max(sizes, default=0)

@@ -6,6 +6,7 @@ that are being assembled.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final
 
 from leveret.amqp import errors, frames, spec
@@ -253,27 +254,59 @@ class ProtocolStateMachine:
         is_complete = assembler.add_frame(
             frame_type, payload, message_size_max=self._message_size_max
         )
-        self.unfinished_bytes += len(payload)
+        event = self._on_content_added(
+            channel_number, channel, len(payload), is_complete=is_complete
+        )
+        if (
+            is_header_frame
+            and assembler.missing_bytes > EARLY_PUBLISH_EVENT_BYTES
+            and isinstance(assembler.method, bytes)
+        ):
+            return MethodReceived(channel_number, spec.decode_method(assembler.method))
+        return event
+
+    def _expects_body(self, channel_number: int, size_bytes: int) -> bool:
+        """Return whether a body frame of this size, which must not be 0, is valid on a channel."""
+        channel = self._channels.get(channel_number)
+        assembler = None if channel is None else channel.assembler
+        return assembler is not None and 0 < size_bytes <= assembler.missing_bytes
+
+    def _handle_body(
+        self, channel_number: int, parts: Iterable[bytes | memoryview]
+    ) -> Event | None:
+        """Handle a frame for which `_expects_body` holds, without joining the parts of it."""
+        channel = self._channels[channel_number]
+        assembler = channel.assembler
+        assert assembler is not None
+        missing_bytes = assembler.missing_bytes
+        for part in parts:
+            assembler.add_fragment(part)
+        size_bytes, is_complete = (
+            missing_bytes - assembler.missing_bytes,
+            not assembler.missing_bytes,
+        )
+        return self._on_content_added(channel_number, channel, size_bytes, is_complete=is_complete)
+
+    def _on_content_added(
+        self, channel_number: int, channel: _Channel, size_bytes: int, *, is_complete: bool
+    ) -> Event | None:
+        assembler = channel.assembler
+        assert assembler is not None
+        self.unfinished_bytes += size_bytes
         if not is_complete:
             if self.unfinished_bytes > self._unfinished_bytes_max:
                 raise errors.resource_error(
                     f"unfinished messages exceed {self._unfinished_bytes_max} octets"
                 )
-            if (
-                is_header_frame
-                and assembler.missing_bytes > EARLY_PUBLISH_EVENT_BYTES
-                and isinstance(assembler.method, bytes)
-            ):
-                return MethodReceived(channel_number, spec.decode_method(assembler.method))
             return None
         self.unfinished_bytes -= assembler.buffered_bytes
-        body = assembler.body()
         channel.assembler = None
         self._idle_channels.add(channel_number)
         if isinstance(assembler.method, bytes):
             publish = parse_publish(assembler.method)
             assert publish is not None, "validated on arrival"
-            return Publish(channel_number, *publish, assembler.header, body)
+            return Publish(channel_number, *publish, assembler.header, assembler.fragments)
+        body = b"".join(assembler.fragments)
         return self._content_received(channel_number, assembler.method, assembler.header, body)
 
     def _content_received(

@@ -73,6 +73,9 @@ MAILBOX_MAX: Final = 1 << 22
 
 Flow control and prefetch limits keep mailboxes far smaller than this."""
 
+DIRECTLY_ROUTED_QUEUES_MAX: Final = 16
+"""A batch for more queues goes through its exchange's actor, which yields to other clients."""
+
 M = TypeVar("M")
 
 
@@ -215,25 +218,28 @@ class ActorDirectory:
         return ref
 
     def route_directly(self, vhost: str, batch: PublishBatch) -> bool:
-        """Send `batch` straight to its queue. Return False if the exchange must route it.
+        """Send `batch` straight to its queues. Return False if the exchange must route it.
 
-        This is a fast path for routing keys that match exactly one queue. To preserve order, the
+        This is a shortcut for routing keys whose few queues are cached. To preserve order, the
         exchange must already have handled all earlier publishes of the channel.
         """
         router = self._routers.router(vhost, batch.exchange)
         if router is None or batch.cc_keys or batch.firehose_origin is not None:
             return False
-        queue = router.cached_single_queue(batch.routing_key)
-        ref = None if queue is None else self.queue(queue.uid)
-        if ref is None:
+        queues = router.cached_queues(batch.routing_key)
+        if not 0 < len(queues) <= DIRECTLY_ROUTED_QUEUES_MAX:
             return False
-        state, count = self.routing_states[vhost, batch.exchange], len(batch.records)
-        state.publish_in += count
-        state.publish_out += count
-        batch.pending_queue_count = batch.queue_count = 1
+        refs = []
+        for queue in queues:
+            ref = self.queue_actors.get(queue.uid) or self.queue(queue.uid)
+            if ref is None:
+                return False
+            refs.append(ref)
         batch.is_sent = batch.is_routed = True
-        if not tell(ref, batch):
-            batch.on_queue_done(accepted=0)
+        self.routing_states[vhost, batch.exchange].count_routed(batch, len(refs))
+        for ref in refs:
+            if not tell(ref, batch):
+                batch.on_queue_done(accepted=0)
         return True
 
     def _routing_reasons(self, vhost: str, batch: PublishBatch) -> Mapping[str, str]:

@@ -70,6 +70,14 @@ class RoutingState:
         self.publish_out = 0
         self.unroutable = 0
 
+    def count_routed(self, batch: PublishBatch, queue_count: int) -> None:
+        """Record that `batch` is about to be sent to `queue_count` queues."""
+        self.publish_in += len(batch.records)
+        self.publish_out += len(batch.records) * queue_count
+        batch.pending_queue_count = batch.queue_count = queue_count
+        if queue_count > 1:
+            batch.charge_fan_out(queue_count)
+
 
 class ExchangeActor(Actor[PublishBatch]):
     """Routes batches of publishes to queue actors.
@@ -251,11 +259,9 @@ class ExchangeActor(Actor[PublishBatch]):
             target_count = len(queues)
         if batch.firehose_origin is not None and self._trace is not None:
             self._trace(batch.firehose_origin, batch, [queue.name for queue in destinations])
-        count = len(batch.records)
-        self._state.publish_in += count
-        self._state.publish_out += count * target_count
+        self._state.count_routed(batch, target_count)
         if not target_count:
-            self._state.unroutable += count
+            self._state.unroutable += len(batch.records)
             batch.is_dropped = True
             if batch.mandatory:
                 tell(batch.connection, BatchReturned(batch))
@@ -263,10 +269,8 @@ class ExchangeActor(Actor[PublishBatch]):
                 batch.is_unroutable = is_unroutable
             batch.complete()
             return
-        batch.pending_queue_count = batch.queue_count = target_count
         if target_count > 1:
             self._work_done += target_count + len(batch.cc_keys)
-            batch.charge_fan_out(target_count)
         for name, ref in queues:
             queue_batch = batch.copy_for_queue(name) if isinstance(batch, DeadLetter) else batch
             if not tell(ref, queue_batch):

@@ -21,6 +21,7 @@ PROPERTIES = [
     Properties(headers={"CC": ["b"]}),
     Properties(headers={"BCC": ["c"]}),
     Properties(expiration="600000"),
+    Properties(headers={"tenant": "ACC"}, reply_to="answers", user_id="guest"),
 ]
 
 
@@ -48,8 +49,8 @@ def random_publishes(rng: random.Random, client: Client) -> list[bytes]:
         for _ in range(rng.randint(1, 8)):
             mandatory ^= rng.random() < 0.15
             method = spec.BasicPublish(exchange=exchange, routing_key=key, mandatory=mandatory)
-            body = bytes([channel]) + rng.randbytes(rng.randrange(4, 40))
-            (properties,) = rng.choices(PROPERTIES, weights=(20, 20, 1, 1, 1))
+            body = bytes([channel]) + rng.randbytes(rng.randrange(4, 120))
+            (properties,) = rng.choices(PROPERTIES, weights=(20, 20, 1, 1, 1, 5))
             header = properties.encode(len(body))
             publishes.append(client.own.send_content(channel, method, header, body))
     return publishes
@@ -110,9 +111,15 @@ async def test_skipping_the_exchange_changes_no_result(seed, monkeypatch):
 
 @pytest.mark.parametrize("seed", range(10))
 async def test_taking_similar_publishes_together_changes_no_result(seed, monkeypatch):
-    batches = count_successes(monkeypatch, PublishHandler, "extend_batch")
+    sizes, publish = [], PublishHandler.publish
+
+    def recording(handler, route, records, **named):
+        sizes.append(len(records))
+        return publish(handler, route, records, **named)
+
+    monkeypatch.setattr(PublishHandler, "publish", recording)
     plain = await outcome(seed, one_per_packet=True)
-    assert not batches
+    assert max(sizes) == 1
 
     assert plain == await outcome(seed)
-    assert batches
+    assert max(sizes) > 1

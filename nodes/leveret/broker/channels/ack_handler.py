@@ -80,22 +80,33 @@ class AckHandler:
 
     # Requests from the client
 
-    def settle(self, tag: int, outcome: AckOutcome, *, multiple: bool) -> None:
-        """Apply an ack, nack or reject. In a transaction, hold it until the commit.
+    def settle(self, tags: Iterable[tuple[int, bool]], outcome: AckOutcome) -> None:
+        """Apply acks, nacks or rejects. In a transaction, hold them until the commit.
+
+        tags: for each, the delivery tag and whether it covers all earlier deliveries too.
 
         Raises:
-            AmqpError: 406 for an unknown delivery tag, 540 for a nack or reject on a stream.
+            AmqpError: 406 for an unknown delivery tag, 540 for a nack or reject on a stream. The
+                acks before an unknown tag take effect.
         """
-        if not self._transaction.is_selected:
-            messages = self.unacked.take(tag, multiple=multiple)
+        if self._transaction.is_selected:
+            for tag, multiple in tags:
+                self._hold_until_commit(tag, outcome, multiple=multiple)
+            return
+        messages: list[UnackedMessage] = []
+        try:
+            self.unacked.take(tags, messages)
+        finally:
             if outcome != "ack":
                 self._check_outcome(outcome, messages)
             self._apply_outcome(outcome, messages)
-            return
+
+    def _hold_until_commit(self, tag: int, outcome: AckOutcome, *, multiple: bool) -> None:
         tags = [tag]
         if multiple:
             tags = list(takewhile(lambda one: not tag or one <= tag, self.unacked))
-        messages = self.unacked.take(tag, multiple=multiple)
+        messages: list[UnackedMessage] = []
+        self.unacked.take([(tag, multiple)], messages)
         self._check_outcome(outcome, messages)
         self._transaction.settlements.append(
             Settlement(outcome, dict(zip(tags, messages, strict=True)))

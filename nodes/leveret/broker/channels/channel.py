@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import NamedTuple, TypeAlias
 
@@ -63,17 +63,17 @@ class Channel(ChannelState):
         self._deferred_cancels: list[str] = []
         """The tags of cancelled consumers that are reported after the running operation's reply."""
 
-    def publish(self, route: bytes, header: bytes, body: bytes, *, mandatory: bool) -> None:
-        """Publish a message after all earlier requests. See `PublishHandler.publish`.
+    def publish(self, route: bytes, records: list[bytes], *, mandatory: bool) -> None:
+        """Publish messages after all earlier requests. See `PublishHandler.publish`.
 
         Raises:
-            AmqpError: the message is refused at once. A later refusal goes to `fail`.
+            AmqpError: a message is refused at once. A later refusal goes to `fail`.
         """
         if not self._is_operation_running and self.publish_handler.publish(
-            route, header, body, mandatory=mandatory
+            route, records, mandatory=mandatory
         ):
             return
-        self._add_to_backlog(partial(self.publish, route, header, body, mandatory=mandatory), body)
+        self._add_to_backlog(partial(self.publish, route, records, mandatory=mandatory), records)
         if not self._is_operation_running:
             # The exchange may be so new that this node doesn't know it yet. Look it up, and then
             # try this message again before any other request.
@@ -91,7 +91,7 @@ class Channel(ChannelState):
             return
         if outcome != "ack":
             self.publish_handler.flush_batch()
-        self.ack_handler.settle(tag, outcome, multiple=False)
+        self.ack_handler.settle([(tag, False)], outcome)
 
     def fail(self, error: errors.AmqpError) -> None:
         """Report that a request has failed, after the confirms of all earlier messages."""
@@ -114,14 +114,17 @@ class Channel(ChannelState):
 
     # Operations
 
-    def _add_to_backlog(self, request: Callable[[], None], body: bytes | None = None) -> None:
+    def _add_to_backlog(
+        self, request: Callable[[], None], records: Sequence[bytes] = (), *, count: int = 1
+    ) -> None:
         """Queue a request until the running operation ends.
 
-        For a publish, pass the message body.
+        records: the messages that it publishes.
+        count: otherwise, the number of the client's requests that it stands for.
         """
-        size_bytes = MESSAGE_OVERHEAD_BYTES + len(body or b"")
+        size_bytes = MESSAGE_OVERHEAD_BYTES * (len(records) or count) + sum(map(len, records))
         self._backlog.append((request, size_bytes))
-        self.connection.flow.charge_backlog(size_bytes, is_published=body is not None)
+        self.connection.flow.charge_backlog(size_bytes, is_published=bool(records))
 
     def _start_operation(self, operation: Awaitable[ReplyWriter | None]) -> None:
         """Run an operation in the background. Its outcome arrives as `OperationDone`."""

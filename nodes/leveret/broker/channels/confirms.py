@@ -7,7 +7,7 @@ A slow message must not delay the others forever, because its queue may have no 
 from __future__ import annotations
 
 from heapq import heappop, heappush
-from typing import NamedTuple
+from typing import NamedTuple, TypeAlias
 
 
 class Confirm(NamedTuple):
@@ -20,21 +20,17 @@ class Confirm(NamedTuple):
     """The message to return to the publisher, if it was mandatory and unroutable."""
 
 
-class PublishOutcome(NamedTuple):
-    """The outcome of the published messages with the confirm tags `first` to `last`."""
+PublishOutcome: TypeAlias = tuple[int, int, bool, tuple[bytes, ...]]
+"""The first and last confirm tag of some messages, whether they were refused, and the messages if
+they are returned."""
 
-    first: int
-    last: int
-    refused: bool
-    returned: tuple[bytes, ...]
 
-    def to_confirms(self) -> list[Confirm]:
-        """Return a separate confirm for each message."""
-        messages = self.returned or (None,) * (self.last - self.first + 1)
-        return [
-            Confirm(tag, multiple=False, refused=self.refused, returned=message)
-            for tag, message in enumerate(messages, self.first)
-        ]
+def _separate_confirms(outcome: PublishOutcome) -> list[Confirm]:
+    first, last, refused, returned = outcome
+    return [
+        Confirm(tag, multiple=False, refused=refused, returned=message)
+        for tag, message in enumerate(returned or (None,) * (last - first + 1), first)
+    ]
 
 
 class ConfirmTracker:
@@ -74,7 +70,7 @@ class ConfirmTracker:
 
         returned: the messages, if they were mandatory and unroutable.
         """
-        heappush(self.unsent_outcomes, PublishOutcome(first, first + count - 1, refused, returned))
+        heappush(self.unsent_outcomes, (first, first + count - 1, refused, returned))
 
     def skip_oldest(self) -> None:
         """Let later confirms overtake the oldest message that has no outcome yet."""
@@ -85,18 +81,18 @@ class ConfirmTracker:
         frames: list[Confirm] = []
         last_sent, acknowledged = self.next_unconfirmed - 1, 0
         while True:
-            if self.unsent_outcomes and self.unsent_outcomes[0].first == self.next_unconfirmed:
-                done = heappop(self.unsent_outcomes)
-                self.next_unconfirmed = done.last + 1
-                if not done.refused and not done.returned:
-                    acknowledged = done.last
+            if self.unsent_outcomes and self.unsent_outcomes[0][0] == self.next_unconfirmed:
+                _, last, refused, returned = done = heappop(self.unsent_outcomes)
+                self.next_unconfirmed = last + 1
+                if not refused and not returned:
+                    acknowledged = last
                     continue
                 if acknowledged:
                     frames.append(
                         Confirm(acknowledged, multiple=acknowledged > last_sent + 1, refused=False)
                     )
-                frames += done.to_confirms()
-                last_sent, acknowledged = done.last, 0
+                frames += _separate_confirms(done)
+                last_sent, acknowledged = last, 0
             elif self._confirmed_ahead and self._confirmed_ahead[0][0] == self.next_unconfirmed:
                 # This range was already confirmed out of order. It is harmless if a confirm with
                 # `multiple` covers the range again.
@@ -109,6 +105,6 @@ class ConfirmTracker:
             )
         while self.unsent_outcomes and self._skipped_tag == self.next_unconfirmed:
             done = heappop(self.unsent_outcomes)
-            frames += done.to_confirms()
-            heappush(self._confirmed_ahead, (done.first, done.last))
+            frames += _separate_confirms(done)
+            heappush(self._confirmed_ahead, done[:2])
         return frames

@@ -18,23 +18,31 @@ from leveret.amqp.properties import (
     with_reply_to,
 )
 from leveret.broker.direct_reply_to import REPLY_QUEUE, ReplyConsumer
+from leveret.broker.queues.group_headers import GROUP_HEADER_ENCODED
 from leveret.broker.queues.replicated.message_attributes import (
+    DELAY_HEADER_ENCODED,
     may_have_attributes,
     parse_expiration,
     read_delay,
 )
 from leveret.broker.wire_types import wire_type
 
-INSPECTED_PROPERTIES: Final = EXPIRATION | HEADERS | REPLY_TO | USER_ID
-"""The flags of the message properties that the broker interprets.
-
-A content header without any of these properties is stored unchanged."""
-
 NO_CC_KEYS: Final[tuple[str, ...]] = ()
 
 _REPLY_QUEUE: Final = encode_shortstr(REPLY_QUEUE)
-_CC_HEADER_NAME: Final = b"CC"
-"""The bytes to search for, as a quick test of whether a message may have a CC or BCC header."""
+_CC_NAME: Final = encode_shortstr("CC")
+_BCC_NAME: Final = encode_shortstr("BCC")
+
+CHECKED_PROPERTIES: Final = EXPIRATION | USER_ID
+CHECKED_MARKERS: Final = (
+    _REPLY_QUEUE,
+    _CC_NAME,
+    _BCC_NAME,
+    DELAY_HEADER_ENCODED,
+    GROUP_HEADER_ENCODED,
+)
+"""A content header needs `check_properties` only if it contains any of these bytes, or has any of
+the `CHECKED_PROPERTIES`."""
 
 
 class CheckedProperties(NamedTuple):
@@ -67,7 +75,7 @@ def check_properties(
     present = flags(header)
     cc_keys = NO_CC_KEYS
     expiration: str | None = None
-    if present & (EXPIRATION | USER_ID) or (present & REPLY_TO and _REPLY_QUEUE in header):
+    if present & CHECKED_PROPERTIES or (present & REPLY_TO and _REPLY_QUEUE in header):
         properties = Properties.decode(header)
         if properties.reply_to == REPLY_QUEUE:
             if reply_consumer is None:
@@ -79,7 +87,7 @@ def check_properties(
                 f"but authenticated user was '{user}'"
             )
         expiration = properties.expiration
-    if present & HEADERS and _CC_HEADER_NAME in header:
+    if present & HEADERS and (_CC_NAME in header or _BCC_NAME in header):
         header, cc_keys = _extract_cc_keys(header)
     has_attributes = may_have_attributes(header)
     if has_attributes:

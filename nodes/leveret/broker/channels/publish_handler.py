@@ -2,21 +2,21 @@
 
 from __future__ import annotations
 
-from collections import Counter
-from typing import TYPE_CHECKING, Final
+from functools import partial
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import trio
 
 from leveret.actors import tell
 from leveret.amqp import errors
-from leveret.amqp.delivery import encode_record, encode_records
+from leveret.amqp.codec import summarize_records
+from leveret.amqp.delivery import Record
 from leveret.amqp.events import split_route
-from leveret.amqp.properties import flags
 from leveret.broker.publishing.batch import ChannelIdentity, PublishBatch
 from leveret.broker.tracing.fingerprints import TASK_OUTCOMES_ROUTING_KEY
 
 from .notifications import firehose_origin
-from .property_checks import INSPECTED_PROPERTIES, NO_CC_KEYS, check_properties
+from .property_checks import CHECKED_MARKERS, CHECKED_PROPERTIES, NO_CC_KEYS, check_properties
 from .shared_prefetch import WaitTimeout
 
 if TYPE_CHECKING:
@@ -50,6 +50,16 @@ CC_WORDS_MAX: Final = 4096
 """The maximum total number of words in the CC and BCC routing keys.
 
 A topic exchange matches these keys without yielding to other actors."""
+
+_CHECKED_MARKER_BITS: Final = (1 << len(CHECKED_MARKERS)) - 1
+
+
+class _AuthorizedRoute(NamedTuple):
+    """An exchange and a routing key that the client may publish to."""
+
+    exchange: str
+    routing_key: str
+    actor: Ref[PublishBatch]
 
 
 class PublishHandler:
@@ -99,113 +109,129 @@ class PublishHandler:
         """The confirm tag of the oldest unconfirmed message when the timer was started."""
         self.open_batch: PublishBatch | None = None
         """The batch that is being filled. The next message may join it."""
-        self._batch_key: tuple[bytes, bool] | None = None
-        self._exchange_actor: Ref[PublishBatch] | None = None
+        self._open_route: _AuthorizedRoute | None = None
         """The destination of the open batch."""
         self._last_batch: PublishBatch | None = None
-        self._route_cache: dict[bytes, tuple[str, str, Ref[PublishBatch]]] = {}
+        self._markers = CHECKED_MARKERS + self._recorder.always_traced_header_bytes
+        self._route_cache: dict[bytes, _AuthorizedRoute] = {}
         self._route_cache_version = 0
         """The directory's `publish_cache_version` for which the route cache is valid."""
         self._all_stored = trio.Event()
         self._is_closed = False
         self._has_published = False
 
-    def publish(self, route: bytes, header: bytes, body: bytes, *, mandatory: bool) -> bool:
-        """Add a client's message to the open batch. Return False if the exchange is unknown here.
+    def publish(self, route: bytes, records: list[bytes], *, mandatory: bool) -> bool:
+        """Add a client's messages to the open batch. Return False if the exchange is unknown here.
 
         route: the exchange and routing key, encoded by `encode_route`.
-        header: the encoded properties.
+        records: one or more messages with this route, in their stored form.
 
         Raises:
-            AmqpError: the message is refused.
+            AmqpError: a message is refused. Those before it are published, the others are not.
         """
-        version = self._directory.publish_cache_version
-        if version != self._route_cache_version:
+        if self._route_cache_version != self._directory.publish_cache_version:
+            self._route_cache_version = self._directory.publish_cache_version
             self._route_cache.clear()
-            self._route_cache_version = version
-        cached_route = self._route_cache.get(route)
-        if cached_route is None:
-            self.flush_batch()
-            exchange, routing_key = split_route(route)
-            actor = self._permissions.authorize_publish(exchange, routing_key)
-            if actor is None:
-                return False
-            if len(self._route_cache) >= CACHED_ROUTES_MAX:
-                self._route_cache.clear()
-            cached_route = self._route_cache[route] = (exchange, routing_key, actor)
-        has_attributes, is_recorded, cc_keys = False, False, NO_CC_KEYS
-        if flags(header) & INSPECTED_PROPERTIES:
-            is_recorded = any(map(header.__contains__, self._recorder.always_traced_header_bytes))
-            header, has_attributes, cc_keys = check_properties(
-                header,
-                user=self._connection.session.user,
-                may_impersonate=self._permissions.may_impersonate,
-                reply_consumer=self._delivery_handler.reply_consumer,
-            )
-            if cc_keys:
+        authorized = self._route_cache.get(route) or self._authorize(route)
+        if authorized is None:
+            return False
+        present, found, body_bytes, smallest, largest = summarize_records(records, self._markers)
+        is_traced = found > _CHECKED_MARKER_BITS
+        if present & CHECKED_PROPERTIES or found & _CHECKED_MARKER_BITS:
+            self._check_and_add(authorized, records, mandatory=mandatory, is_traced=is_traced)
+        else:
+            self._add(authorized, records, mandatory=mandatory, is_traced=is_traced)
+        if not self._counters.count_bodies(len(records), body_bytes, smallest, largest):
+            for record in records:
+                size_bytes = Record(record).body_size
+                self._counters.count_bodies(1, size_bytes, size_bytes, size_bytes)
+        return True
+
+    def _authorize(self, route: bytes) -> _AuthorizedRoute | None:
+        self.flush_batch()
+        exchange, routing_key = split_route(route)
+        actor = self._permissions.authorize_publish(exchange, routing_key)
+        if actor is None:
+            return None
+        if len(self._route_cache) >= CACHED_ROUTES_MAX:
+            self._route_cache.clear()
+        authorized = self._route_cache[route] = _AuthorizedRoute(exchange, routing_key, actor)
+        return authorized
+
+    def _check_and_add(
+        self, route: _AuthorizedRoute, records: list[bytes], *, mandatory: bool, is_traced: bool
+    ) -> None:
+        """Add messages whose properties the broker interprets. Only CC and BCC end the batch."""
+        add = partial(self._add, route, mandatory=mandatory, is_traced=is_traced)
+        checked: list[bytes] = []
+        any_has_attributes = False
+        try:
+            for record in records:
+                message = Record(record)
+                sent_header = message.header
+                header, has_attributes, cc_keys = check_properties(
+                    sent_header,
+                    user=self._connection.session.user,
+                    may_impersonate=self._permissions.may_impersonate,
+                    reply_consumer=self._delivery_handler.reply_consumer,
+                )
+                stored = record if header is sent_header else message.with_other(header)
+                if not cc_keys:
+                    checked.append(stored)
+                    any_has_attributes |= has_attributes
+                    continue
                 check_cc_keys(cc_keys)
+                earlier, checked = checked, []
+                if earlier:
+                    add(earlier, has_attributes=any_has_attributes)
                 self.flush_batch()
                 for key in cc_keys:
                     # As in RabbitMQ 4.0 and later, each CC key needs the same permission as a
                     # publish.
-                    self._permissions.authorize_publish(cached_route[0], key)
-        batch = self.open_batch
-        if batch is None or self._batch_key != (route, mandatory):
+                    self._permissions.authorize_publish(route.exchange, key)
+                add([stored], has_attributes=has_attributes, cc_keys=cc_keys)
+        finally:
+            if checked:
+                add(checked, has_attributes=any_has_attributes)
+
+    def _add(
+        self,
+        route: _AuthorizedRoute,
+        records: list[bytes],
+        *,
+        mandatory: bool,
+        is_traced: bool,
+        has_attributes: bool = False,
+        cc_keys: tuple[str, ...] = NO_CC_KEYS,
+    ) -> None:
+        batch, confirms = self.open_batch, self.confirms
+        if batch is None or route is not self._open_route or mandatory != batch.mandatory:
             if batch is not None:
                 self.flush_batch()
             if self._transaction.is_selected:
                 self._flow.check_transaction_limit()
-            self._exchange_actor = cached_route[2]
+            self._open_route = route
             batch = self.open_batch = PublishBatch(
                 connection=self._connection.ref,
                 channel=self._channel,
                 epoch=self._epoch,
-                exchange=cached_route[0],
-                routing_key=cached_route[1],
+                exchange=route.exchange,
+                routing_key=route.routing_key,
                 mandatory=mandatory,
-                first_confirm=0 if self.confirms is None else self.confirms.last_issued_tag + 1,
-                publisher_sequence=None if self.confirms is None else self._publisher_sequence,
+                first_confirm=0 if confirms is None else confirms.last_issued_tag + 1,
+                publisher_sequence=None if confirms is None else self._publisher_sequence,
             )
             if self._directory.firehose.traced_vhosts:
                 batch.firehose_origin = firehose_origin(self._connection, self._channel)
-            self._batch_key = (route, mandatory)
-        if self.confirms is not None:
-            self.confirms.last_issued_tag += 1
-        record = encode_record(route, header, body)
-        batch.records.append(record)
-        batch.size_bytes += len(record)
-        self._counters.count_bodies(len(body))
-        if has_attributes:
-            batch.has_attributes = True
-        if is_recorded:
-            batch.is_always_traced = True
+        if confirms is not None:
+            confirms.last_issued_tag += len(records)
+        batch.records += records
+        batch.size_bytes += sum(map(len, records))
+        batch.has_attributes |= has_attributes
+        batch.is_always_traced |= is_traced
         batch.cc_keys = cc_keys
         if cc_keys or batch.size_bytes >= BATCH_BYTES_MAX:
             self.flush_batch()
-        return True
-
-    def extend_batch(
-        self, route: bytes, headers: list[bytes], bodies: list[bytes], *, mandatory: bool
-    ) -> bool:
-        """Add many messages with the same route and flags to the open batch at once.
-
-        Return False and add none if any of them needs individual checks.
-        """
-        batch = self.open_batch
-        if batch is None or self._batch_key != (route, mandatory):
-            return False
-        if any(flags(header) & INSPECTED_PROPERTIES for header in set(headers)):
-            return False
-        records = encode_records(route, headers, bodies)
-        if self.confirms is not None:
-            self.confirms.last_issued_tag += len(records)
-        batch.records += records
-        batch.size_bytes += sum(map(len, records))
-        for size_bytes, count in Counter(map(len, bodies)).items():
-            self._counters.count_bodies(size_bytes, count)
-        if batch.size_bytes >= BATCH_BYTES_MAX:
-            self.flush_batch()
-        return True
 
     def renumber(self, sequence: PublisherSequence) -> None:
         """Number the following messages from `sequence` on. The open batch must be flushed."""
@@ -216,16 +242,15 @@ class PublishHandler:
 
     def flush_batch(self) -> None:
         """Send the open batch to its exchange, or hold it in the transaction."""
-        batch, self.open_batch, self._batch_key = self.open_batch, None, None
+        batch, self.open_batch = self.open_batch, None
         if batch is None:
             return
         if self._transaction.is_selected:
             self._transaction.batches.append(batch)
             self._flow.charge_transaction(batch.cost_bytes)
             return
-        actor = self._exchange_actor
-        assert actor is not None, "a batch has an exchange"
-        self.send_batch(batch, actor)
+        assert self._open_route is not None, "a batch has an exchange"
+        self.send_batch(batch, self._open_route.actor)
 
     def send_batch(self, batch: PublishBatch, actor: Ref[PublishBatch]) -> None:
         """Send `batch` to the exchange `actor`, in order after all earlier batches."""
@@ -235,25 +260,24 @@ class PublishHandler:
         if batch.is_always_traced and batch.routing_key == TASK_OUTCOMES_ROUTING_KEY:
             self._recorder.on_unroutable(self._vhost, batch)
         self._flow.on_batch_sent(batch)
-        self.in_flight += len(batch.records)
+        count, counters = len(batch.records), self._counters
+        self.in_flight += count
         if batch.needs_response:
-            self._pending_response_count += len(batch.records)
-        self._counters.published += len(batch.records)
-        self._counts.published += len(batch.records)
+            self._pending_response_count += count
+        counters.published += count
+        self._counts.published += count
         if not self._has_published:
             self._has_published = True
-            self._counters.publishers += 1
+            counters.publishers += 1
         if self.confirms is not None:
-            self._counters.published_to_confirm += len(batch.records)
+            counters.published_to_confirm += count
         previous_batch, self._last_batch = self._last_batch, batch
-        if previous_batch is None and self._directory.route_directly(self._vhost, batch):
-            return
-        if previous_batch is None:
+        if previous_batch is not None and not previous_batch.is_routed:
+            previous_batch.send_after(batch, actor)
+        elif not self._directory.route_directly(self._vhost, batch):
             batch.is_sent = True
             if not tell(actor, batch):
                 batch.reject()
-        else:
-            previous_batch.send_after(batch, actor)
 
     def on_batch_complete(self, batch: PublishBatch) -> None:
         """Handle a batch that every destination queue has stored or refused."""

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 from leveret.amqp import errors
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterable, Sequence
 
     from leveret.broker.queues.messages import LocalConsumer
 
@@ -36,27 +36,26 @@ class UnackedMessage:
 class UnackedMessages(OrderedDict[int, UnackedMessage]):
     """Unacknowledged messages by delivery tag, in ascending order."""
 
-    def take(self, tag: int, *, multiple: bool) -> Sequence[UnackedMessage]:
-        """Remove and return the messages that an ack or nack of `tag` covers.
+    def take(self, tags: Iterable[tuple[int, bool]], taken: list[UnackedMessage]) -> None:
+        """Move the messages that some acks or nacks cover to `taken`.
+
+        tags: for each, the delivery tag and whether it covers all earlier deliveries too.
 
         Raises:
             AmqpError: 406, there is no such delivery (any more).
         """
-        if not multiple:
-            unacked = self.pop(tag, None)
-            if unacked is None:
+        for tag, multiple in tags:
+            if multiple and tag == 0:
+                taken += self.take_all()
+            elif tag not in self:
                 raise errors.precondition_failed(f"unknown delivery tag {tag}")
-            return (unacked,)
-        if tag == 0:
-            return self.take_all()
-        if tag not in self:
-            raise errors.precondition_failed(f"unknown delivery tag {tag}")
-        taken = []
-        while True:
-            first, unacked = self.popitem(last=False)
-            taken.append(unacked)
-            if first == tag:
-                return taken
+            elif not multiple:
+                taken.append(self.pop(tag))
+            else:
+                first = 0
+                while first != tag:
+                    first, unacked = self.popitem(last=False)
+                    taken.append(unacked)
 
     def take_all(self) -> Sequence[UnackedMessage]:
         """Remove and return all messages."""

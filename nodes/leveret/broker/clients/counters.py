@@ -124,10 +124,14 @@ class NodeCounters(DeliveryCounts):
         """Record that the event loop was blocked for too long."""
         self.stalls += 1
 
-    def count_bodies(self, size_bytes: int, count: int = 1) -> None:
-        """Add `count` published bodies of one size to the histogram."""
-        self.body_sizes[bisect_left(BODY_SIZE_BUCKETS, size_bytes)] += count
-        self.body_bytes += size_bytes * count
+    def count_bodies(self, count: int, total_bytes: int, smallest: int, largest: int) -> bool:
+        """Add published bodies to the histogram, if their sizes share a bucket. Return if so."""
+        bucket = bisect_left(BODY_SIZE_BUCKETS, largest)
+        if bucket and smallest <= BODY_SIZE_BUCKETS[bucket - 1]:
+            return False
+        self.body_sizes[bucket] += count
+        self.body_bytes += total_bytes
+        return True
 
     def count_deliveries(
         self,

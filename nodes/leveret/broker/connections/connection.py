@@ -73,8 +73,8 @@ report.
 Reports may have to go to another node, so they are sent only as often as is needed to keep the
 delivery window open."""
 
-EVENTS_FOR_BATCHING_MIN: Final = 4
-"""The minimum number of events at which the actor looks for publishes that it can batch."""
+PACED_EVENTS_MIN: Final = 4
+"""Fewer events than this are handled without being timed."""
 
 EVENT_COST_BYTES: Final = 64
 """The cost of handling one event, expressed in bytes because a `Pacer` measures work in bytes."""
@@ -84,7 +84,7 @@ FLUSH_THRESHOLD_MESSAGES: Final = 256
 FLUSH_THRESHOLD_BYTES: Final = 4 << 20
 """The size of buffered deliveries at which the output is flushed immediately.
 
-This bounds memory use, because sending makes a copy of the whole output."""
+This bounds memory use, because sending may make a copy of the whole output."""
 
 C = TypeVar("C", bound=Channel)
 
@@ -148,7 +148,7 @@ class ConnectionActor(Actor[object], Generic[C]):
         raise NotImplementedError
 
     def on_events(self, events: list[Any]) -> None:
-        """Handle many events. A protocol may override this to handle similar events together."""
+        """Handle the events of a read. A protocol may override this to batch similar events."""
         for event in events:
             self.on_event(event)
 
@@ -195,9 +195,8 @@ class ConnectionActor(Actor[object], Generic[C]):
             self._flush_buffered_deliveries()
         match message:
             case EventsReceived():
-                if len(message.events) < EVENTS_FOR_BATCHING_MIN and not message.queued_bytes:
-                    for event in message.events:
-                        self.on_event(event)
+                if len(message.events) < PACED_EVENTS_MIN and not message.queued_bytes:
+                    self.on_events(message.events)
                 else:
                     self._handle_events_in_slices(message)
                 message.is_handled = True
@@ -295,7 +294,7 @@ class ConnectionActor(Actor[object], Generic[C]):
             channel.publish_handler.write_confirms()
         self._channels_with_confirms.clear()
         if self.out or self._pending_output.held_chunks:
-            data, self.out = b"".join(self.out), []
+            data, self.out = self.out, []
             if self._pending_output.held_chunks or (
                 self._needs_sync and self._pending_output.sync_barrier.is_closed
             ):
@@ -309,12 +308,12 @@ class ConnectionActor(Actor[object], Generic[C]):
             self._output_channels.clear()
             if not data and self._pending_output.held_chunks:
                 return None
-            self.session.sent_bytes += len(data)
-            rest = self._writer.send(data)
-            if rest is not None:
+            size_bytes = sum(map(len, data))
+            self.session.sent_bytes += size_bytes
+            if rest := self._writer.send_now(data, size_bytes):
                 self._is_sending = True
                 self._start_slow_reader_monitor()
-                return self._finish_send(rest)
+                return self._finish_send(self._writer.send_rest(rest))
         if self._written_deliveries or self._writer.is_broken or self._hangs_up_after_send:
             self._after_send()
         return None
@@ -326,10 +325,11 @@ class ConnectionActor(Actor[object], Generic[C]):
             tell(self.ref, OutputReleased())
             return
         data = self._pending_output.take_ready()
-        sent = self._writer.send_now(data)
-        self.session.sent_bytes += sent
-        if sent < len(data):
-            self._pending_output.put_back(data[sent:])
+        size_bytes = sum(map(len, data))
+        rest = self._writer.send_now(data, size_bytes)
+        self.session.sent_bytes += size_bytes - len(rest)
+        if rest:
+            self._pending_output.put_back(rest)
             tell(self.ref, OutputReleased())
         elif self._written_deliveries or self._writer.is_broken or self._hangs_up_after_send:
             self._after_send()

@@ -4,17 +4,26 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Coroutine
-from typing import Any
+from typing import Any, Final, TypeAlias
 
 import trio
 
+from leveret.actors import current_turn
 from leveret.storage import SyncBarrier
 
-from .sockets import DISCONNECT_ERRORS, ByteStream
+from .sockets import DISCONNECT_ERRORS, ByteStream, TcpStream
+
+Output: TypeAlias = list[bytes | memoryview]
+"""Encoded frames, or parts of them."""
+
+UNJOINED_PART_BYTES_MIN: Final = 4096
+"""Output whose parts average this size is written without being joined, which would copy it."""
+UNJOINED_PARTS_MAX: Final = 1024
+"""The number of buffers that one system call accepts (IOV_MAX)."""
 
 
 class SocketWriter:
-    """Writes one buffer at a time to a client, without waiting if possible.
+    """Writes output to a client, without waiting if possible.
 
     is_broken: the client has disconnected or was aborted, so nothing more is sent.
     """
@@ -22,27 +31,35 @@ class SocketWriter:
     def __init__(self, stream: ByteStream) -> None:
         self.is_broken = False
         self._stream = stream
+        self._tcp = stream if isinstance(stream, TcpStream) and stream.descriptor else None
         self._send_scope = trio.CancelScope()
 
-    def send(self, data: bytes) -> Coroutine[Any, Any, None] | None:
-        """Send `data`. If the socket would block, return a coroutine that sends the rest."""
-        sent = self.send_now(data)
-        if sent == len(data):
-            return None
-        # Create the scope now, because `abort` may be called before the coroutine starts.
-        self._send_scope = trio.CancelScope()
-        return self._send_rest(memoryview(data)[sent:])
+    def send_now(self, output: Output, size_bytes: int) -> bytes | memoryview:
+        """Send `output`, whose size is `size_bytes`, without blocking. Return the unsent rest.
 
-    def send_now(self, data: bytes) -> int:
-        """Send without blocking, and return the number of bytes sent.
-
-        If the client has disconnected, discard the data and report it as sent.
+        If the client has disconnected, discard the output.
         """
         try:
-            return self._stream.send_now(data)
+            if (
+                size_bytes >= UNJOINED_PART_BYTES_MIN * len(output)
+                and 1 < len(output) <= UNJOINED_PARTS_MAX
+                and self._tcp is not None
+            ):
+                return _join_from(output, self._tcp.send_parts_now(output))
+            data = b"".join(output)
+            sent = self._stream.send_now(data)
         except DISCONNECT_ERRORS:
             self.is_broken = True
-            return len(data)
+            return b""
+        if sent == size_bytes:
+            return b""
+        return memoryview(data)[sent:] if sent else data
+
+    def send_rest(self, rest: bytes | memoryview) -> Coroutine[Any, Any, None]:
+        """Return a coroutine that sends what `send_now` couldn't."""
+        # Create the scope now, because `abort` may be called before the coroutine starts.
+        self._send_scope = trio.CancelScope()
+        return self._send_rest(memoryview(rest))
 
     async def _send_rest(self, data: memoryview) -> None:
         try:
@@ -57,6 +74,15 @@ class SocketWriter:
         self._send_scope.cancel()
 
 
+def _join_from(output: Output, offset: int) -> bytes:
+    """Return the bytes of `output` from `offset` on."""
+    for position, part in enumerate(output):
+        if offset < len(part):
+            return b"".join((memoryview(part)[offset:], *output[position + 1 :]))
+        offset -= len(part)
+    return b""
+
+
 class PendingOutput:
     """Output that is held until the journal records that it depends on are on disk.
 
@@ -66,7 +92,8 @@ class PendingOutput:
     def __init__(self, sync_barrier: SyncBarrier, on_synced: Callable[[], None]) -> None:
         self.sync_barrier = sync_barrier
         self._on_synced = on_synced
-        self.held_chunks: deque[tuple[int, bytes]] = deque()
+        self._turn = current_turn()
+        self.held_chunks: deque[tuple[int, Output]] = deque()
         """The held output, as pairs of (number of the journal record that it waits for, data)."""
         self._held_channels: set[int] = set()
         """The channels that have held output. 0 stands for the whole connection."""
@@ -74,18 +101,19 @@ class PendingOutput:
         """Whether the `on_synced` callback is registered with the sync barrier."""
 
     def submit(
-        self, data: bytes, channels: set[int], *, needs_sync: bool, has_priority: bool
-    ) -> bytes:
+        self, data: Output, channels: set[int], *, needs_sync: bool, has_priority: bool
+    ) -> Output:
         """Return the output that can be sent now, and hold the rest.
 
         channels: the channels that `data` belongs to. Empty or 0 means the whole connection.
         has_priority: after the sync, release this output before that of other connections.
         """
-        passed = b""
+        passed: Output = []
         if self.held_chunks:
             passed = self.take_ready()
         else:
-            self.sync_barrier.poll_sync()
+            # One system call tells all connections of this turn whether the sync has ended.
+            self._turn.call_at_end(self.sync_barrier.poll_sync)
         held = self._held_channels
         must_follow = held and (
             not channels or 0 in channels or 0 in held or not held.isdisjoint(channels)
@@ -99,19 +127,19 @@ class PendingOutput:
             self.sync_barrier.call_when_durable(self._on_synced, before_others=has_priority)
         return passed
 
-    def take_ready(self) -> bytes:
+    def take_ready(self) -> Output:
         """Remove and return the held output whose records are now durable."""
-        data = []
+        data: Output = []
         while self.held_chunks and self.held_chunks[0][0] <= self.sync_barrier.durable_count:
-            data.append(self.held_chunks.popleft()[1])
+            data += self.held_chunks.popleft()[1]
         if not self.held_chunks:
             self._held_channels.clear()
         elif not self.is_waiting_for_sync and self.sync_barrier.is_closed:
             self.is_waiting_for_sync = True
             self.sync_barrier.call_when_durable(self._on_synced)
-        return b"".join(data)
+        return data
 
-    def put_back(self, data: bytes) -> None:
+    def put_back(self, data: bytes | memoryview) -> None:
         """Put output that the socket didn't accept back at the front."""
-        self.held_chunks.appendleft((0, data))
+        self.held_chunks.appendleft((0, [data]))
         self._held_channels.add(0)

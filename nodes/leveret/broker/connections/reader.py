@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
@@ -205,7 +205,7 @@ class _Reader:
     def receive_now(self) -> bytes:
         """Return the available input, or b"" at its end. May raise `BlockingIOError`."""
         size_bytes = self._next_read_bytes if self._flow.lag is None else READ_BYTES
-        return cast("TcpStream", self._stream).receive_now(size_bytes)
+        return self._stream.receive_now(size_bytes)  # type: ignore[attr-defined,no-any-return]
 
     def is_cheap(self, data: bytes) -> bool:
         """Return whether `data` may be handled without being paced."""

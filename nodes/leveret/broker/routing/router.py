@@ -127,14 +127,12 @@ class Router:
             assert queues is not None
         return queues
 
-    def cached_single_queue(self, routing_key: str) -> Queue | None:
-        """Return the one queue that gets all messages with this key, if that is cached."""
+    def cached_queues(self, routing_key: str) -> tuple[Queue, ...]:
+        """Return the queues that get all messages with this key, or () if they aren't cached."""
         if self._find_queue_by_name is not None:
-            return self._find_queue_by_name(routing_key)
-        queues = (
-            self._cache.get(routing_key) if self._constant_result is None else self._constant_result
-        )
-        return queues[0] if queues is not None and len(queues) == 1 else None
+            queue = self._find_queue_by_name(routing_key)
+            return () if queue is None else (queue,)
+        return self._constant_result or self._cache.get(routing_key, ())
 
     @property
     def routes_per_message(self) -> bool:

@@ -17,7 +17,7 @@ import trio
 
 from leveret.actors import Actor, ActorStopped, supervise, tell
 from leveret.amqp import Properties, errors, frames
-from leveret.amqp.delivery import Record, encode_route
+from leveret.amqp.delivery import Record, encode_record, encode_route
 from leveret.amqp.fields import SHORTSTR_MAX, decode_table, encode_shortstr, encode_table
 from leveret.broker.access import AccessError
 from leveret.broker.channels.channel import Channel
@@ -220,7 +220,9 @@ class DirectChannel(Actor[object]):
                 f"message size {len(body)} is larger than configured max size {size_max}"
             )
         publishing = self._channel.publish_handler
-        while not publishing.publish(route, header, body, mandatory=mandatory):
+        while not publishing.publish(
+            route, [encode_record(route, header, body)], mandatory=mandatory
+        ):
             await exchanges.ensure_exchange_exists(self._channel, exchange)
         publishing.flush_batch()
         await publishing.wait_stored()
@@ -254,7 +256,7 @@ class DirectChannel(Actor[object]):
 
     def settle_all(self, outcome: AckOutcome) -> None:
         """Acknowledge, reject or requeue all messages that `get` has returned."""
-        self._channel.ack_handler.settle(0, outcome, multiple=True)
+        self._channel.ack_handler.settle([(0, True)], outcome)
 
     async def consume(self, queue: str) -> None:
         """Start to consume without acknowledgements. Read the messages with `next_message`."""

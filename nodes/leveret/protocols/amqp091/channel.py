@@ -27,8 +27,7 @@ DECLARE_ATTEMPTS_MAX: Final = 3
 """The maximum number of times that queue.declare creates a queue that is deleted again at once.
 After that, it fails with 404."""
 
-_METHOD_OF_EVENT: Final[dict[type, type[Method]]] = {Publish: spec.BasicPublish, Ack: spec.BasicAck}
-_header_of, _body_of = attrgetter("header"), attrgetter("body")
+_record_of, _tag_of = attrgetter("record"), attrgetter("delivery_tag", "multiple")
 
 
 class _MethodWriter(Connection, Protocol):
@@ -40,46 +39,42 @@ class Amqp091Channel(Channel):
     """A channel that handles requests in the form of AMQP 0-9-1 methods."""
 
     connection: _MethodWriter
-    _request_type: type
+    _request_type: type[Method]
     """The class of the most recently started request. Errors name this request as their cause."""
 
-    def receive(self, request: Publish | Ack | Method) -> None:
-        """Handle a request, or add it to the backlog if an operation is running.
+    # Each of the following three methods handles a request, or adds it to the backlog if an
+    # operation is running. If they raise an `AmqpError`, the caller passes it to `fail`.
 
-        Raises:
-            AmqpError: the request is refused at once. The caller passes the error to `fail`.
-        """
+    def receive_publishes(self, events: list[Publish]) -> None:
+        """Handle consecutive publishes that have the same route and flags."""
+        first, records = events[0], list(map(_record_of, events))
         if self._is_operation_running:
-            body = request.body if type(request) is Publish else None
-            self._add_to_backlog(partial(self.receive, request), body)
+            self._add_to_backlog(partial(self.receive_publishes, events), records)
             return
-        self._request_type = type(request)
-        if type(request) is Publish:
-            if request.immediate:
-                raise errors.not_implemented("immediate=true")
-            self.publish(request.route, request.header, request.body, mandatory=request.mandatory)
-        elif type(request) is Ack:
-            self.ack_handler.settle(request.delivery_tag, "ack", multiple=request.multiple)
-        elif isinstance(request, Method):
-            self.publish_handler.flush_batch()
-            self._handle_method(request)
+        self._request_type = spec.BasicPublish
+        if first.immediate:
+            raise errors.not_implemented("immediate=true")
+        self.publish(first.route, records, mandatory=first.mandatory)
 
-    def try_extend_batch(self, events: list[Publish]) -> bool:
-        """Add publishes that share a route and flags to the open batch.
+    def receive_acks(self, events: list[Ack]) -> None:
+        """Handle consecutive acks."""
+        if self._is_operation_running:
+            self._add_to_backlog(partial(self.receive_acks, events), count=len(events))
+            return
+        self._request_type = spec.BasicAck
+        self.ack_handler.settle(map(_tag_of, events), "ack")
 
-        Return True if all of them were added, and False if none was.
-        """
-        first = events[0]
-        if self._is_operation_running or first.immediate:
-            return False
-        headers, bodies = list(map(_header_of, events)), list(map(_body_of, events))
-        return self.publish_handler.extend_batch(
-            first.route, headers, bodies, mandatory=first.mandatory
-        )
+    def receive_method(self, method: Method) -> None:
+        """Handle any other method."""
+        if self._is_operation_running:
+            self._add_to_backlog(partial(self.receive_method, method))
+            return
+        self._request_type = type(method)
+        self.publish_handler.flush_batch()
+        self._handle_method(method)
 
     def _report_error(self, error: errors.AmqpError) -> None:
-        cause = _METHOD_OF_EVENT.get(self._request_type, self._request_type)
-        super()._report_error(with_cause(error, cause))
+        super()._report_error(with_cause(error, self._request_type))
 
     # Methods that take effect at once
 
@@ -89,10 +84,9 @@ class Amqp091Channel(Channel):
             case spec.BasicPublish():
                 self.connection.permissions.authorize_publish(method.exchange, method.routing_key)
             case spec.BasicNack() | spec.BasicReject():
+                multiple = isinstance(method, spec.BasicNack) and method.multiple
                 self.ack_handler.settle(
-                    method.delivery_tag,
-                    "requeue" if method.requeue else "reject",
-                    multiple=isinstance(method, spec.BasicNack) and method.multiple,
+                    [(method.delivery_tag, multiple)], "requeue" if method.requeue else "reject"
                 )
             case spec.BasicQos():
                 if method.prefetch_size:

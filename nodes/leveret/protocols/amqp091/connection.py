@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable
 from functools import partial
 from itertools import groupby
 from operator import attrgetter
-from typing import Final, cast
+from typing import Any, Final
 
 import trio
 
@@ -27,6 +27,7 @@ from .channel import Amqp091Channel, with_cause
 from .handshake import Handshake
 
 _destination_of: Final = attrgetter("channel", "route", "mandatory", "immediate")
+_channel_of: Final = attrgetter("channel")
 
 
 class Amqp091Connection(ConnectionActor[Amqp091Channel]):
@@ -37,53 +38,45 @@ class Amqp091Connection(ConnectionActor[Amqp091Channel]):
 
     # Input
 
-    def on_event(self, event: Event) -> None:
-        """Handle one event from the frame parser."""
-        request: Publish | Ack | Method
-        match event:
-            case Publish() | Ack():
-                request = event
-            case MethodReceived(channel=0):
-                self._handle_connection_method(event.method)
-                return
-            case MethodReceived(method=spec.ChannelOpen() as method):
-                self._on_channel_open(event.channel, method)
-                return
-            case MethodReceived(method=spec.ChannelClose()):
-                self._close_channel(event.channel)
-                return
-            case MethodReceived() if not isinstance(event.method, spec.ChannelCloseOk):
-                request = event.method
-            case ChannelFailed():
-                self._write_failure(event.channel, event.error, event.reply)
-                return
-            case ConnectionFailed():
-                self._write_failure(0, event.error, event.reply)
-                return
-            case _:
-                return
-        channel = self._channels.get(event.channel)
-        if channel is not None and not self._is_closed:
-            self._channels_to_flush[event.channel] = channel
-            try:
-                channel.receive(request)
-            except errors.AmqpError as error:
-                channel.fail(error)
-
     def on_events(self, events: list[Event]) -> None:
-        """Handle many events. Consecutive publishes with the same route are handled together."""
+        """Handle events from the frame parser, with similar publishes and acks in batches."""
         for kind, of_kind in groupby(events, type):
-            if kind is not Publish:
+            if kind is Publish:
+                for (channel, _, _, _), batch in groupby(of_kind, _destination_of):
+                    self._pass_to_channel(channel, Amqp091Channel.receive_publishes, list(batch))
+            elif kind is Ack:
+                for channel, batch in groupby(of_kind, _channel_of):
+                    self._pass_to_channel(channel, Amqp091Channel.receive_acks, list(batch))
+            else:
                 for event in of_kind:
                     self.on_event(event)
-                continue
-            for _, same_destination in groupby(cast("Iterable[Publish]", of_kind), _destination_of):
-                first, *others = same_destination
-                self.on_event(first)
-                channel = self._channels.get(first.channel) if others else None
-                if channel is None or not channel.try_extend_batch(others):
-                    for event in others:
-                        self.on_event(event)
+
+    def on_event(self, event: Event) -> None:
+        """Handle an event other than a publish or an ack."""
+        match event:
+            case MethodReceived(channel=0):
+                self._handle_connection_method(event.method)
+            case MethodReceived(method=spec.ChannelOpen() as method):
+                self._on_channel_open(event.channel, method)
+            case MethodReceived(method=spec.ChannelClose()):
+                self._close_channel(event.channel)
+            case MethodReceived() if not isinstance(event.method, spec.ChannelCloseOk):
+                self._pass_to_channel(event.channel, Amqp091Channel.receive_method, event.method)
+            case ChannelFailed():
+                self._write_failure(event.channel, event.error, event.reply)
+            case ConnectionFailed():
+                self._write_failure(0, event.error, event.reply)
+
+    def _pass_to_channel(
+        self, number: int, receive: Callable[[Amqp091Channel, Any], None], request: object
+    ) -> None:
+        channel = self._channels.get(number)
+        if channel is not None and not self._is_closed:
+            self._channels_to_flush[number] = channel
+            try:
+                receive(channel, request)
+            except errors.AmqpError as error:
+                channel.fail(error)
 
     def _handle_connection_method(self, method: Method) -> None:
         match method:

@@ -6,7 +6,7 @@ from functools import partial
 from itertools import takewhile
 from typing import TYPE_CHECKING
 
-from leveret.amqp.delivery import encode_route
+from leveret.amqp.delivery import encode_record, encode_route
 from leveret.amqp.errors import ProtocolError
 from leveret.amqp.fields import truncate_shortstr
 from leveret.broker.channels.operations.exchanges import ensure_exchange_exists
@@ -89,9 +89,8 @@ class IncomingHandler:
         elif not link.has_key:
             route = Route(route.exchange, truncate_shortstr(converted.subject or ""))
         publish_handler, encoded_route = self._host.channel.publish_handler, encode_route(*route)
-        if not publish_handler.publish(
-            encoded_route, converted.header, converted.body, mandatory=True
-        ):
+        record = encode_record(encoded_route, converted.header, converted.body)
+        if not publish_handler.publish(encoded_route, [record], mandatory=True):
             not_found_error = to_amqp10_error(no_exchange_error(self._host.vhost, route.exchange))
             if link.route is not None:
                 if not transfer.settled:

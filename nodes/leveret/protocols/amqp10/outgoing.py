@@ -234,4 +234,4 @@ class OutgoingHandler:
     def settle(self, tag: int, ack_outcome: AckOutcome) -> None:
         """Acknowledge, reject or requeue one message."""
         with suppress(AmqpError):  # The delivery may have been revoked in the meantime.
-            self._host.channel.ack_handler.settle(tag, ack_outcome, multiple=False)
+            self._host.channel.ack_handler.settle([(tag, False)], ack_outcome)

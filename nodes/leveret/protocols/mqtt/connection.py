@@ -358,7 +358,8 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
         )
         # Publish as mandatory, so that a return tells an MQTT 5 client that nobody subscribed.
         is_mandatory = qos > 0 and self._encoder.is_v5
-        channel.publish(_encode_route(self._exchange, key), header, payload, mandatory=is_mandatory)
+        route = _encode_route(self._exchange, key)
+        channel.publish(route, [encode_record(route, header, payload)], mandatory=is_mandatory)
         self._last_confirm_number += 1
         tags = [self._last_confirm_number]
         if retain and payload:
@@ -366,7 +367,7 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
             tags.append(
                 self._publish_to_queue(
                     retained_queue_name(key),
-                    encode_record(_encode_route(self._exchange, key), header, payload),
+                    encode_record(route, header, payload),
                 )
             )
         return tags

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from leveret.amqp import errors
-from leveret.amqp.delivery import encode_route
+from leveret.amqp.delivery import encode_record, encode_route
 from leveret.amqp.errors import ProtocolError
 from leveret.broker.channels.operations import names
 from leveret.broker.connections.connection import CLOSE_TIMEOUT_S
@@ -213,7 +213,7 @@ class StompConnection(OneChannelConnection[str]):
             if channel is not None:
                 self._channels_to_flush[ONLY_CHANNEL] = channel
                 try:
-                    channel.publish(*step, mandatory=False)
+                    channel.publish(step.route, [encode_record(*step)], mandatory=False)
                 except errors.AmqpError as error:
                     channel.fail(error)
             return (self._last_confirm_number,)

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class Send(NamedTuple):
-    """The message of a SEND frame, in the form that `Channel.publish` takes."""
+    """The message of a SEND frame, in the form that `encode_record` takes."""
 
     route: bytes
     header: bytes
