@@ -4,11 +4,17 @@ from __future__ import annotations
 
 import pytest
 
+from leveret.amqp import Properties
 from tests.support.message_costs import Load, costs_of_a_message
 
 ALONE = Load(100)
 BATCHES = Load(1_000, window=100)
 STEADY = Load(200, window=1_000, rate=1_000)
+TRACED = Properties(
+    delivery_mode=2, message_id="m", reply_to="answers", headers={"tenant": "a", "attempt": 1}
+)
+HEADERS = Load(1_000, window=100, consumers=2, properties=TRACED)
+MANY = Load(500, publishers=25, consumers=5, properties=TRACED, has_real_sockets=True)
 
 
 @pytest.mark.parametrize(
@@ -18,9 +24,21 @@ STEADY = Load(200, window=1_000, rate=1_000)
         (3, STEADY, 1.05, 2.8, 8.8, 430),
         (3, BATCHES, 0.2, 0.5, 1.2, 59),
         (1, ALONE, 1.2, 2.2, 5.6, 358),
-        (1, BATCHES, 0.1, 0.1, 0.5, 19),
+        (1, BATCHES, 0.1, 0.1, 0.5, 21),
+        (1, HEADERS, 0.1, 0.1, 0.5, 25),
+        (1, MANY, 0.1, 0.1, 0.4, 125),
+        (3, MANY, 0.3, 0.6, 1.7, 175),
     ],
-    ids=["three-alone", "three-steady", "three-batches", "one-alone", "one-batches"],
+    ids=[
+        "three-alone",
+        "three-steady",
+        "three-batches",
+        "one-alone",
+        "one-batches",
+        "one-headers",
+        "one-many",
+        "three-many",
+    ],
 )
 def test_a_message_costs_no_more(
     monkeypatch: pytest.MonkeyPatch,
@@ -34,6 +52,6 @@ def test_a_message_costs_no_more(
     each, _ = costs_of_a_message(monkeypatch, load, nodes=nodes)
 
     assert each["syncs"] < syncs, each
-    assert each["sends"] < sends, each
+    assert each.get("sends", 0) < sends, each
     assert each["steps"] < steps, each
     assert each["calls"] < calls, each

@@ -1,6 +1,6 @@
 """What a message costs the nodes, counted in a simulated cluster. Exact for a program and a seed.
 
-One publisher at node 1 and one consumer, all persistent, confirmed and acknowledged.
+The publishers are at node 1. All messages are persistent, confirmed and acknowledged.
 """
 
 from __future__ import annotations
@@ -8,7 +8,9 @@ from __future__ import annotations
 import sys
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
+from contextvars import Context, copy_context
+from functools import partial
 from types import FrameType
 from typing import NamedTuple
 
@@ -20,8 +22,11 @@ from chaos.simulation.client import SimulationClient
 from chaos.simulation.network import SimulatedSocket
 from chaos.simulation.process import CURRENT_PROCESS
 from chaos.simulation.world import AMQP_PORT, SimulatedCluster, run_simulated_cluster, wait_until
-from leveret.amqp import Ack, ContentReceived, spec
+from leveret.amqp import Ack, ContentReceived, Properties, spec
+from leveret.broker.connections.listener import Listener
+from leveret.protocols.amqp091.connection import AMQP
 from leveret.transport import NodeId, TransportConfig
+from tests.support.socket_pairs import UnixSocket, socket_pair
 
 ONE, TWO, THREE = NodeId(1), NodeId(2), NodeId(3)
 CHANCE = 11
@@ -35,11 +40,18 @@ class Load(NamedTuple):
 
     window: messages that wait for their confirms at a time.
     rate: messages a second; 0: as many as the window lets through.
+    publishers: they share the messages, and each has its own window.
+    has_real_sockets: the clients' input arrives without delay, and the node's poller reads it.
+        Writes to these sockets aren't counted.
     """
 
     messages: int
     window: int = 1
     rate: int = 0
+    publishers: int = 1
+    consumers: int = 1
+    properties: Properties | None = None
+    has_real_sockets: bool = False
 
 
 class Costs(trio.abc.Instrument):
@@ -110,6 +122,21 @@ async def open_at(world: SimulatedCluster, node: NodeId) -> SimulationClient:
     return client
 
 
+async def open_by_socket_pair(
+    world: SimulatedCluster, listener: Listener, process: Context, stack: ExitStack
+) -> SimulationClient:
+    stream, client_end = stack.enter_context(socket_pair())
+    ends = ("127.0.0.1", client_end.fileno()), ("127.0.0.1", AMQP_PORT)
+    options = {"is_loopback": True, "is_tls": False, "certificate": None, "on_login": lambda: None}
+    process.run(
+        world.nursery.start_soon, partial(listener.serve_stream, stream, *ends, AMQP, **options)
+    )
+    client = SimulationClient(*ends[1])
+    client._socket = UnixSocket(client_end)
+    await client.open(within_s=10)
+    return client
+
+
 async def declare_at_leader(
     world: SimulatedCluster, client: SimulationClient, leader: NodeId
 ) -> str:
@@ -136,7 +163,7 @@ async def publish(client: SimulationClient, queue: str, load: Load, *, confirmed
             if load.rate and trio.current_time() < began_s + sent / load.rate:
                 within_s = began_s + sent / load.rate - trio.current_time()
                 break
-            await client.publish("", queue, b"x" * 1024)
+            await client.publish("", queue, b"x" * 1024, load.properties)
             sent += 1
             waiting.add(confirmed + sent)
         event = await client.next_event(within_s=within_s)
@@ -163,7 +190,21 @@ def costs_of_a_message(
     """
     leader, consumed_at = (ONE, ONE) if nodes == 1 else (TWO, THREE)
 
+    listeners: dict[str, tuple[Listener, Context]] = {}
+    serve = Listener.serve
+
+    def recording(listener: Listener, *arguments, **named):
+        listeners[CURRENT_PROCESS.get().address] = listener, copy_context()
+        return serve(listener, *arguments, **named)
+
+    monkeypatch.setattr(Listener, "serve", recording)
+
     async def main(world: SimulatedCluster) -> Costs:
+        async def connect(node: NodeId) -> SimulationClient:
+            if not load.has_real_sockets:
+                return await open_at(world, node)
+            return await open_by_socket_pair(world, *listeners[world.hosts[node].address], sockets)
+
         world.start()
         assert await wait_until(
             lambda: all(
@@ -172,24 +213,32 @@ def costs_of_a_message(
             within_s=30,
         )
         await trio.sleep(8)  # the leaders are spread
-        publisher, consumer = await open_at(world, ONE), await open_at(world, consumed_at)
-        queue = await declare_at_leader(world, publisher, leader)
-        await consumer.call(spec.BasicQos(prefetch_count=200), spec.BasicQosOk)
-        await consumer.call(spec.BasicConsume(queue=queue), spec.BasicConsumeOk)
-        await publisher.call(spec.ConfirmSelect(), spec.ConfirmSelectOk)
-        world.nursery.start_soon(consume, consumer)
+        publishers = [await connect(ONE) for _ in range(load.publishers)]
+        consumers = [await connect(consumed_at) for _ in range(load.consumers)]
+        queue = await declare_at_leader(world, publishers[0], leader)
+        for consumer in consumers:
+            await consumer.call(spec.BasicQos(prefetch_count=200), spec.BasicQosOk)
+            await consumer.call(spec.BasicConsume(queue=queue), spec.BasicConsumeOk)
+        for publisher in publishers:
+            await publisher.call(spec.ConfirmSelect(), spec.ConfirmSelectOk)
+        for consumer in consumers:
+            world.nursery.start_soon(consume, consumer)
         # Batches form by chance, which must not depend on how many draws the start has taken.
         for rng in (world.network.rng, _run._r, *(h.disk._rng for h in world.hosts.values())):
             rng.seed(CHANCE)
-        await publish(publisher, queue, Load(SETTLED))
-        costs = Costs(world)
+        await publish(publishers[0], queue, Load(SETTLED))
+        costs, share = Costs(world), load._replace(messages=load.messages // load.publishers)
         with costs.counting(monkeypatch):
-            await publish(publisher, queue, load, confirmed=SETTLED)
+            async with trio.open_nursery() as nursery:
+                for publisher in publishers[1:]:
+                    nursery.start_soon(publish, publisher, queue, share)
+                await publish(publishers[0], queue, share, confirmed=SETTLED)
         return costs
 
-    costs, _ = run_simulated_cluster(
-        5, main, nodes=nodes, snapshot_entries=100_000, transport_config=TransportConfig()
-    )
+    with ExitStack() as sockets:
+        costs, _ = run_simulated_cluster(
+            5, main, nodes=nodes, snapshot_entries=100_000, transport_config=TransportConfig()
+        )
     totals, layers = (
         {name: count / load.messages for name, count in counted.most_common()}
         for counted in (costs.totals, costs.layers)

@@ -12,15 +12,18 @@ from __future__ import annotations
 import select
 from contextlib import contextmanager, suppress
 from contextvars import copy_context
-from typing import TYPE_CHECKING, Final, Protocol
+from functools import partial
+from typing import TYPE_CHECKING, Final, Protocol, TypeAlias
 
 import outcome
 import trio
 
 from leveret.actors import current_turn
 
+from .sockets import ClientStream, TcpStream
+
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Awaitable, Callable, Iterator
 
 SOCKETS_PER_TURN_MAX: Final = 128
 """The maximum number of sockets that share a turn. The others are first in the next turn."""
@@ -29,8 +32,8 @@ SOCKETS_PER_TURN_MAX: Final = 128
 class PolledReader(Protocol):
     """The reader of one client's socket."""
 
-    def receive_now(self) -> bytes:
-        """Return the available input, or b"" at its end. May raise `BlockingIOError`."""
+    read_bytes: int
+    """The size of the next read."""
 
     def is_cheap(self, data: bytes) -> bool:
         """Return whether `data` may be handled without being paced."""
@@ -42,6 +45,10 @@ class PolledReader(Protocol):
         """Finish a read after the actors have run. Return whether the next may follow at once."""
 
 
+_Watched: TypeAlias = "tuple[PolledReader, Callable[[int], bytes], trio.lowlevel.Task]"
+"""A reader, the function that reads its socket without waiting, and its sleeping task."""
+
+
 class SocketPoller:
     """Waits for all client sockets of a node in one task, which runs while there are clients."""
 
@@ -49,36 +56,48 @@ class SocketPoller:
         self._epoll: select.epoll | None = None
         self._scope = trio.CancelScope()
         self._client_count = 0
-        self._readers: dict[int, tuple[PolledReader, trio.lowlevel.Task]] = {}
+        self._readers: dict[int, _Watched] = {}
         """The readers whose tasks sleep, by descriptor."""
 
     @contextmanager
-    def running(self) -> Iterator[bool]:
-        """Keep the poller running. Yield False if it can't run on this system, or just now."""
-        if self._epoll is None and hasattr(select, "epoll"):
-            with suppress(OSError):  # The process is out of descriptors.
-                self._epoll, self._scope = select.epoll(), trio.CancelScope()
-                trio.lowlevel.spawn_system_task(
-                    self._run, self._epoll, self._scope, name="poller", context=copy_context()
-                )
+    def watch(
+        self, stream: ClientStream, reader: PolledReader
+    ) -> Iterator[Callable[[], Awaitable[bytes | None]] | None]:
+        """Yield a function that lets the poller read `stream` until the reader's task is needed.
+
+        It returns input that is too expensive to share a turn, b"" at the end of the input, or None
+        if the client has to wait. It raises the reader's errors.
+
+        Yield None instead if the stream can't be polled.
+        """
+        if not isinstance(stream, TcpStream) or stream.descriptor is None or not self._start():
+            yield None
+            return
         self._client_count += 1
         try:
-            yield self._epoll is not None
+            yield partial(self._serve, stream.descriptor, stream.receive_now, reader)
         finally:
             self._client_count -= 1
             if not self._client_count:
                 self._epoll = None
                 self._scope.cancel()
 
-    async def serve(self, descriptor: int, reader: PolledReader) -> bytes | None:
-        """Let the poller read a socket until the reader's own task is needed.
+    def _start(self) -> bool:
+        """Start the poller's task unless it is running. Return False if that is impossible."""
+        if self._epoll is None and hasattr(select, "epoll"):
+            with suppress(OSError):  # The process is out of descriptors.
+                self._epoll, self._scope = select.epoll(), trio.CancelScope()
+                trio.lowlevel.spawn_system_task(
+                    self._run, self._epoll, self._scope, name="poller", context=copy_context()
+                )
+        return self._epoll is not None
 
-        Return input that is too expensive to share a turn, b"" at the end of the input, or None if
-        the client has to wait. Errors of the reader are raised here.
-        """
+    async def _serve(
+        self, descriptor: int, receive_now: Callable[[int], bytes], reader: PolledReader
+    ) -> bytes | None:
         assert self._epoll is not None, "the poller is running"
         self._epoll.register(descriptor, select.EPOLLIN)
-        self._readers[descriptor] = reader, trio.lowlevel.current_task()
+        self._readers[descriptor] = reader, receive_now, trio.lowlevel.current_task()
 
         def abort(_: object) -> trio.lowlevel.Abort:
             self._remove(descriptor)
@@ -114,8 +133,8 @@ class SocketPoller:
     def _read(self, descriptor: int) -> int:
         """Read a ready socket. Return the number of bytes that were forwarded to its actor."""
         try:
-            reader = self._readers[descriptor][0]
-            data = reader.receive_now()
+            reader, receive_now, _ = self._readers[descriptor]
+            data = receive_now(reader.read_bytes)
             if data and reader.is_cheap(data):
                 reader.forward(data)
                 return len(data)
@@ -133,4 +152,4 @@ class SocketPoller:
     def _remove(self, descriptor: int) -> trio.lowlevel.Task:
         assert self._epoll is not None
         self._epoll.unregister(descriptor)
-        return self._readers.pop(descriptor)[1]
+        return self._readers.pop(descriptor)[2]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from functools import partial
+from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any, Final
 
 import trio
@@ -12,10 +12,10 @@ from leveret.actors import Actor, ActorStopped, Pacer, Ref, current_turn, superv
 
 from .context import ConnectionContext
 from .messages import ClientDisconnected, EventsReceived, TaskCrashed
-from .sockets import DISCONNECT_ERRORS, ClientStream, TcpStream
+from .sockets import DISCONNECT_ERRORS, ClientStream
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Callable
 
     from leveret.broker.clients.flow_control import FlowControl
     from leveret.broker.clients.services import BrokerServices
@@ -134,16 +134,19 @@ async def read_socket(
     estimate_memory: see `ConnectionActor.estimate_memory`.
     poller: reads for this task whenever it can.
     """
-    reader = _Reader(stream, protocol, ref, flow, estimate_memory, bytes_max)
-    descriptor = stream.descriptor if isinstance(stream, TcpStream) else None
+    reader, turn = _Reader(protocol, ref, flow, estimate_memory, bytes_max), current_turn()
     try:
-        if poller is None or descriptor is None:
-            await reader.run(reader.receive)
-            return
-        with poller.running() as is_running:
-            await reader.run(
-                partial(poller.serve, descriptor, reader) if is_running else reader.receive
-            )
+        with nullcontext() if poller is None else poller.watch(stream, reader) as poll:
+            while (data := await (poll() if poll else stream.receive(reader.read_bytes))) != b"":
+                if data is not None:
+                    if not reader.is_cheap(data):
+                        await reader.wait_for_slice()
+                    started_s = trio.current_time()
+                    with turn:
+                        reader.forward(data)
+                    if reader.after_turn((trio.current_time() - started_s) / len(data)):
+                        continue
+                await reader.wait_until_readable()
     except (*DISCONNECT_ERRORS, ActorStopped):
         return
     except Exception:
@@ -160,21 +163,20 @@ class _Reader:
 
     def __init__(
         self,
-        stream: ClientStream,
         protocol: Codec,
         ref: Ref[object],
         flow: FlowControl,
         estimate_memory: Callable[[list[Any], int], int],
         bytes_max: int,
     ) -> None:
-        self._stream = stream
         self._protocol = protocol
         self._ref = ref
         self._flow = flow
         self._estimate_memory = estimate_memory
         self._bytes_max = bytes_max
         self._pacer = Pacer()
-        self._next_read_bytes = READ_BYTES
+        self.read_bytes = READ_BYTES
+        """The size of the next read."""
         self._last_read_bytes = self._paced_bytes = self._event_count = 0
         self._undecoded_bytes = 0
         """The number of bytes read since the last complete event."""
@@ -182,30 +184,15 @@ class _Reader:
         """The events of the latest read, until the turn has ended."""
         self._is_actor_busy = False
 
-    async def run(self, receive: Callable[[], Awaitable[bytes | None]]) -> None:
-        """Handle what `receive` returns in a turn of its own, and wait whenever the client must."""
-        turn = current_turn()
-        while (data := await receive()) != b"":
-            if data is not None:
-                if not self.is_cheap(data):
-                    await self._pacer.admit(self._paced_bytes)
-                started_s = trio.current_time()
-                with turn:
-                    self.forward(data)
-                if self.after_turn((trio.current_time() - started_s) / len(data)):
-                    continue
-            if self._is_actor_busy:
-                await self._ref.wait_for_room()
-            await self._flow.wait_until_readable()
+    async def wait_for_slice(self) -> None:
+        """Wait until the input that `is_cheap` has refused may be handled."""
+        await self._pacer.admit(self._paced_bytes)
 
-    def receive(self) -> Awaitable[bytes]:
-        """Wait for input, and return it."""
-        return self._stream.receive(self._next_read_bytes if self._flow.lag is None else READ_BYTES)
-
-    def receive_now(self) -> bytes:
-        """Return the available input, or b"" at its end. May raise `BlockingIOError`."""
-        size_bytes = self._next_read_bytes if self._flow.lag is None else READ_BYTES
-        return self._stream.receive_now(size_bytes)  # type: ignore[attr-defined,no-any-return]
+    async def wait_until_readable(self) -> None:
+        """Wait until the connection's actor and its flow control allow the next read."""
+        if self._is_actor_busy:
+            await self._ref.wait_for_room()
+        await self._flow.wait_until_readable()
 
     def is_cheap(self, data: bytes) -> bool:
         """Return whether `data` may be handled without being paced."""
@@ -245,7 +232,7 @@ class _Reader:
             self._pacer.record(s_per_byte * self._last_read_bytes, self._paced_bytes)
             self._choose_read_size(0 if received is None else self._event_count)
         else:
-            self._next_read_bytes = READ_BYTES
+            self.read_bytes = READ_BYTES
         unfinished_bytes = self._protocol.unfinished_bytes
         if unfinished_bytes != flow.unfinished_bytes:
             flow.set_unfinished_bytes(unfinished_bytes)
@@ -253,15 +240,15 @@ class _Reader:
 
     def _choose_read_size(self, event_count: int) -> None:
         """Follow the traffic, because a large buffer costs time even if little arrives."""
-        last_bytes, size_bytes = self._last_read_bytes, max(self._next_read_bytes, READ_BYTES)
-        if self._bytes_max:
+        last_bytes, size_bytes = self._last_read_bytes, max(self.read_bytes, READ_BYTES)
+        if self._flow.lag is not None:
+            size_bytes = READ_BYTES
+        elif self._bytes_max:
             size_bytes = min(max(4 * last_bytes, READ_BYTES), self._bytes_max)
         elif last_bytes >= READ_BYTES:
             is_dense = event_count * LARGE_READ_BYTES > EVENTS_PER_LARGE_READ_MAX * last_bytes
             size_bytes = READ_BYTES if is_dense else LARGE_READ_BYTES
-        self._next_read_bytes = min(
-            size_bytes, max(self._pacer.slice_budget_bytes, SMALL_READ_BYTES)
-        )
+        self.read_bytes = min(size_bytes, max(self._pacer.slice_budget_bytes, SMALL_READ_BYTES))
 
 
 class _CrashedConnection(Actor[object]):

@@ -1,0 +1,174 @@
+"""One task reads all sockets, but each client still waits, fails and leaves by itself."""
+
+from __future__ import annotations
+
+import select
+import socket
+from collections.abc import AsyncIterator
+from contextlib import ExitStack, asynccontextmanager
+from typing import Any, cast
+
+import pytest
+import trio
+from trio.testing import MockClock, wait_all_tasks_blocked
+
+from leveret.actors import Actor, Ref, pacing, supervise
+from leveret.broker.clients.flow_control import FlowControl
+from leveret.broker.connections import poller as poller_module
+from leveret.broker.connections.messages import EventsReceived, TaskCrashed
+from leveret.broker.connections.poller import SocketPoller
+from leveret.broker.connections.reader import PACED_BYTES_MIN, read_socket
+from tests.support.socket_pairs import socket_pair
+
+pytestmark = pytest.mark.skipif(not hasattr(select, "epoll"), reason="there is no poller here")
+
+
+class Queue(Actor[bytes]):
+    """Records its batches."""
+
+    def __init__(self) -> None:
+        self.batches: list[set[bytes]] = []
+        self._batch: set[bytes] = set()
+
+    def receive(self, message: bytes) -> None:
+        self._batch.add(message)
+
+    def flush(self) -> None:
+        self.batches.append(self._batch)
+        self._batch = set()
+
+
+class Connection(Actor[object]):
+    """A codec and an actor that pass each read on to the queue."""
+
+    unfinished_bytes = 0
+
+    def __init__(self, queue: Ref[bytes], client: socket.socket) -> None:
+        self.queue, self.client = queue, client
+        self.flow, self.scope = FlowControl(), trio.CancelScope()
+        self.has_ended = self.has_crashed = False
+
+    def receive_data(self, data: bytes) -> list[bytes]:
+        if data == b"bug":
+            raise KeyError
+        return [data]
+
+    def receive(self, message: object) -> None:
+        if isinstance(message, TaskCrashed):
+            self.has_crashed = True
+            self.ref.close()
+        elif isinstance(message, EventsReceived):
+            message.is_handled = True
+            if message.events == [b"bye"]:
+                self.scope.cancel()
+            self.queue.tell(message.events[0])
+
+
+@asynccontextmanager
+async def connected(count: int) -> AsyncIterator[tuple[Queue, list[Connection]]]:
+    queue, poller, connections = Queue(), SocketPoller(), []
+
+    async def read(stream: Any, connection: Connection, ref: Ref[object]) -> None:
+        with connection.scope:
+            codec = cast("Any", connection)
+            await read_socket(stream, codec, ref, connection.flow, lambda _, size: size, 0, poller)
+        connection.has_ended = True
+
+    with ExitStack() as stack:
+        async with supervise() as supervisor, trio.open_nursery() as nursery:
+            queue_ref = supervisor.spawn(lambda: queue, "queue")
+            for _ in range(count):
+                stream, client = stack.enter_context(socket_pair())
+                connections.append(one := Connection(queue_ref, client))
+                nursery.start_soon(read, stream, one, supervisor.spawn(lambda one=one: one, "c"))
+            await wait_all_tasks_blocked()
+            yield queue, connections
+            nursery.cancel_scope.cancel()
+    await wait_all_tasks_blocked()
+    assert "poller" not in [
+        task.name
+        for nursery in trio.lowlevel.current_root_task().child_nurseries
+        for task in nursery.child_tasks
+    ]
+
+
+async def send(connections: list[Connection], *messages: bytes) -> None:
+    for connection, message in zip(connections, messages, strict=True):
+        connection.client.sendall(message)
+    await wait_all_tasks_blocked()
+
+
+async def test_the_input_of_all_ready_sockets_is_one_batch() -> None:
+    async with connected(3) as (queue, connections):
+        await send(connections, b"a", b"b", b"c")
+        await send(connections[:1], b"d")
+
+    assert [{b"a", b"b", b"c"}, {b"d"}] == queue.batches
+
+
+async def test_sockets_beyond_the_limit_get_the_next_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(poller_module, "SOCKETS_PER_TURN_MAX", 2)
+    async with connected(3) as (queue, connections):
+        await send(connections, b"a", b"b", b"c")
+
+    assert [{b"a", b"b"}, {b"c"}] == queue.batches
+
+
+async def test_a_blocked_client_is_not_read_but_the_others_are() -> None:
+    async with connected(2) as (queue, connections):
+        connections[0].flow.set_blocked(blocked=True)
+        await send(connections, b"a", b"b")
+        await send(connections, b"c", b"d")
+        assert [{b"a", b"b"}, {b"d"}] == queue.batches
+
+        connections[0].flow.set_blocked(blocked=False)
+        await wait_all_tasks_blocked()
+        await send(connections, b"e", b"f")
+
+    assert [{b"c"}, {b"e", b"f"}] == queue.batches[2:]
+
+
+@pytest.mark.parametrize("how", ["bug", "bye", "end of input"])
+async def test_one_connection_ends_and_the_others_go_on(how: str) -> None:
+    async with connected(3) as (queue, (first, ending, last)):
+        first.client.sendall(b"a")
+        if how == "end of input":
+            ending.client.close()
+        else:
+            ending.client.sendall(how.encode())
+        await send([last], b"b")
+        await send([first, last], b"c", b"d")
+
+        assert [False, True, False] == [one.has_ended for one in (first, ending, last)]
+        assert ending.has_crashed == (how == "bug")
+
+    assert [{b"a", b"b"}, {b"c", b"d"}] == [batch - {b"bye"} for batch in queue.batches]
+
+
+async def test_expensive_input_gets_a_turn_of_its_own(mock_clock: MockClock) -> None:
+    large = bytes(PACED_BYTES_MIN)
+    async with connected(2) as (queue, connections):
+        for _ in range(3):  # The first read is assumed to be expensive.
+            await send(connections, large, b"a")
+        assert {large, b"a"} == queue.batches[-1]
+
+        def decode_slowly(data: bytes) -> list[bytes]:
+            mock_clock.jump(2 * pacing.SLICE_S)
+            return [data]
+
+        connections[0].receive_data = decode_slowly
+        await send(connections, large, b"b")
+        await send(connections, large, b"c")
+
+    assert [{large, b"b"}, {b"c"}, {large}] == queue.batches[-3:]
+
+
+async def test_without_a_poller_each_task_reads_its_socket(monkeypatch: pytest.MonkeyPatch) -> None:
+    def out_of_descriptors() -> None:
+        raise OSError
+
+    monkeypatch.setattr(select, "epoll", out_of_descriptors)
+    async with connected(2) as (queue, connections):
+        await send(connections, b"a", b"b")
+
+    assert [b"a", b"b"] == sorted(message for (message,) in queue.batches)
