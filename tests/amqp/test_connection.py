@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sys
+import tracemalloc
 from itertools import pairwise
 
 import pytest
@@ -14,6 +16,7 @@ from leveret.amqp import (
     ClientConnection,
     ConnectionState,
     ContentReceived,
+    DeliverEncoder,
     Event,
     MethodReceived,
     Properties,
@@ -468,3 +471,52 @@ def test_a_frame_that_comes_octet_by_octet_is_kept_in_few_pieces() -> None:
 
     assert len(server._buffer) < 30
     assert isinstance(server.receive_data(octets[50_000:])[0], Publish)
+
+
+def test_a_large_body_is_copied_once_on_its_way_in_and_never_on_its_way_out() -> None:
+    body = bytes(range(256)) * 4096
+    octets = client_with_channel().send_content(1, spec.BasicPublish(), header(len(body)), body)
+    reads = [octets[at : at + 65536] for at in range(0, len(octets), 65536)]
+    server, out = server_with_channel(), []
+
+    tracemalloc.start()
+    try:
+        *_, event = (event for data in reads for event in server.receive_data(data))
+        DeliverEncoder(1, "c").append(out, 1, False, event.record, 131072)
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+
+    assert peak_bytes < 1.1 * len(body)
+    assert (body, 0) == (event.body, server.unfinished_bytes)
+    assert body == client_with_channel().receive_data(b"".join(out))[0].body
+
+
+def test_a_small_part_of_a_body_does_not_keep_a_large_read_in_memory() -> None:
+    server = server_with_channel()
+    server.receive_data(method(1, spec.BasicPublish()) + frame(2, 1, header(100_000)))
+    data = frame(3, 1, bytes(5_000)) + HEARTBEAT * 5_000 + frame(3, 1, bytes(9_000))[:5_000]
+    references = sys.getrefcount(data)
+
+    server.receive_data(data)
+
+    assert references == sys.getrefcount(data)
+
+
+@given(st.lists(st.integers(0, 13_000), max_size=6), st.none() | st.integers(0, 13_000))
+def test_a_body_in_several_frames_gives_the_same_events_however_it_is_cut(
+    cuts: list[int], damaged_at: int | None
+) -> None:
+    client, body = client_with_channel(frame_max=4096), bytes(range(250)) * 25
+    octets = bytearray(client.send_content(1, spec.BasicPublish(), header(len(body)), body) * 2)
+    if damaged_at is not None:
+        ends = [at for at in range(len(octets) - 1) if octets[at : at + 2] == b"\xce\3"]
+        octets[ends[damaged_at % len(ends)] + damaged_at % 8] ^= 1
+    whole, cut = server_with_channel(frame_max=4096), server_with_channel(frame_max=4096)
+
+    pieces = [bytes(octets[start:stop]) for start, stop in pairwise([0, *sorted(cuts), None])]
+    events = [event for piece in pieces for event in cut.receive_data(piece)]
+
+    expected = whole.receive_data(bytes(octets))
+    assert list(map(repr, expected)) == list(map(repr, events))
+    assert damaged_at is not None or [body, body] == [event.body for event in events]

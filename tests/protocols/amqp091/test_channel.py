@@ -11,7 +11,7 @@ from leveret.amqp.events import Ack, ContentReceived, Event, MethodReceived
 from leveret.amqp.method import Method
 from leveret.amqp.properties import Properties
 from leveret.broker.channels.channel import Channel
-from leveret.broker.channels.publish_handler import CONFIRM_ORDER_TIMEOUT_S
+from leveret.broker.channels.publish_handler import CONFIRM_ORDER_TIMEOUT_S, PublishHandler
 from leveret.catalog.commands import DeclareExchange, DeleteExchange, DeleteQueue
 from leveret.catalog.model import EMPTY_TABLE
 from leveret.transport import NodeId
@@ -473,3 +473,57 @@ async def test_publishes_in_one_packet_are_checked_each_by_itself(refused_at: in
         codes = [method.reply_code for method in await client.hears_methods()]
         assert ([] if refused_at is None else [406]) == codes
         assert bodies[:refused_at] == [event.body for event in await reader.hears()]
+
+
+def frames_of(client: Client, *properties: Properties) -> bytes:
+    method = spec.BasicPublish(routing_key="q")
+    return b"".join(client.own.send_content(1, method, one.encode(1), b"x") for one in properties)
+
+
+async def test_messages_with_any_properties_share_a_batch(monkeypatch: pytest.MonkeyPatch) -> None:
+    sizes, send = [], PublishHandler.send_batch
+    monkeypatch.setattr(
+        PublishHandler,
+        "send_batch",
+        lambda handler, batch, to: (sizes.append(len(batch.records)), send(handler, batch, to)),
+    )
+    async with lab() as node:
+        client = await consuming(node)
+        kinds = (
+            Properties(),
+            Properties(headers={"tenant": "ACC"}, message_id="m"),
+            Properties(expiration="60000"),
+            Properties(reply_to="answers", user_id="guest"),
+        )
+
+        client.send(frames_of(client, *kinds))
+
+        assert list(kinds) == [Properties.decode(event.header) for event in await client.hears()]
+        assert [4] == sizes
+
+
+async def test_a_refused_message_stops_its_batch_but_not_the_messages_before_it() -> None:
+    async with lab() as node:
+        consumer, client = await consuming(node), await node.connect()
+        copied, refused = Properties(headers={"CC": ["other"]}), Properties(expiration="soon")
+
+        client.send(frames_of(client, Properties(), copied, Properties(), refused, Properties()))
+
+        (close,) = await client.hears_methods()
+        assert (406, 60, 40) == (close.reply_code, close.class_id, close.method_id)
+        assert 3 == len(await tags(consumer))
+
+
+async def test_the_acks_before_an_unknown_tag_take_effect() -> None:
+    async with lab() as node:
+        client = await consuming(node)
+        client.publishes("q", count=3)
+        await client.hears()
+
+        client.says(1, *(spec.BasicAck(delivery_tag=tag) for tag in (1, 2, 9, 3)))
+
+        (close,) = await client.hears_methods()
+        assert (406, 60, 80) == (close.reply_code, close.class_id, close.method_id)
+        other = await node.connect()
+        other.says(1, spec.BasicConsume(queue="q"))
+        assert [(1, True)] == await tags(other)

@@ -127,7 +127,8 @@ class PublishHandler:
         records: one or more messages with this route, in their stored form.
 
         Raises:
-            AmqpError: a message is refused. Those before it are published, the others are not.
+            AmqpError: a message is refused. After any error, `records` has only the messages that
+                weren't published, so that a second call doesn't repeat the others.
         """
         if self._route_cache_version != self._directory.publish_cache_version:
             self._route_cache_version = self._directory.publish_cache_version
@@ -139,12 +140,11 @@ class PublishHandler:
         is_traced = found > _CHECKED_MARKER_BITS
         if present & CHECKED_PROPERTIES or found & _CHECKED_MARKER_BITS:
             self._check_and_add(authorized, records, mandatory=mandatory, is_traced=is_traced)
-        else:
-            self._add(authorized, records, mandatory=mandatory, is_traced=is_traced)
+            return True
+        self._add(authorized, records, mandatory=mandatory, is_traced=is_traced)
         if not self._counters.count_bodies(len(records), body_bytes, smallest, largest):
             for record in records:
-                size_bytes = Record(record).body_size
-                self._counters.count_bodies(1, size_bytes, size_bytes, size_bytes)
+                self._counters.count_body(Record(record).body_size)
         return True
 
     def _authorize(self, route: bytes) -> _AuthorizedRoute | None:
@@ -164,7 +164,7 @@ class PublishHandler:
         """Add messages whose properties the broker interprets. Only CC and BCC end the batch."""
         add = partial(self._add, route, mandatory=mandatory, is_traced=is_traced)
         checked: list[bytes] = []
-        any_has_attributes = False
+        any_has_attributes, published_count = False, 0
         try:
             for record in records:
                 message = Record(record)
@@ -176,21 +176,24 @@ class PublishHandler:
                     reply_consumer=self._delivery_handler.reply_consumer,
                 )
                 stored = record if header is sent_header else message.with_other(header)
-                if not cc_keys:
+                if cc_keys:
+                    check_cc_keys(cc_keys)
+                    earlier, checked = checked, []
+                    if earlier:
+                        add(earlier, has_attributes=any_has_attributes)
+                    self.flush_batch()
+                    for key in cc_keys:
+                        # As in RabbitMQ 4.0 and later, each CC key needs the same permission as a
+                        # publish.
+                        self._permissions.authorize_publish(route.exchange, key)
+                    add([stored], has_attributes=has_attributes, cc_keys=cc_keys)
+                else:
                     checked.append(stored)
                     any_has_attributes |= has_attributes
-                    continue
-                check_cc_keys(cc_keys)
-                earlier, checked = checked, []
-                if earlier:
-                    add(earlier, has_attributes=any_has_attributes)
-                self.flush_batch()
-                for key in cc_keys:
-                    # As in RabbitMQ 4.0 and later, each CC key needs the same permission as a
-                    # publish.
-                    self._permissions.authorize_publish(route.exchange, key)
-                add([stored], has_attributes=has_attributes, cc_keys=cc_keys)
+                published_count += 1
+                self._counters.count_body(message.body_size)
         finally:
+            del records[:published_count]
             if checked:
                 add(checked, has_attributes=any_has_attributes)
 

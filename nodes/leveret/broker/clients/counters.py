@@ -124,6 +124,10 @@ class NodeCounters(DeliveryCounts):
         """Record that the event loop was blocked for too long."""
         self.stalls += 1
 
+    def count_body(self, size_bytes: int) -> None:
+        """Add a published body to the histogram."""
+        self.count_bodies(1, size_bytes, size_bytes, size_bytes)
+
     def count_bodies(self, count: int, total_bytes: int, smallest: int, largest: int) -> bool:
         """Add published bodies to the histogram, if their sizes share a bucket. Return if so."""
         bucket = bisect_left(BODY_SIZE_BUCKETS, largest)
