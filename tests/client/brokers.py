@@ -79,11 +79,13 @@ class RabbitMq:
         mqtt_port: int | None = None,
         stomp_port: int | None = None,
         management_port: int | None = None,
+        plugins: tuple[str, ...] = (),
     ) -> None:
         """Prepare it; a port means that it serves MQTT, STOMP, or its HTTP API, there."""
         self._folder = folder
         self._mqtt_port = mqtt_port
         self._stomp_port = stomp_port
+        self._plugins = plugins
         self._management_port = management_port
         self._port = free_port()
         self._mapper_port = free_port()
@@ -95,7 +97,7 @@ class RabbitMq:
 
     def start(self) -> None:
         folder = self._folder
-        plugins, settings = [], []
+        plugins, settings = [*self._plugins], []
         for plugin, listener, port in (
             ("rabbitmq_mqtt", "mqtt.listeners.tcp.1 = 127.0.0.1:{}", self._mqtt_port),
             ("rabbitmq_stomp", "stomp.listeners.tcp.1 = 127.0.0.1:{}", self._stomp_port),

@@ -71,7 +71,17 @@ administrators  204 PUT    /api/feature-flags/{name}/enable
 tagged          200 GET    /api/deprecated-features
 tagged          200 GET    /api/deprecated-features/used
 monitors        200 GET    /api/shovels
+monitors        200 GET    /api/shovels/{vhost}
+makers          404 GET    /api/shovels/vhost/{vhost}/{name}
+makers          404 DELETE /api/shovels/vhost/{vhost}/{name}
+makers          404 DELETE /api/shovels/vhost/{vhost}/{name}/restart
 monitors        200 GET    /api/federation-links
+monitors        200 GET    /api/federation-links/{vhost}
+monitors        200 GET    /api/federation-links/state/down
+monitors        200 GET    /api/federation-links/{vhost}/state/down
+makers          404 DELETE /api/federation-links/vhost/{vhost}/{id}/{node}/restart
+monitors        200 GET    /api/links
+monitors        200 GET    /api/links/{vhost}
 monitors        200 GET    /api/nodes
 monitors        200 GET    /api/nodes/{name}
 monitors        200 GET    /api/nodes/{name}/memory
@@ -404,7 +414,6 @@ PLAIN_ROUTES = {
     *("GET /api/whoami", "GET /api/version", "GET /api/extensions"),
     *("GET /api/feature-flags", "PUT /api/feature-flags/{name}/enable"),
     *("GET /api/deprecated-features", "GET /api/deprecated-features/used"),
-    *("GET /api/shovels", "GET /api/federation-links"),
     *("GET /metrics", "GET /metrics/per-object", "GET /metrics/detailed"),
 }
 """The caller's own login, fixed answers for RabbitMQ's tools, and the text of the metrics."""

@@ -260,7 +260,8 @@ def test_parts_that_are_not_taken_over_are_named_if_there_is_anything_in_them() 
     _, left_out = decoded(
         parameters=[
             {"component": "vhost-limits", "vhost": "/", "name": "limits", "value": {}},
-            {"component": "shovel", "name": "s", "vhost": "/", "value": {}},
+            {"component": "shovel", "name": "s", "vhost": "/", "value": {"src-protocol": "amqp10"}},
+            {"component": "sharding", "name": "s", "vhost": "/", "value": {}},
             {
                 "component": "operator_policy",
                 "name": "o",
@@ -274,7 +275,8 @@ def test_parts_that_are_not_taken_over_are_named_if_there_is_anything_in_them() 
     )
 
     assert [
-        "parameter 's' of 'shovel' in '/'",
+        "shovel 's' in '/' (Leveret's shovels don't speak AMQP 1.0; use the protocol amqp091)",
+        "parameter 's' of 'sharding' in '/'",
         "runtime (2)",
     ] == left_out
 

@@ -86,16 +86,17 @@ def test_a_first_user_with_a_secret_file_turns_anonymous_logins_off(tmp_path):
 
 
 def test_everything_without_effect_is_named_but_no_secret(container, tmp_path):
-    (tmp_path / "enabled_plugins").write_text("[rabbitmq_management, rabbitmq_shovel]. % links")
+    (tmp_path / "enabled_plugins").write_text("[rabbitmq_shovel, rabbitmq_sharding]. % both")
     (tmp_path / "advanced.config").write_text("[].")
     keys = ["ssl_options.crl_check", "auth_ldap.dn_lookup_bind.password", "channel_max_per_node"]
 
     config = container("\n".join(f"{key} = hush" for key in keys), RABBITMQ_ERLANG_COOKIE="hush")
 
     said = "\n".join(config.notices)
-    expected = [*keys, "rabbitmq_shovel", "advanced.config", "RABBITMQ_ERLANG_COOKIE"]
+    expected = [*keys, "rabbitmq_sharding", "advanced.config", "RABBITMQ_ERLANG_COOKIE"]
     assert [] == [name for name in expected if name not in said]
     assert "hush" not in said
+    assert "rabbitmq_shovel" not in said
 
 
 @pytest.mark.parametrize(

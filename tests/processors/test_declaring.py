@@ -37,7 +37,7 @@ async def test_a_processor_is_a_parameter_as_rabbitmq_has_shovels(autojump_clock
         await trio.sleep(1)
         [seen] = await api.get("/api/processors/%2F")
         metrics = (await api.call("GET", "/metrics")).body.decode()
-        other = await api.call("PUT", "/api/parameters/shovel/%2F/s", {"value": {}})
+        other = await api.call("PUT", "/api/parameters/sharding/%2F/s", {"value": {}})
         gone = [(await api.call("DELETE", PLACE)).status for _ in range(2)]
 
         assert [] == await api.get("/api/parameters")
@@ -48,7 +48,7 @@ async def test_a_processor_is_a_parameter_as_rabbitmq_has_shovels(autojump_clock
     assert ("running", "node-1") == (seen["state"], seen["node"])
     row = 'leveret_processor_messages_processed_total{processor="s",vhost="/"} 0.0'
     assert row in metrics
-    assert (400, "component shovel not found") == (other.status, other.json["reason"])
+    assert (400, "component sharding not found") == (other.status, other.json["reason"])
     assert [204, 404] == gone
 
 

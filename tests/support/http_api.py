@@ -108,7 +108,7 @@ class Managed(NamedTuple):
 
 
 @asynccontextmanager
-async def managed(nodes: int = 1, **settings: object) -> AsyncIterator[Managed]:
+async def managed(nodes: int = 1, *, seed: int = 0, **settings: object) -> AsyncIterator[Managed]:
     """Run a cluster in memory whose HTTP API can be called."""
     apis: dict[int, Api] = {}
     tables: dict[int, OperationTable] = {}
@@ -122,7 +122,7 @@ async def managed(nodes: int = 1, **settings: object) -> AsyncIterator[Managed]:
             task_status.started(())
             await trio.sleep_forever()
 
-    found = cluster(nodes, settings=settings)
+    found = cluster(nodes, settings=settings, seed=seed)
     found._management = door
     async with found:
         yield Managed(found, apis, tables, inside)

@@ -28,10 +28,11 @@ CALLS = {
     "Policies, processors and parameters": (
         "policies operator-policies policy-matches parameters processors global-parameters"
     ),
+    "Shovels and federation": "links shovels federation-links",
     "Tasks": "tasks",
     "Definitions": "definitions all-configuration",
     "Health checks": "health healthchecks aliveness-test",
-    "Empty lists": "extensions deprecated-features shovels federation-links",
+    "Empty lists": "extensions deprecated-features",
 }
 """The first parts of the paths by subject. Any other first part is a subject of its own."""
 RABBITMQ_WORDS = """
@@ -44,7 +45,7 @@ overview parameters permissions policies port-listener protection protocol-liste
 quorum reached-target-cluster-size ready-to-serve-clients rebalance relative shovels source status
 topic-permissions used user-limits username users version vhost-limits vhosts virtual-hosts whoami
 with-data without-permissions
-sessions
+sessions vhost restart state down
 """.split()  # noqa: SIM905 - easier to read
 """The words in RabbitMQ's paths. A call with any other word exists only in Leveret."""
 METHODS = ("GET", "PUT", "POST", "DELETE")

@@ -384,7 +384,7 @@ class CatalogModel:
 
     @property
     def cluster_id(self) -> str:
-        """The cluster's unique ID, or "" before the cluster is founded."""
+        """The cluster's ID, or "" before the cluster is founded."""
         return "" if self.cluster is None else self.cluster.id
 
     def node(self, node: int) -> Node | None:

@@ -104,6 +104,10 @@ class HeaderEditor:
         if self._encoded_headers is not None:
             self._encoded_headers.pop(name, None)
 
+    def discard_property(self, name: str) -> None:
+        """Remove a property other than the headers, if it is present."""
+        self._encoded_properties.pop(name, None)
+
     def pop_expiration(self) -> str | None:
         """Remove and return the expiration property, or None if there is none."""
         encoded = self._encoded_properties.pop("expiration", None)

@@ -17,7 +17,7 @@ from leveret.broker.announcements.event_exchange import (
     EVENT_EXCHANGE,
     EVENT_VHOST,
 )
-from leveret.catalog.commands import Bind, DeleteQueue, Refusal, Unbind
+from leveret.catalog.commands import Bind, DeleteQueue, Refusal, Restored, Unbind
 from leveret.catalog.model import EMPTY_TABLE, Binding, Parameter
 
 from . import PARAMETER_COMPONENT
@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     from leveret.actors import Ref
     from leveret.amqp.fields import Value
     from leveret.broker.directory import ActorDirectory
-    from leveret.catalog.commands import Command
+    from leveret.catalog.commands import Command, Event
     from leveret.catalog.model import Entity, Queue
 
     from .context import NodeServices
@@ -102,7 +102,7 @@ class ProcessorRunner:
         """Create the runner. It calls `on_change` when `reconcile` should run again soon."""
         self.running: dict[tuple[str, str], RunningProcessor] = {}
         """The processors that run on this node, by virtual host and name."""
-        self.are_unused_queues_deleted = False
+        self._are_unused_queues_deleted = False
         """Whether unused processor queues have been deleted since the definitions last changed."""
         self._on_change = on_change
         self._services = services
@@ -115,6 +115,14 @@ class ProcessorRunner:
         """For each queue whose last catalog change was refused, the time at which to retry."""
         # One thread is enough: more wouldn't run in parallel, because of the GIL.
         self._in_thread = partial(services.in_thread, limiter=trio.CapacityLimiter(1))
+
+    def on_catalog_change(self, event: Event) -> None:
+        """Reconcile soon if a definition may have changed."""
+        if isinstance(event, Restored) or (
+            isinstance(event.entity, Parameter) and event.entity.component == PARAMETER_COMPONENT
+        ):
+            self._are_unused_queues_deleted = False
+            self._on_change()
 
     def reconcile(self) -> bool:
         """Start the processors that belong on this node, and stop the rest.
@@ -171,11 +179,11 @@ class ProcessorRunner:
         if self._services.leads_catalog():
             for (vhost, name), spec in internal_queues.items():
                 self._ensure_queue(vhost, name, spec)
-            if not self.are_unused_queues_deleted:
-                self.are_unused_queues_deleted = True
+            if not self._are_unused_queues_deleted:
+                self._are_unused_queues_deleted = True
                 self._delete_unused_queues(internal_queues.keys() | queues_to_keep)
         else:
-            self.are_unused_queues_deleted = False
+            self._are_unused_queues_deleted = False
         for key, running in self.running.items():
             found = wanted.get(key)
             if found is None or (found[0], found[2].uid) != (running.parameter, running.source_uid):

@@ -35,6 +35,7 @@ from leveret.broker.policies.resolver import PolicyResolver
 from leveret.broker.routing.router import RouterRegistry
 from leveret.broker.tracing.spans import SpanCollector
 from leveret.consensus import Replicas
+from leveret.links.manager import LinkManager
 from leveret.management.amqp10_management import handle_management_request
 from leveret.management.control_socket import ControlServer
 from leveret.management.operations.application import add_app_operations, add_shutdown_operation
@@ -347,6 +348,7 @@ async def _run_broker(
                 directory.events.start(stack.leads_catalog)
                 await listeners.serve(nursery)
                 nursery.start_soon(context.processors.run)
+                nursery.start_soon(context.links.run)
                 nursery.start_soon(RunWatchdog(context).run)
                 context.phase = "serving"
                 has_guest = stack.catalog.model.user(GUEST) is not None
@@ -461,7 +463,7 @@ def _build_context(
         listeners.endpoints, peers=peer_address, member=stack.membership, token=stack.token
     )
     alarms = _build_alarms(stack, services, listeners)
-    context = NodeContext(
+    context: NodeContext = NodeContext(
         config=with_bound_ports(stack.config, endpoints),
         identity=stack.identity,
         started_s=trio.current_time(),
@@ -501,6 +503,12 @@ def _build_context(
                 web_hosts=stack.config.processors.web_hosts,
                 sync_barrier=stack.journal.sync_barrier,
             )
+        ),
+        links=LinkManager(
+            services,
+            listeners.listener,
+            node_name=stack.identity.name,
+            cluster_name=lambda: context.cluster_name,
         ),
         counters=services.counters,
         rates=NodeRateMeter(

@@ -265,7 +265,6 @@ def _server_info(
         version=config.amqp.server_version,
         own_version=version(),
         cluster_name=partial(cluster_display_name, model, config.node.cluster_name),
-        cluster_id=lambda: model.cluster_id,
         # The processes of one machine share an address, so remove duplicates.
         addresses=lambda: dict.fromkeys(
             address for node in model.nodes() for address in node.addresses

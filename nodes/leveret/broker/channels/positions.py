@@ -26,21 +26,27 @@ _FRAME_OVERHEAD_BYTES: Final = 8
 
 
 class Position(NamedTuple):
-    """Where a message is stored. `queue` identifies the cluster and the queue."""
+    """Where a message is stored. `queue` is the virtual host's ID, a dot and the queue's ID."""
 
     queue: str
     sequence: int
+
+
+class PositionHeader(NamedTuple):
+    """The name of the header that a consumer has asked for, and its positions' `queue`."""
+
+    name: str
+    queue: str
 
 
 class PositionEncoder:
     """Encodes one batch of deliveries, each with its position as the last header."""
 
     def __init__(
-        self, encoder: DeliveryEncoder, name: str, queue: str, sequences: Iterable[int]
+        self, encoder: DeliveryEncoder, header: PositionHeader, sequences: Iterable[int]
     ) -> None:
         self._encoder = encoder
-        self._name = name
-        self._queue = queue
+        self._name, self._queue = header
         self._sequences = iter(sequences)
 
     def append(

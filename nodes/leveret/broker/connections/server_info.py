@@ -39,7 +39,6 @@ class ServerInfo:
         mechanisms: Collection[str],
         default_vhost: str = "/",
         mqtt_vhost: str = "/",
-        cluster_id: Callable[[], str] = str,
     ) -> None:
         """Store the values to announce.
 
@@ -51,7 +50,6 @@ class ServerInfo:
         self._addresses = addresses
         self._supports_format = supports_format
         self._cluster_name = cluster_name
-        self._cluster_id = cluster_id
         self._properties: dict[str, Value] = {
             "copyright": "Copyright (c) the authors of Leveret",
             "information": "Licensed under the Apache License 2.0",
@@ -83,7 +81,6 @@ class ServerInfo:
                 addresses.append(address)
         now: dict[str, Value] = {
             "cluster_name": self._cluster_name(),
-            "cluster_id": self._cluster_id(),
             "cluster_addresses": addresses,
             "stream_keys": self._supports_format(STREAM_KEYS_FORMAT),
         }

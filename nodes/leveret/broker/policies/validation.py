@@ -110,6 +110,11 @@ def _definition_problem(
         problem = checks[key](value)
         if problem is not None:
             return f"{_erlang_term(value)} {problem}"
+    if sum(key.startswith("federation-upstream") for key in known) > 1:
+        return (
+            "cannot specify federation-upstream, federation-upstream-set or "
+            "federation-upstream-pattern together"
+        )
     problem = _mirroring_problem(known)
     if problem is not None:
         return problem
@@ -187,6 +192,10 @@ def _is_string(value: object) -> bool:
     return isinstance(value, str)
 
 
+def _is_pattern(value: object) -> bool:
+    return isinstance(value, str) and _pattern_problem(value) is None
+
+
 def _is_header_name(value: object) -> bool:
     return isinstance(value, str) and bool(value)
 
@@ -243,6 +252,11 @@ _USER_POLICY_CHECKS: Final = {
     "dead-letter-strategy": _make_check(
         _is_one_of("at-most-once", "at-least-once"), "is not a valid dead letter strategy"
     ),
+    "federation-upstream": _make_check(_is_string, "is not a valid federation upstream name"),
+    "federation-upstream-set": _make_check(
+        _is_string, "is not a valid federation upstream set name"
+    ),
+    "federation-upstream-pattern": _make_check(_is_pattern, "is not a valid regular expression"),
     "ha-mode": _make_check(_is_one_of("all", "exactly", "nodes"), "is not a valid ha-mode value"),
     # `_mirroring_problem` validates the remaining `ha-*` settings.
     "ha-params": _make_check(_is_anything, ""),

@@ -9,6 +9,7 @@ import msgspec
 
 from leveret.cli.ctl.target import CtlTarget, custom_command
 from leveret.cli.exits import OperationFailed
+from leveret.links import LINK_COMPONENTS
 from leveret.management.operations import global_parameters
 from leveret.management.operations.definitions import export_definitions
 from leveret.management.operations.limits import (
@@ -16,6 +17,8 @@ from leveret.management.operations.limits import (
     list_vhost_limits,
     set_vhost_limits,
 )
+from leveret.management.operations.links import clear_link_parameter, set_link_parameter
+from leveret.management.operations.parameters import COMPONENTS, read_parameters
 from leveret.management.operations.policies import clear_policy, set_policy
 from leveret.management.operations.processors import clear_processor, set_processor
 from leveret.node.definitions.policies import OPERATOR_POLICY, VHOST_LIMITS
@@ -39,10 +42,10 @@ def _decode(text: str, kind: Any) -> Any:  # noqa: ANN401 - any JSON
 
 
 def _check_component(component: str) -> None:
-    if component not in {PROCESSOR, OPERATOR_POLICY, VHOST_LIMITS}:
+    if component not in {*COMPONENTS, OPERATOR_POLICY, VHOST_LIMITS}:
         raise OperationFailed(
-            f"Leveret has no component {component!r}; use {PROCESSOR}, {OPERATOR_POLICY} or "
-            f"{VHOST_LIMITS}"
+            f"Leveret has no component {component!r}; use {', '.join(COMPONENTS)}, "
+            f"{OPERATOR_POLICY} or {VHOST_LIMITS}"
         )
 
 
@@ -55,14 +58,22 @@ def _check_component(component: str) -> None:
     has_quiet=True,
 )
 def set_parameter(target: CtlTarget, component: str, name: str, value: str, vhost: str) -> None:
-    """Set a parameter of the COMPONENT processor, operator_policy or vhost-limits.
+    """Set a parameter, such as a shovel or a federation upstream.
+
+    COMPONENT is shovel, federation-upstream, federation-upstream-set, processor,
+    operator_policy or vhost-limits.
 
     Examples:
+      leveret ctl set_parameter federation-upstream east '{"uri": "amqp://ann:secret@east"}'
       leveret ctl set_parameter -p shop vhost-limits limits '{"max-queues": 100}'
     """
     _check_component(component)
     if component == PROCESSOR:
         reply = target.invoke(set_processor, vhost=vhost, name=name, definition=value)
+    elif component in LINK_COMPONENTS:
+        reply = target.invoke(
+            set_link_parameter, vhost=vhost, component=component, name=name, value=value
+        )
     elif component == VHOST_LIMITS:
         reply = target.invoke(set_vhost_limits, vhost=vhost, limits=_decode(value, dict[str, int]))
     else:
@@ -92,6 +103,8 @@ def clear_parameter(target: CtlTarget, component: str, name: str, vhost: str) ->
     _check_component(component)
     if component == PROCESSOR:
         reply = target.invoke(clear_processor, vhost=vhost, name=name)
+    elif component in LINK_COMPONENTS:
+        reply = target.invoke(clear_link_parameter, vhost=vhost, component=component, name=name)
     elif component == VHOST_LIMITS:
         reply = target.invoke(clear_vhost_limits, vhost=vhost)
     else:
@@ -111,7 +124,10 @@ def list_parameters(target: CtlTarget, vhost: str) -> None:
       leveret ctl list_parameters -p shop
     """
     exported: dict[str, Any] = target.invoke(export_definitions, vhost=vhost)
-    rows = list(exported["parameters"])
+    rows = [one for one in exported["parameters"] if one["component"] not in LINK_COMPONENTS]
+    if len(rows) < len(exported["parameters"]):  # list them without their passwords
+        listed = target.invoke(read_parameters, vhost=vhost)
+        rows += [msgspec.to_builtins(one) for one in listed if one.component in LINK_COMPONENTS]
     rows += [
         {"component": VHOST_LIMITS, "name": "limits", "value": found.limits}
         for found in target.invoke(list_vhost_limits, vhost=vhost)

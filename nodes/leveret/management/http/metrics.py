@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import accumulate
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 import trio
 from prometheus_client import Metric, generate_latest
@@ -18,6 +18,7 @@ from prometheus_client.registry import Collector
 from starlette.responses import Response
 
 from leveret.broker.clients.counters import BODY_SIZE_BUCKETS
+from leveret.links.status import LinkStatus
 from leveret.management.operations.http_call import ApiCall
 from leveret.management.operations.overview import NodeDetails, describe_local_node
 from leveret.management.operations.queues.counts import QueueCountsReport, count_local_queues
@@ -177,6 +178,28 @@ _RAFT_INDEX_METRICS: Final[Mapping[str, tuple[str, Callable[[LocalGroupStatus], 
     "commit_index": ("Last committed entry", lambda group: group.commit_index),
     "last_written_index": ("Last durable entry", lambda group: group.durable_index),
     "snapshot_index": ("Last entry in a snapshot", lambda group: group.snapshot_index),
+}
+LINK_METRICS: Final[dict[str, tuple[Any, str, Callable[[LinkStatus], float]]]] = {
+    "leveret_link_up": (
+        GaugeMetricFamily,
+        "1 if the link runs, and the destination takes all its messages",
+        lambda link: link.state == "running" and not link.reason and not link.is_blocked,
+    ),
+    "leveret_link_messages_pending": (
+        GaugeMetricFamily,
+        "Messages that the link has received, and the destination has not confirmed",
+        lambda link: link.pending,
+    ),
+    "leveret_link_messages_forwarded": (
+        CounterMetricFamily,
+        "Messages that the link's destination has confirmed",
+        lambda link: link.forwarded,
+    ),
+    "leveret_link_failures": (
+        CounterMetricFamily,
+        "Times that the link lost a connection or could not start",
+        lambda link: link.failures,
+    ),
 }
 RAFT_METRICS: Final[Mapping[str, tuple[str, Callable[[LocalGroupStatus], float]]]] = {
     "rabbitmq_raft_term": ("Current Raft term", lambda group: group.term),
@@ -399,6 +422,10 @@ def _node_metrics(call: ApiCall, node: NodeDetails) -> Iterator[Metric]:
         yield _build_family(
             CounterMetricFamily, metric_name, description, rows, ["vhost", "processor"]
         )
+    links = [(key[:4], link.status) for key, link in call.context.links.running.items()]
+    for name, (family, description, of_link) in LINK_METRICS.items():
+        rows = [(labels, float(of_link(status))) for labels, status in links]
+        yield _build_family(family, name, description, rows, ["vhost", "type", "name", "upstream"])
 
 
 def _workflow_metric(call: ApiCall) -> Metric:

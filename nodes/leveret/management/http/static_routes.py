@@ -59,9 +59,3 @@ async def enable_feature(_: ApiCall, name: str) -> None:
 async def list_unsupported(_: ApiCall) -> object:
     """Return an empty list."""
     return Rows([])
-
-
-@plain_route("monitoring GET /api/shovels", "monitoring GET /api/federation-links")
-async def list_unsupported_links(_: ApiCall) -> object:
-    """Return an empty list."""
-    return Rows([])

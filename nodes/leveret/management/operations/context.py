@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from leveret.broker.directory import ActorDirectory
     from leveret.catalog import Catalog
     from leveret.consensus import Group, Replicas, StateMachine
+    from leveret.links.manager import LinkManager
     from leveret.node.alarms import Alarms
     from leveret.node.configuration.sections import NodeConfig
     from leveret.node.endpoints import Endpoints
@@ -67,6 +68,7 @@ class NodeContext:
     certificates: ClientCertificates | None
     """The certificates of the client TLS listeners, if there are any."""
     processors: ProcessorManager
+    links: LinkManager
     counters: NodeCounters
     rates: NodeRateMeter
     exchange_rates: RateTracker

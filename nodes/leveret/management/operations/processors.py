@@ -18,10 +18,8 @@ from .access_rules import VhostAccess
 from .catalog_access import ChangeOutcome, change_catalog, read_catalog_requiring
 from .cluster_wide import call_all_nodes
 from .context import NodeContext
-from .http_call import ApiCall, bad_request, not_found
 from .operation import CommandTarget, VhostArgument, VhostFilter, operation
 from .replies import ClusterListing
-from .rows import JsonObject, Rows, find_row
 from .table import OperationError
 
 SUBJECT: Final = "Policies and processors"
@@ -237,55 +235,3 @@ def _processor_info(
         failed=progress.failed,
         last_error=progress.last_error,
     )
-
-
-@list_processors.route(
-    "GET /api/parameters",
-    "GET /api/parameters/{component}",
-    "GET /api/parameters/{component}/{vhost}",
-)
-async def list_parameters(
-    call: ApiCall, component: str = PARAMETER_COMPONENT, vhost: str | None = None
-) -> object:
-    """List the definitions of processors. For COMPONENT, write `processor`."""
-    rows = await _list_processors(call, vhost) if component == PARAMETER_COMPONENT else []
-    return Rows(rows, _parameter_json)
-
-
-@list_processors.route("GET /api/parameters/{component}/{vhost}/{name}")
-async def get_parameter(call: ApiCall, component: str, vhost: str, name: str) -> JsonObject:
-    """Show the definition of a [processor](../guides/processors.md)."""
-    _check_component(component)
-    return _parameter_json(find_row(await _list_processors(call, vhost), name))
-
-
-@set_processor.route("PUT /api/parameters/{component}/{vhost}/{name}")
-async def put_parameter(
-    call: ApiCall, component: str, vhost: str, name: str, value: dict[str, Any]
-) -> ChangeOutcome:
-    """Set the definition of a processor."""
-    if component != PARAMETER_COMPONENT:
-        raise bad_request(f"component {component} not found")
-    definition = msgspec.json.encode(value).decode()
-    return await call.invoke(set_processor, vhost=vhost, name=name, definition=definition)
-
-
-@clear_processor.route("DELETE /api/parameters/{component}/{vhost}/{name}")
-async def delete_parameter(call: ApiCall, component: str, vhost: str, name: str) -> None:
-    """Delete a processor."""
-    _check_component(component)
-    await call.invoke(clear_processor, vhost=vhost, name=name)
-
-
-async def _list_processors(call: ApiCall, vhost: str | None) -> list[ProcessorInfo]:
-    return (await call.invoke(list_processors, vhost=vhost)).rows
-
-
-def _check_component(component: str) -> None:
-    if component != PARAMETER_COMPONENT:
-        raise not_found()
-
-
-def _parameter_json(row: ProcessorInfo) -> JsonObject:
-    value = row.definition
-    return {"vhost": row.vhost, "component": PARAMETER_COMPONENT, "name": row.name, "value": value}

@@ -11,6 +11,7 @@ import { Exchange, Exchanges } from "./exchanges.js";
 import { Log } from "./log.js";
 import { Overview } from "./overview.js";
 import { ErrorMessage, Form, Name, pageUrl } from "./components.js";
+import { Links } from "./links.js";
 import { Policies } from "./policies.js";
 import { Processors } from "./processors.js";
 import { clearRecentMessages } from "./publish.js";
@@ -41,6 +42,7 @@ const PAGES = {
   log: ["Log", Log],
   policies: ["Policies", Policies],
   processors: ["Processors", Processors],
+  links: ["Links", Links],
   users: ["Users", Users, User],
   vhosts: ["Virtual hosts", VirtualHosts],
   definitions: ["Definitions", Definitions],
@@ -48,7 +50,7 @@ const PAGES = {
 /** The menu: `[heading, pages]` for each group. */
 const MENU = [
   ["", ["overview", "trace"]],
-  ["Messages", ["queues", "exchanges", "search", "dead", "delayed", "processors"]],
+  ["Messages", ["queues", "exchanges", "search", "dead", "delayed", "processors", "links"]],
   ["Work", ["tasks", "workflows"]],
   ["Clients", ["connections", "channels"]],
   ["Nodes", ["cluster", "log"]],
@@ -60,6 +62,7 @@ const REQUIRED_TAGS = {
   log: ["monitoring", "administrator"],
   policies: ["policymaker", "administrator"],
   processors: ["policymaker", "administrator"],
+  links: ["monitoring", "administrator"],
   users: ["administrator"],
   vhosts: ["administrator"],
   definitions: ["administrator"],

@@ -18,8 +18,10 @@ from leveret.broker.policies.validation import (
     encode_definition,
     unknown_settings,
 )
+from leveret.broker.vhost_ids import VHOST_ID
 from leveret.catalog.commands import SetParameter, SetPolicy, UpdateVirtualHost
 from leveret.catalog.model import ApplyTo, CatalogModel, Policy
+from leveret.links import LINK_COMPONENTS, SHOVEL_PROGRESS
 from leveret.processors import PARAMETER_COMPONENT as PROCESSOR
 
 from .global_parameters import COMPONENT as GLOBAL
@@ -58,7 +60,7 @@ class PolicyDefinition(msgspec.Struct, rename={"apply_to": "apply-to"}):
 
 
 class ParameterDefinition(msgspec.Struct):
-    """A parameter in a definitions file: an operator policy, vhost limits or a processor."""
+    """A parameter in a definitions file: an operator policy, limits, a processor or a link."""
 
     component: str
     name: str
@@ -73,11 +75,25 @@ class ParameterDefinition(msgspec.Struct):
             return f"limits of virtual host {self.vhost!r}"
         if self.component == PROCESSOR:
             return f"processor {self.name!r} in {self.vhost!r}"
+        if self.component in LINK_COMPONENTS:
+            problem = self._link_problem()
+            title = f"{self.component} {self.name!r} in {self.vhost!r}"
+            return title if problem is None else f"{title} ({problem})"
         return f"parameter {self.name!r} of {self.component!r} in {self.vhost!r}"
 
     @property
     def is_supported(self) -> bool:
+        if self.component in LINK_COMPONENTS:
+            # RabbitMQ may accept a link that can't run here. The rest of the file is still of use.
+            return self._link_problem() is None
         return self.component in {OPERATOR_POLICY, VHOST_LIMITS, PROCESSOR}
+
+    def _link_problem(self) -> str | None:
+        try:
+            self.command(None)
+        except ValueError as error:
+            return str(error)
+        return None
 
     @property
     def ignored_settings(self) -> Sequence[str]:
@@ -89,6 +105,8 @@ class ParameterDefinition(msgspec.Struct):
         value = self.value
         if self.component == PROCESSOR:
             return make_processor_command(self.vhost, self.name, value)
+        if self.component in LINK_COMPONENTS:
+            return make_link_command(self.vhost, self.component, self.name, value)
         if self.component == VHOST_LIMITS:
             return with_limits(UpdateVirtualHost(self.vhost), dict(value))
         if isinstance(value, dict) and isinstance(pairs := value.get("definition"), list):
@@ -117,6 +135,17 @@ def make_processor_command(vhost: str, name: str, definition: object) -> SetPara
 
     check_processor_name(name)
     return SetParameter(vhost, PROCESSOR, name, encode_definition(parse_definition(definition)))
+
+
+def make_link_command(vhost: str, component: str, name: str, value: object) -> SetParameter:
+    """Return the command that defines a shovel, an upstream or an upstream set.
+
+    Raises:
+        ValueError: the name or the value is invalid.
+    """
+    from leveret.links.definition import encode_parameter  # noqa: PLC0415 - see `leveret.links`
+
+    return SetParameter(vhost, component, name, encode_parameter(component, name, value))
 
 
 def export_policy(policy: Policy) -> dict[str, object]:
@@ -159,8 +188,7 @@ def export_policies(model: CatalogModel) -> dict[str, list[dict[str, object]]]:
                 "value": msgspec.json.decode(one.value),
             }
             for one in sorted(model.parameters(), key=lambda one: (one.vhost, one.name))
-            if one.component != GLOBAL
-            if one.component != ENDED_SESSION
+            if one.component not in {GLOBAL, ENDED_SESSION, SHOVEL_PROGRESS, VHOST_ID}
         ],
     }
 

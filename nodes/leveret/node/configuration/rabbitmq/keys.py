@@ -76,15 +76,15 @@ BUILT_IN_PLUGINS: Final = frozenset(
                 *("management", "management_agent", "web_dispatch", "prometheus", "amqp1_0"),
                 *("mqtt", "web_mqtt", "stomp", "web_stomp", "stream", "stream_management"),
                 *("auth_mechanism_ssl", "consistent_hash_exchange", "delayed_message_exchange"),
-                "event_exchange",
+                *("event_exchange", "shovel", "shovel_management", "shovel_prometheus"),
+                *("federation", "federation_management", "federation_prometheus"),
+                *("federation_common", "exchange_federation", "queue_federation"),
             )
         ),
     }
 )
 
 PLUGIN_REASONS: Final = {
-    r"rabbitmq_(shovel|\w*federation)\w*": "Leveret has no shovels or federation, so no messages"
-    " move between brokers",
     r"rabbitmq_auth_backend_\w+": "Leveret has no outside logins, so only its own users can log in",
     r"rabbitmq_peer_discovery_\w+": "this node does NOT join a cluster; set node.join and"
     " node.token",

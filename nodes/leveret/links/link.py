@@ -1,0 +1,451 @@
+"""The base class of all links: connects both ends, forwards messages, and retries after errors."""
+
+# ruff: noqa: SLF001 - the client's public calls would decode and encode every message again
+
+from __future__ import annotations
+
+import logging
+import math
+from collections import deque
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from dataclasses import replace
+from functools import partial
+from random import Random
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import trio
+import xxhash
+
+from leveret.amqp.blocked import is_cut_off
+from leveret.broker.channels.positions import POSITION_ARGUMENT, Position, take_position
+from leveret.broker.vhost_ids import add_vhost_id_command, find_vhost_id
+from leveret.catalog.catalog import CatalogError
+from leveret.client import Connection, sockets
+from leveret.client.errors import ClientError, NotFound
+from leveret.client.reconnect import Backoff
+
+from .forwarder import Forwarder, Output, Transfer
+from .status import LinkState, LinkStatus
+from .uris import parse_uri, public_uri
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
+
+    from leveret.amqp.editing import HeaderEditor
+    from leveret.amqp.fields import Value
+    from leveret.broker.directory import ActorDirectory
+    from leveret.client.core.channel import ChannelCore
+    from leveret.client.core.consumer import ConsumerCore
+    from leveret.client.core.message import BaseMessage
+
+    from .definition import LinkDefinition
+    from .local_connection import LocalDialler
+    from .plan import LinkKey
+
+log = logging.getLogger(__name__)
+
+STOP_TIMEOUT_S: Final = 3.0
+"""How long a stopping link waits for its confirms."""
+CLEAN_UP_TIMEOUT_S: Final = 10.0
+CATALOG_TIMEOUT_S: Final = 10.0
+POLL_INTERVAL_S: Final = 1.0
+"""How often an idle link checks its connections."""
+RECONNECT_DELAY_MAX_S: Final = 30.0
+"""The delay doubles up to this, or stays at `reconnect-delay` if that is longer."""
+WINDOW_MAX: Final = 65_535
+"""The prefetch limit of a link that is defined without one."""
+DEFAULT_CLUSTER_NAME: Final = "leveret"
+QUEUE_NAME_BYTES_MAX: Final = 253
+"""Leaves room for the suffix of the exchanges that are named after a link's queue."""
+
+
+class LinkServices(NamedTuple):
+    """The node's services that links use."""
+
+    directory: ActorDirectory
+    dialler: LocalDialler
+    cluster_name: Callable[[], str]
+    random_bytes: Callable[[int], bytes]
+
+
+class LinkFailed(Exception):
+    """One end of a link has failed. The text says which one, and why."""
+
+
+class SourceFailed(LinkFailed):
+    """The source has failed, and delivers the link's unacknowledged messages again."""
+
+
+class End(NamedTuple):
+    """How to connect to one end of a link."""
+
+    uris: list[str]
+    default_vhost: str = "/"
+    target_queue: str | None = None
+    """See `Session.target_queue`."""
+
+
+class OpenEnd(NamedTuple):
+    """A connection to one end of a link. `uri` has no credentials."""
+
+    connection: Connection
+    uri: str
+    vhost: str
+
+
+class Source(NamedTuple):
+    """The queue to consume from, and the consumer's settings."""
+
+    queue: str
+    arguments: Mapping[str, Value]
+    prefetch: int
+    tag: str = ""
+
+
+class Link:
+    """A link that runs on this node. Subclasses say what to declare, and where messages go."""
+
+    source: End
+    destination: End
+    is_mandatory = True
+    """Whether the link keeps messages that match no queue at the destination."""
+
+    def __init__(self, key: LinkKey, definition: LinkDefinition, services: LinkServices) -> None:
+        self.key = key
+        self.services = services
+        self.status = LinkStatus(since_ms=services.directory.now_ms())
+        self.source_uri = self.destination_uri = ""
+        """The URIs of the current connections, without credentials."""
+        self.is_stopping = False
+        self.is_complete = False
+        """Whether the link has moved all that it was meant to."""
+        self.is_deleted = False
+        self._vhost_id: str | None = None
+        self._delay_s = definition.reconnect_delay
+        self._rng = Random(services.random_bytes(8))  # noqa: S311 - for jitter
+        self._delays = Backoff(
+            self._rng, first_s=self._delay_s, last_s=max(self._delay_s, RECONNECT_DELAY_MAX_S)
+        )
+        self._acks_early = definition.ack_mode != "on-confirm"
+        self._position_header = f"x-position-{services.random_bytes(12).hex()}"
+        self._inbox: deque[BaseMessage] = deque()
+        self._consumer: ConsumerCore | None = None
+        self._woken = trio.Event()
+        self._stop_requested = trio.Event()
+        self._scope = trio.CancelScope()
+
+    # Subclasses implement the following methods.
+
+    async def prepare_source(self, end: OpenEnd) -> Source:
+        """Declare what the link needs at its source."""
+        raise NotImplementedError
+
+    async def prepare_destination(self, connection: Connection) -> None:
+        """Declare what the link needs at its destination."""
+
+    def build_output(self, message: BaseMessage, header: bytes) -> Output | None:
+        """Return how to publish a message, or None to drop it. `header` is its content header."""
+        raise NotImplementedError
+
+    def position_of(self, message: BaseMessage, position: Position | None) -> Position | None:
+        """Return what identifies a message if it is delivered again, or None if nothing does."""
+        return position
+
+    def wants_messages(self) -> bool:
+        """Return whether the link should consume now."""
+        return True
+
+    def accept(self, message: BaseMessage) -> bool:
+        """Return whether to forward a delivered message. Otherwise it stays at the source."""
+        return True
+
+    async def maintain(self, source: Connection, forwarder: Forwarder) -> float:
+        """Do periodic work, before each step. Return the longest delay until the next call."""
+        return POLL_INTERVAL_S
+
+    async def finish(self, forwarder: Forwarder) -> None:
+        """Save what the link's next run needs, after it has stopped in an orderly way."""
+
+    async def clean_up(self) -> None:
+        """Delete what the link has declared for itself, after its definition was deleted."""
+
+    # The life cycle
+
+    def stop(self, *, is_deleted: bool = False) -> None:
+        """Ask the link to wait for its confirms, and to stop."""
+        self.is_deleted |= is_deleted
+        if not self.is_stopping:
+            self.is_stopping = True
+            self._scope.deadline = trio.current_time() + STOP_TIMEOUT_S
+            self._stop_requested.set()
+            self.wake()
+
+    @property
+    def has_deliveries(self) -> bool:
+        """Whether messages have arrived that the link hasn't looked at yet."""
+        return bool(self._inbox)
+
+    def wake(self) -> None:
+        """Run the next step soon."""
+        self._woken.set()
+
+    async def run(self) -> None:
+        """Run until `stop` is called. No error ends the link."""
+        with self._scope:
+            while not (self.is_stopping or self.is_complete):
+                try:
+                    await self._run_source()
+                except LinkFailed as error:
+                    await self._back_off(str(error))
+                except Exception as error:
+                    log.exception(
+                        "an error in Leveret interrupted a link; please report the stack trace",
+                        extra=self.key.log_fields,
+                    )
+                    await self._back_off(f"an error in Leveret: {type(error).__name__}")
+        if self.is_deleted or self.is_complete:
+            with trio.move_on_after(CLEAN_UP_TIMEOUT_S) as timeout:
+                try:
+                    await self.clean_up()
+                except (ClientError, CatalogError, LinkFailed):
+                    timeout.cancel()
+            if timeout.cancel_called:
+                log.warning(
+                    "a deleted link could not delete its queue at the source; delete it by hand",
+                    extra=self.key.log_fields,
+                )
+        await self._stop_requested.wait()
+
+    async def _back_off(self, reason: str) -> None:
+        if self.is_stopping:
+            return
+        self.status.failures += 1
+        if reason != self.status.reason:
+            log.warning("a link doesn't run", extra={**self.key.log_fields, "reason": reason})
+        self.status.reason = reason
+        self._set_state("terminated")
+        with trio.move_on_after(self._delays.next() if self._delay_s else math.inf):
+            await self._stop_requested.wait()
+
+    def _set_state(self, state: LinkState) -> None:
+        if state != self.status.state:
+            self.status.state, self.status.since_ms = state, self.services.directory.now_ms()
+
+    @asynccontextmanager
+    async def connect(self, end: End) -> AsyncIterator[OpenEnd]:
+        """Connect to one of an end's addresses, which are tried in random order."""
+        choices = []
+        for uri in end.uris:
+            target, is_local = parse_uri(
+                uri, default_vhost=end.default_vhost, name=self.key.connection_name
+            )
+            dial = partial(self.services.dialler.dial, target_queue=end.target_queue)
+            choices += [
+                (replace(target, addresses=(address,)), dial if is_local else sockets.dial, uri)
+                for address in target.addresses
+            ]
+        self._rng.shuffle(choices)
+        failures: list[ClientError] = []
+        async with AsyncExitStack() as stack:
+            for target, dial_with, uri in choices:
+                connection = Connection(
+                    target, is_robust=False, give_up_after_s=0, rng=self._rng, dial=dial_with
+                )
+                try:
+                    await stack.enter_async_context(connection)
+                    _check(connection)
+                except ClientError as error:
+                    failures.append(ClientError(f"{public_uri(uri)}: {error}"))
+                else:
+                    yield OpenEnd(connection, public_uri(uri), target.login.vhost)
+                    return
+        raise ClientError("; ".join(sorted(set(map(str, failures)))))
+
+    @property
+    def cluster_name(self) -> str:
+        """This cluster's name in headers, and in the names of queues at other brokers."""
+        return distinct_cluster_name(self.services.cluster_name(), self._vhost_id)
+
+    async def delete_source_queue(self, name: str) -> None:
+        """Delete a queue at the source."""
+        async with self.connect(self.source) as end, end.connection.channel() as channel:
+            await channel.delete_queue(name)
+
+    async def _run_source(self) -> None:
+        with _blame("source", SourceFailed):
+            catalog, vhost = self.services.directory.catalog, self.key.vhost
+            if find_vhost_id(catalog.model, vhost) is None:
+                command = add_vhost_id_command(vhost, self.services.random_bytes)
+                await catalog.change(command, CATALOG_TIMEOUT_S)
+            self._vhost_id = find_vhost_id(catalog.model, vhost)
+            async with self.connect(self.source) as end:
+                connection, self.source_uri = end.connection, end.uri
+                source = await self.prepare_source(end)
+                forwarder = Forwarder(
+                    self.status,
+                    self._rng,
+                    self.wake,
+                    window=source.prefetch or WINDOW_MAX,
+                    is_mandatory=self.is_mandatory,
+                    acks_early=self._acks_early,
+                )
+                async with connection.channel(confirms=False) as channel:
+                    step = partial(self._consume, connection, channel._core, source, forwarder)
+                    try:
+                        while not (self.is_stopping or self.is_complete):
+                            try:
+                                await self._run_destination(forwarder, step)
+                            except SourceFailed:
+                                raise
+                            except LinkFailed as error:
+                                await self._back_off(str(error))
+                                _check(connection, channel._core)
+                    finally:
+                        self._inbox.clear()
+                        self._consumer, self.status.pending = None, 0
+                await self.finish(forwarder)
+
+    async def _run_destination(
+        self, forwarder: Forwarder, step: Callable[[], Awaitable[float]]
+    ) -> None:
+        with _blame("destination", LinkFailed):
+            async with self.connect(self.destination) as end:
+                connection, self.destination_uri = end.connection, end.uri
+                # A message that the destination refuses closes the channel, but not the link.
+                while not (self.is_stopping or self.is_complete):
+                    await self.prepare_destination(connection)
+                    async with connection.channel() as channel:
+                        forwarder.attach(connection, channel._core)
+                        await self._forward(connection, channel._core, forwarder, step)
+
+    async def _forward(
+        self,
+        connection: Connection,
+        channel: ChannelCore,
+        forwarder: Forwarder,
+        step: Callable[[], Awaitable[float]],
+    ) -> None:
+        """Forward messages until the link stops, or the destination closes the channel."""
+        status, forwarded = self.status, self.status.forwarded
+        try:
+            while not (self.is_complete or (self.is_stopping and not forwarder.in_flight_count)):
+                self._woken = trio.Event()
+                with _blame("source", SourceFailed):
+                    due_s = trio.current_time() + await step()
+                _check(connection)
+                if channel.error is not None:
+                    return
+                if status.state != "running":
+                    log.info("a link now runs on this node", extra=self.key.log_fields)
+                    status.reason = ""
+                    self._set_state("running")
+                if status.forwarded != forwarded or not status.pending:
+                    self._delays.reset()
+                status.is_blocked = connection.blocked is not None
+                if not (status.is_blocked or self.is_stopping):
+                    due_s = min(due_s, forwarder.send())
+                with trio.move_on_at(due_s):
+                    await self._woken.wait()
+        except SourceFailed:
+            # Let the messages in flight arrive first, or their redeliveries might overtake them.
+            with trio.move_on_after(STOP_TIMEOUT_S):
+                while forwarder.in_flight_count:
+                    self._woken = trio.Event()
+                    await self._woken.wait()
+            raise
+
+    async def _consume(
+        self, connection: Connection, channel: ChannelCore, source: Source, forwarder: Forwarder
+    ) -> float:
+        """Hand the delivered messages to the forwarder. Return the longest time to wait."""
+        _check(connection, channel)
+        consumer = self._consumer
+        if consumer is not None and consumer.error is not None:
+            raise consumer.error
+        if consumer is not None and consumer.is_finished:
+            consumer = self._consumer = None
+        name = self._position_header.encode()
+        while self._inbox:
+            message = self._inbox.popleft()
+            if not self.accept(message):
+                continue
+            header, position = take_position(message.header, name)
+            position = self.position_of(message, position)
+            if (output := self.build_output(message, header)) is None:
+                message._ack()
+            else:
+                forwarder.add(Transfer(message, output, position))
+        self.status.pending = len(forwarder.unfinished)
+        if self.is_stopping or not self.wants_messages():
+            if consumer is not None:
+                channel.consumers.cancel(consumer)
+        elif consumer is None:
+            consumer = self._consumer = channel.consume(
+                source.queue,
+                no_ack=False,
+                exclusive=False,
+                prefetch=source.prefetch or WINDOW_MAX,
+                arguments={**source.arguments, POSITION_ARGUMENT: self._position_header},
+                tag=source.tag,
+            )
+            consumer.on_message = self._inbox.append
+            await connection._loop.wait_for(consumer.started)
+            self.wake()
+        if consumer is not None:
+            consumer.notify = self.wake
+        return await self.maintain(connection, forwarder)
+
+
+async def declare_queue_if_missing(
+    connection: Connection, name: str, arguments: Mapping[str, Value] | None
+) -> int:
+    """Return a queue's length. If it is missing, declare it, unless `arguments` is None."""
+    try:
+        async with connection.channel(confirms=False) as channel:
+            return (await channel.declare_queue(name, passive=True)).message_count
+    except NotFound:
+        if arguments is None:
+            raise
+    async with connection.channel(confirms=False) as channel:
+        return (await channel.declare_queue(name, arguments=arguments)).message_count
+
+
+def distinct_cluster_name(name: object, vhost_id: str | None) -> str:
+    """Return a cluster's name. Leveret's default name gets a part of the virtual host's ID."""
+    if name == DEFAULT_CLUSTER_NAME and vhost_id:
+        return f"{name}-{vhost_id[:8]}"
+    return str(name)
+
+
+def own_queue_name(name: str) -> str:
+    """Return a queue name that isn't too long, and stays unique if it had to be shortened."""
+    encoded = name.encode(errors="surrogateescape")
+    if len(encoded) <= QUEUE_NAME_BYTES_MAX:
+        return name
+    start = encoded[: QUEUE_NAME_BYTES_MAX - 17].decode(errors="ignore")
+    return f"{start} {xxhash.xxh3_64_hexdigest(encoded)}"
+
+
+def prepend_header_entry(editor: HeaderEditor, name: str, entry: dict[str, Value]) -> None:
+    """Put a table at the start of a header's array. A value that isn't an array is replaced."""
+    earlier = editor.get(name)
+    editor[name] = [entry, *(earlier if isinstance(earlier, list) else ())]
+
+
+def _check(connection: Connection, channel: ChannelCore | None = None) -> None:
+    """Raise `ClientError` if a connection or channel is of no more use."""
+    connection._core.check_open()
+    if channel is not None:
+        channel.check_open()
+    if is_cut_off(connection.blocked):
+        raise ClientError(str(connection.blocked))
+
+
+@contextmanager
+def _blame(end: str, kind: type[LinkFailed]) -> Iterator[None]:
+    try:
+        yield
+    except ClientError as error:
+        raise kind(f"{end}: {' '.join(str(error).split())}") from None
+    except CatalogError:
+        raise kind("this cluster's catalog doesn't answer") from None

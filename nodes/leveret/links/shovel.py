@@ -1,0 +1,266 @@
+"""A shovel: a link from a queue or an exchange to a queue or an exchange, at any two brokers."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+import trio
+import xxhash
+
+from leveret.amqp import Properties
+from leveret.amqp.editing import HeaderEditor
+from leveret.amqp.errors import AmqpError
+from leveret.amqp.fields import Long
+from leveret.broker.channels.positions import Position
+from leveret.broker.stream_arguments import OFFSET_ARGUMENT
+from leveret.catalog.commands import ClearParameter, SetParameter
+
+from . import SHOVEL, SHOVEL_PROGRESS
+from .definition import parse_shovel, uri_list
+from .forwarder import Output
+from .link import (
+    CATALOG_TIMEOUT_S,
+    POLL_INTERVAL_S,
+    End,
+    Link,
+    Source,
+    declare_queue_if_missing,
+    own_queue_name,
+    prepend_header_entry,
+)
+from .plan import PURPOSE_ARGUMENT
+from .uris import public_uri
+
+if TYPE_CHECKING:
+    from leveret.amqp.fields import Value
+    from leveret.client import Connection
+    from leveret.client.core.message import BaseMessage
+
+    from .definition import ShovelDefinition
+    from .forwarder import Forwarder
+    from .link import LinkServices, OpenEnd
+    from .plan import LinkKey
+
+SAVE_INTERVAL_S: Final = 5.0
+"""How often a shovel saves its progress, and checks whether a queue to be drained is empty."""
+
+
+class Progress(msgspec.Struct, frozen=True):
+    """How far a shovel is that reads a stream, or moves a fixed number of messages."""
+
+    source: str
+    """A hash of the settings for which this is valid."""
+    run: str
+    """A random ID. A shovel that starts from scratch gets a new one, so nothing is a duplicate."""
+    offset: int | None = None
+    """The offset of the stream's first message that the destination hasn't confirmed."""
+    moved: int = 0
+
+
+class Shovel(Link):
+    """A running shovel."""
+
+    def __init__(self, key: LinkKey, definition: ShovelDefinition, services: LinkServices) -> None:
+        super().__init__(key, definition, services)
+        self._definition = definition
+        self._catalog = services.directory.catalog
+        self.source = End(uri_list(definition.src_uri))
+        target_queue = definition.dest_queue if definition.dest_keep_routing else None
+        self.destination = End(uri_list(definition.dest_uri), target_queue=target_queue)
+        self.is_mandatory = not definition.dest_drop_unroutable
+        self._queue = ""
+        self._remaining: int | None = None
+        """How many more messages to accept, or None for no limit."""
+        self._progress: Progress | None = None
+        self._next_offset: int | None = None
+        self._forwarded_at_save = 0
+        self._save_at_s = 0.0
+
+    async def prepare_source(self, end: OpenEnd) -> Source:
+        shovel, arguments = self._definition, self._definition.src_consumer_args
+        self._queue = shovel.src_queue or own_queue_name(
+            f"shovel: {self.key.name} -> {self.cluster_name}:{self.key.vhost}"
+        )
+        if shovel.src_exchange:
+            async with end.connection.channel(confirms=False) as channel:
+                queue_arguments = {**shovel.src_queue_args, PURPOSE_ARGUMENT: "shovel"}
+                queue = await channel.declare_queue(self._queue, arguments=queue_arguments)
+                await channel.bind_queue(queue, shovel.src_exchange, shovel.src_exchange_key or "")
+                length = queue.message_count
+        else:
+            declared = None if shovel.src_predeclared else shovel.src_queue_args
+            length = await declare_queue_if_missing(end.connection, self._queue, declared)
+        if shovel.reads_stream or isinstance(shovel.src_delete_after, int):
+            progress = self._progress or await self._load_progress()
+            if progress.offset is not None:
+                arguments = {**arguments, OFFSET_ARGUMENT: Long(progress.offset)}
+            self._next_offset = progress.offset
+            if isinstance(shovel.src_delete_after, int):
+                moved = progress.moved + self.status.forwarded - self._forwarded_at_save
+                self._remaining = max(shovel.src_delete_after - moved, 0)
+        if shovel.src_delete_after == "queue-length":
+            self._remaining = length
+        prefetch = shovel.src_prefetch_count
+        if self._remaining:
+            prefetch = min(prefetch, self._remaining)
+        self._save_at_s = trio.current_time() + SAVE_INTERVAL_S
+        return Source(self._queue, arguments, prefetch, shovel.src_consumer_name)
+
+    async def prepare_destination(self, connection: Connection) -> None:
+        shovel = self._definition
+        if shovel.dest_queue is not None:
+            declared = None if shovel.dest_predeclared else shovel.dest_queue_args
+            await declare_queue_if_missing(connection, shovel.dest_queue, declared)
+        elif shovel.dest_exchange:
+            async with connection.channel(confirms=False) as channel:
+                await channel.declare_exchange(shovel.dest_exchange, passive=True)
+
+    def wants_messages(self) -> bool:
+        return self._remaining != 0
+
+    def accept(self, message: BaseMessage) -> bool:
+        if self._remaining == 0:
+            return False
+        if self._remaining is not None:
+            self._remaining -= 1
+        return True
+
+    def position_of(self, message: BaseMessage, position: Position | None) -> Position | None:
+        if self._definition.reads_stream and (offset := _offset_of(message)) is not None:
+            assert self._progress is not None
+            self._next_offset = offset + 1
+            return Position(self._progress.run, offset)
+        return position
+
+    def build_output(self, message: BaseMessage, header: bytes) -> Output:
+        shovel = self._definition
+        exchange, routing_key = message.exchange, message.routing_key
+        if shovel.dest_queue is not None:
+            if not shovel.dest_keep_routing:
+                exchange, routing_key = "", shovel.dest_queue
+        else:
+            exchange = exchange if shovel.dest_exchange is None else shovel.dest_exchange
+            if shovel.dest_exchange_key is not None:
+                routing_key = shovel.dest_exchange_key
+        with suppress(AmqpError):  # malformed headers are forwarded as they are
+            header = self._edit_header(header, len(message.body))
+        return Output(exchange, routing_key, header)
+
+    def _edit_header(self, header: bytes, body_bytes: int) -> bytes:
+        shovel = self._definition
+        if shovel.dest_publish_properties:
+            properties = Properties.decode(header).copy()
+            for name, value in shovel.dest_publish_properties.items():
+                setattr(properties, name, value)
+            header = properties.encode(body_bytes)
+        if not (
+            shovel.reads_stream
+            or shovel.dest_add_forward_headers
+            or shovel.dest_add_timestamp_header
+        ):
+            return header
+        editor = HeaderEditor(header)
+        if shovel.reads_stream:
+            editor.discard(OFFSET_ARGUMENT)
+        if shovel.dest_add_forward_headers:
+            prepend_header_entry(editor, "x-shovelled", self._forward_entry())
+        if shovel.dest_add_timestamp_header:
+            editor["x-shovelled-timestamp"] = Long(self.services.directory.now_ms() // 1000)
+        return editor.encode()
+
+    def _forward_entry(self) -> dict[str, Value]:
+        shovel = self._definition
+        entry: dict[str, Value] = {
+            "shovelled-by": self.cluster_name,
+            "shovel-type": "dynamic",
+            "shovel-name": self.key.name,
+            "shovel-vhost": self.key.vhost,
+            "src-uri": self.source_uri,
+            "dest-uri": self.destination_uri,
+            "src-queue": shovel.src_queue,
+            "src-exchange": shovel.src_exchange,
+            "src-exchange-key": shovel.src_exchange_key,
+            "dest-queue": shovel.dest_queue,
+            "dest-exchange": shovel.dest_exchange,
+            "dest-exchange-key": shovel.dest_exchange_key,
+        }
+        return {name: value for name, value in entry.items() if value is not None}
+
+    async def maintain(self, source: Connection, forwarder: Forwarder) -> float:
+        progress = self._progress
+        # Save a stream's first offset at once: "next" would mean another message the next time.
+        is_first = progress and progress.offset is None and self._next_offset is not None
+        if is_first or trio.current_time() >= self._save_at_s:
+            self._save_at_s = trio.current_time() + SAVE_INTERVAL_S
+            is_idle = not forwarder.unfinished and self.status.forwarded == self._forwarded_at_save
+            await self._save_progress(forwarder)
+            # Other consumers may have taken some of the messages that were counted at the start.
+            if self._definition.src_delete_after == "queue-length" and is_idle:
+                length = await declare_queue_if_missing(source, self._queue, None)
+                if not length and not self.has_deliveries:
+                    self._remaining = 0
+        self.is_complete = self._remaining == 0 and not forwarder.unfinished
+        if self.is_complete:
+            self.wake()
+        return POLL_INTERVAL_S
+
+    async def finish(self, forwarder: Forwarder) -> None:
+        if not self.is_complete:
+            await self._save_progress(forwarder)
+
+    async def clean_up(self) -> None:
+        if self.is_complete and self._is_still_defined():
+            command = ClearParameter(self.key.vhost, SHOVEL, self.key.name)
+            self._catalog.submit(command, lambda _: None)  # the catalog retries until it is done
+        if self._definition.src_exchange and self._queue:
+            await self.delete_source_queue(self._queue)
+
+    def _is_still_defined(self) -> bool:
+        stored = self._catalog.model.parameter(self.key.vhost, SHOVEL, self.key.name)
+        if stored is None or self.is_deleted:
+            return False
+        with suppress(ValueError):
+            return parse_shovel(msgspec.json.decode(stored.value)) == self._definition
+        return False
+
+    async def _load_progress(self) -> Progress:
+        shovel = self._definition
+        settings: list[Any] = [sorted(map(public_uri, self.source.uris)), self._queue]
+        settings += shovel.src_consumer_args, shovel.src_delete_after
+        source = xxhash.xxh3_64_hexdigest(msgspec.json.encode(settings, order="sorted"))
+        await self._catalog.barrier(CATALOG_TIMEOUT_S)
+        stored = self._catalog.model.parameter(self.key.vhost, SHOVEL_PROGRESS, self.key.name)
+        progress = stored and msgspec.json.decode(stored.value, type=Progress)
+        if not progress or progress.source != source:
+            progress = Progress(source, self.services.random_bytes(12).hex())
+            await self._store(progress)
+        self._progress = progress
+        return progress
+
+    async def _save_progress(self, forwarder: Forwarder) -> None:
+        forwarded, progress = self.status.forwarded, self._progress
+        if progress is not None and self._is_still_defined():
+            oldest = next(iter(forwarder.unfinished), None)
+            offset = self._next_offset
+            if self._definition.reads_stream and oldest is not None and oldest.position:
+                offset = oldest.position.sequence
+            moved = progress.moved + forwarded - self._forwarded_at_save
+            progress = msgspec.structs.replace(progress, offset=offset, moved=moved)
+            if progress != self._progress:
+                await self._store(progress)
+                self._progress = progress
+        self._forwarded_at_save = forwarded
+
+    async def _store(self, progress: Progress) -> None:
+        value = msgspec.json.encode(progress, order="sorted")
+        command = SetParameter(self.key.vhost, SHOVEL_PROGRESS, self.key.name, value)
+        await self._catalog.change(command, CATALOG_TIMEOUT_S)
+
+
+def _offset_of(message: BaseMessage) -> int | None:
+    with suppress(AmqpError):
+        offset = HeaderEditor(message.header).get(OFFSET_ARGUMENT)
+        return int(offset) if isinstance(offset, int) else None
+    return None

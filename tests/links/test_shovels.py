@@ -1,0 +1,207 @@
+"""Shovels: where messages go, and what happens when the destination doesn't take them."""
+
+from __future__ import annotations
+
+import json
+import logging
+
+import pytest
+import trio
+
+from leveret.amqp import Properties
+from leveret.links.definition import DefinitionError, parse_shovel
+
+from .harness import LOCAL, numbered, site
+
+pytestmark = pytest.mark.usefixtures("autojump_clock")
+
+
+async def test_a_shovel_declares_its_queues_and_moves_messages_unchanged_and_in_order() -> None:
+    async with site(1) as here, site(2, queues=("in",)) as there:
+        signed = Properties(user_id="guest", content_type="text/plain", headers={"a": 1})
+        await there.publish("in", b"signed", properties=signed)
+        await there.publish("in", *numbered(30), properties=Properties())
+        await here.shovel(src_uri=there.uri, src_queue="in", dest_queue="out", src_prefetch_count=7)
+        link = await here.wait_for_link(lambda link: link.forwarded == 31)
+        first, *rest = await here.take("out", 31)
+        assert (await there.counts("in")).messages == 0
+
+    assert (signed, Properties()) == (first.properties, rest[0].properties)
+    assert numbered(30) == [one.body for one in rest]
+    assert ("running", "", True) == (link.state, link.reason, link.is_exactly_once)
+
+
+async def test_messages_at_equal_positions_in_two_clusters_are_not_duplicates() -> None:
+    async with site(1) as here, site(2, queues=("in",)) as one, site(3, queues=("in",)) as other:
+        for name, there in (("one", one), ("other", other)):
+            await there.publish("in", name.encode())
+            await here.shovel(name, src_uri=there.uri, src_queue="in", dest_queue="out")
+        await here.wait_for_link()
+        assert sorted(await here.bodies("out", 2)) == [b"one", b"other"]
+
+
+async def test_a_shovel_from_an_exchange_adds_headers_and_deletes_its_queue_at_the_end() -> None:
+    async with site(1) as here, site(2) as there:
+        await there.declare("out", "amq.direct", "a.b")
+        await here.shovel(
+            src_exchange="amq.topic",
+            src_exchange_key="a.*",
+            dest_uri=there.uri,
+            dest_exchange="amq.direct",
+            add_forward_headers=True,
+            dest_add_timestamp_header=True,
+            dest_publish_properties={"app_id": "moved"},
+        )
+        link = await here.wait_for_link()
+        await here.publish("a.b", b"1", exchange="amq.topic")
+        (message,) = await there.take("out", 1)
+        await here.do("delete_shovel", vhost="/", name="s")
+        await trio.sleep(2)
+        assert (await here.do("list_queues", vhost="/")).rows == []
+
+    (hop,) = message.headers["x-shovelled"]
+    assert (hop["shovel-name"], hop["dest-uri"]) == ("s", link.ends["dest_uri"])
+    assert "guest" not in hop["dest-uri"]
+    assert "x-shovelled-timestamp" in message.headers
+    assert (message.routing_key, message.properties.app_id) == ("a.b", "moved")
+
+
+async def test_an_unroutable_message_waits_without_redeliveries_while_others_pass() -> None:
+    async with site() as here:
+        await here.declare("in", "amq.topic", "#", x_queue_type="quorum", x_delivery_limit=1)
+        await here.declare("known", "amq.direct", "known")
+        await here.publish("unknown", b"early", exchange="amq.topic")
+        await here.publish("known", b"late", exchange="amq.topic")
+        await here.shovel(src_queue="in", dest_exchange="amq.direct")
+        assert await here.bodies("known", 1) == [b"late"]
+        await trio.sleep(20)
+        assert "'unknown' was returned" in (await here.wait_for_link()).reason
+        await here.declare("unknown", "amq.direct", "unknown")
+        assert await here.bodies("unknown", 1) == [b"early"]
+        assert (await here.wait_for_link()).reason == ""
+
+
+async def test_a_full_destination_is_asked_less_and_less_often() -> None:
+    async with site(queues=("in",)) as here:
+        await here.declare("out", x_max_length=2, x_overflow="reject-publish")
+        await here.publish("in", *numbered(3))
+        await here.shovel(src_queue="in", dest_queue="out")
+        await trio.sleep(30)
+        assert "a queue is full" in (await here.wait_for_link()).reason
+        assert here.here.parts[1].counters.published < 3 + 2 + 15
+        assert await here.bodies("out", 3) == numbered(3)
+
+
+async def test_a_message_that_closes_the_channel_is_set_aside_until_it_is_accepted() -> None:
+    async with site(1, queues=("in",)) as here, site(2, queues=("out",)) as there:
+        await here.do("set_user_tags", user="guest", tags=["administrator", "impersonator"])
+        await here.publish("in", b"0")
+        await here.publish("in", b"ann's", properties=Properties(user_id="ann"))
+        await here.publish("in", b"1", b"2")
+        await here.shovel(src_queue="in", dest_uri=there.uri, dest_queue="out")
+        assert await there.bodies("out", 3) == numbered(3)
+        assert "user_id property set to 'ann'" in (await here.wait_for_link()).reason
+        await there.do("set_user_tags", user="guest", tags=["administrator", "impersonator"])
+        assert await there.bodies("out", 1) == [b"ann's"]
+
+
+@pytest.mark.parametrize(("limit", "moved"), [("queue-length", 5), (3, 3), (0, 0)])
+async def test_a_shovel_deletes_itself_after_so_many_messages(limit: object, moved: int) -> None:
+    async with site(queues=("in", "out")) as here:
+        await here.publish("in", *numbered(5))
+        await here.shovel(src_queue="in", dest_queue="out", src_delete_after=limit)
+        await trio.sleep(3)
+        assert await here.links() == []
+        assert await here.bodies("out", moved) == numbered(moved)
+        assert await here.bodies("in", 5 - moved) == numbered(5 - moved, moved)
+        stored = here.here.parts[1].catalog.model.parameters()
+        assert [one.component for one in stored] == ["vhost-id"]
+
+
+async def test_a_stream_is_continued_after_a_crash_and_keeps_its_routing_keys() -> None:
+    async with site(1, queues=("out", "other")) as here, site(2) as there:
+        await there.declare("log", "amq.topic", "#", x_queue_type="stream")
+        definition = {
+            "src_uri": there.uri,
+            "src_queue": "log",
+            "src_consumer_args": {"x-stream-offset": "first"},
+            "dest_queue": "out",
+            "dest_keep_routing": True,
+        }
+        await here.shovel(**definition)
+        await there.publish("a.b", *numbered(3), exchange="amq.topic", headers={"CC": ["other"]})
+        await trio.sleep(8)
+        await there.publish("c", *numbered(2, 3), exchange="amq.topic")
+        await here.wait_for_link(lambda link: link.forwarded == 5)
+        await here.brokers.kill(1)
+        await here.brokers.start(1)
+        messages = await here.take("out", 5)
+        assert (await here.wait_for_link()).forwarded <= 2
+        assert (await here.counts("other")).messages == 0
+        await here.do("delete_shovel", vhost="/", name="s")
+        await here.shovel(**definition)
+        assert await here.bodies("out", 5) == numbered(5)
+
+    assert numbered(5) == [one.body for one in messages]
+    assert ("amq.topic", "a.b") == (messages[0].exchange, messages[0].routing_key)
+    assert messages[0].headers == {"CC": ["other"]}
+
+
+async def test_a_shovel_says_why_it_does_not_run_and_never_shows_a_password(caplog) -> None:
+    caplog.set_level(logging.DEBUG, "leveret")
+    async with site(1, queues=("in",)) as here, site(2) as there:
+        api, path = here.here.api, "/api/parameters/shovel/%2F/s"
+        uri = there.uri.replace("guest:guest", "ann:hush-hush")
+        await here.shovel(src_queue="in", dest_uri=uri, dest_exchange="later")
+        await here.wait_for_link(lambda link: "destination" in link.reason)
+        shown = [
+            (await api.call("GET", one)).json
+            for one in (path, "/api/parameters", "/api/shovels", "/api/links")
+        ]
+        assert shown[2][0]["state"] == "terminated"
+        # A definition can be sent back as it was shown.
+        assert (await api.call("PUT", path, shown[0])).status == 204
+        assert (await api.call("PUT", f"{path}2", shown[0])).status == 400
+        await there.do("add_user", user="ann", password="hush-hush")
+        await there.do(
+            "set_permissions", user="ann", vhost="/", configure=".*", write=".*", read=".*"
+        )
+        await here.wait_for_link(lambda link: "no exchange 'later'" in link.reason)
+        assert (await api.call("DELETE", "/api/shovels/vhost/%2F/s/restart")).status == 204
+        exported = await here.do("export_definitions")
+        assert (await there.here.api.call("POST", "/api/definitions", exported)).status < 300
+        assert (await there.wait_for_link(lambda link: link.reason)).name == "s"
+
+    assert "ann:***@" in shown[0]["value"]["dest-uri"]
+    assert "hush" not in json.dumps(shown) + repr([vars(one) for one in caplog.records])
+
+
+async def test_a_shovel_cannot_reach_a_virtual_host_that_its_author_cannot() -> None:
+    async with site() as here:
+        await here.do("add_vhost", vhost="closed")
+        await here.do("set_user_tags", user="guest", tags=["policymaker"])
+        value = {"src-uri": "amqp:///closed", "src-queue": "a", "dest-uri": LOCAL}
+        answer = await here.here.api.call("PUT", "/api/parameters/shovel/%2F/s", {"value": value})
+    assert "not authorised" in answer.json["reason"]
+
+
+@pytest.mark.parametrize(
+    ("change", "text"),
+    [
+        ({"src-queue": None}, "needs one source"),
+        ({"dest-queue": "a"}, "the same queue"),
+        ({"dest-queue": "b", "dest-exchange": "c"}, "not both"),
+        ({"colour": 1}, "unknown field 'colour'"),
+        ({"dest-protocol": "amqp10"}, "AMQP 1.0"),
+        ({"dest-uri": "ann:hush@host"}, "must begin with amqp://"),
+        ({"dest-uri": "amqp://ann:hush"}, "dest-uri is invalid"),
+        ({"dest-uri": "amqp://ann:12/hush@host"}, "dest-uri is invalid"),
+        ({"dest-uri": "amqp://ann:hush#1@host"}, "dest-uri is invalid"),
+        ({"dest-uri": "amqp://b", "dest-queue": "b", "dest-keep-routing": True}, "this cluster"),
+        ({"dest-publish-properties": {"priority": "high"}}, "is invalid"),
+    ],
+)
+async def test_a_bad_definition_is_refused_with_its_cause(change: dict, text: str) -> None:
+    with pytest.raises(DefinitionError, match=text) as refusal:
+        parse_shovel({"src-uri": LOCAL, "src-queue": "a", "dest-uri": LOCAL} | change)
+    assert "hush" not in str(refusal.value)
