@@ -4,7 +4,7 @@ A link consumes at its source and publishes at its destination, both with `lever
 parameters and policies in the catalog define it. A node imports the modules that run links only
 when the first such parameter is set.
 
-Spec: docs/decisions/0037-shovels-and-federation-are-one-kind-of-link.md.
+Spec: docs/decisions/0035-shovels-and-federation-are-one-kind-of-link.md.
 """
 
 from typing import Final
