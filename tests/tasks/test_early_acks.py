@@ -8,6 +8,7 @@ import trio
 from leveret.protocols.amqp091 import confirmed_acks, handshake
 from leveret.tasks import App
 from leveret.tasks.config.settings import DEFAULTS
+from leveret.tasks.worker.early_acks import COLLECT_S, EarlyAckBatcher
 from leveret.tasks.worker.pools import ExecutionPools
 from leveret.testing import broker, cluster
 from leveret.testing.tasks import worker
@@ -88,3 +89,32 @@ async def test_tasks_that_start_together_share_a_request(autojump_clock, monkeyp
 
     assert [1] * 500 == list(starts.values())
     assert (0 < len(requests) < 100) if is_leveret else not requests
+
+
+class SlowChannel:
+    def __init__(self):
+        self.requests = []
+
+    async def ack_confirmed(self, messages):
+        self.requests.append((trio.current_time(), len(messages)))
+        await trio.sleep(COLLECT_S / 100)
+        return [True] * len(messages)
+
+
+@pytest.mark.parametrize(
+    ("is_urgent", "waiting_count", "request_count"),
+    [(False, 1_000, 11), (True, 1_000, 100), (False, 0, 100), (False, 2, 51)],
+)
+async def test_short_tasks_share_a_request_only_if_nothing_waits_for_it(
+    autojump_clock, is_urgent, waiting_count, request_count
+):
+    channel, began_s = SlowChannel(), trio.current_time()
+    async with trio.open_nursery() as nursery:
+        batcher = EarlyAckBatcher(channel, nursery, range(waiting_count))
+        for number in range(100):
+            batcher.ack(number, is_urgent=is_urgent)
+            await trio.sleep(COLLECT_S / 9.9)
+
+    assert began_s == channel.requests[0][0]
+    assert 100 == sum(count for _, count in channel.requests)
+    assert request_count == len(channel.requests)

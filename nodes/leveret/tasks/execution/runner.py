@@ -120,11 +120,14 @@ class _CurrentTaskScope:
         within_task.reset(self._join_guard_token)
 
 
+def _call_fields(request: Request) -> dict[str, Any]:
+    return {"task_id": request.id, "args": request.args, "kwargs": request.kwargs}
+
+
 def _before_run(task: RunnableTask[..., Any, Any], request: Request) -> None:
     """Send `task_prerun`, and call the task's `before_start` hook."""
     if signals.task_prerun.receivers:
-        call = {"task_id": request.id, "args": request.args, "kwargs": request.kwargs}
-        signals.task_prerun.send(task, task=task, **call)
+        signals.task_prerun.send(task, task=task, **_call_fields(request))
     task.before_start(request.id, request.args, request.kwargs)
 
 
@@ -208,10 +211,9 @@ async def run_with_time_limits(
     task: RunnableTask[..., Any, Any], request: Request, limits: tuple[float | None, float | None]
 ) -> TaskOutcome:
     """Run an `async def` task under `limits`, the hard and soft time limit in seconds."""
-    given = [limit for limit in limits if limit is not None]
-    if not given:
+    if limits == (None, None):
         return await run_async_task(task, request)
-    with trio.move_on_after(min(given)):
+    with trio.move_on_after(min(limit for limit in limits if limit is not None)):
         return await run_async_task(task, request)
     hard, soft = limits
     is_soft = soft is not None and (hard is None or soft <= hard)
@@ -253,7 +255,6 @@ def fail_externally(
 
 def _send_outcome_signals(task: AnyTask, request: Request, outcome: TaskOutcome) -> TaskOutcome:
     """Send the signals for the task's outcome, and return the outcome."""
-    call = {"task_id": request.id, "args": request.args, "kwargs": request.kwargs}
     if request.chain or request.callbacks or request.chord or outcome.state != states.SUCCESS:
         request.save_context()  # before handlers of `task_postrun` reset them
     if outcome.state == states.SUCCESS:
@@ -267,10 +268,10 @@ def _send_outcome_signals(task: AnyTask, request: Request, outcome: TaskOutcome)
         error = outcome.value
         details = {"exception": error, "traceback": error.__traceback__}
         info = ExceptionInfo(error, outcome.traceback or "")
-        signals.task_failure.send(task, **call, **details, einfo=info)
+        signals.task_failure.send(task, **_call_fields(request), **details, einfo=info)
     if signals.task_postrun.receivers:
         signals.task_postrun.send(
-            task, task=task, **call, retval=outcome.value, state=outcome.state
+            task, task=task, **_call_fields(request), retval=outcome.value, state=outcome.state
         )
     finishing_tasks.pop(request.id, None)
     return outcome

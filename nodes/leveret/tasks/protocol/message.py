@@ -297,9 +297,23 @@ class Request:
         values = dict(zip(_FIELD_NAMES, _field_values(self), strict=True), **changes)
         return type(self)(**values)
 
+    def to_values(self) -> tuple[Any, ...]:
+        """Return the fields that another process needs, in a form that is quick to pickle."""
+        values: tuple[Any, ...] = _portable_values(self)
+        return values
+
+    @classmethod
+    def from_values(cls, values: Sequence[Any]) -> Self:
+        """Return the request whose `to_values` these are."""
+        request = cls.__new__(cls)
+        vars(request).update(zip(_PORTABLE_NAMES, values, strict=True))
+        return request
+
 
 _FIELD_NAMES: Final = tuple(one.name for one in fields(Request))
 _field_values: Final = attrgetter(*_FIELD_NAMES)
+_PORTABLE_NAMES: Final = tuple(name for name in _FIELD_NAMES if name != "report_state")
+_portable_values: Final = attrgetter(*_PORTABLE_NAMES)
 
 
 def encode(

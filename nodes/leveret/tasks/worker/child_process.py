@@ -12,9 +12,7 @@ import signal
 import sys
 import time
 from contextlib import suppress
-from dataclasses import fields
 from logging.handlers import QueueHandler
-from operator import attrgetter
 from threading import RLock, Thread
 from typing import TYPE_CHECKING, Any, Final
 
@@ -52,9 +50,6 @@ SOFT_LIMIT_SIGNAL: Final = signal.SIGUSR1
 CHANGEABLE_FIELDS: Final = ("children", "added_to_chord", "chain", "callbacks", "errbacks", "chord")
 """The fields of a request that a task may change, as in `self.request.chain = None`."""
 _STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGQUIT, signal.SIGHUP)
-_SENT_FIELDS: Final = tuple(one.name for one in fields(Request) if one.name != "report_state")
-request_fields: Final = attrgetter(*_SENT_FIELDS)
-"""Returns the values that a child needs to rebuild a request. They are quicker to pickle."""
 
 
 def ignore_stop_signals() -> None:
@@ -120,8 +115,7 @@ class _TaskLoop:
             self._send(pickle.dumps((READY_MESSAGE, None)))
             while True:
                 values, soft_s, sent_at = self._pipe.receive()
-                request = Request.__new__(Request)
-                request.update(zip(_SENT_FIELDS, values, strict=True))
+                request = Request.from_values(values)
                 outcome = self._run_task(app, request, soft_s, sent_at)
                 if outcome.is_failure and request.errbacks and self._calls_errbacks:
                     _call_errbacks(app, request, outcome)

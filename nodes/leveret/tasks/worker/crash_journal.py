@@ -173,11 +173,10 @@ class CrashJournal:
 
 def _pickle_request(request: Request, size_max: int) -> bytes:
     """Pickle a request. Drop its arguments if they are too large or can't be pickled."""
-    request = request.copy(report_state=None)
     try:
-        pickled = pickle.dumps(request)
+        pickled = pickle.dumps(request.to_values())
     except Exception:  # noqa: BLE001 - pickling may raise anything
         pickled = b""
     if pickled and len(pickled) <= size_max:
         return pickled
-    return pickle.dumps(request.copy(args=(), kwargs={}))
+    return pickle.dumps(request.copy(args=(), kwargs={}).to_values())

@@ -57,14 +57,16 @@ class DuplicateFilter:
         self._app = app
         self._transport = transport
         self._finished_attempts: OrderedDict[str, int] = OrderedDict()
-        self._running: dict[str, list[trio.Event]] = {}
-        """For each task ID, one event per running attempt. There can be several, because a retry
-        can arrive before the previous attempt is acknowledged."""
+        self._running: dict[str, int] = {}
+        """The number of running attempts, by task ID. There can be several, because a retry can
+        arrive before the previous attempt is acknowledged."""
+        self._stop_events: dict[str, trio.Event] = {}
+        """For each task ID that a duplicate waits for, the event that no attempt runs any more."""
         self._stored_attempts = BatchedLookup(self._read_finished_attempts)
 
     def on_start(self, request: Request) -> None:
         """Record that a task has started on this worker."""
-        self._running.setdefault(request.id, []).append(trio.Event())
+        self._running[request.id] = self._running.get(request.id, 0) + 1
 
     def on_stop(self, request: Request, *, has_finished: bool) -> None:
         """Record that this worker has stopped handling a task.
@@ -76,17 +78,17 @@ class DuplicateFilter:
             self._finished_attempts.move_to_end(request.id)
             if len(self._finished_attempts) > REMEMBERED_TASKS_MAX:
                 self._finished_attempts.popitem(last=False)
-        running = self._running[request.id]
-        running.pop().set()
-        if not running:
-            del self._running[request.id]
+        if remaining_count := self._running.pop(request.id) - 1:
+            self._running[request.id] = remaining_count
+        elif request.id in self._stop_events:
+            self._stop_events.pop(request.id).set()
 
     async def is_duplicate(self, request: Request) -> bool:
         """Return whether a redelivered attempt has finished. Wait if it is still running here."""
         if not is_generated_id(request.id):
             return False
         while request.id in self._running:
-            await self._running[request.id][0].wait()
+            await self._stop_events.setdefault(request.id, trio.Event()).wait()
         attempt = attempt_number(request)
         if self._finished_attempts.get(request.id, -1) >= attempt:
             return True

@@ -201,7 +201,8 @@ class TaskExecutor:
             log.info("task %s has already ended, so the worker skips this duplicate delivery", name)
             await delivery.ack()
             return
-        if await self._try_postpone(request, delivery, queue):
+        may_postpone = request.eta is not None or self._cluster_limiter.waiting_count
+        if may_postpone and await self._try_postpone(request, delivery, queue):
             return
         has_ended = False
         self._duplicates.on_start(request)
@@ -252,12 +253,14 @@ class TaskExecutor:
         self._events.task_received(request)
         self._registry.received_counts[request.task] += 1
         outcome = await self._execute(task, request, delivery, acks_early=not acks_late)
-        is_timeout = isinstance(outcome.value, TimeLimitExceeded)
-        acks = self._should_ack(task, "acks_on_timeout" if is_timeout else "acks_on_failure")
-        if acks_late and not acks and is_timeout:
-            outcome = TaskOutcome(states.REJECTED, Reject(outcome.value, requeue=True))
-        acks = acks and not isinstance(outcome.value, Reject)
-        is_rejected = outcome.is_failure and not acks and not delivery.is_settled
+        is_rejected = False
+        if outcome.state != states.SUCCESS:
+            is_timeout = isinstance(outcome.value, TimeLimitExceeded)
+            acks = self._should_ack(task, "acks_on_timeout" if is_timeout else "acks_on_failure")
+            if acks_late and not acks and is_timeout:
+                outcome = TaskOutcome(states.REJECTED, Reject(outcome.value, requeue=True))
+            acks = acks and not isinstance(outcome.value, Reject)
+            is_rejected = outcome.is_failure and not acks and not delivery.is_settled
         try:
             await self._report_outcome(task, request, outcome, name, is_rejected=is_rejected)
         except ClientError as error:
@@ -272,6 +275,8 @@ class TaskExecutor:
             with suppress(AlreadySettled):
                 await delivery.nack()
             return False
+        if delivery.is_settled:
+            return outcome.state != states.REJECTED
         with suppress(AlreadySettled):
             if outcome.state == states.REJECTED:
                 await delivery.reject(requeue=bool(outcome.value.requeue))
@@ -335,7 +340,7 @@ class TaskExecutor:
         pickled_request: the request, as the crash journal stored it.
         """
         try:
-            request: Request = pickle.loads(pickled_request)  # noqa: S301 - written by our own process
+            request = Request.from_values(pickle.loads(pickled_request))  # noqa: S301 - our own
             task = self._app.tasks[request.task]
             outcome = await fail_abandoned_task(
                 task, request, WorkerLostError(f"Worker exited prematurely: {exit_reason}")
@@ -494,7 +499,13 @@ class TaskExecutor:
                 work, lambda: self._direct_replies.may_defer_wakeup(request)
             )
         else:
-            async with _NO_LIMITER if has_slot else self._pools.slot_limiter():
+            slots = self._pools.slot_limiter()
+            if not has_slot:
+                if slots.available_tokens:
+                    slots.acquire_nowait()  # saves a pass through the event loop
+                else:
+                    await slots.acquire()
+            try:
                 skipped = self._mark_started(
                     request, delivery, in_worker_process=in_worker_process, acks_early=acks_early
                 )
@@ -502,10 +513,12 @@ class TaskExecutor:
                     return skipped
                 # A task in our own process could crash it before the acknowledgement is sent.
                 if acks_early and not in_worker_process and self._may_start_before_confirm(task):
-                    wait_for_confirm = self._early_acks.ack(delivery)
+                    wait_for_confirm = self._early_acks.ack(delivery, is_urgent=False)
                 elif acks_early:
                     await self._ack_early(request, delivery)
-                requeue_if_lost = not acks_early and self._requeues_on_worker_lost(task)
+                requeue_if_lost = not (
+                    acks_early or in_worker_process
+                ) and self._requeues_on_worker_lost(task)
                 hooks = None
 
                 async def on_start(pid: int) -> None:
@@ -525,12 +538,15 @@ class TaskExecutor:
                     terminate_signals=self._registry.terminate_signals,
                     on_start=on_start,
                     requeue_if_lost=requeue_if_lost,
-                    is_isolated=is_isolated,
+                    in_child=not in_worker_process,
                 )
                 if hooks:
                     await thread_pool.run_sync_in_thread(
                         finish_request_hooks, hooks, outcome, limits
                     )
+            finally:
+                if not has_slot:
+                    slots.release()
         if wait_for_confirm is not None and not await wait_for_confirm():
             self._leases.acquire(request)
             await self._leases.announce_finished(request)
@@ -549,7 +565,7 @@ class TaskExecutor:
         Raises:
             RequeueMessage: another worker may have the message.
         """
-        may_start = await self._early_acks.ack(delivery)()
+        may_start = await self._early_acks.ack(delivery, is_urgent=True)()
         if may_start is None:
             log.warning(
                 "task %s[%s] has acks_late=False, and the connection broke before the broker "

@@ -138,12 +138,8 @@ class TaskFinalizer:
 
         This runs in the task's thread, which saves a trip through the event loop.
         """
-        if (
-            outcome.state == states.SUCCESS
-            and not (request.callbacks or request.chain or request.chord or request.added_to_chord)
-            # A task with a `unique_key` must release the key before its caller sees the result.
-            and KEY_HEADER not in request.headers
-        ):
+        # A task with a `unique_key` must release the key before its caller sees the result.
+        if _is_plain_success(request, outcome) and KEY_HEADER not in request.headers:
             batch = OutgoingBatch()
             details = outcome.state, outcome.value
             self._add_result(
@@ -182,6 +178,8 @@ class TaskFinalizer:
             ClientError: the broker didn't accept the messages.
             RequeueMessage: the worker began to shut down first.
         """
+        if task is not None and self._has_nothing_to_publish(request, task, outcome):
+            return outcome
         # Follow-up tasks belong to the caller's trace.
         with extracted(request.headers) if request.headers else nullcontext():
             children = list(request.children)
@@ -201,6 +199,18 @@ class TaskFinalizer:
                 await self._publish_outcome(request, task, failed, is_rejected=False)
                 return failed
             return outcome
+
+    def _has_nothing_to_publish(
+        self, request: Request, task: Task[..., Any, Any], outcome: TaskOutcome
+    ) -> bool:
+        return (
+            _is_plain_success(request, outcome)
+            and (
+                self._app.result_destination(request.reply_to) is None
+                or task.is_ignored(self._app.conf, request, outcome.state)
+            )
+            and not self._direct_replies.was_sent(request)
+        )
 
     async def _publish_outcome(
         self,
@@ -266,7 +276,8 @@ class TaskFinalizer:
                 )  # the errbacks have run here
         if not result.messages and outcome.state in states.EXCEPTION_STATES:
             await self._direct_replies.trace_outcome(request, outcome)
-        await self._send_follow_ups(request, batch)
+        if batch.messages or batch.queues:
+            await self._send_follow_ups(request, batch)
         if (
             request.direct_reply_to is not None
             and result.messages
@@ -598,6 +609,13 @@ class TaskFinalizer:
                 meta, *addressing, finished_attempt=attempt, run_headers=run_headers
             )
         batch.messages += convert_result_for_destination(outgoing, request.id, meta.status)
+
+
+def _is_plain_success(request: Request, outcome: TaskOutcome) -> bool:
+    """Return whether a task has succeeded, and has no follow-ups."""
+    return outcome.state == states.SUCCESS and not (
+        request.callbacks or request.chain or request.chord or request.added_to_chord
+    )
 
 
 def _is_reply_queue_result(outgoing: OutgoingMessage) -> bool:

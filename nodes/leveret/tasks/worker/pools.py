@@ -197,15 +197,15 @@ class ExecutionPools:
         terminate_signals: Mapping[str, int],
         on_start: OnStart,
         requeue_if_lost: bool = False,
-        is_isolated: bool = False,
+        in_child: bool,
     ) -> TaskOutcome:
         """Run a task that already holds a slot, and return its outcome.
 
         terminate_signals: by task ID, the signal for the process of a task that is terminated.
         requeue_if_lost: if its process dies, requeue the task instead of failing it.
-        is_isolated: run it in a child process, regardless of its options.
+        in_child: run it in a child process, if the worker has any.
         """
-        if self._processes is not None and (is_isolated or self.runs_in_child(task, limits)):
+        if self._processes is not None and in_child:
             outcome = await self._processes.run(request, limits, terminate_signals, on_start)
             if requeue_if_lost and isinstance(outcome, WorkerLostError):
                 return TaskOutcome(states.REJECTED, Reject(outcome, requeue=True))

@@ -57,5 +57,10 @@ class AdaptivePrefetch:
         """The number of messages to prefetch beyond those that are running or held."""
         if self._multiplier is not None:
             return self.concurrency * (self._multiplier - 1)
+        return self.short_task_count
+
+    @property
+    def short_task_count(self) -> int:
+        """How many tasks the worker finishes in about `PREFETCH_WORK_S`, up to a limit."""
         ahead = int(self.concurrency * PREFETCH_WORK_S / max(self._mean_runtime_s, 1e-6))
         return min(ahead if ahead > 1 else 0, PREFETCH_EXTRA_MAX)

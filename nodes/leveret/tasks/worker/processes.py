@@ -34,7 +34,6 @@ from .child_process import (
     LOG_MESSAGE,
     SOFT_LIMIT_SIGNAL,
     STATE_MESSAGE,
-    request_fields,
     run_forked_child,
     run_spawned_child,
 )
@@ -200,7 +199,7 @@ class ProcessPool:
             outcome, has_started = None, False
             try:
                 await on_start(child.process.pid or 0)
-                message = request_fields(request), limits[1], time.monotonic()
+                message = request.to_values(), limits[1], time.monotonic()
                 await child.pipe.send_async(pickle.dumps(message))
                 has_started = True
                 outcome = await child.wait_for_outcome(request, limits)

@@ -51,6 +51,7 @@ from .direct_reply import DirectReplySender
 from .early_acks import EarlyAckBatcher
 from .events import HEARTBEAT_INTERVAL_S
 from .executor import TaskExecutor
+from .garbage import GarbageCollectorTuner
 from .held_messages import HeldMessages
 from .leases import Leases
 from .poison_tasks import publish_crash_report
@@ -167,6 +168,7 @@ class Worker(WorkerState):
         self._steps: BootstepRunner | None = None
         self.has_own_loop = False
         """Whether the worker's trio loop runs nothing else of the program."""
+        self._collector = GarbageCollectorTuner()
         self._connect = connect_to
         self._journal = record
         self._crash_report = lost or CrashReport()
@@ -271,7 +273,7 @@ class Worker(WorkerState):
                     held_messages=held_messages,
                     leases=leases,
                     direct_replies=direct_replies,
-                    early_acks=EarlyAckBatcher(task_channel, task_nursery),
+                    early_acks=EarlyAckBatcher(task_channel, task_nursery, self.registry.reserved),
                     journal=self._journal,
                 )
                 conf = self.app.conf
@@ -295,6 +297,7 @@ class Worker(WorkerState):
                     task_nursery.cancel_scope,
                 )
             background.cancel_scope.cancel()
+        self._collector.adapt_to(0)
         if self._pools.sends_process_signals:
             signals.worker_process_shutdown.send(None, pid=os.getpid(), exitcode=0)
         signals.worker_shutdown.send(self)
@@ -467,6 +470,8 @@ class Worker(WorkerState):
 
     async def _update_prefetch(self, channel: Channel) -> None:
         self.prefetch_count = self._prefetch.count
+        if self.has_own_loop:
+            self._collector.adapt_to(min(self._prefetch.short_task_count, self.prefetch_count))
         # AMQP's prefetch count has 16 bits. Above that, use 0, which means unlimited.
         await channel.set_prefetch(self.prefetch_count if self.prefetch_count < 1 << 16 else 0)
 
