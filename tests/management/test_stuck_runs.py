@@ -10,6 +10,7 @@ import trio
 
 from leveret.management.operations.workflows import watchdog
 from leveret.tasks import App
+from leveret.tasks.workflows import UnknownRun
 from leveret.testing.tasks import worker
 from tests.management.test_workflows import RUNS
 from tests.support.http_api import managed
@@ -164,3 +165,30 @@ async def test_healthy_runs_are_read_once_and_left_alone(autojump_clock, monkeyp
     running = dict.fromkeys(("reminder", "parent", "approval", "reporting"), "RUNNING")
     assert running | {"archiving": "SUCCESS"} == found
     assert (5, 5, []) == (len(read), len(set(read)), published)
+
+
+@pytest.mark.parametrize("waits", ["before the purge", "after the purge", "after the pause"])
+@pytest.mark.parametrize("is_starter", [True, False])
+async def test_the_result_of_a_purged_run_is_an_error_that_says_so(
+    autojump_clock, waits, is_starter
+) -> None:
+    async def purge_after(seconds: float) -> None:
+        await trio.sleep(seconds)
+        await remove(api, "workflow.approval/1", "/contents")
+
+    async with office_on() as (office, api), trio.open_nursery() as nursery:
+        started = await office.approval.start_async("1")
+        nursery.start_soon(purge_after, 30)
+        await trio.sleep({"before the purge": 0, "after the purge": 31}.get(waits, 90))
+        with trio.fail_after(120), pytest.raises(UnknownRun, match="its history was purged"):
+            await (started if is_starter else office.approval.run("1"))
+
+
+async def test_waiting_for_a_result_adds_nothing_to_a_sound_history(autojump_clock) -> None:
+    async with office_on() as (office, api):
+        await (await office.reminder.start_async("1", 40))
+        await office.reminder.start_async("2", 40)
+        await trio.sleep(50)
+        queues = [await api.get(f"/api/queues/%2F/workflow.reminder%2F{id_}") for id_ in "12"]
+
+    assert queues[0]["messages"] == queues[1]["messages"]

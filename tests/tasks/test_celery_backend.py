@@ -157,6 +157,37 @@ def test_a_chord_waits_for_its_size_and_for_added_parts_and_counts_a_rerun_once(
     assert [list("abcd")] == bodies
 
 
+def test_tasks_with_the_same_id_are_separate_parts(backend, bodies):
+    start_chord(backend, 2)
+    for index, value in ((1, "b"), (1, "b"), (0, "a")):
+        backend.mark_as_done("twin", value, part(index, "twin"))
+
+    assert [list("ab")] == bodies
+
+
+def test_a_nested_header_with_the_same_id_twice_is_refused(backend):
+    twin = backend.app.AsyncResult("twin")
+    members = [twin, backend.app.GroupResult("inner", [twin])]
+
+    with pytest.raises(ValueError, match="the task ID twin appears 2 times"):
+        backend.apply_chord(("group", members), None)
+
+
+@pytest.mark.parametrize("is_deleted", [True, False])
+def test_a_chord_fails_only_if_its_layout_is_lost(backend, bodies, url, is_deleted):
+    request = part(0)
+    backend.apply_chord(("group", []), request.chord)
+    if is_deleted:
+        backend.set_chord_size("group", 1)
+        with connect(url) as connection, connection.channel() as channel:
+            channel.delete_queue("celery.chords")
+
+    backend.mark_as_done("part-0", "a", request)
+
+    assert ("FAILURE" if is_deleted else "PENDING") == backend.get_state("body")
+    assert is_deleted == ("celery.chords, which held" in str(backend.get_result("body")))
+
+
 def test_parts_that_end_together_call_the_body_once(backend, bodies):
     start_chord(backend, 8)
     with ThreadPoolExecutor(8) as threads:

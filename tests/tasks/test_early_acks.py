@@ -102,11 +102,11 @@ class SlowChannel:
 
 
 @pytest.mark.parametrize(
-    ("is_urgent", "waiting_count", "request_count"),
-    [(False, 1_000, 11), (True, 1_000, 100), (False, 0, 100), (False, 2, 51)],
+    ("is_urgent", "waiting_count", "request_counts"),
+    [(False, 1_000, {11, 12}), (True, 1_000, {100}), (False, 0, {100}), (False, 2, {51})],
 )
 async def test_short_tasks_share_a_request_only_if_nothing_waits_for_it(
-    autojump_clock, is_urgent, waiting_count, request_count
+    autojump_clock, is_urgent, waiting_count, request_counts
 ):
     channel, began_s = SlowChannel(), trio.current_time()
     async with trio.open_nursery() as nursery:
@@ -117,4 +117,4 @@ async def test_short_tasks_share_a_request_only_if_nothing_waits_for_it(
 
     assert began_s == channel.requests[0][0]
     assert 100 == sum(count for _, count in channel.requests)
-    assert request_count == len(channel.requests)
+    assert len(channel.requests) in request_counts

@@ -192,3 +192,28 @@ async def test_a_replacement_goes_before_the_calls_that_wait(leveret_broker, aut
         await all_of(apply.send(1, step) for step in ("first", "next"))
 
     assert ["replacement", "next"] == steps
+
+
+@pytest.mark.parametrize("revoked_after_s", [1, 100, None])
+async def test_a_revoked_retry_frees_its_key(leveret_broker, autojump_clock, revoked_after_s):
+    app, began = App("shop", backend="rpc://", set_as_current=False), []
+
+    @app.task(name="apply", bind=True, ordered_by="order")
+    async def apply(self, order, step):
+        began.append((step, trio.current_time() - zero_s))
+        if (step, self.request.retries) == (0, 0):
+            raise self.retry(countdown=300)
+
+    async with worker(app, leveret_broker.url) as running:
+        zero_s = trio.current_time()
+        first, second = await apply.send(7, 0), await apply.send(7, 1)
+        if revoked_after_s is not None:
+            await trio.sleep(revoked_after_s)
+            running.registry.revoke([first.id])
+        await second
+
+    if revoked_after_s is None:
+        assert [(0, 0), (0, 300), (1, 300)] == [(step, round(at_s, -1)) for step, at_s in began]
+    else:
+        assert [0, 1] == [step for step, _ in began]
+        assert revoked_after_s <= began[1][1] <= min(revoked_after_s * 3, revoked_after_s + 61)

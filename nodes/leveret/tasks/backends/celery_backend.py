@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import math
 import time
+from collections import Counter
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from contextvars import ContextVar
@@ -30,6 +31,7 @@ from leveret.tasks import exceptions
 from leveret.tasks.calls.chord_queue import (
     CHORD_STREAM,
     CHORD_STREAM_RETENTION_S,
+    HAS_LAYOUT_FIELD,
     TASK_ID_HEADER,
     ChordQueue,
     CompleteHeader,
@@ -420,11 +422,20 @@ class LeveretBackend(KeyValueStoreBackend):
 
     def apply_chord(self, header_result_args: Any, body: Any, **_: object) -> None:
         group_id, members = header_result_args
+        # Don't read a generated header, because its tasks are sent while it is generated.
+        is_nested = type(members) is list and any(isinstance(one, GroupResult) for one in members)
+        nesting = _nested_ids(members) if is_nested else None
+        for id_, count in Counter(_flatten(nesting or [])).items():
+            if count > 1:
+                raise ValueError(
+                    f"the task ID {id_} appears {count} times in the header of a chord that "
+                    "contains groups, so the results would be mixed up. Give each task its own ID"
+                )
         expires_s = self.expires and max(self.expires, CHORD_EXPIRY_MIN_S)
         self._run(partial(declare_once_steps, chord_parts_queue(group_id, None, expires_s)))
-        # Don't read a generated header, because its tasks are sent while it is generated.
-        if type(members) is list and any(isinstance(one, GroupResult) for one in members):
-            self._store_layout(group_id, nesting=_nested_ids(members))
+        self._store_layout(group_id, nesting=nesting)
+        if isinstance(body, dict):
+            body[HAS_LAYOUT_FIELD] = True
 
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
         self._store_layout(group_id, size=chord_size)
@@ -448,18 +459,19 @@ class LeveretBackend(KeyValueStoreBackend):
         queue, size = ChordQueue(self._transport, request.group), request.chord.get("chord_size")
         has_failed = state in states.PROPAGATE_STATES
         if has_failed and size:  # as Leveret's workers do for the chords that Leveret starts
-            fail = partial(self._fail_body, request, request.id, result)
+            fail = partial(self._fail_for_dependency, request, request.id, result)
             with _celery_errors():
                 self._transport.run_operation(queue.fail(fail))
             return
         content_type, encoding, body = self._encode(self.encode_result(result, state))
         part = make_part(request, content_type, encoding, ensure_bytes(body), has_failed=has_failed)
-        self._run(partial(queue.submit, part, size, partial(self._send_body, request)))
+        handlers = partial(self._send_body, request), partial(self._fail_body, request)
+        self._run(partial(queue.submit, part, request.chord, *handlers))
 
     def _send_body(self, request: Any, header: CompleteHeader) -> None:
         if (failed := header.failed_part) is not None:
             cause = self.exception_to_python(self._loads(failed))
-            self._fail_body(request, failed.headers[TASK_ID_HEADER], cause)
+            self._fail_for_dependency(request, failed.headers[TASK_ID_HEADER], cause)
             return
         body = maybe_signature(request.chord, app=self.app)
         try:
@@ -468,9 +480,12 @@ class LeveretBackend(KeyValueStoreBackend):
             log.exception("could not send the body of the chord %s", request.group)
             self.chord_error_from_stack(body, ChordError(f"Callback error: {error!r}"))
 
-    def _fail_body(self, request: Any, failed_id: str, cause: BaseException) -> None:
+    def _fail_for_dependency(self, request: Any, failed_id: str, cause: BaseException) -> None:
+        self._fail_body(request, f"Dependency {failed_id} raised {cause!r}", cause)
+
+    def _fail_body(self, request: Any, reason: str, cause: BaseException | None = None) -> None:
         try:  # Celery takes the traceback from the exception that is being handled
-            raise ChordError(f"Dependency {failed_id} raised {cause!r}") from cause  # noqa: TRY301
+            raise ChordError(reason) from cause  # noqa: TRY301
         except ChordError as error:
             log.exception("Chord %r raised: %r", request.group, error)  # noqa: TRY401 - as in Celery
             self.chord_error_from_stack(maybe_signature(request.chord, app=self.app), error)
@@ -482,6 +497,11 @@ def _unfinished_ids(results: Iterable[Any]) -> Iterator[str]:
             yield from _unfinished_ids(one.results)
         elif not one._cache:
             yield str(one.id)
+
+
+def _flatten(nesting: list[Any]) -> Iterator[str]:
+    for one in nesting:
+        yield from _flatten(one) if isinstance(one, list) else [one]
 
 
 def _nested_ids(results: Iterable[Any]) -> list[Any]:

@@ -19,6 +19,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from leveret.client import (
@@ -41,6 +42,9 @@ if TYPE_CHECKING:
 CHORD_STREAM: Final = "celery.chords"
 """The stream with the layout of each chord that Celery has started. Its key is the group's ID."""
 CHORD_STREAM_RETENTION_S: Final = 30 * 86_400
+HAS_LAYOUT_FIELD: Final = "has_layout"
+"""Marks the body of a chord whose layout was stored before its first task was sent. Earlier
+releases stored nothing until the last task."""
 GROUP_INDEX_HEADER: Final = "index"
 TASK_ID_HEADER: Final = "task-id"
 FAILED_HEADER: Final = "failed"
@@ -138,12 +142,18 @@ class ChordQueue:
         return f"{CHORD_QUEUE_PREFIX}{self.group_id}"
 
     def submit(
-        self, own: Part, size: int | None, on_complete: Callable[[CompleteHeader], object]
+        self,
+        own: Part,
+        body: Mapping[str, Any],
+        on_complete: Callable[[CompleteHeader], object],
+        on_lost: Callable[[str], object],
     ) -> Operation[None]:
         """Publish a part. If it is the last one, call `on_complete` and delete the queue.
 
-        size: the body's `chord_size`, which is None if Celery has started the chord.
+        body: the signature of the chord's body.
+        on_lost: called once, with the reason, if the chord can never be completed.
         """
+        size = body.get("chord_size")  # None if Celery has started the chord
         while True:
             try:
                 yield from self._publish(own)
@@ -157,8 +167,17 @@ class ChordQueue:
                 yield SLEEP_STEP, {"seconds": RETRY_DELAY_S}
             else:
                 break
-        if size is None:
-            yield from self._complete_if_full(on_complete)
+        if size is not None:
+            return
+        layout = yield from self._read_layout()
+        if "size" in layout:  # otherwise the last task hasn't been sent yet
+            yield from self._complete_if_full(layout, on_complete)
+        elif not layout and body.get(HAS_LAYOUT_FIELD):
+            reason = (
+                f"the chord {self.group_id} cannot finish, because the stream {CHORD_STREAM}, "
+                "which held its size, was purged or deleted. Start the chord again"
+            )
+            yield self.transport.run_operation, {"steps": self.fail(partial(on_lost, reason))}
 
     def fail(self, on_first_failure: Callable[[], object]) -> Operation[None]:
         """Abort the chord after a part has failed, by deleting its queue.
@@ -262,15 +281,14 @@ class ChordQueue:
                 layout |= json.loads(message.body)
         return layout
 
-    def _complete_if_full(self, on_complete: Callable[[CompleteHeader], object]) -> Operation[None]:
+    def _complete_if_full(
+        self, layout: Mapping[str, Any], on_complete: Callable[[CompleteHeader], object]
+    ) -> Operation[None]:
         """Complete the chord if the queue has all its parts.
 
         While a worker reads the parts, the queue looks shorter to the others, so they return. If
         parts were missing, that worker must therefore check whether any have arrived meanwhile.
         """
-        layout = yield from self._read_layout()
-        if "size" not in layout:
-            return  # the last task hasn't been sent yet
         read_count = checks = 0
         while checks < REQUEUE_CHECKS_MAX:
             try:
@@ -308,8 +326,8 @@ class ChordQueue:
                 size += 1
             elif part.headers.get(MULTI_PART_HEADER):  # its ID changes if its task runs again
                 parts[part.position] = part
-            else:
-                parts[part.headers.get(TASK_ID_HEADER)] = part
+            else:  # several tasks may have the same ID, and an added task has no index of its own
+                parts[part.headers.get(TASK_ID_HEADER), part.position] = part
         if len(parts) < size:
             yield deliveries.cancel, {}
             return len(messages)

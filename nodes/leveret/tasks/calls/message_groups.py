@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from leveret.tasks.runtime.runnable import RunnableTask
 
 GROUP_HEADER: Final = "x-message-group"
+GROUP_FIRST_HEADER: Final = "x-group-first"
 DELIVERIES_PER_PERMIT: Final = 2
 """For each call that a limit lets start, the broker delivers one more, which can start at once."""
 DELIVERY_RATE_FACTOR: Final = 1.1
@@ -86,7 +87,7 @@ def keep_order(replaced: Request, headers: dict[str, Any]) -> None:
 
 def ordered_headers(group: str, *, is_retry: bool = False) -> dict[str, Any]:
     """Return the headers that put a message into an ordered group, or none if `group` is ""."""
-    first = {"x-group-first": True} if is_retry else {}
+    first = {GROUP_FIRST_HEADER: True} if is_retry else {}
     return {GROUP_HEADER: group, "x-group-limit": 1, **first} if group else {}
 
 

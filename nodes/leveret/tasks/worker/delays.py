@@ -1,16 +1,18 @@
 """Returns task messages to the broker with a delay, so that they don't wait in the worker.
 
 This is needed for ETAs from Celery's callers, which set no broker delay, and when too many tasks
-wait for cluster-wide limits.
+wait for cluster-wide limits. The retry of an ordered call also returns several times during its
+countdown; see `limit_blocking_delay`.
 """
 
 from __future__ import annotations
 
 import logging
 from copy import copy
-from typing import Final
+from typing import Any, Final
 
 from leveret.client import ClientError, Message
+from leveret.tasks.calls.message_groups import GROUP_FIRST_HEADER
 from leveret.tasks.endpoint.trio_transport import TrioTransport
 from leveret.tasks.protocol import message
 from leveret.tasks.protocol.ids import new_id
@@ -24,6 +26,19 @@ OVERFLOW_DELAY_S: Final = 5.0
 OVERFLOW_DELAY_MAX_S: Final = 600.0
 """The maximum delay for a task that is returned to the broker because too many tasks wait in this
 worker."""
+BLOCKING_DELAY_STEP_MS: Final = 2_000
+BLOCKING_DELAY_MAX_MS: Final = 60_000
+
+
+def limit_blocking_delay(headers: dict[str, Any]) -> None:
+    """Shorten the broker delay of a message that holds up an ordered group.
+
+    The broker knows nothing of revocations. So a worker looks at the message at growing intervals,
+    and either discards it, which frees the group, or postpones it again.
+    """
+    if headers.get(GROUP_FIRST_HEADER) and "x-delay" in headers and headers.get("eta"):
+        step_ms = BLOCKING_DELAY_STEP_MS * (1 + headers.get(message.POSTPONED_HEADER, 0))
+        headers["x-delay"] = min(headers["x-delay"], step_ms, BLOCKING_DELAY_MAX_MS)
 
 
 def overflow_delay_s(delivery: Message) -> float:
@@ -52,6 +67,7 @@ async def postpone(
         "x-delay": int(delay_s * 1000),
         message.POSTPONED_HEADER: count,
     }
+    limit_blocking_delay(properties.headers)
     if request.delivery_info["redelivered"]:
         properties.headers[message.RESENT_HEADER] = True
     # Use a sequence number, so the broker drops the duplicate if we die before the ack.

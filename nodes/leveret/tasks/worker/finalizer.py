@@ -64,6 +64,7 @@ from leveret.tasks.signature import Signature, signature
 from leveret.tasks.workflows.messages import convert_result_for_destination
 
 from . import thread_pool
+from .delays import limit_blocking_delay
 from .duplicates import attempt_number
 from .held_messages import HeldMessages, RequeueMessage
 
@@ -359,8 +360,13 @@ class TaskFinalizer:
         """Submit a header task's value to its chord. If it is the last one, send the body."""
         assert request.chord is not None
         part = make_part(request, *serialization.encode(value, self._app.conf.result_serializer))
+        fail_body = partial(self._fail_chord_body, OutgoingBatch(), request)
+        body = request.chord
         steps = ChordQueue(self._transport, str(request.group)).submit(
-            part, request.chord.get("chord_size"), partial(self._send_chord_body, request)
+            part,
+            body,
+            partial(self._send_chord_body, request),
+            lambda reason: fail_body(signature(body, app=self._app), ChordError(reason), []),
         )
         await run_steps_async(steps, self._transport.channel)
 
@@ -419,6 +425,7 @@ class TaskFinalizer:
             compression=task.compression or conf.task_compression,
             now=clock.now(),
         )
+        limit_blocking_delay(properties.headers or {})
         # Publish directly to the queue, because an exchange might route it to others too.
         outgoing = OutgoingMessage("", info["queue"], properties, body)
         if retry.options.get("queue") or retry.options.get("exchange"):
@@ -447,6 +454,7 @@ class TaskFinalizer:
         plan_messages(batch, sig, self._app, (), {}, options, request.chain or ())
         for outgoing in batch.messages[planned_count:]:
             keep_order(request, outgoing.properties.headers or {})
+            limit_blocking_delay(outgoing.properties.headers or {})
 
     async def _propagate_failure(
         self, batch: OutgoingBatch, request: Request, outcome: TaskOutcome

@@ -31,7 +31,7 @@ from leveret.tasks.runtime.validation import convert_arguments
 
 from . import messages
 from .attempt import ThreadRunner
-from .errors import Cancelled, Mismatch, TimedOut, pause_reason
+from .errors import Cancelled, Mismatch, TimedOut, UnknownRun, pause_reason
 from .reader import RECORDS_PER_CHECKPOINT, DeliveredRecord, HistoryReader
 from .replay import Replay
 from .scheduler import CANCELLED_MESSAGE
@@ -450,6 +450,8 @@ class WorkflowActivation:
 
         If the run is cancelled before it starts, delete its history.
         """
+        for watch in self._wakeups_of_kind(records.WATCH):
+            await self._writer.reply(watch, UnknownRun.without_history(self._history_queue))
         if self._history.is_start_missing:
             lost = "the start of the history was deleted, for example by a purge or by a policy"
             return await self._pause(Mismatch(lost))

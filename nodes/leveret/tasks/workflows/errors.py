@@ -34,6 +34,15 @@ class UnknownRun(CeleryError, LookupError):
         workflow, id_ = split_history_queue_name(run)
         return cls(f"workflow {workflow} has no run {id_}, or this run has expired")
 
+    @classmethod
+    def without_history(cls, run: str) -> UnknownRun:
+        """Create the error for a run whose queue exists, but doesn't contain its start."""
+        workflow, id_ = split_history_queue_name(run)
+        return cls(
+            f"run {id_} of {workflow} cannot finish, because its history was purged, or it was "
+            "never started. Cancel the run. If you start it again, it repeats all its steps"
+        )
+
 
 def pause_reason(error: BaseException) -> str:
     """Describe why a run can't continue. Unexpected errors include their traceback."""

@@ -33,6 +33,7 @@ from .errors import UnknownRun, pause_reason
 from .flow import Flow, WorkflowDefinition
 from .options import WAIT_MAX_S, Duration, to_seconds
 from .replay import Replay
+from .result_waiter import ResultWaiter
 from .signal_sources import MessageToSignal, SignalSource
 
 P = ParamSpec("P")
@@ -137,7 +138,7 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
         run, start_id = self.run(id), new_id()
         call = self.s(*args, **kwargs).set(task_id=start_id, headers={RUN_ID_HEADER: run.id})
         send_on_commit(self.app, call, partial(self.app.call, call))
-        run._result = self.app.AsyncResult(start_id)
+        run._result, run._may_start_later = self.app.AsyncResult(start_id), True
         return run
 
     def run(self, id: str | int) -> Run[T]:  # noqa: A002 - as above
@@ -256,26 +257,37 @@ class Run(Generic[T]):
         self._app = workflow.app
         self._result: AsyncResult[T] | None = None
         """The result object of the run, if this object started the run."""
+        self._may_start_later = False
 
     def __repr__(self) -> str:
         return f"<Run of {self._workflow.name}: {self.id}>"
 
     def result(self, timeout: float | None = None) -> T:
         """Wait for the end of the run. Return its value, or raise its exception."""
-        if self._result is not None:
-            return self._typed(self._result.get(timeout))
-        watch = self._make_record(records.WATCH)
-        if timeout is not None:
-            watch.due_ms = messages.now_ms() + int(timeout * 1000) + CLOCK_SKEW_MARGIN_MS
-        return self._typed(self._request(watch, timeout))
+        answer, watch = self._result, self._make_record(records.WATCH)
+        if answer is None:
+            if timeout is not None:
+                watch.due_ms = messages.now_ms() + int(timeout * 1000) + CLOCK_SKEW_MARGIN_MS
+            answer = self._prepare_reply(watch)
+            self._send(watch)
+        return self._typed(self._waiter(answer, watch).get(timeout))
 
     def __await__(self) -> Generator[Any, None, T]:
-        result = self._result
-        if result is None:
-            value = yield from self._request_async(self._make_record(records.WATCH)).__await__()
-        else:
-            value = yield from result.__await__()
-        return self._typed(value)
+        return self._await_result().__await__()
+
+    async def _await_result(self) -> T:
+        answer, watch = self._result, self._make_record(records.WATCH)
+        if answer is None:
+            await self._app._prepare_reply_to()
+            answer = self._prepare_reply(watch)
+            await self._send_async(watch)
+        return self._typed(await self._waiter(answer, watch).wait())
+
+    def _waiter(self, answer: AsyncResult[Any], watch: Record) -> ResultWaiter:
+        watch.id = answer.id
+        return ResultWaiter(
+            self._app, self._history_queue, answer, None if self._may_start_later else watch
+        )
 
     def _typed(self, value: object) -> T:
         typed: T = convert_result(self._workflow.function, value)

@@ -1,0 +1,100 @@
+"""Waits for the result of a run, and notices if the run's history is purged meanwhile.
+
+A purge also deletes the record that tells workers who is waiting. So a caller checks the length of
+the history now and then. If it looks empty, the caller asks for the result again, and the worker
+that locks the run finds out for certain.
+"""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+from typing import Any, Final
+
+import trio
+
+from leveret.client import NotFound
+from leveret.client.loops import current_loop
+from leveret.histories import records
+from leveret.histories.records import Record
+from leveret.tasks.endpoint.operations import KeyOperation
+from leveret.tasks.exceptions import (
+    OperationalError,
+    TimeoutError,  # noqa: A004 - Celery's name
+)
+from leveret.tasks.result import AsyncResult
+from leveret.tasks.signature import SignatureApp
+
+from . import messages
+
+FIRST_CHECK_S: Final = 2.0
+CHECK_BACKOFF_FACTOR: Final = 3
+
+
+class ResultWaiter:
+    """One wait for `answer`, the result of the run whose history is the queue `run`.
+
+    watch: the record that asks for this result again. With None, the history isn't checked.
+    """
+
+    def __init__(
+        self, app: SignatureApp, run: str, answer: AsyncResult[Any], watch: Record | None
+    ) -> None:
+        self._app = app
+        self._run = run
+        self._answer = answer
+        self._watch = watch
+
+    def get(self, timeout: float | None) -> Any:
+        """Block until the run ends. Return its value, or raise its exception."""
+        began_s, check_after_s = time.monotonic(), FIRST_CHECK_S
+
+        def check_if_due() -> None:
+            nonlocal check_after_s
+            if time.monotonic() >= began_s + check_after_s:
+                check_after_s *= CHECK_BACKOFF_FACTOR
+                # In a thread, so that the time-out holds while the broker is away.
+                trio.lowlevel.start_thread_soon(
+                    lambda: self._app._run_operation(self._check_steps()), lambda _: None
+                )
+
+        try:
+            return self._answer.get(timeout, on_interval=check_if_due)
+        except TimeoutError:
+            if not self._app.replies.has_final_state(self._answer.id):
+                workflow, id_ = records.split_history_queue_name(self._run)
+                raise TimeoutError(
+                    f"run {id_} of {workflow} did not end within {timeout:g} s. It may still be "
+                    "running, lack a worker, or be paused, for example because its history was "
+                    "purged. `leveret ctl list_runs` shows its state"
+                ) from None
+        return self._answer.get()
+
+    async def wait(self) -> Any:
+        """Like `get`, for trio and asyncio."""
+        loop, delay_s = current_loop(), FIRST_CHECK_S
+        while True:
+            with loop.cancel_scope(loop.now() + delay_s):
+                return await self._answer
+            with suppress(OperationalError):
+                await self._app._run_operation_async(self._check_steps())
+            delay_s *= CHECK_BACKOFF_FACTOR
+
+    def _check_steps(self) -> KeyOperation:
+        watch = self._watch
+        if watch is None:
+            return None
+        with suppress(NotFound):  # the run has expired, and its result is on its way
+            history = yield "declare_queue", {"name": self._run, "passive": True}
+            # The nodes add one record to a purged history, which pauses the run.
+            if history.consumer_count or history.message_count > 1:
+                return None
+            if history.message_count:
+                name = records.wakeup_queue_name(records.split_history_queue_name(self._run)[0])
+                if (yield "declare_queue", {"name": name, "passive": True}).message_count:
+                    return None  # it is more likely a new run that waits for a worker
+            watch.reply_to = self._app.reply_to()
+            request = messages.history_and_wakeup_message(watch, self._run)
+            options = {"body": request.body, "properties": request.properties}
+            yield "publish", {"routing_key": self._run, **options}
+        return None
